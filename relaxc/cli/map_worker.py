@@ -29,7 +29,7 @@ from relaxc.planner.profile.sample import Sample, as_sample, parse_sample
 from relaxc.runtime.plan import open_plan
 
 ROUNDS = 5
-"""One more comes first, to warm up."""
+"""The number of timed rounds. One warm-up round runs before them."""
 WARM_UP = 2
 """Iterations at the start of a turn that are not timed: no delayed exchange is in flight yet, so they are too fast."""
 TIMEOUT = timedelta(minutes=5)

@@ -185,7 +185,7 @@ def _print_ranking(ranking: Sequence[Ranked], variants: Candidates) -> None:
 FEWER_ROUNDS = ("relax weights { every = 8 }", "relax updates { every = 50, compress = 4bit }")
 """From the least to the most relaxed."""
 WORTHWHILE = 0.9
-"""The share of the fastest variant's time that fewer rounds must take at most."""
+"""A spec in FEWER_ROUNDS is suggested only if it takes at most this fraction of the fastest variant's time."""
 
 
 def _propose_fewer_rounds(fastest: float, profile: Profile, link: Network, workers: int, cores: int) -> None:

@@ -27,7 +27,7 @@ def save_worker(path: Path, plan: relaxc.Plan, relaxed: relaxc.AttachedPlan, *ow
 
 
 def load_worker(path: Path, relaxed: relaxc.AttachedPlan, *own: Any) -> None:
-    """Continue from the file of this worker, or from the files of all if they were another number.
+    """Load this worker's file. If the number of workers has changed, load the plan's state from all files.
 
     Without files, as in a checkpoint of DistributedDataParallel, the plan starts anew.
     """

@@ -124,7 +124,10 @@ def register_gradient_hooks(iteration: Iteration) -> list[Any]:
 
 
 def _refuse_other_optimizers(context: AttachContext, step_hooks: Sequence[StepHooks]) -> Any:
-    """A hook on the steps of all optimizers. Around the step of one that attach didn't get, no program would run."""
+    """Register a global hook that raises RX0432 if an optimizer that was not passed to attach updates the model.
+
+    The plan's step hooks would not run for such an optimizer.
+    """
     alive = weakref.ref(context)
 
     def refuse(optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
@@ -145,7 +148,10 @@ def _refuse_other_optimizers(context: AttachContext, step_hooks: Sequence[StepHo
 
 
 def weak_call(method: Callable[..., None]) -> Callable[..., None]:
-    """A hook in C++ that held the method's object would keep the model alive, which garbage collection can't see."""
+    """Return a function that calls `method` through a weak reference.
+
+    The garbage collector can't see references held by C++ hooks, so a strong one would keep the model alive.
+    """
     reference = weakref.WeakMethod(method)
 
     def call(*arguments: Any) -> None:
@@ -156,7 +162,7 @@ def weak_call(method: Callable[..., None]) -> Callable[..., None]:
 
 
 def register_module_hooks(model: nn.Module, iteration: Iteration) -> list[Any]:
-    """For the modules that own parameters, since a loop may call them without the whole model."""
+    """Register a forward pre-hook on each submodule that owns parameters, because a loop may call it directly."""
     modules = [m for m in model.modules() if m is not model and any(True for _ in m.parameters(recurse=False))]
     return [m.register_forward_pre_hook(ModuleHook(iteration.pre_module_forward), prepend=True) for m in modules]
 

@@ -50,7 +50,8 @@ class AttachedPlan:
         """The counters of the views that have ended."""
         self._exchanges = True
         """Whether backward() exchanges gradients: not within no_sync()."""
-        differ = context.weights_with("local", "runs")  # then a loop may have changed the others differently, too
+        # If any weights differ between workers, average all: the loop may have changed the others differently, too.
+        differ = context.weights_with("local", "runs")
         self._consensus = Consensus(context.model, context.parameters.local if differ else (), context.groups)
         consensus = self._consensus
         self._iteration: Iteration

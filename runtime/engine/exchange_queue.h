@@ -65,9 +65,8 @@ class ExchangeQueue {
 
   // Settings. Set them before start().
 
-  // Messages carry the iteration, so that workers notice if their training loops differ. The exchange of gradients does
-  // without, since all workers take part in each backward, and it costs time: a sum of 16 MB at 100 Mbit/s took 1/3.49 and
-  // 1/3.52 of an all-reduce's time with it, 1/3.57 and 1/3.66 without.
+  // Whether message tags include the iteration, so that workers notice if their training loops differ. It is off for
+  // gradients, because all workers take part in each backward, and it made a sum of 16 MB at 100 Mbit/s 3 % slower.
   bool iteration_in_tags = false;
   // If an exchange fails, only its Work fails, and the next one starts. For asynchronous exchanges, which may be dropped.
   bool tolerates_failures = false;

@@ -12,7 +12,7 @@ namespace relaxc {
 // A codec with a decode check sends a block again, unencoded, if the check fails (`resent_blocks.h`). Four kinds serve it:
 //   check                  runs the kernel that checks a message. It writes a byte for each block to `buffer`: 1 if the check
 //                          failed. Posts a receive for the values of these blocks.
-//   resend                 sends `peer` the values of the blocks that failed there, of which `buffer` tells.
+//   resend                 sends `peer` the blocks that failed its check. `buffer` has a flag for each block.
 //   receive_resent         waits for the values that `check` has posted a receive for.
 //   set_decode_references  sets `references` for a kernel of a program, which runs after the exchange.
 enum class Kind { run, send, receive, check, resend, receive_resent, set_decode_references };

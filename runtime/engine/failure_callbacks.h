@@ -15,8 +15,8 @@ struct FailureCallbacks {
   std::function<void(double)> on_wait;
   // Called after an exchange failed. Throws.
   std::function<void(const Failure&)> on_failure;
-  // Called after one of the two has thrown: whether the workers go on in another view, without this iteration. The exception is
-  // then not the user's.
+  // Returns whether the view has ended. Called after on_wait or on_failure has thrown. If it returns true, the
+  // exception is suppressed and the iteration is left out.
   std::function<bool()> view_ended;
 
   [[noreturn]] void raise(const Failure& failure) const {

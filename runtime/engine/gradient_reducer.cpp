@@ -101,8 +101,8 @@ void GradientReducer::autograd_hook(int index) {
   if (--work.pending[parameter.bucket] == 0) queue_->mark_ready(work, parameter.bucket);
 }
 
-// Returns false if the workers' view has ended meanwhile. This iteration is then left out: nothing more is exchanged, and
-// backward() returns as usual. The next iteration has another reducer.
+// Runs `part`, and returns false if it throws because the view has ended. The iteration is then left out: nothing more
+// is exchanged, and backward() returns as usual. The next iteration uses a new reducer.
 bool GradientReducer::run_in_view(const std::function<void()>& part) {
   try {
     part();

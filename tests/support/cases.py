@@ -20,7 +20,7 @@ def all_cases() -> bool:
 
 
 def pairs(rows: Iterable[Any], columns: Sequence[Any], each: int = 1) -> list[tuple[Any, ...]]:
-    """Combine each row with `each` of the columns, in turn; with all columns when all cases run. Tuples are joined."""
+    """Pair every row with `each` columns, chosen round-robin, or with all columns under --all. Flatten tuples."""
     turns = itertools.cycle(columns)
     times = len(columns) if all_cases() else each
     return [(*_values(row), *_values(next(turns))) for row in rows for _ in range(times)]

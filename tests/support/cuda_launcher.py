@@ -21,9 +21,9 @@ ROOM = 32 << 20
 """Bytes on the device for one call: far more than any test's."""
 UNWRITTEN = 0xAB
 LIBRARY = frozenset({"exp", "log", "log2", "power"})
-"""Operations that are functions of a card's library in f64, which makes them of fused ones."""
+"""The operations that call CUDA's math library. In f64 their results may differ from the CPU's in the last bits."""
 ULPS = 64
-"""Which a result of some of these may be apart."""
+"""The tolerance for kernels that use these operations, in units in the last place."""
 
 
 class Device:
@@ -139,9 +139,11 @@ class Launched:
         return arena.read(output, np.empty(given.size or 0, np.uint8)).tobytes(), held
 
     def gives_what(self, function: Any, kernel: BlockKernel, seed: int, hows: Sequence[tuple[int, int]]) -> None:
-        """See that it makes the CPU's `function`'s bytes of data drawn for the kernel, on each of (grid, skew). In f64
-        a card's functions of LIBRARY may differ from the CPU's in the last bits (DESIGN, section 5): what is sent isn't
-        compared then, since a level may be another."""
+        """Check that the kernel gives the same bits as the CPU `function`, for each (grid, skew) in `hows`.
+
+        On a GPU, f64 kernels that use an operation in LIBRARY are compared with a tolerance. Their messages are not
+        compared, because a small difference can change a quantization level.
+        """
         given = drawn(kernel, self.launch, seed)
         message, memory = of_cpu(function, given)
         rough = self.device.where.type == "cuda" and kernel.real == "f64" and of_a_library(kernel)

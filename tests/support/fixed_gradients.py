@@ -25,7 +25,7 @@ SPECS = {
     "lent": "relax weights",
 }
 LOW_RANK = "relax gradients { compress = lowrank(2) }"
-"""Made of products and a decomposition that torch does, in no order of its own."""
+"""A spec whose results may differ between devices, because it uses torch's matrix products and QR decomposition."""
 SHAPES = {"a": (33, 37), "b": (1,), "c": (513,), "d": (40, 33), "e": ()}
 ITERATIONS = 4
 

@@ -20,7 +20,7 @@ from relaxc.protocol.random_numbers import parameter_keys
 Array = NDArray[Any]
 KEY, SHARED = 0x0123456789ABCDEF, 0x0F1E2D3C4B5A6978
 OWN = 0
-"""Which of the messages is the own one, where a kernel asks."""
+"""The index of this worker's own message among the inputs of a kernel."""
 END = 2**63 - 1
 WHOLE = ((0, END),)
 """The range of a run that does all blocks."""

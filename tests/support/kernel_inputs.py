@@ -33,7 +33,7 @@ KINDS = (
     "normal", "zeros", "nan", "inf", "both", "denormal", "normal", "huge", "ties", "constant", "near ties",
 )  # fmt: skip
 EDGES = (0, 1, 511, 512, 513, 1031)
-"""Lengths at which a block of 512 begins and ends, none, one, and a prime."""
+"""Segment lengths for edge cases: 0, 1, the lengths around the block size of 512, and a prime."""
 SPECIAL = ("normal", "nan", "inf", "denormal")
 
 
@@ -71,7 +71,7 @@ def values(kind: str, n: int, real: Any, rng: np.random.Generator) -> Array:
 
 
 Lengths = Sequence[tuple[int, str]]
-"""Of segments, with what kind of numbers each holds."""
+"""The length of each segment and the kind of values in it (see KINDS)."""
 
 
 def rotated(kernel: BlockKernel, seed: int) -> Lengths:

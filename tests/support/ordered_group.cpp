@@ -1,5 +1,7 @@
-// A group with NCCL's rules for tensors of the host, over Gloo: messages only in groups, which one thread carries out one
-// after another; no tags, so messages between two pair up by their order; first used by all. Breaking a rule is an error.
+// A c10d backend that enforces NCCL's rules for CPU tensors, on top of Gloo.
+//
+// The first call must be an all-reduce. Sends and receives must be coalesced into batches, which one thread runs in
+// order. Tags are ignored, so messages between two ranks are matched by their order.
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 #include <torch/csrc/utils/pybind.h>
 

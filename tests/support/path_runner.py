@@ -67,7 +67,7 @@ from relaxc.schedule.control_flow import Control
 
 NOTHING = np.nan
 PATIENCE = 1000
-"""Rounds of all workers in which nobody ends, before they are taken to be stuck."""
+"""The number of passes over all workers, with none of them finishing, that counts as a deadlock."""
 
 
 @dataclass
@@ -85,7 +85,7 @@ class _Store:
     kept: dict[tuple[int, int], dict[int, Array]] = field(default_factory=dict)
     under_way: dict[tuple[int, int], list[Array | None]] = field(default_factory=dict)
     meetings: dict[tuple[int, int], dict[int, Array | Encoded]] = field(default_factory=dict)
-    """What has been put into an exchange that not all have started."""
+    """The inputs, by worker, of each exchange that only some workers have started so far."""
 
 
 class PathRunner:

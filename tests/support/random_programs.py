@@ -229,7 +229,7 @@ class Writer:
         return [*made, After(self.block(), ASYNC, tuple(body), None, most)]
 
     def placed(self, names: dict[str, str]) -> list[Statement]:
-        """In a block or not."""
+        """Return an asynchronous exchange and its `after async`, at the top level or inside `every` or `phase`."""
         how = self.pick("plain", "plain", "every", "phase")
         number = self.block() if how != "plain" else 0
         known = {n: shape for n, shape in names.items() if n in SHAPES or shape == "number"}  # no let of an exchange
@@ -319,7 +319,7 @@ def bodies() -> st.SearchStrategy[Body]:
 def asynchronous_bodies(bounded: bool = False, ready: bool = False) -> st.SearchStrategy[Body]:
     """Bodies with one or two `after async` among other statements.
 
-    The age of `bounded` ones is limited. In `ready` ones workers exchange with any that is ready.
+    With `bounded`, these blocks may have a staleness limit. With `ready`, their mixes use `ready_pairs`.
     """
 
     @st.composite

@@ -42,7 +42,7 @@ class _Worker:
     held: dict[tuple[int, Message], SymbolicMessage] = field(default_factory=dict)
     results: dict[int, SymbolicMessage] = field(default_factory=dict)
     made: set[tuple[bool, int]] = field(default_factory=set)
-    """(as owner, chunk) of what it has encoded: the coordinates of a dither key."""
+    """The (is owner, chunk) pairs that this worker has encoded. A repeated pair would reuse random numbers."""
 
 
 def verify_route(route: Route, feedback: str, kernels: tuple[Kernel, ...], kind: str = "mean") -> None:
@@ -165,10 +165,10 @@ def _move(
 
 
 def _sent(worker: _Worker, message: Message, made_by: int, peer: int) -> SymbolicMessage:
-    """Values are those of a worker's own code, and go to who has told that they are wanted."""
+    """Return the message to send. Check that a worker resends only its own values, and only to a peer that asked."""
     if message.what != "values":
         return worker.held[made_by, message]
-    _require(made_by == worker.rank and message.stage == peer, "values are another's, or for another")
+    _require(made_by == worker.rank and message.stage == peer, "resent values have the wrong sender or receiver")
     _require(
         (peer, Message(worker.rank, message.chunk, "trips")) in worker.held, "values are sent that nobody asked for"
     )
@@ -177,7 +177,7 @@ def _sent(worker: _Worker, message: Message, made_by: int, peer: int) -> Symboli
 
 def _checked(worker: _Worker, run: Run, inputs: list[SymbolicMessage]) -> None:
     assert run.output is not None
-    _require(run.output.stage == run.inputs[0][0], "what has tripped is told of another's code")
+    _require(run.output.stage == run.inputs[0][0], "the result of a decode check names the wrong sender")
     worker.held[worker.rank, run.output] = inputs[0]
 
 

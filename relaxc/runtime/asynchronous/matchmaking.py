@@ -35,8 +35,7 @@ SHORTEST_PAUSE, LONGEST_PAUSE = 0.001, 0.03
 """Seconds between two polls while a request waits. Each poll takes the GIL from the training thread and time from the
 store's host: with four workers that polled every 10 ms it was 5 % of a core."""
 PAUSE_GROWTH = 1.25
-"""Each pause is longer than the one before by this factor, so a match is noticed late by a quarter of its wait at
-most."""
+"""The backoff factor of the polling interval. Polling adds at most about 25 % to the wait for a match."""
 URGENT_PAUSE = 0.005
 """Seconds between two polls while training waits for the result."""
 YIELD_FOR = LONGEST_PAUSE

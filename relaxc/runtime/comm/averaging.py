@@ -120,7 +120,7 @@ def broadcast(tensors: Sequence[torch.Tensor], rank: int, groups: ProcessGroups)
         groups.collective(groups.control.broadcast, raw, rank)
         if groups.rank != rank:
             for tensor, part in zip(batch, torch.split(raw, [p.numel() for p in parts]), strict=True):
-                _set_bytes(tensor, part.clone())  # a part need not start where its dtype may
+                _set_bytes(tensor, part.clone())  # The slice may not be aligned for the tensor's dtype.
 
 
 def broadcast_model(model: nn.Module, groups: ProcessGroups) -> None:

@@ -73,7 +73,8 @@ class FailureReports:
         """The collective function that the user has called, if any."""
         self._store, self._rank, self._workers = store, rank, workers
         self._complete = self._all_complete = False
-        """Whether each rank has sent a report or has ended, as far as this worker knows; as far as all know."""
+        """`_complete` is True once this worker knows that every rank has reported or ended. `_all_complete` is True
+        once all reporting workers know it."""
         self._own: Report | None = None
         self._published: Report | None = None
         self._found_missing: list[int] | None = None

@@ -24,8 +24,8 @@ from relaxc.runtime.exchange.kernel_calls import BoundBucket
 
 LARGEST_EXPONENT = 120
 SAFE = 1e30
-"""If all elements of Q are smaller, the product P Q' is finite, and so were all values of all workers: a NaN or an
-infinity would have reached each element of P and Q that it takes part in."""
+"""The bound on the elements of Q below which the residual needs no check for non-finite values. P Q' can't overflow
+then, and a NaN or infinity on any worker would have propagated to Q."""
 
 
 def start_factors(program: ProgramPlan, memory: BucketState, members: tuple[Parameter, ...], seed: int) -> None:

@@ -103,7 +103,7 @@ class ShardedParameter:
         )
 
     def _complete_sum(self) -> None:
-        """With sequence parallelism the gradient of a replicated parameter is a sum over ranks that is still due."""
+        """Redistribute the gradient to the parameter's placements. Sequence parallelism leaves it as a partial sum."""
         gradient: Any = self.parameter.grad
         placements = self.parameter.placements  # type: ignore[attr-defined]
         if gradient is not None and gradient.placements != placements:

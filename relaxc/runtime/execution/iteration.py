@@ -162,7 +162,7 @@ class Iteration:
         self._hidden[number] = []
 
     def _hide_after(self, number: int, optimizer: torch.optim.Optimizer, closure: Closure) -> Closure:
-        """The optimizer calls the closure, and thus backward(), within its step."""
+        """Wrap `closure` so that gradients are hidden after it runs, because it calls backward() inside the step."""
 
         def run() -> Any:
             self._restore_gradients(number)

@@ -91,7 +91,7 @@ class IterationState:
             if self.reached is not Stage.PRE_STEP_DONE:
                 group.apply_arrivals()
             group.freeze_hyperparameters()
-        if self.reached is not Stage.PRE_STEP_DONE:  # it is if a step that raised an exception is tried again
+        if self.reached is not Stage.PRE_STEP_DONE:  # A step that is retried has already run this stage.
             if self._sent_weights_at_start():
                 self._refuse_changed("change them in a hook on optimizer.step() that is registered before attach")
             self._run("pre_step", Stage.PRE_STEP_DONE)
@@ -184,7 +184,7 @@ class IterationState:
         return [weight._version for weight in self._weights]  # noqa: SLF001 - there is no public name
 
     def count_backward(self) -> None:
-        """Later backward passes of an iteration accumulate gradients, which must be of the same weights."""
+        """Count a backward pass. Raise RX0620 if the weights changed since the previous one of this iteration."""
         versions = self._current_versions()
         if self.backwards and versions != self._backward_versions:
             raise ExchangeError(

@@ -47,8 +47,11 @@ class ForwardChecks:
             )
 
     def _refuse_replaced(self) -> None:
-        """Other tensors may stand in the place of parameters, whose gradients arrive at the parameters all the same:
-        torch.func.functional_call puts computed tensors there for one forward, and FSDP gathered parameters."""
+        """Raise ModelError if a parameter or module was replaced or sharded after attach.
+
+        Temporary replacements by torch.func.functional_call and FSDP are allowed, because their gradients still reach
+        the original parameters.
+        """
         for owner, name, original, path in self._places:
             current = owner.get(name)
             if current is original or (current is not None and not isinstance(current, nn.Module | nn.Parameter)):
@@ -166,7 +169,10 @@ class StepChecks:
         self._group_sizes = _group_sizes(optimizer)
 
     def _refuse_unexchanged(self, optimizer: torch.optim.Optimizer) -> None:
-        """Gradients that are zero, as zero_grad(set_to_none=False) leaves them, were not exchanged and needn't be."""
+        """Raise ExchangeError (RX0613) if the step would use gradients that were not exchanged.
+
+        All-zero gradients are allowed, because zero_grad(set_to_none=False) leaves them behind.
+        """
         if self._alone or self._engine.iterations != self._iterations:
             return
         sources = (self._sources[id(p)] for p in _parameters(optimizer) if id(p) in self._sources)

@@ -138,7 +138,7 @@ class ProgramRuntime:
     # --- gradients
 
     def _exchange_gradients(self, state: IterationState) -> None:
-        """Programs see gradients without the loss scale, since their states live longer than a scale."""
+        """Run the backward stage on unscaled gradients, because program states must not depend on the loss scale."""
         if not state.has_work("backward"):
             return
         if state.reached is not Stage.STARTED:
@@ -168,14 +168,17 @@ class ProgramRuntime:
             state.skip()
 
     def _was_skipped(self) -> bool:
-        """A GradScaler that skips a step lowers its scale. Gradients don't tell: they may be zero for other reasons."""
+        """Return whether the GradScaler skipped the step, which is the case if it has lowered the loss scale."""
         return self._scaler is not None and self._loss_scale() < self._scale
 
     def _loss_scale(self) -> float:
         return float(self._scaler.get_scale()) if self._scaler is not None else 1.0
 
     def _refuse_dropped_gradients(self, state: IterationState) -> None:
-        """With several optimizers, one may drop gradients that belong to another."""
+        """Raise ExchangeError (RX0621) if the gradients were set to None after backward() without a step.
+
+        The check is off with a GradScaler or if several optimizers have programs, where this is normal.
+        """
         alone = len(self.iteration_states) == 1 and self._scaler is None
         if alone and state.backwards and all(source.grad is None for source in state.sources):
             raise ExchangeError(

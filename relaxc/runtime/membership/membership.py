@@ -55,9 +55,9 @@ class Membership:
         self._member = Member(name or f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '0')}", own_process())
         self._current = CurrentView(View(0))
         self._view_store: ViewStore | None = None
-        """torch keeps only the C++ part of the object, which can't work alone."""
+        """Keeps the Python store alive. torch holds only its C++ base object, which calls the Python methods."""
         self._check_min_workers()
-        of_thread = RunStore(store.clone(), self.timeout.total_seconds())  # a call would wait for one of another thread
+        of_thread = RunStore(store.clone(), self.timeout.total_seconds())  # Calls on one connection block each other.
         self._watcher = Watcher(of_thread, self._member, silent, lambda: self.iteration)
         self._watcher.start()
 

@@ -85,7 +85,7 @@ class Tally:
         return [id for id in self.processes if id not in done]
 
     def add(self, record: Record) -> None:
-        """Processes that were lost have no say until they join again."""
+        """Apply a record. `Report` and `Lost` records from a lost process are ignored until it joins again."""
         match record:
             case Ready(member):
                 self.ready.add(member)

@@ -1,4 +1,4 @@
-"""The TCPStore as the membership uses it: calls that end, a log for each view, and the keys of the process groups."""
+"""Wraps the TCPStore for a membership: adds timeouts, a log for each view, and a store for the process groups."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class RunStore:
         return bool(within(self._timeout, self.store.check, [f"ended/{view}"]))
 
     def last_view(self) -> View:
-        """A view that has begun. Later ones may have, too."""
+        """Return the last published view, or view 0 if there is none. A newer view may already have begun."""
         text = self.get("view")
         return msgspec.json.decode(text, type=View) if text else View(0)
 

@@ -132,7 +132,10 @@ def _raise_refusals(answers: Sequence[Mapping[str, Any]]) -> None:
 
 
 def _compare_facts(all_facts: Sequence[Facts], specs: Sequence[str]) -> None:
-    """Equal plans may have been compiled from files of different names, so `specs` only stand in the message."""
+    """Raise ExchangeError (RX0601) for the first fact in which a worker differs from rank 0.
+
+    `specs` is used only in the error message, because equal plans may come from files with different names.
+    """
     first = all_facts[0]
     for what in first:
         for rank, facts in enumerate(all_facts):

@@ -118,7 +118,11 @@ def _encoded_piece(
 def _segments(
     context: AttachContext, action: Action, kernel: KernelPlan, owner: bool, sums: Mapping[Range, Any]
 ) -> list[Any]:
-    """The engine finds value and residual in its current iteration. A sum is in a message, whose memory is fixed."""
+    """Return the runtime's Segment for each range of `action`.
+
+    The engine looks up the `value` and `residual` operands in each iteration. The `sum` operand is bound here, because
+    it points into a message buffer, whose address is fixed.
+    """
     runtime, sources = context.runtime, {"value": "value", "residual": "owner" if owner else "residual"}
     operands = {name: runtime.Operand(sources[name]) for name in kernel.operands if name in sources}
     return [

@@ -58,7 +58,7 @@ def prepare(context: AttachContext, rank: int, workers: int) -> list[str]:
     context.program_schedule = schedule_programs(manifest, context.parameters, context.schedule, context.optimizers)
     mixing = mixing_warnings(manifest, workers)
     check_memory(context)
-    # A name may be misspelt. By shape, a body often governs nothing, such as one for biases in a model without biases.
+    # Warn only about selectors with a name, which may be misspelled. It is normal for a shape to match no parameter.
     idle = [body for body in unused_bodies(manifest, context.schedule.bodies) if '"' in body.statement]
     return [
         *(f"`{body.statement}` governs no parameter of this model" for body in idle),

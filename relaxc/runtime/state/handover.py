@@ -86,8 +86,10 @@ class Handover:
             set_settings(context, latest)
 
     def _restart_mixes(self) -> None:
-        """Some programs that mix with neighbours have states that fit these neighbours only, such as their last
-        weights. These states begin anew, which needs equal weights: all workers go on from the average."""
+        """Reset the program states that depend on the old neighbours, such as copies of their weights.
+
+        The affected weights are averaged first, because the initial states assume equal weights on all workers.
+        """
         context = self._context
         bodies = [context.manifest.bodies[body] for body in context.schedule.bodies]
         parameters = zip(context.parameters.parameters, context.parameters.tensors, bodies, strict=True)
