@@ -1,7 +1,8 @@
 """Measures what an attached plan costs if it relaxes nothing, relative to DistributedDataParallel.
 
 2 and 4 processes on loopback train a model of 108 tensors and 20.3 MB, in turn with `relax gradients {}` and with
-DistributedDataParallel(gradient_as_bucket_view=True). The figure is the median of the ratios of neighbouring steps.
+DistributedDataParallel, both with and without gradient_as_bucket_view. A figure is the median of the ratios of
+neighbouring steps.
 """
 
 import copy
@@ -43,14 +44,14 @@ def stepper(forward: Callable[[Tensor], Tensor], optimizer: torch.optim.Optimize
     return step
 
 
-def parallel(module: nn.Module, x: Tensor) -> Step:
+def parallel(module: nn.Module, x: Tensor, as_view: bool) -> Step:
     optimizer = torch.optim.SGD(module.parameters(), lr=1e-3)
-    return stepper(DistributedDataParallel(module, gradient_as_bucket_view=True), optimizer, x)
+    return stepper(DistributedDataParallel(module, gradient_as_bucket_view=as_view), optimizer, x)
 
 
-def attached(module: nn.Module, x: Tensor) -> Step:
+def attached(module: nn.Module, x: Tensor, as_view: bool) -> Step:
     optimizer = torch.optim.SGD(module.parameters(), lr=1e-3)
-    relaxc.compile(SPEC).attach(module, optimizer)
+    relaxc.compile(SPEC).attach(module, optimizer, gradient_as_bucket_view=as_view)
     return stepper(module, optimizer, x)
 
 
@@ -63,10 +64,10 @@ def timed(step: Step) -> float:
     return time.perf_counter() - start
 
 
-def ratios() -> list[float]:
+def ratios(as_view: bool) -> list[float]:
     x = torch.randn(BATCH, WIDTH, generator=torch.Generator().manual_seed(dist.get_rank()))
     module = model()
-    baseline, ours = parallel(copy.deepcopy(module), x), attached(module, x)
+    baseline, ours = parallel(copy.deepcopy(module), x, as_view), attached(module, x, as_view)
     results = []
     for pair in range(PAIRS + WARM_UP):
         if pair % 2:  # each goes first equally often, since the first one changes what is in the caches
@@ -80,20 +81,23 @@ def ratios() -> list[float]:
 def worker() -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", timeout=TIMEOUT)
-    median = statistics.median(ratios())
+    medians = {"bucket views": statistics.median(ratios(True)), "own gradients": statistics.median(ratios(False))}
     if dist.get_rank() == 0:
-        print(json.dumps({"ratio": median}), flush=True)
+        print(json.dumps(medians), flush=True)
     dist.destroy_process_group()
 
 
-def with_workers(count: int) -> Figure:
+def with_workers(count: int) -> list[Figure]:
     with loopback_hosts(count) as hosts:
-        ratio = run_workers(hosts, __file__, [])["ratio"]
-    return Figure(f"step time / DDP, {count} workers", TARGET, ratio, at_most=True)
+        medians = run_workers(hosts, __file__, [])
+    return [
+        Figure(f"step time / DDP, {count} workers, {way}", TARGET, ratio, at_most=True)
+        for way, ratio in medians.items()
+    ]
 
 
 def figures() -> list[Figure]:
-    return [with_workers(count) for count in (2, 4)]
+    return [*with_workers(2), *with_workers(4)]
 
 
 if __name__ == "__main__":

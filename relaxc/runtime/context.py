@@ -69,6 +69,7 @@ class AttachContext:
     """None if the run ends when a worker fails."""
     shared: tuple[Any, ...] = ()
     """With a membership, the user's objects that are the same on all workers, such as a learning-rate scheduler."""
+    gradient_as_bucket_view: bool = False
     progress: Progress = field(default_factory=Progress)
     pre_iteration_hook: Callable[[], None] | None = None
     """Called before each iteration, while this worker sends its state to another one."""

@@ -50,7 +50,7 @@ class Plan:
         self, model: nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], *,
         group: dist.ProcessGroup | DeviceMesh | None = None, scaler: Any = None,
         timeout: timedelta | float | None = None, check_every: int = 0, membership: Membership | None = None,
-        state: Sequence[Any] = (),
+        state: Sequence[Any] = (), gradient_as_bucket_view: bool = False,
     ) -> AttachedPlan:  # fmt: skip
         """Exchange gradients and weights of `model` as the plan says, from the next iteration on.
 
@@ -71,6 +71,8 @@ class Plan:
             membership: The result of `relaxc.membership()`, for a run that goes on when workers fail.
             state: With a membership, the objects with `state_dict()` and `load_state_dict()` that are the same on all
                 workers, such as a learning-rate scheduler.
+            gradient_as_bucket_view: Let `.grad` be a view of its bucket, as in DistributedDataParallel. This saves
+                memory and a copy for gradients without a codec or a delay, if `.grad` is None before backward().
 
         Raises:
             ModelError: (RX04) The plan can't serve this model.
@@ -84,7 +86,7 @@ class Plan:
         runtime = self._load_runtime()  # the build may take minutes, in which no other worker should wait
         context = AttachContext(
             self.manifest, self.folder, self.library, runtime, model, optimizers, scaler, check_every, group, timeout,
-            membership, tuple(state),
+            membership, tuple(state), gradient_as_bucket_view,
         )  # fmt: skip
         messages = join_run(context) if membership is not None else _join_group(context)
         for message in messages if context.groups.rank == 0 else ():

@@ -285,7 +285,8 @@ void define_sources(py::module_& module) {
           [](GradientSource& source, std::optional<at::Tensor> grad) { source.set_grad(std::move(grad).value_or(at::Tensor())); })
       .def_property_readonly("shape", [](const GradientSource& source) { return source.shape().vec(); })
       .def_property_readonly("offset", &GradientSource::offset);
-  py::class_<AutogradSource, GradientSource, std::shared_ptr<AutogradSource>>(module, "AutogradSource").def(py::init<at::Tensor>());
+  py::class_<AutogradSource, GradientSource, std::shared_ptr<AutogradSource>>(module, "AutogradSource")
+      .def(py::init<at::Tensor, bool>(), py::arg("parameter"), py::arg("grad_as_bucket_view") = false);
   py::class_<ShardedSource, GradientSource, std::shared_ptr<ShardedSource>>(module, "ShardedSource").def(py::init<py::object>());
 }
 

@@ -23,7 +23,7 @@ class ShardedSource final : public GradientSource {
   void set_grad(at::Tensor grad) override;
   at::IntArrayRef shape() const override { return parameter_.sizes(); }
   int64_t offset() const override { return offset_; }
-  bool frees_replaced_grad() const override { return true; }  // FSDP makes new gradients in each backward
+  bool grad_as_bucket_view() const override { return true; }  // a sharded model has little memory to spare
 
   // FSDP calls `on_ready` itself, so compiled autograd is no obstacle, and `on_compiled` is never called.
   void connect(std::function<void()> on_ready, std::function<void()> on_compiled) override;

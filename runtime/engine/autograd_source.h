@@ -12,7 +12,8 @@ namespace relaxc {
 
 class AutogradSource final : public GradientSource {
  public:
-  explicit AutogradSource(at::Tensor parameter) : parameter_(std::move(parameter)) {}
+  AutogradSource(at::Tensor parameter, bool grad_as_bucket_view)
+      : parameter_(std::move(parameter)), grad_as_bucket_view_(grad_as_bucket_view) {}
 
   const at::Tensor& parameter() const override { return parameter_; }
   const at::Tensor& local() const override { return parameter_; }
@@ -20,7 +21,7 @@ class AutogradSource final : public GradientSource {
   void set_grad(at::Tensor grad) override { parameter_.mutable_grad() = std::move(grad); }
   at::IntArrayRef shape() const override { return parameter_.sizes(); }
   int64_t offset() const override { return 0; }
-  bool frees_replaced_grad() const override { return false; }  // `.grad` stays the tensor that the user has
+  bool grad_as_bucket_view() const override { return grad_as_bucket_view_; }
 
   void connect(std::function<void()> on_ready, std::function<void()> on_compiled) override;
   void disconnect() override;
@@ -28,6 +29,7 @@ class AutogradSource final : public GradientSource {
 
  private:
   at::Tensor parameter_;
+  bool grad_as_bucket_view_;
   // The type of the pointer depends on the version of torch.
   decltype(torch::autograd::impl::grad_accumulator(at::Tensor())) accumulator_;
   uintptr_t hook_ = 0;

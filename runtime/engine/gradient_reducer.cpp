@@ -141,7 +141,7 @@ void GradientReducer::rescale_residuals() {
   scale_ = scale;
 }
 
-// A sharded model has little memory to spare, so `.grad` and the bucket share theirs. A bucket whose gradients the loop still
+// Prepares the buckets of parameters whose `.grad` may become a view of its bucket. A bucket whose gradients the loop still
 // holds gets new memory. If there were gradients before this backward, as with zero_grad(set_to_none=False), results are copied
 // into them as usual. `first` is the parameter whose gradient has begun this backward.
 void GradientReducer::prepare_shared_buckets(int first) {
@@ -150,7 +150,7 @@ void GradientReducer::prepare_shared_buckets(int first) {
   for (size_t i = 0; i < parameters_.size(); ++i)
     if (static_cast<int>(i) != first && parameters_[i].source->parameter().grad().defined()) shares_buckets_ = false;
   for (Bucket& bucket : buckets_) {
-    if (bucket.flat.size() != 1 || !parameters_[bucket.parameters.front()].source->frees_replaced_grad()) continue;
+    if (bucket.flat.size() != 1 || !parameters_[bucket.parameters.front()].source->grad_as_bucket_view()) continue;
     at::Tensor& flat = bucket.flat.front();
     if (flat.storage().use_count() <= 1 + bucket.parameters.size()) continue;
     flat.set_(at::empty_like(flat));  // all users of the bucket share this tensor
@@ -180,7 +180,7 @@ void GradientReducer::copy_to_bucket(int index) {
     exchanged.copy_(grad.detach());
   else
     at::mul_out(exchanged, grad.detach(), at::native::wrapped_scalar_tensor(1.0 / worker_.workers));
-  if (shares_buckets_ && bucket.delay == 0 && parameter.source->frees_replaced_grad())
+  if (shares_buckets_ && bucket.delay == 0 && parameter.source->grad_as_bucket_view())
     parameter.source->set_grad(exchanged.detach());
 }
 
@@ -275,6 +275,9 @@ void GradientReducer::finalize_backward() {
       else
         hide_gradients(buckets_[b]);
     }
+    const auto end = buckets_.begin() + std::max(current_->usage_bucket(), 0);
+    if (std::any_of(buckets_.begin(), end, [](const Bucket& bucket) { return bucket.delay == 0; }))
+      wait_complete(*current_, current_->usage_bucket());
   });
   if (!complete)
     for (const Bucket& bucket : buckets_) hide_gradients(bucket);
@@ -285,8 +288,11 @@ void GradientReducer::finalize_backward() {
 
 void GradientReducer::finalize_bucket(int bucket, const ScaledWork& due) {
   wait_complete(*due.work, bucket);
-  wait_complete(*due.work, due.work->usage_bucket());
-  for (int p : buckets_[bucket].parameters) {
+  // The flags of used parameters arrive last. A bucket that doesn't need them is copied while later buckets are in flight.
+  const auto& members = buckets_[bucket].parameters;
+  if (buckets_[bucket].delay > 0 || std::any_of(members.begin(), members.end(), [&](int p) { return due.work->unused[p]; }))
+    wait_complete(*due.work, due.work->usage_bucket());
+  for (int p : members) {
     if (buckets_[bucket].delay > 0)
       finalize_delayed(p, due);
     else if (!due.work->unused[p] || due.work->used_parameters.const_data_ptr<uint8_t>()[p])
@@ -294,7 +300,7 @@ void GradientReducer::finalize_bucket(int bucket, const ScaledWork& due) {
   }
 }
 
-// `.grad` is the user's tensor. Only that of a sharded parameter may share memory with a bucket.
+// Writes the result into the user's `.grad`, unless that is a view of the bucket.
 void GradientReducer::copy_to_grad(GradientSource& source, const at::Tensor& result) {
   at::Tensor grad = source.grad();
   if (!grad.defined())

@@ -126,7 +126,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   double scale_ = 1;
   std::shared_ptr<GradientWork> current_;  // of the backward that runs
   std::weak_ptr<Backward> backward_;
-  bool shares_buckets_ = false;  // in this backward `.grad` of sharded parameters gets the memory of their bucket
+  bool shares_buckets_ = false;  // whether `.grad` may become a view of its bucket in this backward
   std::deque<ScaledWork> in_flight_;       // the last exchanges, as many as the longest delay; newest last
   size_t longest_delay_ = 0;
   std::vector<int> pending_parameters_;

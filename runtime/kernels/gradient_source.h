@@ -23,8 +23,8 @@ class GradientSource {
   // The shape of the whole parameter, and the position of the first local element in it.
   virtual at::IntArrayRef shape() const = 0;
   virtual int64_t offset() const = 0;
-  // Whether set_grad() frees the memory of the gradient that it replaces, so that a bucket's own memory can take its place.
-  virtual bool frees_replaced_grad() const = 0;
+  // Whether `.grad` may be replaced by a view of its bucket, which saves memory and a copy.
+  virtual bool grad_as_bucket_view() const = 0;
 
   // Calls `on_ready` in each backward pass as soon as the gradient is complete. Compiled autograd can't run it, and calls
   // `on_compiled` instead, which throws.

@@ -102,5 +102,5 @@ def _source(context: AttachContext, parameter: nn.Parameter) -> GradientSource:
     if is_sharded(parameter):
         source = context.runtime.ShardedSource(ShardedParameter(parameter))
     else:
-        source = context.runtime.AutogradSource(parameter)
+        source = context.runtime.AutogradSource(parameter, context.gradient_as_bucket_view)
     return source
