@@ -237,7 +237,10 @@ class AttachedPlan:
 
     @property
     def iterations(self) -> int:
-        """How many iterations the run has finished. With a membership, those before this worker joined count, too."""
+        """The number of finished iterations, each of which ends with a step of the last optimizer.
+
+        The count starts at attach. With a membership, iterations from before this worker joined count, too.
+        """
         return self._context.progress.iterations
 
     def every(self, period: int) -> bool:

@@ -144,3 +144,21 @@ def kernels_counted(rank: int, workers: int, spec: str) -> None:
 @pytest.mark.parametrize("spec", ["choco", "bytegrad", "dpsgd"])
 def test_time_in_kernels_is_counted_on_all_threads(pool: Pool, spec: str) -> None:
     pool.run(kernels_counted, 2, spec)
+
+
+def evaluated_iterations(rank: int, workers: int, spec: str) -> list[int]:
+    model = loops.mlp()
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan(spec).attach(model, optimizer, timeout=30)
+    evaluated = []
+    for t in range(7):
+        loops.step(model, optimizer, rank, t)
+        if relaxed.every(3):
+            evaluated.append(relaxed.iterations)
+    relaxed.detach()
+    return evaluated
+
+
+@pytest.mark.parametrize("spec", [loops.EXACT, "dpsgd"])
+def test_iterations_are_counted_without_a_membership(pool: Pool, spec: str) -> None:
+    assert pool.run(evaluated_iterations, 2, spec) == [[3, 6]] * 2

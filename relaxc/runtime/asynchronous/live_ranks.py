@@ -97,18 +97,15 @@ class LiveRanks:
 
     # --- dead ranks
 
-    def poll(self) -> bool:
-        """Whether a rank has died since the last call. Updates `dead`. Reads the store every POLL_INTERVAL
-        seconds at most."""
+    def poll(self) -> None:
+        """Update `dead` from the store, at most every POLL_INTERVAL seconds."""
         now = time.monotonic()
         if now - self._last_poll < POLL_INTERVAL:
-            return False
+            return
         self._last_poll = now
-        if (changes := self._store.add("changes", 0)) == self._changes:
-            return False
-        self._changes = changes
-        self.dead |= {r for r in self.alive if self.is_marked_dead(r)}
-        return True
+        if (changes := self._store.add("changes", 0)) != self._changes:
+            self._changes = changes
+            self.dead |= {r for r in self.alive if self.is_marked_dead(r)}
 
     def is_marked_dead(self, rank: int) -> bool:
         return bool(self._store.check([f"dead/{rank}"]))

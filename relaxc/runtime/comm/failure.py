@@ -273,10 +273,10 @@ class FailureMonitor:
             cause = f"; missing: rank {_list(missing)}"
         elif idle:
             cause = f"; rank {_list(idle)} is alive but does not take part in the exchange"
-        elif different := _different_iterations(reports):
-            cause = f"; {different}"
         elif self._rank in self._reports.missing:
             cause = "; the other workers waited for this one until the timeout and gave up"
+        elif different := _different_iterations(reports):
+            cause = f"; {different}"
         else:
             cause = f"{_connection(shown)}, though all workers are alive"
         return f"{failed}{cause} ({short(shown.error)})"
