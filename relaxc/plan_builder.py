@@ -20,7 +20,6 @@ from relaxc.build.progress import Report, on_stderr
 from relaxc.build.targets import Targets
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.check.rewrite import with_settings
-from relaxc.compiler.codegen.plan import Sources, emit
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.ir.verifier import verify
 from relaxc.compiler.spec.spec import AUTO_CONNECTIONS, Spec
@@ -28,9 +27,9 @@ from relaxc.errors import BuildError, ModelError
 from relaxc.manifest import Manifest, encode
 from relaxc.pipeline import to_checked, to_paths
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.gradients import govern
 
 if TYPE_CHECKING:
+    from relaxc.compiler.codegen.plan import Sources
     from relaxc.planner.cost.network import Network
     from relaxc.planner.profile.profile import Profile
 
@@ -89,6 +88,10 @@ def _write_plan(
     checked: CheckedProgram, text: str, name: str, parameters: Sequence[Parameter] | None, report: Report | None,
     targets: Targets, folder: Path, profile: Profile | None, cluster: tuple[Network, int] | None,
 ) -> None:  # fmt: skip
+    # These imports take longer than finding a plan in the cache.
+    from relaxc.compiler.codegen.plan import emit
+    from relaxc.schedule.gradients import govern
+
     program = verify(checked.program)
     connections = _connections(checked.spec, None if cluster is None else cluster[0])
     sources = emit(program, to_paths(program), checked.facts, name, parameters, connections)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 from relaxc import resources
@@ -13,10 +14,12 @@ from relaxc.version import __version__
 SUFFIXES = (".py", ".j2", ".h", ".relax", ".lark")
 
 
+@cache
 def fingerprint() -> str:
     """A hash of the version and of the paths, sizes and times of all source files.
 
-    The version alone is not enough: the files of a checkout change without it.
+    The version alone is not enough: the files of a checkout change without it. The hash is computed once, since a
+    process goes on with the modules that it has loaded.
     """
     folders = [resources.PACKAGE, *(resources.folder(name) for name in resources.FOLDERS)]
     return key_of([__version__, *(line for folder in folders for line in _describe_files(folder))])

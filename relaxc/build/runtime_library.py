@@ -65,6 +65,8 @@ def carried_name(identity: str) -> str:
 
 def carried_runtime(folder: Path) -> Path | None:
     """The runtime library in a plan's folder, or None if it has none for this torch."""
+    if not any(folder.glob(carried_name("*"))):
+        return None  # computing the identity would read all sources of the runtime
     path = folder / carried_name(runtime_identity())
     return path if path.is_file() else None
 

@@ -22,7 +22,7 @@ from relaxc.compiler.ir.program import (
 from relaxc.compiler.ir.shapes import Shape, type_of
 from relaxc.compiler.syntax.collector import Report
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE
-from relaxc.protocol.topology.spectrum import never_a_tree
+from relaxc.protocol.topology.spectrum import TREES, never_a_tree
 
 NOT_BUILT = "in the language, but not in this version"
 SEND_IT = "send it by mean, sum, mix or push, or compute with the value itself"
@@ -129,4 +129,4 @@ def check_relays(typed: TypedBody, report: Report) -> None:
         elif (reason := never_a_tree(e.topology)) is not None:
             report.error("RX0365", f"a relay needs a tree, and {reason}", span_of(e),
                          "a value would come back and be counted twice",
-                         'use chain, star, or edges("file") with one path between any two workers')  # fmt: skip
+                         f'use {", ".join(TREES)}, or edges("file") with one path between any two workers')  # fmt: skip

@@ -7,7 +7,7 @@ gradients and changes of weights roughly are. All workers get the same result, b
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import cache, lru_cache
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
@@ -58,6 +58,7 @@ def _kept_share(codec: Codec, value: NDArray[Any]) -> float:
     return 1 - float((error.astype(float) ** 2).sum() / (value.astype(float) ** 2).sum())
 
 
+@cache
 def _sample() -> NDArray[Any]:
     """The quantiles of the normal distribution in random order."""
     from statistics import NormalDist
