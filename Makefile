@@ -8,7 +8,7 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/pip --disable-pip-version-check --quiet
 INSTALLED := pyproject.toml constraints.txt
-PYTEST_ARGS ?= -n 3 --dist loadfile --no-loadscope-reorder --durations=30  # for 2 cores: many tests wait. The slowest folders are first
+PYTEST_ARGS ?= -n 4 --dist loadfile --no-loadscope-reorder --durations=30  # for 2 cores: many tests wait. The slowest folders are first
 
 .PHONY: demo check test test-all runtime set-up bench bench-convergence gpu-check lint docs clean
 .DELETE_ON_ERROR:

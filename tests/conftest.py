@@ -21,7 +21,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Before test modules are imported, since they choose their cases then."""
+    """Set the environment, before test modules choose their cases and before other processes start."""
+    paths = [str(config.rootpath), str(config.rootpath / "tests" / "support")]  # the latter has sitecustomize.py
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # several test files run at the same time on few cores
     if config.getoption("--all"):
         os.environ[cases.VARIABLE] = "1"
 

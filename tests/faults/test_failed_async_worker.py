@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from worker_processes import Worker, WorkerProcesses
 
-TIMEOUT, SECONDS, AT = 5, 12, 1.5
+TIMEOUT, SECONDS, AT = 5, 10, 1
 Scenarios = dict[str, list[Worker]]
 SCENARIOS: dict[str, dict[str, Any]] = {
     "ready, die": {"spec": "ready", "ranks": {3: {"act": "die"}}},
@@ -25,20 +25,9 @@ SCENARIOS: dict[str, dict[str, Any]] = {
 
 @pytest.fixture(scope="module")
 def scenarios(processes: WorkerProcesses) -> Scenarios:
-    """Start a few scenarios at a time."""
+    """All scenarios start together, since they mostly wait."""
     given = {"timeout": TIMEOUT, "seconds": SECONDS, "at": AT, "brisk": True, "store": "tcp"}
-    made: Scenarios = {}
-    names = list(SCENARIOS)
-    for first in range(0, len(names), 3):
-        begun = {name: processes.start("wander", 4, **given, **SCENARIOS[name]) for name in names[first : first + 3]}
-        made |= begun
-        for name, workers in begun.items():
-            processes.wait(rest(workers, _lost(name)), 60)
-    return made
-
-
-def _lost(name: str) -> int:
-    return int(next(iter(SCENARIOS[name]["ranks"])))
+    return {name: processes.start("wander", 4, **given, **job) for name, job in SCENARIOS.items()}
 
 
 def rest(workers: list[Worker], lost: int) -> list[Worker]:

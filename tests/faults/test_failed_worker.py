@@ -7,6 +7,7 @@ import signal
 from typing import Any
 
 import pytest
+from cases import pairs
 from worker_processes import Worker, WorkerProcesses
 
 TIMEOUT, REPORT_TIMEOUT, SLACK = 3, 3, 6
@@ -14,10 +15,9 @@ TIMEOUT, REPORT_TIMEOUT, SLACK = 3, 3, 6
 seconds."""
 LOST = {
     f"{act}-{spec}-{workers}": (act, spec, workers)
-    for act, spec, workers in [
-        *((act, spec, 4) for act in ("die", "stop") for spec in ("none", "all", "ring", "late")),
-        *((act, spec, 2) for act in ("die", "stop") for spec in ("none", "all")),
-    ]
+    for spec, workers, act in pairs(
+        [("none", 4), ("all", 4), ("ring", 4), ("late", 4), ("all", 2), ("none", 2)], ["die", "stop"]
+    )
 }
 Scenarios = dict[str, list[Worker]]
 

@@ -8,6 +8,8 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -32,41 +34,43 @@ def start(what: str, folder: Path, *options: str) -> subprocess.Popen[str]:
     )  # fmt: skip
 
 
-@pytest.fixture(scope="module")
-def runs(tmp_path_factory):
-    folders = {what: tmp_path_factory.mktemp(what) for what in ("die", "wait")}
-    started = {
-        "die": start("die", folders["die"], "--max-restarts=1"),
-        "wait": start("wait", folders["wait"]),
-    }
-    yield started, folders
-    for process in started.values():
-        if process.poll() is None:
-            os.killpg(process.pid, signal.SIGKILL)
-        process.communicate()
+@contextmanager
+def running(what: str, folder: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
+    with start(what, folder, *options) as process:
+        try:
+            yield process
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
 
 
-def test_control_c_leaves_no_process(runs) -> None:
-    process, folder = runs[0]["wait"], runs[1]["wait"]
+def interrupt(process: subprocess.Popen[str], folder: Path) -> str:
+    """Send Ctrl-C as soon as a worker waits. Return the standard error of torchrun."""
     end = time.monotonic() + patience(60)
     while not (folder / "waiting").exists():
         assert time.monotonic() < end and process.poll() is None
         time.sleep(0.1)
     time.sleep(1)
     os.killpg(process.pid, signal.SIGINT)  # as a terminal does
-    _, said = process.communicate(timeout=patience(30))
+    return process.communicate(timeout=patience(30))[1]
+
+
+def test_control_c_leaves_no_process(tmp_path: Path) -> None:
+    with running("wait", tmp_path) as process:
+        said = interrupt(process, tmp_path)
     assert "terminate called" not in said
-    pids = [int(path.read_text()) for path in folder.glob("attached.*")]
+    pids = [int(path.read_text()) for path in tmp_path.glob("attached.*")]
     assert len(pids) == 2
     assert not [pid for pid in pids if Path(f"/proc/{pid}").exists()]
 
 
-def test_the_second_attempt_trains(runs) -> None:
-    process, folder = runs[0]["die"], runs[1]["die"]
-    _, said = process.communicate(timeout=patience(90))
+@pytest.mark.slow  # test_process_end.py attaches repeatedly on one store, too
+def test_the_second_attempt_trains(tmp_path: Path) -> None:
+    with running("die", tmp_path, "--max-restarts=1") as process:
+        _, said = process.communicate(timeout=patience(90))
     assert process.returncode == 0, said
     assert "terminate called" not in said
-    assert sorted(p.name for p in folder.glob("done.*")) == ["done.1.0", "done.1.1"]
-    results = [json.loads((folder / f"done.1.{rank}").read_text()) for rank in (0, 1)]
+    assert sorted(p.name for p in tmp_path.glob("done.*")) == ["done.1.0", "done.1.1"]
+    results = [json.loads((tmp_path / f"done.1.{rank}").read_text()) for rank in (0, 1)]
     assert results[0] == results[1]
     assert results[0]["iterations"] == 8

@@ -127,7 +127,7 @@ CASES += [
     ),
 ]
 CASES = [
-    *one_in(3, CASES),
+    *one_in(5, CASES),
     *((codec, KEPT, DTYPES[n % 4]) for n, codec in enumerate(LIBRARY)),
     *((codec, GATHER if codec.selects else KERNELS[2], DTYPES[(n + 1) % 4]) for n, codec in enumerate(LIBRARY)),
 ]

@@ -23,10 +23,13 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from cases import all_cases
 from pool import Pool
 from ports import free_port
+from torchrun import GPT2, torchrun
 
 from relaxc import pipeline
+from relaxc.cli.main import status
 from relaxc.compiler.check.knobs import KNOBS
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import FUNCTIONS, Where, arity
@@ -38,6 +41,8 @@ from relaxc.protocol.topology.registry import TOPOLOGIES
 ROOT = Path(__file__).resolve().parents[2]
 LANGUAGE = ROOT / "docs" / "reference" / "language.md"
 PAGES = [ROOT / "README.md", *sorted(path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "generated")]
+TUTORIAL_RUN = "torchrun --nproc-per-node 4 train.py 20\n"
+"""`make test` runs this block with fewer workers and steps."""
 BLOCK = re.compile(
     r"^(?:<!-- (?P<note>[^\n]*) -->\n)?```(?P<language>\w+)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL
 )
@@ -77,8 +82,9 @@ def save(block: Block, path: Path) -> None:
 
 def run(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
     environment = {
-        **os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": f"{ROOT}:{folder}",
-        "OMP_NUM_THREADS": "1", "PET_MASTER_PORT": str(free_port()),
+        **os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PYTHONPATH": f"{folder}:{os.environ['PYTHONPATH']}",
+        "PET_MASTER_PORT": str(free_port()),
     }  # fmt: skip
     command = command.replace("MASTER_PORT=29501", f"MASTER_PORT={free_port()}")  # another test may use it
     command = command.replace("--nproc-per-node 4", "--nproc-per-node 2")  # takes half of the time
@@ -113,17 +119,20 @@ def run_fragments(rank: int, _workers: int, fragments: list[str], folder: str) -
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, request: pytest.FixtureRequest) -> None:
+def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, capsys: pytest.CaptureFixture[str]) -> None:
     fragments = []
     for number, block in enumerate(blocks(page)):
-        if block.note == "slow" and not request.config.getoption("all", default=False):
+        if block.note == "slow" and not all_cases():
             continue
         if block.file is not None:
             save(block, tmp_path / block.file)
         if block.language == "relax":
             name = block.file or f"block{number}.relax"
             (tmp_path / name).write_text(block.text)
-            assert not run(f"relaxc check {name}", tmp_path).stderr
+            assert (status(["check", str(tmp_path / name)]), capsys.readouterr().err) == (0, "")
+        elif block.text == TUTORIAL_RUN and not all_cases():
+            with chdir(tmp_path):
+                torchrun(tmp_path / "train.py", "3", imports=[GPT2, "transformers.optimization"])
         elif block.language == "sh":
             run(block.text, tmp_path)
         elif block.file is None and block.language in ("python", "diff"):

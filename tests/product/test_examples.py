@@ -33,7 +33,7 @@ def test_an_example_under_torchrun(name: str) -> None:
     for package in ("accelerate", "transformers"):
         if name.startswith("with_") and importlib.util.find_spec(package) is None:
             pytest.skip(f"{package} is not installed")
-    assert_trained(torchrun(EXAMPLES / name, "--steps", "40", *LOOPS[name]))
+    assert_trained(torchrun(EXAMPLES / name, "--steps", "40", *LOOPS[name], imports=["sklearn.datasets"]))
 
 
 @pytest.mark.slow

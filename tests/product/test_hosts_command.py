@@ -41,6 +41,7 @@ def run(command: list[str]) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
 
 
+@pytest.mark.slow  # test_map.py and test_demo.py train on hosts, too
 def test_torchrun_starts_a_job_across_the_hosts(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(TRAIN)
@@ -49,6 +50,13 @@ def test_torchrun_starts_a_job_across_the_hosts(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     assert sorted(done.stdout.splitlines()) == ["rank 0 of 2: 1", "rank 1 of 2: 1"]
     assert "2 hosts, each with a link of 1 Gbit/s, 1 ms delay" in done.stderr
+
+
+def test_each_host_has_the_variables_of_torchrun() -> None:
+    done = run(hosts("sh", "-c", "echo $PET_NODE_RANK $PET_NNODES $PET_MASTER_ADDR $PET_MASTER_PORT"))
+    first, second = sorted(line.split() for line in done.stdout.splitlines())
+    _, _, address, port = first
+    assert (first, second) == (["0", "2", address, port], ["1", "2", address, port])
 
 
 def test_a_failed_command_gives_its_status() -> None:

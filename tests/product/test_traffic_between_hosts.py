@@ -75,6 +75,7 @@ def crossed(hosts: Hosts, spec: str, port: int) -> list[int]:
     return [max(said[host * INNER : (host + 1) * INNER]) for host in range(HOSTS)]
 
 
+@pytest.mark.slow  # the conformance tests of hierarchies count bytes, too
 def test_what_crosses_is_what_explain_says(hosts: Hosts) -> None:
     """To a twentieth: packets have headers, and a census of a byte per parameter goes along."""
     for spec in SPECS.values():

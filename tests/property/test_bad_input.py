@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from cases import examples
+from cases import examples, size
 from fuzzing import PIECES, library_texts, mutated, survives, written
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -17,7 +17,7 @@ from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source, decode
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(size(1, 4)))
 def test_mutations(seed: int) -> None:
     draw = random.Random(seed)
     for text in library_texts():
@@ -89,6 +89,7 @@ def test_deep_and_right(body: str) -> None:
     assert is_valid(f"algorithm a() {{ step {body} }} relax with a")
 
 
+@pytest.mark.slow  # test_large has smaller inputs
 def test_a_megabyte() -> None:
     line = f'relax gradients for "layer.*" {{ compress = 8bit }}  # {"the same again " * 12}\n'
     assert not survives(line * (2**20 // len(line)))

@@ -4,6 +4,7 @@ exchange reaches."""
 from __future__ import annotations
 
 from contextlib import nullcontext
+from typing import Any
 
 import pytest
 from cases import one_in
@@ -61,18 +62,24 @@ SETTINGS = {
 signs."""
 
 
-def train(rank: int, workers: int, spec: str | None, settings: tuple[float, float]) -> float:
+@pytest.fixture(scope="module")
+def digits() -> Any:
+    """Images and labels. They are loaded here, so that the workers need not import sklearn."""
+    from sklearn.datasets import load_digits
+
+    return load_digits(return_X_y=True)
+
+
+def train(rank: int, workers: int, digits: Any, spec: str | None, settings: tuple[float, float]) -> float:
     """Train on a third of the classes on each worker, and return the accuracy of the average on other data. Without a
     spec nothing is exchanged."""
     import torch
-    from sklearn.datasets import load_digits
     from torch.nn import functional
 
     import relaxc
 
-    data = load_digits()
-    images = torch.tensor(data.data, dtype=torch.float32) / 16
-    labels = torch.tensor(data.target)
+    images = torch.tensor(digits[0], dtype=torch.float32) / 16
+    labels = torch.tensor(digits[1])
     held_out = torch.arange(len(labels)) % 5 == 0
     mine = (~held_out & (labels % workers == rank)).nonzero().flatten()
     model = torch.nn.Sequential(torch.nn.Linear(64, 96), torch.nn.ReLU(), torch.nn.Linear(96, 10))
@@ -91,13 +98,15 @@ def train(rank: int, workers: int, spec: str | None, settings: tuple[float, floa
     return accuracy
 
 
-@pytest.mark.parametrize("name", one_in(12, SPECS))
-def test_a_shipped_spec_trains(pool: Pool, name: str) -> None:
-    accuracies = pool.run(train, WORKERS, SHORT.get(name, name), SETTINGS.get(name, SGD))
+@pytest.mark.parametrize("name", one_in(24, SPECS))
+def test_a_shipped_spec_trains(pool: Pool, digits: Any, name: str) -> None:
+    accuracies = pool.run(train, WORKERS, digits, SHORT.get(name, name), SETTINGS.get(name, SGD))
     assert min(accuracies) > BARS.get(name, BAR), accuracies
     assert len(set(accuracies)) == 1, "all hold the average"
 
 
-def test_the_limit_is_missed_without_an_exchange(pool: Pool) -> None:
-    assert max(pool.run(train, WORKERS, None, SGD)) < 0.6
-    assert max(pool.run(train, WORKERS, "relax with local_sgd { period = 1000 }", SGD)) < 0.65, "but for the average"
+def test_the_limit_is_missed_without_an_exchange(pool: Pool, digits: Any) -> None:
+    assert max(pool.run(train, WORKERS, digits, None, SGD)) < 0.6
+    assert max(pool.run(train, WORKERS, digits, "relax with local_sgd { period = 1000 }", SGD)) < 0.65, (
+        "but for the average"
+    )

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from cases import one_in
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
@@ -90,7 +91,7 @@ def turns() -> list[int]:
     return [w for end, w in sorted(ends) if end <= ITERATIONS * min(SPEEDS)]
 
 
-@pytest.mark.parametrize("name", SPECS)
+@pytest.mark.parametrize("name", one_in(4, SPECS))
 def test_an_asynchronous_spec_trains(name: str) -> None:
     shipped = (folder("specs") / f"{name}.relax").read_text()
     assert trained(program_of(SHORT.get(name, shipped))) > BAR

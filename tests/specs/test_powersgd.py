@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from cases import one_in
 from pool import Pool
 
 from relaxc import pipeline
@@ -106,7 +107,7 @@ def simulated(workers: int, number: int) -> list[Any]:
     return made
 
 
-@pytest.mark.parametrize("workers", [1, 2, 3, 4])
+@pytest.mark.parametrize("workers", one_in(2, [1, 2, 3, 4]))
 def test_powersgd_is_the_published_algorithm(pool: Pool, workers: int) -> None:
     wanted = [simulated(workers, number) for number in range(len(SHAPES))]
     for found in pool.run(train, workers):

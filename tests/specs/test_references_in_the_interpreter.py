@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 from cases import one_in
-from reference_runs import Weights, close, program_of, reference, simulated, text_of, with_links
-from references.harness.team import STEPS, Setup, problem, rate, setup, start
+from reference_runs import Weights, close, program_of, reference, simulated, steps_for, text_of, with_links
+from references.harness.team import Setup, problem, rate, setup, start
 from references.harness.variants import FIVE, VARIANTS
 
 from relaxc.compiler.codegen.plan import SEED
@@ -38,13 +38,13 @@ class Sgd:
         raise AssertionError(f"these specs read no {name}")
 
 
-def interpreted(spec: str, of: Setup, workers: int, inner: int) -> Weights:
+def interpreted(spec: str, of: Setup, workers: int, inner: int, steps: int) -> Weights:
     parameters = [Parameter(number, str(number), shape, "f64") for number, shape in enumerate(of.shapes)]
     starts, sgd = [start(p.number, p.shape).numpy() for p in parameters], Sgd(of)
     interpreter = Interpreter(program_of(spec), parameters, workers, SEED, starts, sgd, messages=True, inner=inner or 1)
     problems = [[problem(rank, p.number, p.shape) for p in parameters] for rank in range(workers)]
     made: Weights = [[] for _ in range(workers)]
-    for step in range(STEPS):
+    for step in range(steps):
         sgd.rate = rate(step)
         interpreter.iterate([gradients(*of_rank) for of_rank in zip(interpreter.weights, problems, strict=True)])
         for rank, weights in enumerate(interpreter.weights):
@@ -60,11 +60,13 @@ def gradients(weights: list[Any], problems: list[Any]) -> list[Any]:
 def test_a_spec(name: str) -> None:
     of, workers = reference(name), 5 if name in FIVE else 4
     settings = getattr(of, "SETTINGS", {})
-    close(interpreted(text_of(name), setup(of), workers, 0), simulated(text_of(name), of, settings, workers))
+    spec, steps = text_of(name), steps_for(settings)
+    close(interpreted(spec, setup(of), workers, 0, steps), simulated(spec, of, settings, workers, steps))
 
 
 @pytest.mark.parametrize("variant", one_in(4, list(VARIANTS)))
 def test_a_variant(variant: str, tmp_path: Path) -> None:
     this = VARIANTS[variant]
     spec, of, workers = with_links(this.text, this.links, tmp_path), reference(this.of), this.workers[-1]
-    close(interpreted(spec, setup(of), workers, this.inner), simulated(spec, of, this.settings, workers))
+    steps = steps_for(this.settings)
+    close(interpreted(spec, setup(of), workers, this.inner, steps), simulated(spec, of, this.settings, workers, steps))

@@ -1,7 +1,7 @@
 """Every spec on real workers against tests/references/NAME.py, an independent implementation of its paper.
 
 References run in plain torch in float64 and share no code with relaxc. They are given its random numbers, mixing
-matrices and owners. Weights must agree to 1e-9 after each of 50 steps.
+matrices and owners. Weights must agree to 1e-9 after each step.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 from cases import one_in, pairs
 from pool import Pool
-from reference_runs import Weights, close, reference, simulated, text_of, with_links
-from references.harness.team import STEPS, Setup, problem, rate, setup, start
+from reference_runs import Weights, close, reference, simulated, steps_for, text_of, with_links
+from references.harness.team import Setup, problem, rate, setup, start
 from references.harness.variants import FIVE, UNEVEN, VARIANTS
 
 from relaxc.resources import folder
@@ -32,7 +32,7 @@ SYNCHRONOUS = [name for name in SPECS if name in KNOWN or name not in ASYNCHRONO
 # --- real workers
 
 
-def train(rank: int, workers: int, spec: str, of: Setup, inner: int) -> list[list[Any]]:
+def train(rank: int, workers: int, spec: str, of: Setup, inner: int, steps: int) -> list[list[Any]]:
     """Return the weights after each step."""
     import torch
 
@@ -41,7 +41,7 @@ def train(rank: int, workers: int, spec: str, of: Setup, inner: int) -> list[lis
     relaxed = attached(spec, model, optimizer, inner)
     problems = [problem(rank, number, shape) for number, shape in enumerate(of.shapes)]
     made = []
-    for step in range(STEPS):
+    for step in range(steps):
         optimizer.param_groups[0]["lr"] = rate(step)
         optimizer.zero_grad()
         sum(
@@ -61,7 +61,7 @@ def attached(spec: str, model: Any, optimizer: Any, inner: int) -> Any:
     told = {"LOCAL_WORLD_SIZE": str(inner)} if inner else {}
     os.environ.update(told)
     try:
-        return relaxc.compile(spec).attach(model, optimizer, timeout=60)
+        return relaxc.compile(spec, model=model).attach(model, optimizer, timeout=60)
     finally:
         for name in told:
             del os.environ[name]
@@ -71,7 +71,8 @@ def attached(spec: str, model: Any, optimizer: Any, inner: int) -> Any:
 
 
 def same(pool: Pool, spec: str, of: Any, settings: dict[str, Any], workers: int, inner: int = 0) -> None:
-    close(pool.run(train, workers, spec, setup(of), inner), simulated(spec, of, settings, workers))
+    steps = steps_for(settings)
+    close(pool.run(train, workers, spec, setup(of), inner, steps), simulated(spec, of, settings, workers, steps))
 
 
 @pytest.mark.parametrize(("name", "workers"), [*pairs(SYNCHRONOUS, (4, 2)), *pairs(sorted(FIVE), (5,))])

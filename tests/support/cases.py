@@ -41,3 +41,13 @@ def one_in(n: int, cases: Sequence[T]) -> list[T]:
 def examples(count: int) -> int:
     """How many examples hypothesis draws: a fifth of `count`, or `count` when all cases run."""
     return count if all_cases() else max(10, count // 5)
+
+
+def size(short: int, full: int) -> int:
+    """Return the number of iterations, workers or samples of a test: `short`, or `full` when all cases run."""
+    return full if all_cases() else short
+
+
+def worker_counts() -> tuple[int, ...]:
+    """Return the numbers of workers from 1 to 5, for `pairs`. In `make test` the cheaper ones are more frequent."""
+    return (1, 2, 3, 4, 5) if all_cases() else (1, 2, 3, 4, 2, 3, 5, 2, 3, 2, 2, 3)

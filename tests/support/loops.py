@@ -38,7 +38,7 @@ def plan(spec: str) -> Plan:
 
 
 def mlp(seed: int = 0, width: int = 16) -> nn.Sequential:
-    torch.manual_seed(seed)
+    torch.default_generator.manual_seed(seed)
     return nn.Sequential(nn.Linear(6, width), nn.Tanh(), nn.Linear(width, 5), nn.Tanh(), nn.Linear(5, 3))
 
 

@@ -20,12 +20,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import quick_kernels
-
-_context = mp.get_context("forkserver")
-_context.set_forkserver_preload(["torch._dynamo", "relaxc.pipeline", "relaxc.runtime.session"])
-"""These take seconds to import, and all workers are forked from one process that has done so. torch.optim needs
-torch._dynamo."""
+FORK_SERVER = mp.get_context("forkserver")
+FORK_SERVER.set_forkserver_preload(["preloaded"])
 
 
 class WorkerError(AssertionError):
@@ -81,8 +77,8 @@ class Pool:
 
     def _grow(self, workers: int) -> None:
         while len(self._workers) < workers:
-            here, there = _context.Pipe()
-            process = _context.Process(target=serve, args=(there, self._folder), daemon=True)
+            here, there = FORK_SERVER.Pipe()
+            process = FORK_SERVER.Process(target=serve, args=(there, self._folder), daemon=True)
             process.start()
             there.close()
             self._workers.append((process, here))
@@ -100,12 +96,9 @@ def serve(connection: Any, folder: Path) -> None:
     `folder`."""
     trace = (folder / f"{os.getpid()}.trace").open("w")
     faulthandler.enable(trace)
-    os.environ.setdefault("OMP_NUM_THREADS", "1")
     import torch
 
-    quick_kernels.use(quick_kernels.QUICK)
     torch.set_num_threads(1)
-    gc.freeze()  # a collection then visits only what tests have made
     while True:
         try:
             task = connection.recv()
@@ -122,7 +115,7 @@ def _answer(
 
     try:
         function = _function(*where)
-        torch.manual_seed(1234)
+        torch.default_generator.manual_seed(1234)  # torch.manual_seed formats a traceback for each kind of device
         dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=workers)
         return True, function(rank, workers, *arguments)
     except BaseException as error:  # noqa: BLE001 - whatever it was, the test is told

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from references.harness.team import Given, Setup, setup, simulate
+from cases import size
+from references.harness.team import STEPS, Given, Setup, setup, simulate
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
@@ -47,9 +48,15 @@ def with_links(text: str, links: str, folder: Path) -> str:
     return text.replace("LINKS", str(path))
 
 
-def simulated(spec: str, of: Any, settings: dict[str, Any], workers: int) -> list[list[list[Any]]]:
+def steps_for(settings: dict[str, Any]) -> int:
+    """The steps of a comparison. In `make test` they cover three periods, or all phases of an algorithm that has some."""
+    has_phases = {"warmup", "epoch", "start"} & settings.keys()
+    return STEPS if has_phases else size(max(10, 3 * settings.get("period", 0) + settings.get("late", 0)), STEPS)
+
+
+def simulated(spec: str, of: Any, settings: dict[str, Any], workers: int, steps: int = STEPS) -> Weights:
     program, what = program_of(spec), setup(of)
-    return simulate(of, lambda number: given(program, workers, number, what), workers, settings)
+    return simulate(of, lambda number: given(program, workers, number, what), workers, settings, steps)
 
 
 def close(found: Weights, wanted: Weights) -> None:

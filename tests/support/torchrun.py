@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import importlib
 import os
+import runpy
 import signal
 import subprocess
 import sys
+import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
+from cases import all_cases
+from pool import FORK_SERVER
 from ports import free_port
 
 ROOT = Path(__file__).resolve().parents[2]
 SECONDS = 150
+GPT2 = "transformers.models.gpt2.modeling_gpt2"
 
 
 def start(*command: str) -> subprocess.Popen[str]:
     """Start Python with the arguments `command`. Its output is one text."""
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1"}
+    environment = {**os.environ, "HF_HUB_OFFLINE": "1"}
     return subprocess.Popen(
         [sys.executable, *command], env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         start_new_session=True,
@@ -36,7 +43,44 @@ def output_of(process: subprocess.Popen[str]) -> str:
     return out
 
 
-def torchrun(script: Path, *arguments: str, workers: int = 2) -> str:
-    """Run the script on all workers, and return what they printed."""
-    command = ["-m", "torch.distributed.run", "--nproc-per-node", str(workers), f"--master-port={free_port()}"]
-    return output_of(start(*command, str(script), *arguments))
+def torchrun(script: Path, *arguments: str, workers: int = 2, imports: Sequence[str] = ()) -> str:
+    """Run the script on all workers in the current folder, and return what they printed.
+
+    `make test-all` uses torchrun itself. Most of its time goes into imports, so `make test` forks the workers, with the
+    environment variables of torchrun, from a process that has imported torch and the modules `imports`.
+    """
+    command = [str(script), *arguments]
+    if all_cases():
+        options = [f"--nproc-per-node={workers}", f"--master-port={free_port()}"]
+        return output_of(start("-m", "torch.distributed.run", *options, *command))
+    with tempfile.NamedTemporaryFile("r") as log:
+        launcher = FORK_SERVER.Process(target=_fork_workers, args=(command, workers, imports, free_port(), log.name))
+        launcher.start()
+        try:
+            launcher.join(SECONDS)
+        finally:
+            if launcher.is_alive():
+                os.killpg(launcher.pid, signal.SIGKILL)
+        output = log.read()
+    assert launcher.exitcode == 0, output
+    return output
+
+
+def _fork_workers(command: list[str], workers: int, imports: Sequence[str], port: int, log: str) -> None:
+    os.setsid()
+    for stream in (sys.stdout, sys.stderr):
+        os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND), stream.fileno())
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), HF_HUB_OFFLINE="1", TORCHELASTIC_RUN_ID="test")
+    os.environ.update(WORLD_SIZE=str(workers), LOCAL_WORLD_SIZE=str(workers), GROUP_RANK="0")
+    for module in imports:
+        importlib.import_module(module)
+    from torch.multiprocessing import start_processes
+
+    start_processes(_run_script, (command,), workers, start_method="fork")
+
+
+def _run_script(rank: int, command: list[str]) -> None:
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank))
+    sys.argv = command
+    sys.path.insert(0, str(Path(command[0]).parent))
+    runpy.run_path(command[0], run_name="__main__")

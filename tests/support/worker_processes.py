@@ -97,13 +97,6 @@ class WorkerProcesses:
              "log": str(self._folder / f"{number}.{rank}"), **job, **(ranks or {}).get(rank, {})}
             for rank in range(workers)
         ]  # fmt: skip
-        return self._begin(jobs)
-
-    def start_again(self, worker: Worker, **more: Any) -> Worker:
-        """Start a worker with the job and the store of another, and with further settings."""
-        return self._begin([{**worker.job, "log": f"{worker.log}.{next(self._count)}", **more}])[0]
-
-    def _begin(self, jobs: list[dict[str, Any]]) -> list[Worker]:
         started = [Worker(Path(j["log"]), j) for j in jobs]
         self._workers.update({str(w.log): w for w in started})
         assert self._process.stdin is not None

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import one_in, pairs
+from cases import one_in, pairs, worker_counts
 from pool import Pool
 
 from relaxc import pipeline
@@ -135,7 +135,7 @@ def interpreted(spec: str, workers: int) -> tuple[list[list[list[Any]]], Interpr
     return results, interpreter
 
 
-@pytest.mark.parametrize(("name", "workers"), pairs([*one_in(3, list(LIBRARY)), *VARIANTS], (1, 2, 3, 4, 5)))
+@pytest.mark.parametrize(("name", "workers"), pairs([*one_in(3, list(LIBRARY)), *VARIANTS], worker_counts()))
 def test_gradients_are_those_of_the_interpreter(pool: Pool, name: str, workers: int) -> None:
     spec = text_of(name)
     answers = pool.run(train, workers, spec)

@@ -68,12 +68,12 @@ def test_gradients(pool: Pool, name: str, workers: int, inner: int) -> None:
             assert any(key.startswith("residual/") and value.any() for key, value in state.items())
 
 
-@pytest.mark.parametrize(("name", "workers", "inner"), pairs(PROGRAMS, INNERS, each=2))
+@pytest.mark.parametrize(("name", "workers", "inner"), pairs(PROGRAMS, INNERS))
 def test_programs(pool: Pool, name: str, workers: int, inner: int) -> None:
     as_the_interpreter(pool, written(PROGRAMS[name], inner), workers)
 
 
-@pytest.mark.parametrize(("name", "workers", "inner"), pairs(MIXES, INNERS, each=2))
+@pytest.mark.parametrize(("name", "workers", "inner"), pairs(MIXES, INNERS[::-1]))
 def test_mixes(pool: Pool, name: str, workers: int, inner: int) -> None:
     as_the_interpreter(pool, written(MIXES[name], inner, "topology"), workers)
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import all_cases, one_in, pairs
+from cases import all_cases, one_in, pairs, worker_counts
 from pool import Pool
 
 from relaxc import pipeline
@@ -307,7 +307,7 @@ def train(
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), RATE, momentum=momentum)
     with shipped() if as_shipped else nullcontext():
-        plan = relaxc.compile(spec)
+        plan = relaxc.compile(spec, model=model)
     relaxed = plan.attach(model, optimizer, timeout=60)
     seen = []
     for iteration in range(ITERATIONS):
@@ -384,7 +384,7 @@ def only_encoded(spec: str) -> bool:
     return all(exchange.codec is not None for exchange in exchanges)
 
 
-@pytest.mark.parametrize(("name", "workers"), pairs([*one_in(4, list(LIBRARY)), *one_in(2, OTHERS)], (1, 2, 3, 4, 5)))
+@pytest.mark.parametrize(("name", "workers"), pairs([*one_in(8, LIBRARY), *one_in(2, OTHERS)], worker_counts()))
 def test_weights_are_those_of_the_interpreter(pool: Pool, name: str, workers: int) -> None:
     spec, momentum = text_of(name), 0.0 if name in OWNING else MOMENTUM
     answers = pool.run(train, workers, spec, momentum, False, name in LIBRARY and all_cases())

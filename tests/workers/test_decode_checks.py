@@ -6,6 +6,7 @@ from __future__ import annotations
 import loops
 import pytest
 import torch
+from cases import size
 from pool import Pool
 
 SPEC = "algorithm a { step  let q = encode(weight, modulo(8bit, unit = 0.001))  weight += mix(q, complete) - decode(q) }\nrelax with a"
@@ -47,13 +48,13 @@ def test_failed_blocks_are_counted_and_sent_again(pool: Pool, workers: int) -> N
     pool.run(moved, workers)
 
 
-def many_rounds(rank: int, workers: int) -> list[torch.Tensor]:
+def many_rounds(rank: int, workers: int, rounds: int) -> list[torch.Tensor]:
     """Repeatedly move the weights of workers to opposite sides."""
     model = torch.nn.ParameterList([torch.randn(700, dtype=torch.float64)])
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     relaxed = loops.plan(SPEC.replace("complete", "random_pairs")).attach(model, optimizer, timeout=60)
     seen = []
-    for t in range(1000):
+    for t in range(rounds):
         thrown = torch.randn(700, dtype=torch.float64, generator=torch.Generator().manual_seed(t))
         with torch.no_grad():
             if t % 20 == 0:
@@ -62,15 +63,15 @@ def many_rounds(rank: int, workers: int) -> list[torch.Tensor]:
         optimizer.step()
         optimizer.zero_grad()
         relaxed.complete()
-        if t % 100 == 0 or t == 999:
+        if t % 100 == 0 or t == rounds - 1:
             seen.append(model[0].detach().clone())
-    assert relaxed.stats()["trips"] > 50
+    assert relaxed.stats()["trips"] > rounds / 20
     relaxed.detach()
     return [tensor.numpy() for tensor in seen]
 
 
-def test_the_sum_of_the_workers_stays_over_a_thousand_rounds(pool: Pool) -> None:
-    answers = pool.run(many_rounds, 4)
+def test_the_sum_of_the_workers_stays_over_many_rounds(pool: Pool) -> None:
+    answers = pool.run(many_rounds, 4, size(200, 1000))
     totals = [sum(torch.from_numpy(a[n]) for a in answers) for n in range(len(answers[0]))]
     torch.manual_seed(1234)
     first = 4 * torch.randn(700, dtype=torch.float64)

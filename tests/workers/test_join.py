@@ -5,6 +5,7 @@ from __future__ import annotations
 import loops
 import pytest
 import torch
+from cases import pairs
 from pool import Pool
 
 TRACKING = """
@@ -58,14 +59,12 @@ def uneven(rank: int, workers: int, spec: str, batches: list[int], equal: bool) 
     return mine
 
 
-@pytest.mark.parametrize("batches", [[3, 3, 3], [1, 4, 2], [0, 0, 2]])
-@pytest.mark.parametrize("spec", [*NATIVE, ADAM])
+@pytest.mark.parametrize(("spec", "batches"), pairs([*NATIVE, ADAM], [[3, 3, 3], [1, 4, 2], [0, 0, 2]]))
 def test_replicas_end_equal(pool: Pool, spec: str, batches: list[int]) -> None:
     pool.run(uneven, 3, spec, batches, True)
 
 
-@pytest.mark.parametrize("batches", [[2, 2], [1, 4], [3, 0]])
-@pytest.mark.parametrize("spec", PROGRAMS)
+@pytest.mark.parametrize(("spec", "batches"), pairs(PROGRAMS, [[2, 2], [1, 4], [3, 0]]))
 def test_programs_with_uneven_inputs(pool: Pool, spec: str, batches: list[int]) -> None:
     pool.run(uneven, 2, spec, batches, False)
 
@@ -197,8 +196,9 @@ def detached(rank: int, workers: int, spec: str, where: str) -> None:
     again.detach()
 
 
-@pytest.mark.parametrize("where", ["after step", "after forward", "after backward"])
-@pytest.mark.parametrize("spec", [*PROGRAMS, ADAM, loops.LATE])
+@pytest.mark.parametrize(
+    ("spec", "where"), pairs([*PROGRAMS, ADAM, loops.LATE], ["after step", "after forward", "after backward"])
+)
 def test_detach_anywhere(pool: Pool, spec: str, where: str) -> None:
     pool.run(detached, 2, spec, where)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import loops
 import pytest
 import torch
+from cases import pairs
 from pool import Pool
 from torch import nn
 
@@ -78,8 +79,7 @@ def test_the_mean_arrives_in_the_parameters_own_layout(pool: Pool, kind: str, sp
     pool.run(mean_in_place, workers, kind, spec)
 
 
-@pytest.mark.parametrize("spec", SPECS[:2])
-@pytest.mark.parametrize("kind", ["large_then_small", "thousand"])
+@pytest.mark.parametrize(("kind", "spec"), pairs(["large_then_small", "thousand"], SPECS[:2]))
 def test_many_tensors_and_one_larger_than_a_bucket(pool: Pool, kind: str, spec: str) -> None:
     pool.run(mean_in_place, 2, kind, spec)
 

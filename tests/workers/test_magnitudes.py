@@ -7,6 +7,7 @@ import math
 import loops
 import pytest
 import torch
+from cases import pairs
 from pool import Pool
 from torch import nn
 
@@ -51,8 +52,7 @@ def one_bad_step(rank: int, workers: int, spec: str, value: float) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-@pytest.mark.parametrize("spec", SPECS)
+@pytest.mark.parametrize(("spec", "value"), pairs(SPECS, [math.nan, math.inf, -math.inf]))
 def test_not_finite_on_one_worker_in_one_step(pool: Pool, spec: str, value: float) -> None:
     pool.run(one_bad_step, 2, spec, value)
 

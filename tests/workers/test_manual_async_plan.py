@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cases import pairs
 from manual_async_plan import plan
 from pool import Pool
 
@@ -51,8 +52,9 @@ def train(rank: int, workers: int, kind: str, topology: Any, steps: list[int], p
     return mean, [p.detach().clone() for p in weights], relaxed.stats()
 
 
-@pytest.mark.parametrize(("kind", "topology"), [("mix", PAIRS), ("mix", READY), ("mix", RING)])
-@pytest.mark.parametrize("workers", [1, 2, 3, 4])
+@pytest.mark.parametrize(
+    ("workers", "kind", "topology"), pairs([1, 2, 3, 4], [("mix", PAIRS), ("mix", READY), ("mix", RING)])
+)
 def test_the_sum_of_the_workers_is_kept(pool: Pool, tmp_path: Path, kind: str, topology: Any, workers: int) -> None:
     """After any number of steps and exchanges, consensus is the mean of what the workers added."""
     import torch

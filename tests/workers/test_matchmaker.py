@@ -116,11 +116,11 @@ def test_a_waiting_request_polls_less_often_and_only_missing_peers() -> None:
 
 
 def test_poll_soon_polls_at_once(monkeypatch) -> None:
-    monkeypatch.setattr(matchmaking, "PAUSE_GROWTH", 1e6)
-    monkeypatch.setattr(matchmaking, "LONGEST_PAUSE", 600.0)
     counting = Counting(PrefixStore("a", (store := dist.HashStore())))
     with Team([counting, PrefixStore("a", store)]) as team:
         all_launch(team, 0)
+        monkeypatch.setattr(matchmaking, "PAUSE_GROWTH", 1e6)  # only now: the first round may need several polls
+        monkeypatch.setattr(matchmaking, "LONGEST_PAUSE", 600.0)
         Launched(team.makers[0], 1, members=(0, 1))
         time.sleep(0.2)
         for _ in range(3):

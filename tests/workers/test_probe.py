@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from pool import Pool
 from ports import free_port
+from torchrun import torchrun
 
 from relaxc.cli import main
 from relaxc.planner.cost.network import NUMBERS_OF_CONNECTIONS
@@ -28,7 +29,7 @@ main()
 """The command with shorter measurements."""
 
 
-def torchrun(workers: int, output: Path) -> subprocess.Popen[str]:
+def start_probe(workers: int, output: Path) -> subprocess.Popen[str]:
     command = [
         sys.executable,
         "-m",
@@ -50,9 +51,11 @@ def torchrun(workers: int, output: Path) -> subprocess.Popen[str]:
 
 
 @pytest.mark.timeout(600)
-def test_three_workers_on_loopback(tmp_path: Path) -> None:
+def test_three_workers_on_loopback(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     output = tmp_path / "cluster.json"
-    out, err = torchrun(3, output).communicate(timeout=500)
+    script = tmp_path_factory.mktemp("script") / "probe.py"
+    script.write_text(PROBE)
+    out = torchrun(script, "probe", "-o", str(output), workers=3)
     network = read_network(output)
     assert (network.workers, network.per_machine) == (3, 3)
     assert network.inner == network.link and 0 < network.link.at(1 << 20) < 1
@@ -66,7 +69,7 @@ def test_three_workers_on_loopback(tmp_path: Path) -> None:
     for coding in network.codec_costs.values():
         assert 0 < coding.encode.at(1e6) < 1 and 0 < coding.decode.at(1e6) < 1
     assert out.count("error of the fit") == 1 and out.count(f"{output}: written") == 1
-    assert err.count("relaxc probe: all-reduce") == 1
+    assert out.count("relaxc probe: all-reduce") == 1
     assert list(tmp_path.iterdir()) == [output]
 
 
@@ -84,8 +87,9 @@ def test_several_connections_are_measured_alike_on_all_workers(pool: Pool) -> No
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.slow  # faults/test_torchrun.py interrupts torchrun, too
 def test_control_c_leaves_nothing(tmp_path: Path) -> None:
-    process = torchrun(2, tmp_path / "cluster.json")
+    process = start_probe(2, tmp_path / "cluster.json")
     assert process.stderr is not None
     for line in process.stderr:
         if "relaxc probe: links" in line:

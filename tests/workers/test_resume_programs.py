@@ -14,6 +14,8 @@ from cases import pairs
 from pool import Pool
 from torch import nn
 
+import relaxc
+
 SPECS = {
     "ahead": "relax with dpsgd",
     "adapt": "relax with dpsgd_atc { topology = random_pairs }",
@@ -89,7 +91,8 @@ def resumed(rank: int, workers: int, spec: str, stop: int) -> None:
     """A model that has trained on other data, or not at all, resumes from the saved state. Model and plan load in
     either order."""
     model, optimizer = kit(spec)
-    relaxed = loops.plan(spec).attach(model, optimizer)
+    plan = relaxc.compile(spec, model=model)
+    relaxed = plan.attach(model, optimizer)
     for t in range(stop):
         loops.step(model, optimizer, rank, t)
     saved = through_a_file(
@@ -99,9 +102,9 @@ def resumed(rank: int, workers: int, spec: str, stop: int) -> None:
     for t in range(stop, 9):
         loops.step(model, optimizer, rank, t)
     relaxed.complete()
-    for plan_first, trained in ((False, 2), (True, 2), (False, 0), (True, 0)):
+    for plan_first, trained in pairs((False, True), (2, 0) if stop % 2 else (0, 2)):
         other, again = kit(spec, seed=5)
-        taken_up = loops.plan(spec).attach(other, again)
+        taken_up = plan.attach(other, again)
         for t in range(trained):
             loops.step(other, again, rank, 99 + t)
         if plan_first:

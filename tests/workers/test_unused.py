@@ -5,6 +5,7 @@ from __future__ import annotations
 import loops
 import pytest
 import torch
+from cases import pairs
 from pool import Pool
 from torch import nn
 
@@ -50,8 +51,7 @@ def own_branch(rank: int, workers: int, spec: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize("workers", [2, 3])
-@pytest.mark.parametrize("spec", SPECS)
+@pytest.mark.parametrize(("spec", "workers"), pairs(SPECS, [2, 3]))
 def test_unused_on_some_workers_only(pool: Pool, spec: str, workers: int) -> None:
     pool.run(own_branch, workers, spec)
 

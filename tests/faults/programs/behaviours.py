@@ -219,7 +219,7 @@ def wander(job, log):
     """Train without synchronization for `seconds`. After `at` of them this worker does `act`, once an exchange with it
     has started."""
     join(job)
-    model = nn.Linear(1000, 500)
+    model = nn.Linear(1000, 100)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     relaxed = PLANS[job["spec"]].attach(model, optimizer, timeout=job["timeout"])
     exchange, store = relaxed._programs.async_exchanges.exchanges[0], dist.distributed_c10d._get_default_store()
@@ -243,7 +243,7 @@ def wander(job, log):
         optimizer.step()
         number += 1
         log("step", number=number, **relaxed.stats())
-        time.sleep(0.015)
+        time.sleep(0.05)
     with relaxed.consensus():
         log("consensus", weight=model.bias[0].item(), workers=relaxed._consensus.groups.workers)
     relaxed.detach()

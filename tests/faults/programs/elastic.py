@@ -1,5 +1,7 @@
 """A worker under torchrun. The first attempt dies during an exchange, or waits forever if told to."""
 
+import atexit
+import gc
 import json
 import os
 import signal
@@ -14,6 +16,7 @@ from torch import nn
 
 import relaxc
 
+atexit.unregister(gc.freeze)  # see sitecustomize.py: this worker must free its objects at exit
 torch.set_num_threads(1)
 what, folder = sys.argv[1], Path(sys.argv[2])
 attempt, rank = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), int(os.environ["RANK"])

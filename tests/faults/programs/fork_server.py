@@ -6,6 +6,7 @@ line {"log": ..., "pid": ...} when it has started a worker, and {"log": ..., "st
 (negative: the signal).
 """
 
+import atexit
 import gc
 import json
 import os
@@ -30,6 +31,7 @@ def become(job):
 
 
 def main():
+    atexit.unregister(gc.freeze)  # see sitecustomize.py: these workers must free their objects at exit
     behaviours.warm_up()
     gc.freeze()  # or each worker would copy the memory of all modules in its first collection
     alive, rest = {}, b""

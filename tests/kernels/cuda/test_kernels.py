@@ -18,7 +18,7 @@ from launch_sizes import message_bytes
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 
 OF_ROUTES = one_in(2, by_routes())
-ALL = [*OF_ROUTES, *one_in(2, by_fragments()), *one_in(5, by_specs())]
+ALL = [*OF_ROUTES, *one_in(2, by_fragments()), *one_in(11, by_specs())]
 WAYS = [
     (How(1, FORWARD, 0), How(3, SHUFFLED, 1, 7)),
     (How(2, BACKWARD, 0), How(64, SHUFFLED, 3, 5)),
@@ -46,7 +46,7 @@ def test_both_targets_give_the_same_bytes(number: int, both: tuple[dict[str, Any
         assert all(map(same, held, memory)), how
 
 
-QUICK = [n for n, kernel in enumerate(OF_ROUTES) if all_cases() or "dct_1__1" not in kernel.symbol]
+QUICK = [n for n, kernel in enumerate(OF_ROUTES) if all_cases() or kernel.block != 1]
 """Blocks of one element take as long as all others together."""
 STARTS = (How(2, FORWARD, 0), How(3, BACKWARD, 1), How(5, SHUFFLED, 3, 11))
 
@@ -61,7 +61,7 @@ def test_codecs_at_every_length_and_start_with_every_special_number(
     of_it = cuda[kernel.symbol]
     given = drawn(kernel, of_it.launch, number, every(kernel))
     message, memory = of_cpu(functions[kernel.symbol], given)
-    for how in STARTS:
+    for how in STARTS if all_cases() else [STARTS[number % len(STARTS)]]:
         made, held = of_cuda(of_it, given, how)
         assert made == message, how
         assert all(map(same, held, memory)), how

@@ -102,6 +102,7 @@ def test_the_patterns_find_inexact_instructions() -> None:
     assert "div.rn.f32" in slow and "sqrt.rn.f32" in slow
 
 
+@pytest.mark.slow  # test_nvcc.py compiles other kernels
 def test_nvcc_compiles_the_same_source(sources: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "kernels.cu").write_text(sources["topk"])
     compiler = nvcc.found()

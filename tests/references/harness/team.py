@@ -11,6 +11,8 @@ A reference is a module named after its spec, with
     MOMENTUM = 0                        optional: of SGD, where the algorithm is the optimiser or its theory has none
     DECAY = 0.01                        optional: SGD's weight decay, where the algorithm reads it
     SHAPES = MATRICES                   optional: of the parameters
+
+tests/references/easgd.py is a short example.
 """
 
 from __future__ import annotations
@@ -101,15 +103,15 @@ Rule = Callable[..., Iterator[None]]
 
 
 def simulate(
-    reference: Any, given: Callable[[int], Given], workers: int, settings: dict[str, Any]
+    reference: Any, given: Callable[[int], Given], workers: int, settings: dict[str, Any], steps: int
 ) -> list[list[list[Tensor]]]:
     """Return the weights by worker, step and parameter. `given(number)` are the inputs from relaxc for a parameter."""
-    made: list[list[list[Tensor]]] = [[[] for _ in range(STEPS)] for _ in range(workers)]
+    made: list[list[list[Tensor]]] = [[[] for _ in range(steps)] for _ in range(workers)]
     of = setup(reference)
     for number in range(len(of.shapes)):
         team = [Worker(rank, number, of) for rank in range(workers)]
         running = reference.rule(team, given(number), **settings)
-        for step in range(STEPS):
+        for step in range(steps):
             for worker in team:
                 worker.rate = rate(step)
             next(running)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from dataclasses import dataclass, field
 
+from cases import examples
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -117,7 +118,7 @@ def disturb(run: Run, event: str, data: st.DataObject) -> None:
             run.train(worker)
 
 
-@settings(max_examples=1000, deadline=None)
+@settings(max_examples=examples(1000), deadline=None)
 @given(st.data(), st.integers(1, 3))
 def test_all_workers_that_live_end_in_one_view(data: st.DataObject, min_workers: int) -> None:
     run = Run(min_workers)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from cases import pairs
 from path_runner import PathRunner
 from random_programs import check_agreement
 
@@ -133,8 +134,7 @@ SHORT = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", SHORT)
-@pytest.mark.parametrize(("workers", "dtype"), [(1, "f32"), (2, "f64"), (3, "bf16"), (4, "f32")])
+@pytest.mark.parametrize(("name", "workers", "dtype"), pairs(SHORT, [(1, "f32"), (2, "f64"), (3, "bf16"), (4, "f32")]))
 def test_published_algorithms(name: str, workers: int, dtype: str) -> None:
     assert name in library.specs()
     check_agreement(program(f"relax with {name} {SHORT[name]}"), workers, 5, dtype)
@@ -218,8 +218,7 @@ ALGORITHMS = {
 }
 
 
-@pytest.mark.parametrize("name", ALGORITHMS)
-@pytest.mark.parametrize(("workers", "dtype"), [(1, "f64"), (2, "bf16"), (4, "f32")])
+@pytest.mark.parametrize(("name", "workers", "dtype"), pairs(ALGORITHMS, [(1, "f64"), (2, "bf16"), (4, "f32")]))
 def test_further_algorithms(name: str, workers: int, dtype: str) -> None:
     check_agreement(program(algorithm(*ALGORITHMS[name])), workers, 3, dtype)
 

@@ -6,6 +6,7 @@ from math import pi
 
 import numpy as np
 import pytest
+from cases import one_in
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import EXACT, Apply, Assign, Codec, Constant, Encode, Let, Program, flattened
@@ -111,7 +112,7 @@ def left_of_a_disagreement(compress: str, gamma: float) -> float:
     return spread[-1] / spread[0]
 
 
-@pytest.mark.parametrize("compress", ["1bit", "2bit", "sparse"])
+@pytest.mark.parametrize("compress", one_in(3, ["1bit", "2bit", "sparse"]))
 def test_choco_converges_at_half_of_the_contraction_and_diverges_above_twice(compress: str) -> None:
     made = program(f"{SPARSE}relax with choco {{ compress = {compress}, gamma = 0.01 }}")
     code = next(s.value for s in flattened(made.bodies[0].statements) if isinstance(s, Let))

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+from types import ModuleType
+
 import pytest
 import torch
 from profile_orders import by_gradient, by_need, sound
 
 from relaxc.planner.profile.tracer import trace
 
-transformers = pytest.importorskip("transformers", reason="no package `transformers`")
-
 SMALL = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 32}
 TOKENS = torch.arange(16).reshape(2, 8)
+
+
+@pytest.fixture
+def transformers() -> ModuleType:
+    """Import the package only in the process that runs these tests, since that takes a second."""
+    return pytest.importorskip("transformers")
 
 
 def within(parts: list[str], layers: str) -> list[str]:
     return [f"{layers}.{layer}.{part}" for layer in range(2) for part in parts]
 
 
-def test_bert() -> None:
+def test_bert(transformers: ModuleType) -> None:
     model = transformers.BertModel(transformers.BertConfig(vocab_size=50, **SMALL))
     profile = trace(model, {"input_ids": TOKENS}, runs=2)
     assert sound(profile)
@@ -32,7 +38,7 @@ def test_bert() -> None:
     assert by_gradient(profile)[0] == "pooler.dense" and "embeddings" in by_gradient(profile)[-1]
 
 
-def test_gpt2_with_its_tied_head() -> None:
+def test_gpt2_with_its_tied_head(transformers: ModuleType) -> None:
     config = transformers.GPT2Config(
         vocab_size=50, n_embd=16, n_layer=2, n_head=2, n_positions=16, bos_token_id=1, eos_token_id=1
     )
@@ -47,7 +53,7 @@ def test_gpt2_with_its_tied_head() -> None:
     assert set(by_gradient(profile)[-2:]) == {"transformer.wte", "transformer.wpe"}
 
 
-def test_vit() -> None:
+def test_vit(transformers: ModuleType) -> None:
     model = transformers.ViTModel(transformers.ViTConfig(image_size=16, patch_size=8, **SMALL))
     profile = trace(model, (torch.randn(2, 3, 16, 16),), runs=2)
     assert sound(profile) and all(p.ready is not None and p.needed is not None for p in profile.parameters)

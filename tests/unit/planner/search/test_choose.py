@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 
 import pytest
+from cases import one_in
 
 from relaxc.compiler.check.rewrite import CODECS
 from relaxc.compiler.syntax.diagnostics import SpecError
@@ -30,13 +32,14 @@ def profile(layers: int = LAYERS) -> Profile:
     return Profile(layers * 0.01, layers * 0.01, 0.001, tuple(times))
 
 
+@cache
 def chosen(
     bits: float, text: str = "relax gradients { compress = auto, feedback = none }", latency: float = 1e-4
 ) -> Selection:
     return choose(Source("spec", text), {}, "spec", Target(profile(), Network(LinearCost(latency, 8 / bits)), 4))
 
 
-@pytest.mark.parametrize("bits", [1e8, 1e9, 3e9, 1e10, 1e11])
+@pytest.mark.parametrize("bits", one_in(2, [1e8, 1e9, 3e9, 1e10, 1e11]))
 def test_the_choice_is_about_as_fast_as_the_best_codec(bits: float) -> None:
     found = chosen(bits)
     fixed = {each.name: each.seconds for each in found.candidates if each.name in CODECS}

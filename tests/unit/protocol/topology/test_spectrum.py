@@ -6,6 +6,7 @@ from math import ceil, cos, log2, pi
 
 import numpy as np
 import pytest
+from cases import pairs
 
 from relaxc.protocol.topology.mixing_weights import matrix
 from relaxc.protocol.topology.spectrum import connected, smallest_eigenvalue, spectral_gap
@@ -80,15 +81,17 @@ def test_random_pairs_of_an_even_number(n):
 
 
 @pytest.mark.parametrize(
-    "topology",
-    [
-        Topology("random_pairs"),
-        Topology("shuffled", (Topology("star"),)),
-        Topology("lazy", (Topology("random_pairs"),)),
-    ],
+    ("topology", "n"),
+    pairs(
+        [
+            Topology("random_pairs"),
+            Topology("shuffled", (Topology("star"),)),
+            Topology("lazy", (Topology("random_pairs"),)),
+        ],
+        [3, 5, 6],
+    ),
     ids=str,
 )
-@pytest.mark.parametrize("n", [3, 5, 6])
 def test_gaps_of_random_topologies(topology, n):
     """E[W'W] as the average of 4000 rounds."""
     average = np.mean([(w := matrix(topology, n, r, 1)).T @ w for r in range(4000)], axis=0)

@@ -1,0 +1,24 @@
+"""Imports the modules that most workers need. The fork server of the pool does so once, and its workers share them."""
+
+import gc
+import importlib
+
+import quick_kernels
+
+from relaxc.build.fingerprint import fingerprint
+
+MODULES = (
+    "loops",
+    "numpy.testing",
+    "relaxc.compiler.codegen.plan",
+    "relaxc.reference.interpreter",
+    "torch._dynamo",  # for torch.optim
+    "torch.distributed.checkpoint",
+    "torch.distributed.fsdp",
+)
+
+for module in MODULES:
+    importlib.import_module(module)
+fingerprint()
+quick_kernels.use(quick_kernels.QUICK)
+gc.freeze()  # a collection in a worker then visits only what tests have made
