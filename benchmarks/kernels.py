@@ -22,17 +22,12 @@ from bench import INPUTS, Bench, Job, interleaved, on_threads
 from on_hosts import Figure, show
 from torch import Tensor
 
+from relaxc import pipeline
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
-from relaxc.compiler.ir.program import Codec
-from relaxc.compiler.lowering.codecs import lower_codec
-from relaxc.compiler.spec.spec import CodecUse, Value
-from relaxc.compiler.syntax.parser import parse
+from relaxc.compiler.ir.program import Codec, exchanges
 from relaxc.compiler.syntax.source import Source
-from relaxc.compiler.syntax.tree import Codec as CodecText
-from relaxc.compiler.syntax.tree import Name, Number, Parameter
 from relaxc.protocol.collectives.operations import Kernel
-from relaxc.resources import folder
 
 ENCODE = Kernel("encode", "none", tensor=True, averages=False, residual=False, owner=False)
 WITH_RESIDUAL = Kernel("encode_keep", "none", tensor=True, averages=False, residual=True, owner=False)
@@ -70,21 +65,13 @@ class Case:
         return f"{self.name} {self.kernel.name}"
 
 
-def codec(name: str, **settings: Value) -> Codec:
+def codec(name: str, **settings: float) -> Codec:
     """A codec of specs/codecs/ with these settings instead of its defaults."""
-    path = folder("specs") / "codecs" / f"{name}.relax"
-    definition = next(i for i in parse(Source(str(path), path.read_text())).items if isinstance(i, CodecText))
-    arguments: dict[str, Value] = {p.name: default(p) for p in definition.parameters}
-    return lower_codec(CodecUse(definition, tuple((arguments | settings).items()), definition.span))
-
-
-def default(parameter: Parameter) -> Value:
-    match parameter.default:
-        case Number(value=value):
-            return value
-        case Name(name=name):
-            return name
-    raise TypeError(f"{parameter.name} has no default that is a number or a name")
+    arguments = ", ".join(f"{key} = {value}" for key, value in settings.items())
+    use = f"{name}({arguments})" if settings else name
+    text = f"algorithm a {{ step weight = mix(weight, ring, compress = {use}) }} relax with a"
+    (body,) = pipeline.to_program(pipeline.to_spec(Source(name, text), {})).bodies
+    return next(exchange.codec for exchange in exchanges(body.statements) if exchange.codec is not None)
 
 
 def cases() -> list[Case]:

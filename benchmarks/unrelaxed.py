@@ -1,7 +1,7 @@
 """Measures what an attached plan costs if it relaxes nothing, relative to DistributedDataParallel.
 
 2 and 4 processes on loopback train a model of 108 tensors and 20.3 MB, in turn with `relax gradients {}` and with
-DistributedDataParallel, both with and without gradient_as_bucket_view. A figure is the median of the ratios of
+DistributedDataParallel, once with gradient_as_bucket_view and once without. A figure is the median ratio of
 neighbouring steps.
 """
 
@@ -81,7 +81,7 @@ def ratios(as_view: bool) -> list[float]:
 def worker() -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", timeout=TIMEOUT)
-    medians = {"bucket views": statistics.median(ratios(True)), "own gradients": statistics.median(ratios(False))}
+    medians = {"bucket views": statistics.median(ratios(True)), "no bucket views": statistics.median(ratios(False))}
     if dist.get_rank() == 0:
         print(json.dumps(medians), flush=True)
     dist.destroy_process_group()

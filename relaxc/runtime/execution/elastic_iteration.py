@@ -32,7 +32,7 @@ class ElasticIteration(Iteration):
     ) -> None:
         assert context.membership is not None
         self._membership = context.membership
-        self._change_view = change_view
+        self._context, self._change_view = context, change_view
         self._exchanges_gradients = any(body.gradient is not None for body in context.manifest.bodies)
         self._between_iterations = True
         """Whether no training forward has run since the last iteration ended."""
@@ -131,7 +131,7 @@ class ElasticIteration(Iteration):
         self._restore_gradients(number)
         if self._exchanges_gradients and not self.left_out:
             self._context.progress.add_results(self._membership.view.number, 1)
-        self._run(self._complete_step, number)
+        self._run(super().post_step, number)
         self._stepped.append(number)
         if self.left_out and self._earlier_settings is None:
             self._earlier_settings = copy_settings(self._context)

@@ -38,7 +38,7 @@ class Iteration:
     """
 
     def __init__(self, context: AttachContext, in_consensus: Callable[[], bool]) -> None:
-        self._context, self._in_consensus = context, in_consensus
+        self._in_consensus = in_consensus
         self.paused = False
         """Whether consensus() or swap() has replaced the weights. No iteration of a program starts then."""
         self.connect(context)
@@ -128,11 +128,6 @@ class Iteration:
 
     def post_step(self, number: int) -> None:
         self._restore_gradients(number)
-        self._complete_step(number)
-        if number == len(self._context.optimizers) - 1:
-            self._context.progress.iterations += 1
-
-    def _complete_step(self, number: int) -> None:
         if self._programs is not None:
             with torch.no_grad():
                 self._programs.post_step(number)
