@@ -72,7 +72,8 @@ class Plan:
             state: With a membership, the objects with `state_dict()` and `load_state_dict()` that are the same on all
                 workers, such as a learning-rate scheduler.
             gradient_as_bucket_view: Let `.grad` be a view of its bucket, as in DistributedDataParallel. This saves
-                memory and a copy for gradients without a codec or a delay, if `.grad` is None before backward().
+                memory and avoids a copy. It applies to gradients without a codec or a delay, and requires
+                `zero_grad(set_to_none=True)`. Hooks must not read `.grad` during backward().
 
         Raises:
             ModelError: (RX04) The plan can't serve this model.

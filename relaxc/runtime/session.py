@@ -50,7 +50,7 @@ class AttachedPlan:
         """The counters of the views that have ended."""
         self._exchanges = True
         """Whether backward() exchanges gradients: not within no_sync()."""
-        # If any weights differ between workers, average all: the loop may have changed the others differently, too.
+        # If the spec lets any parameter differ between workers, average all: the loop may have made the rest differ.
         differ = context.weights_with("local", "runs")
         self._consensus = Consensus(context.model, context.parameters.local if differ else (), context.groups)
         consensus = self._consensus
@@ -237,10 +237,15 @@ class AttachedPlan:
 
     @property
     def iterations(self) -> int:
-        """The number of finished iterations, each of which ends with a step of the last optimizer.
+        """How many iterations the run has finished, including those from before this worker joined.
 
-        The count starts at attach. With a membership, iterations from before this worker joined count, too.
+        Raise ExchangeError (RX0617) in a run without a membership.
         """
+        if self._context.membership is None:
+            raise ExchangeError(
+                "RX0617", "relaxed.iterations and relaxed.every() need a membership",
+                "count the iterations in your loop, or pass `membership` to attach",
+            )  # fmt: skip
         return self._context.progress.iterations
 
     def every(self, period: int) -> bool:
@@ -248,16 +253,17 @@ class AttachedPlan:
 
         All workers must call it after each step. They get the same answer, also where a worker has just joined or has
         left out an iteration. So they can meet in consensus() or evaluate together.
+
+        Raise ExchangeError (RX0617) in a run without a membership.
         """
         progress = self._context.progress
-        if progress.iterations // period == progress.asked.get(period, 0) // period:
+        if self.iterations // period == progress.asked.get(period, 0) // period:
             return False
-        if self._context.membership is not None:
-            # If a worker has left the view, the all-gather fails, and all workers try again after the next iteration.
-            with self._failures.suppress_lost_worker(), self._report_failed_worker():
-                self._context.groups.gather_tensors(torch.zeros(1, device="cpu"))
-            if self._failures.view_ended:
-                return False
+        # If a worker has left the view, the all-gather fails, and all workers try again after the next iteration.
+        with self._failures.suppress_lost_worker(), self._report_failed_worker():
+            self._context.groups.gather_tensors(torch.zeros(1, device="cpu"))
+        if self._failures.view_ended:
+            return False
         progress.asked[period] = progress.iterations
         return True
 

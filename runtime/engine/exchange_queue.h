@@ -66,7 +66,7 @@ class ExchangeQueue {
   // Settings. Set them before start().
 
   // Whether message tags include the iteration, so that workers notice if their training loops differ. It is off for
-  // gradients, because all workers take part in each backward, and it made a sum of 16 MB at 100 Mbit/s 3 % slower.
+  // gradients, because all workers take part in each backward. Turning it on made a sum of 16 MB at 100 Mbit/s 3 % slower.
   bool iteration_in_tags = false;
   // If an exchange fails, only its Work fails, and the next one starts. For asynchronous exchanges, which may be dropped.
   bool tolerates_failures = false;

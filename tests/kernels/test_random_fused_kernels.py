@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import size
+from cases import short_or_full
 from fused_kernel_cases import body
 from kernel_calls import Array, Part, call, from_bits, real_of, to_bits
 
@@ -20,7 +20,7 @@ from relaxc.compiler.ir.program import Apply, Constant, Expression, Let, Read, R
 from relaxc.compiler.numerics.arithmetic import Evaluator, keep_where_nonfinite
 from relaxc.protocol.scalar_expressions import evaluate as number
 
-COUNT, DEPTH, ELEMENTS = size(32, 60), 4, 517
+COUNT, DEPTH, ELEMENTS = short_or_full(32, 60), 4, 517
 NUMBERS = {"lr": 0.1, "t": 7.0, "workers": 3.0, "rate.now": -0.25}
 STATES = ("a", "b")
 CELL = "size"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from cases import examples, size
+from cases import examples, short_or_full
 from fuzzing import PIECES, library_texts, mutated, survives, written
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -17,7 +17,7 @@ from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source, decode
 
 
-@pytest.mark.parametrize("seed", range(size(1, 4)))
+@pytest.mark.parametrize("seed", range(short_or_full(1, 4)))
 def test_mutations(seed: int) -> None:
     draw = random.Random(seed)
     for text in library_texts():

@@ -20,7 +20,7 @@ def all_cases() -> bool:
 
 
 def pairs(rows: Iterable[Any], columns: Sequence[Any], each: int = 1) -> list[tuple[Any, ...]]:
-    """Pair every row with `each` columns, chosen round-robin, or with all columns under --all. Flatten tuples."""
+    """Give each row the next `each` columns, round-robin, or all columns under --all. A case is one flat tuple."""
     turns = itertools.cycle(columns)
     times = len(columns) if all_cases() else each
     return [(*_values(row), *_values(next(turns))) for row in rows for _ in range(times)]
@@ -43,7 +43,7 @@ def examples(count: int) -> int:
     return count if all_cases() else max(10, count // 5)
 
 
-def size(short: int, full: int) -> int:
+def short_or_full(short: int, full: int) -> int:
     """Return the number of iterations, workers or samples of a test: `short`, or `full` when all cases run."""
     return full if all_cases() else short
 

@@ -1,4 +1,4 @@
-// A c10d backend that enforces NCCL's rules for CPU tensors, on top of Gloo.
+// A c10d backend for CPU tensors that wraps Gloo and enforces NCCL's ordering rules.
 //
 // The first call must be an all-reduce. Sends and receives must be coalesced into batches, which one thread runs in
 // order. Tags are ignored, so messages between two ranks are matched by their order.

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from cases import size
+from cases import short_or_full
 from references.harness.team import STEPS, Given, Setup, setup, simulate
 
 from relaxc import pipeline
@@ -49,9 +49,12 @@ def with_links(text: str, links: str, folder: Path) -> str:
 
 
 def steps_for(settings: dict[str, Any]) -> int:
-    """The steps of a comparison. In `make test` they cover three periods, or all phases of an algorithm that has some."""
+    """Return the number of steps to compare: in `make test` six periods (des_loc needs them), and at least 10.
+
+    Algorithms with phases always run STEPS.
+    """
     has_phases = {"warmup", "epoch", "start"} & settings.keys()
-    return STEPS if has_phases else size(max(10, 3 * settings.get("period", 0) + settings.get("late", 0)), STEPS)
+    return STEPS if has_phases else short_or_full(max(10, 6 * settings.get("period", 0) + 2), STEPS)
 
 
 def simulated(spec: str, of: Any, settings: dict[str, Any], workers: int, steps: int = STEPS) -> Weights:

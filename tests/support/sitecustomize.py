@@ -1,4 +1,4 @@
-"""Makes garbage collections rare in every Python process of the tests. With the default they took a tenth of the time.
+"""Raises the threshold of garbage collection in subprocesses. With the default, it took a tenth of the tests' time.
 
 Python imports this module when it starts, because conftest.py adds this folder to PYTHONPATH.
 """

@@ -68,7 +68,7 @@ def test_gradients(pool: Pool, name: str, workers: int, inner: int) -> None:
             assert any(key.startswith("residual/") and value.any() for key, value in state.items())
 
 
-@pytest.mark.parametrize(("name", "workers", "inner"), pairs(PROGRAMS, INNERS))
+@pytest.mark.parametrize(("name", "workers", "inner"), pairs(PROGRAMS, INNERS[::-1]))
 def test_programs(pool: Pool, name: str, workers: int, inner: int) -> None:
     as_the_interpreter(pool, written(PROGRAMS[name], inner), workers)
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 import loops
 import pytest
 import torch
-from cases import size
+from cases import short_or_full
 from pool import Pool
 
 SPEC = "algorithm a { step  let q = encode(weight, modulo(8bit, unit = 0.001))  weight += mix(q, complete) - decode(q) }\nrelax with a"
@@ -71,7 +71,7 @@ def many_rounds(rank: int, workers: int, rounds: int) -> list[torch.Tensor]:
 
 
 def test_the_sum_of_the_workers_stays_over_many_rounds(pool: Pool) -> None:
-    answers = pool.run(many_rounds, 4, size(200, 1000))
+    answers = pool.run(many_rounds, 4, short_or_full(200, 1000))
     totals = [sum(torch.from_numpy(a[n]) for a in answers) for n in range(len(answers[0]))]
     torch.manual_seed(1234)
     first = 4 * torch.randn(700, dtype=torch.float64)

@@ -59,12 +59,12 @@ def uneven(rank: int, workers: int, spec: str, batches: list[int], equal: bool) 
     return mine
 
 
-@pytest.mark.parametrize(("spec", "batches"), pairs([*NATIVE, ADAM], [[3, 3, 3], [1, 4, 2], [0, 0, 2]]))
+@pytest.mark.parametrize(("spec", "batches"), pairs([*NATIVE, ADAM], [[1, 4, 2], [0, 0, 2], [3, 3, 3]], each=2))
 def test_replicas_end_equal(pool: Pool, spec: str, batches: list[int]) -> None:
     pool.run(uneven, 3, spec, batches, True)
 
 
-@pytest.mark.parametrize(("spec", "batches"), pairs(PROGRAMS, [[2, 2], [1, 4], [3, 0]]))
+@pytest.mark.parametrize(("spec", "batches"), pairs(PROGRAMS, [[1, 4], [3, 0], [2, 2]], each=2))
 def test_programs_with_uneven_inputs(pool: Pool, spec: str, batches: list[int]) -> None:
     pool.run(uneven, 2, spec, batches, False)
 

@@ -14,7 +14,7 @@ import ordered_groups
 import pytest
 import torch
 import torch.distributed as dist
-from cases import size
+from cases import short_or_full
 from fixed_gradients import ITERATIONS, SHAPES, SPECS, backward, model_of, plan_of, train
 from pool import Pool
 from torch._C._distributed_c10d import Store
@@ -50,7 +50,10 @@ def ordered(rank: int, workers: int, spec: str, library: str) -> tuple[list[byte
 @pytest.mark.parametrize("name", [*SPECS, *MORE])
 def test_ordered_messages_give_the_same_bytes_as_tagged_ones(name: str, pool: Pool, library: str) -> None:
     """In pieces and over several rounds. Codecs with a decode check and asynchronous exchanges stay on Gloo."""
-    spec, workers = (SPECS | MORE)[name], 2 if name == "dense" else size(3, 4)  # a sum of more than two is of any order
+    spec, workers = (
+        (SPECS | MORE)[name],
+        2 if name == "dense" else short_or_full(3, 4),
+    )  # a sum of more than two is of any order
     tagged = pool.run(train, workers, spec, "cpu", SHAPES)
     for rank, (wanted, (found, groups)) in enumerate(
         zip(tagged, pool.run(ordered, workers, spec, library), strict=True)

@@ -146,19 +146,13 @@ def test_time_in_kernels_is_counted_on_all_threads(pool: Pool, spec: str) -> Non
     pool.run(kernels_counted, 2, spec)
 
 
-def evaluated_iterations(rank: int, workers: int, spec: str) -> list[int]:
-    model = loops.mlp()
-    optimizer = loops.sgd(model)
-    relaxed = loops.plan(spec).attach(model, optimizer, timeout=30)
-    evaluated = []
-    for t in range(7):
-        loops.step(model, optimizer, rank, t)
-        if relaxed.every(3):
-            evaluated.append(relaxed.iterations)
+def ask_for_iterations(rank: int, workers: int) -> None:
+    relaxed = loops.attach(loops.EXACT, loops.mlp())
+    assert "need a membership" in loops.refused("RX0617", lambda: relaxed.iterations)
+    assert "need a membership" in loops.refused("RX0617", lambda: relaxed.every(3))
     relaxed.detach()
-    return evaluated
 
 
-@pytest.mark.parametrize("spec", [loops.EXACT, "dpsgd"])
-def test_iterations_are_counted_without_a_membership(pool: Pool, spec: str) -> None:
-    assert pool.run(evaluated_iterations, 2, spec) == [[3, 6]] * 2
+def test_the_iterations_of_the_run_need_a_membership(pool: Pool) -> None:
+    """Otherwise `while relaxed.iterations < n` would never end."""
+    pool.run(ask_for_iterations, 1)

@@ -86,7 +86,7 @@ class Handover:
             set_settings(context, latest)
 
     def _restart_mixes(self) -> None:
-        """Reset the program states that depend on the old neighbours, such as copies of their weights.
+        """Reset all states of programs that exchange with neighbours, because they may depend on the old ones.
 
         The affected weights are averaged first, because the initial states assume equal weights on all workers.
         """

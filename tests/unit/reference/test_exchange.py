@@ -8,7 +8,7 @@ from typing import Any
 import manual_codecs as codecs
 import numpy as np
 import pytest
-from cases import one_in, pairs, size
+from cases import one_in, pairs, short_or_full
 
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange, Read
 from relaxc.compiler.numerics.codecs import decode, encode, passes_check
@@ -159,7 +159,7 @@ def test_the_sum_of_the_workers_stays_to_rounding(workers: int) -> None:
     times."""
     p, topology, draw = parameter(130), Topology("ring"), np.random.default_rng(5)
     x = drawn(130, workers)
-    total, trips, rounds = sum(x), 0, size(100, 300)
+    total, trips, rounds = sum(x), 0, short_or_full(100, 300)
     codec = codecs.guarded(8, 0.01, 64)
     for iteration in range(rounds):
         if iteration % 50 == 0:

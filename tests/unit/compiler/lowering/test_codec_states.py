@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import size
+from cases import short_or_full
 
 from relaxc import resources
 from relaxc.compiler.ir.program import Codec
@@ -85,7 +85,7 @@ def test_an_automatic_unit_follows_the_distance_of_workers(apart: float) -> None
     x = draw.standard_normal(1100).astype(np.float32)
     here, there = States(), States()
     trips = []
-    for k in range(size(40, 120)):
+    for k in range(short_or_full(40, 120)):
         y = (x + apart * draw.uniform(-1, 1, x.size)).astype(np.float32)
         sent, heard = encode(codec, x, (1, k), states=here), encode(codec, y, (2, k), states=there)
         trips.append(int((~passes_check(codec, sent, y)).sum()))
