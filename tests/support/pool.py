@@ -43,6 +43,7 @@ class Pool:
         answers = self.answers(function, workers, *arguments, timeout=timeout)
         for rank, (good, value) in enumerate(answers):
             if not good:
+                self.close()  # the next test gets new workers, since these may be in different states
                 raise WorkerError(rank, *value)
         return [value for _good, value in answers]
 
@@ -117,6 +118,7 @@ def _answer(
         function = _function(*where)
         torch.default_generator.manual_seed(1234)  # torch.manual_seed formats a traceback for each kind of device
         dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=workers)
+        dist.barrier()  # otherwise a quick task could close the group while another worker still connects
         return True, function(rank, workers, *arguments)
     except BaseException as error:  # noqa: BLE001 - whatever it was, the test is told
         return False, (type(error).__name__, "".join(traceback.format_exception(error)))
