@@ -14,9 +14,9 @@ TIMES = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0}
 
 SLOWEST, FASTEST = 1e3, 1e14
 """Bits per second of a link."""
-LONGEST = 10.0
+MAX_LATENCY = 10.0
 """Seconds of latency."""
-MOST_WORKERS = 2**20
+MAX_WORKERS = 2**20
 
 ROUNDS_UP = 0.9995
 """From this part of a unit on, three digits show the unit itself: 999.6 Mbit/s is 1 Gbit/s."""
@@ -62,7 +62,7 @@ def wrong_latency(time: float) -> str | None:
     """Why a link can't have a latency of `time` seconds. None if it can."""
     if not time >= 0:
         return "a latency can't be negative"
-    return "longer than 10 s" if time > LONGEST else None
+    return "longer than 10 s" if time > MAX_LATENCY else None
 
 
 def wrong_loss(share: float) -> str | None:
@@ -76,7 +76,7 @@ def wrong_workers(count: float | None, per_machine: float) -> str | None:
     `count` is None if the number of workers is not known yet.
     """
     for number, noun in ((count, "workers"), (per_machine, "workers of a node")):
-        if number is not None and (number != int(number) or not 1 <= number <= MOST_WORKERS):
+        if number is not None and (number != int(number) or not 1 <= number <= MAX_WORKERS):
             return f"{number:g} is not a number of {noun}"
     if count is not None and count % per_machine:
         return f"{count:g} workers don't fill nodes of {per_machine:g}"

@@ -83,7 +83,7 @@ def explain(
     from relaxc.cli.explain import explain_cluster
 
     spec_commands.require_worker_counts(workers or ())
-    source, values = spec_commands.named(spec), spec_commands.settings_of(settings)
+    source, values = spec_commands.read_spec(spec), spec_commands.settings_of(settings)
     if network is not None:
         predict.network_of(network, None)  # a wrong network is reported before the model is measured
     profile = _profile(model, sample, shards)
@@ -107,7 +107,7 @@ def _check(
 
     Errors and warnings are printed. A mistake in the spec itself ends the command with status 1.
     """
-    program, errors = spec_commands.attempt(partial(spec_commands.checked, source, settings))
+    program, errors = spec_commands.attempt(partial(spec_commands.check_spec, source, settings))
     paths = None
     if program is not None:
         paths, errors = spec_commands.attempt(partial(pipeline.to_paths, program.program))
@@ -135,10 +135,10 @@ def specs() -> None:
     from rich.console import Console
     from rich.table import Table
 
-    from relaxc.cli.spec_commands import described
+    from relaxc.cli.spec_commands import library_summaries
 
     table = Table.grid(padding=(0, 2))
-    lines = described()
+    lines = library_summaries()
     table.add_column(no_wrap=True, min_width=max(len(name) for name, _ in lines))
     table.add_column(no_wrap=True, overflow="ellipsis")
     for name, summary in lines:

@@ -29,7 +29,7 @@ def compile(arguments: Sequence[str]) -> int:
     """
     options = _options(arguments)
     _check_early(options)
-    source, settings = spec_commands.named(options.spec), spec_commands.settings_of(options.set)
+    source, settings = spec_commands.read_spec(options.spec), spec_commands.settings_of(options.set)
     done, errors = spec_commands.attempt(partial(_compile, options, source, settings))
     spec_commands.show(errors)
     return spec_commands.OK if done else spec_commands.WRONG_SPEC
@@ -41,12 +41,12 @@ def _compile(options: Namespace, source: Source, settings: dict[str, str]) -> bo
     parameters: Sequence[Parameter] | None
     profile: Profile | None = None
     if options.sample is None:
-        program = spec_commands.checked(source, settings)
+        program = spec_commands.check_spec(source, settings)
         parameters = _read_model(options)
     else:
         parameters, profile = _measure_model(options)
         source = _choose(options, source, settings, name, profile)
-        program = spec_commands.checked(source, settings)
+        program = spec_commands.check_spec(source, settings)
     cluster = _cluster(options, program.spec.cluster)
     counts = [] if cluster is None else [cluster[1]]
     spec_commands.show(pipeline.with_worker_counts(program, counts).warnings)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from relaxc.hosts.hosts import Hosts
 
 NETWORK_HELP = 'rate, delay in one direction and lost packets of each host\'s link: "200Mbps, 25ms, 0.02%"'
-MOST_HOSTS = 4
+MAX_HOSTS = 4
 """They share the cores of this machine."""
 POLL_INTERVAL = 0.05
 """Seconds."""
@@ -24,7 +24,7 @@ POLL_INTERVAL = 0.05
 def hosts(
     command: Annotated[list[str], typer.Argument(metavar="COMMAND...", help="what to run on each host")],
     network: Annotated[str, typer.Option(metavar="TEXT", help=NETWORK_HELP)],
-    count: Annotated[int, typer.Option("--hosts", min=2, max=MOST_HOSTS, help="number of hosts")] = 2,
+    count: Annotated[int, typer.Option("--hosts", min=2, max=MAX_HOSTS, help="number of hosts")] = 2,
     congestion: Annotated[
         str, typer.Option(metavar="NAME", help="congestion control of TCP, such as cubic or bbr")
     ] = "cubic",

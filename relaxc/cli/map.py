@@ -12,7 +12,7 @@ import typer
 
 from relaxc import pipeline
 from relaxc.cli import predict as prediction
-from relaxc.cli.hosts import MOST_HOSTS
+from relaxc.cli.hosts import MAX_HOSTS
 from relaxc.cli.predict import Cores, Model, Sample
 from relaxc.cli.suggest import source_of
 from relaxc.errors import UsageError
@@ -27,7 +27,7 @@ DDP = 0
 """The position of `relax gradients`, which exchanges what DistributedDataParallel does."""
 COMPARED = 4
 """How many plans are measured on each network besides DistributedDataParallel: those that should be the fastest."""
-SHORTEST_TURN = 4
+MIN_TIMED_ITERATIONS = 4
 """The least number of iterations that are timed at once."""
 
 
@@ -62,8 +62,8 @@ def map_(
 
     if model is None or sample is None:
         raise UsageError("a map is for a model: give --model and --sample")
-    if measure and workers > MOST_HOSTS:
-        raise UsageError(f"--measure emulates at most {MOST_HOSTS} hosts, not {workers}")
+    if measure and workers > MAX_HOSTS:
+        raise UsageError(f"--measure emulates at most {MAX_HOSTS} hosts, not {workers}")
     links = [Link.parse(text) for text in measure or ()]
     profile = prediction.profile_of(model, sample)
     plans = _plans(workers)
@@ -146,7 +146,7 @@ def run_on_hosts(
     from relaxc.demo.session import WorkerFailed, lines, start_worker
     from relaxc.hosts.hosts import Unavailable, linked_hosts
 
-    turns = json.dumps([(plan, max(SHORTEST_TURN, period)) for plan, period in runs])
+    turns = json.dumps([(plan, max(MIN_TIMED_ITERATIONS, period)) for plan, period in runs])
     command = [sys.executable, "-m", "relaxc.cli.map_worker", *options, turns]
     try:
         with linked_hosts(workers, link) as emulated:

@@ -13,7 +13,7 @@ import typer
 from relaxc import pipeline
 from relaxc.cli import spec_commands
 from relaxc.errors import UsageError
-from relaxc.units import MOST_WORKERS
+from relaxc.units import MAX_WORKERS
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -36,7 +36,7 @@ NetworkText = Annotated[
     str | None,
     typer.Option("--network", metavar="TEXT|FILE", help='"1Gbps, 200us", or a file of `relaxc probe`'),
 ]
-Workers = Annotated[int | None, typer.Option(min=1, max=MOST_WORKERS, help="the number of workers")]
+Workers = Annotated[int | None, typer.Option(min=1, max=MAX_WORKERS, help="the number of workers")]
 Shards = Annotated[int, typer.Option(min=1, help="the ranks over which fully_shard divides the model of each worker")]
 Cores = Annotated[
     int | None,

@@ -46,15 +46,15 @@ def simulate(options: Options) -> int:
     from relaxc.simulate.curves import conclusions
 
     _check(options)
-    sources = [spec_commands.named(name) for name in (options.spec, *options.against)]
+    sources = [spec_commands.read_spec(name) for name in (options.spec, *options.against)]
     settings = [spec_commands.settings_of(options.settings), *({} for _ in options.against)]
-    first, errors = spec_commands.attempt(partial(spec_commands.checked, sources[0], settings[0]))
+    first, errors = spec_commands.attempt(partial(spec_commands.check_spec, sources[0], settings[0]))
     if first is None:
         spec_commands.show(errors)
         return spec_commands.WRONG_SPEC
     workers = _workers(options, first)
     results = [
-        spec_commands.attempt(partial(spec_commands.checked, source, values, [workers]))
+        spec_commands.attempt(partial(spec_commands.check_spec, source, values, [workers]))
         for source, values in zip(sources, settings, strict=True)
     ]
     spec_commands.show([d for program, errors in results for d in (program.warnings if program else errors)])

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 from relaxc import resources
 from relaxc.compiler.spec import library
 from relaxc.errors import RelaxError, UsageError, more_about
-from relaxc.units import MOST_WORKERS
+from relaxc.units import MAX_WORKERS
 
 if TYPE_CHECKING:
     from relaxc.compiler.analysis.typecheck import CheckedProgram
@@ -42,8 +42,8 @@ def check(arguments: Sequence[str]) -> int:
                         help="also check that the spec works with this number of workers; repeatable")  # fmt: skip
     options = parser.parse_args(arguments)
     require_worker_counts(options.workers or ())
-    sources, settings = [named(name) for name in options.specs], settings_of(options.set)
-    results = [attempt(partial(checked, source, settings, options.workers or ())) for source in sources]
+    sources, settings = [read_spec(name) for name in options.specs], settings_of(options.set)
+    results = [attempt(partial(check_spec, source, settings, options.workers or ())) for source in sources]
     show([d for program, errors in results for d in (program.warnings if program else errors)],
          options.json, options.color)  # fmt: skip
     right = [source for source, (program, _) in zip(sources, results, strict=True) if program]
@@ -64,7 +64,7 @@ def format_(arguments: Sequence[str]) -> int:
     changed = False
     for name, source, (text, _) in zip(options.specs, sources, results, strict=True):
         if text is not None:
-            changed |= deliver(name, source, text, options.check, options.write)
+            changed |= output_formatted(name, source, text, options.check, options.write)
     broken = any(text is None for text, _ in results)
     return WRONG_SPEC if broken or (options.check and changed) else OK
 
@@ -88,7 +88,7 @@ def _parser(command: str, description: str, help: str) -> ArgumentParser:
 # --- shared by all commands with a spec
 
 
-def named(name: str) -> Source:
+def read_spec(name: str) -> Source:
     """The spec in the file `name`, the spec of the library with this name, or standard input for `-`.
 
     Raise UsageError if it can't be read.
@@ -135,7 +135,7 @@ def settings_of(options: Sequence[str] | None) -> dict[str, str]:
     return settings
 
 
-def checked(source: Source, settings: dict[str, str], workers: Sequence[int] = ()) -> CheckedProgram:
+def check_spec(source: Source, settings: dict[str, str], workers: Sequence[int] = ()) -> CheckedProgram:
     """The program of a spec that `relaxc check` accepts.
 
     Raise SpecError with all mistakes of the first stage that finds one.
@@ -155,8 +155,8 @@ def counts_of(spec: Spec) -> list[int]:
 
 def require_worker_counts(counts: Sequence[int]) -> None:
     """Raise UsageError if one of `counts` can't be a number of workers."""
-    if not all(1 <= count <= MOST_WORKERS for count in counts):
-        raise UsageError(f"--workers takes a number from 1 to {MOST_WORKERS}")
+    if not all(1 <= count <= MAX_WORKERS for count in counts):
+        raise UsageError(f"--workers takes a number from 1 to {MAX_WORKERS}")
 
 
 def formatted(source: Source) -> str:
@@ -198,7 +198,7 @@ def colored(color: str) -> bool:
     return color == "always"
 
 
-def deliver(name: str, source: Source, text: str, check_only: bool, write: bool) -> bool:
+def output_formatted(name: str, source: Source, text: str, check_only: bool, write: bool) -> bool:
     """Print, write or only name the formatted text of one file. Return whether it differs from the file."""
     changed = text != source.text
     if check_only:
@@ -249,7 +249,7 @@ def summary(text: str) -> str:
     return sentence.rstrip(".")
 
 
-def described() -> list[tuple[str, str]]:
+def library_summaries() -> list[tuple[str, str]]:
     """The name and the summary of each spec of the library, in the order of names."""
     return [(name, summary(text_of(name))) for name in library.specs()]
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from relaxc.planner.search.ranking import Candidate, Candidates, Map, Ranked
     from relaxc.planner.search.variants import Variant
 
-MOST_ROWS = 20
+MAX_ROWS = 20
 """Rows of the table of variants."""
 
 
@@ -106,12 +106,12 @@ def _candidates(
     from relaxc.planner.search.ranking import candidates
     from relaxc.planner.search.variants import parse_grid, variants
 
-    source, values = spec_commands.named(spec), spec_commands.settings_of(settings)
+    source, values = spec_commands.read_spec(spec), spec_commands.settings_of(settings)
     profile = None
     if has_open_codec(source):
         profile = measure()
         source = prediction.resolved(source, values, profile, network, [] if workers is None else [workers], cores)
-    program, errors = spec_commands.attempt(partial(spec_commands.checked, source, values))
+    program, errors = spec_commands.attempt(partial(spec_commands.check_spec, source, values))
     if program is None:
         spec_commands.show(errors)
         raise typer.Exit(spec_commands.WRONG_SPEC)
@@ -161,7 +161,7 @@ def _print_ranking(ranking: Sequence[Ranked], variants: Candidates) -> None:
         table.add_column(
             name, no_wrap=name != "variant", justify="right" if name in ("iteration", "exposed") else "left"
         )
-    for each in ranking[:MOST_ROWS]:
+    for each in ranking[:MAX_ROWS]:
         timeline = each.timeline
         table.add_row(
             "->" if each.candidate.order == recommended else "", each.candidate.variant.name,
@@ -170,8 +170,8 @@ def _print_ranking(ranking: Sequence[Ranked], variants: Candidates) -> None:
         )  # fmt: skip
     out = prediction.console()
     out.print(table)
-    if len(ranking) > MOST_ROWS:
-        out.print(f"and {len(ranking) - MOST_ROWS} slower ones")
+    if len(ranking) > MAX_ROWS:
+        out.print(f"and {len(ranking) - MAX_ROWS} slower ones")
     if variants.refused:
         variant, why = variants.refused[0]
         out.print(f"{len(variants.refused)} variants are not possible, such as {variant.name}: {why}")

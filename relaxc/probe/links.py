@@ -22,7 +22,7 @@ from relaxc.probe.pairs import Pair
 
 SIZES = tuple(1024 * 4**k for k in range(7))
 """1 KB to 4 MB."""
-FEWEST, MOST = 3, 15
+MIN_REPEATS, MAX_REPEATS = 3, 15
 """The least and the largest number of repetitions."""
 SHARE = 16
 """No larger size is measured once a message takes more than 1 / 16 of the time for all: the next one takes 4 times
@@ -44,8 +44,8 @@ def measured(seconds: float, once: Callable[[int], float], clock: Callable[[], f
     for size in _sizes(times, seconds):
         times[size] = [once(size)]
         sizes.append(size)
-    for repetition in range(1, MOST):
-        if repetition >= FEWEST and (clock() - began) * (repetition + 1) / repetition > seconds:
+    for repetition in range(1, MAX_REPEATS):
+        if repetition >= MIN_REPEATS and (clock() - began) * (repetition + 1) / repetition > seconds:
             break
         for size in sizes:
             times[size].append(once(size))
@@ -92,7 +92,7 @@ def send(pair: Pair, seconds: float) -> Times:
         return time.perf_counter() - start
 
     once = with_background_traffic(message, seconds)
-    answer = median(message(1) for _ in range(FEWEST * 3)) / 2
+    answer = median(message(1) for _ in range(MIN_REPEATS * 3)) / 2
     times = measured(seconds, once)
     _announce(receiver, NO_MORE)
     return {size: max(time - answer, time / 2) for size, time in times.items()}
@@ -165,9 +165,9 @@ def connection_shares(seconds: float) -> Shares:
 
     for count in NUMBERS_OF_CONNECTIONS:
         reduction(count, BULK // 4)  # opens the connections
-    rounds = FEWEST * len(NUMBERS_OF_CONNECTIONS)
+    rounds = MIN_REPEATS * len(NUMBERS_OF_CONNECTIONS)
     elements = int(BULK // 4 * max(1.0, min(64.0, seconds / rounds / reduction(1, BULK // 4))))
-    times = [[reduction(count, elements) for count in NUMBERS_OF_CONNECTIONS] for _ in range(FEWEST)]
+    times = [[reduction(count, elements) for count in NUMBERS_OF_CONNECTIONS] for _ in range(MIN_REPEATS)]
     return {count: median(row[n] / row[0] for row in times) for n, count in enumerate(NUMBERS_OF_CONNECTIONS)}
 
 
@@ -202,7 +202,7 @@ def cpu_seconds_per_message(seconds: float) -> Times:
         return _reduced(elapsed, dist.ReduceOp.MAX)
 
     measured(seconds, with_background_traffic(message, seconds), SharedClock())
-    return {size: median(values) for size, values in processor.items() if size in SIZES and len(values) >= FEWEST}
+    return {size: median(values) for size, values in processor.items() if size in SIZES and len(values) >= MIN_REPEATS}
 
 
 def ring_message(size: int) -> None:

@@ -16,7 +16,7 @@ from relaxc.probe.codecs import coding_times
 from relaxc.probe.network import Measured, MeasuredNetwork, assemble
 from relaxc.probe.pairs import Pair, rounds
 
-PAIR_SECONDS, LONGEST_ROUND = 24.0, 2.0
+PAIR_SECONDS, MAX_ROUND_SECONDS = 24.0, 2.0
 """The time for all pairs, and the limit for one round of them."""
 REDUCE_SECONDS, CONNECTIONS_SECONDS, WIRE_SECONDS = 6.0, 8.0, 4.0
 TIMEOUT = timedelta(minutes=5)
@@ -45,7 +45,7 @@ def probe(folder: Path | None, report: Progress = lambda step: None) -> Measured
     report(f"links of {count} workers: {sum(map(len, planned))} directions")
     own: dict[Pair, links.Times] = {}
     segments = links.segments()
-    seconds = min(LONGEST_ROUND, PAIR_SECONDS / max(1, len(planned)))
+    seconds = min(MAX_ROUND_SECONDS, PAIR_SECONDS / max(1, len(planned)))
     for matching in planned:
         own |= _measure_round(matching, rank, seconds)
         dist.barrier()

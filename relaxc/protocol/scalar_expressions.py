@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-LONGEST_PRODUCT = 64
+MAX_PRODUCT_EXPONENT = 64
 """On tensors, a power with a constant integer exponent up to this value is computed as a product. Other powers use pow,
 as all powers of scalars do."""
 

@@ -90,7 +90,7 @@ class _RouteWorker:
     def run_operation(self, operation: RouteOperation, mail: Mail) -> bool:
         """Run one operation. Return False if it waits for a message."""
         match operation:
-            case Send(message=Message(what="values") as message, peer=peer):
+            case Send(message=Message(kind="values") as message, peer=peer):
                 mail[self.rank, peer, message] = self._failed_values(peer)
             case Send(message=message, made_by=made_by, peer=peer):
                 mail[self.rank, peer, message] = self.messages[made_by, message]
@@ -134,7 +134,7 @@ class _RouteWorker:
 
     def _failed(self, receiver: int, sender: int) -> Array:
         """The elements in blocks of the sender's message that the receiver could not decode."""
-        failed = np.frombuffer(self.messages[receiver, Message(sender, 0, "trips")], np.uint8) != 0
+        failed = np.frombuffer(self.messages[receiver, Message(sender, 0, "check")], np.uint8) != 0
         size = self.result.size
         return np.asarray(np.repeat(failed, self.instance.codec.layout.block_of(size))[:size])
 

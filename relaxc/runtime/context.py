@@ -89,6 +89,8 @@ class AttachContext:
     program_schedule: ScheduledPrograms = field(init=False)
 
     # Set by `connect`: belongs to one set of connected workers.
+    pipeline_depth: int = field(init=False)
+    """The same on all workers."""
     sources: tuple[GradientSource, ...] = field(init=False)
     """By parameter."""
     failures: FailureMonitor = field(init=False)

@@ -31,7 +31,7 @@ from relaxc.runtime.state.checkpoint import INCOMPLETE, LOAD_BEFORE_ATTACH, Chec
 from relaxc.runtime.state.distributed_checkpoint import read_checkpoint
 from relaxc.runtime.state.program_state import ProgramState, scalar_keys
 from relaxc.runtime.state.sharded_state import ShardedState
-from relaxc.runtime.stats import COUNTERS, residual_norms, stats_of
+from relaxc.runtime.stats import COUNTERS, Stats, residual_norms, stats_of
 
 
 class AttachedPlan:
@@ -108,13 +108,13 @@ class AttachedPlan:
         self._finalizer()
         if context.programs is not None and context.membership is not None:
             context.progress.add_results(context.membership.view.number, context.programs.results)
-        own = collect(context)
+        carried = collect(context)
         context.groups.close()
         for source in context.sources:  # an exchange that was given up may still write to the gradients
             source.grad = None
         for handle in self._gradient_handles:
             handle.remove()
-        join_next_view(context, own)
+        join_next_view(context, carried)
         self._consensus.groups = context.groups
         self._iteration.connect(context)
         self._gradient_handles = register_gradient_hooks(self._iteration)
@@ -318,19 +318,19 @@ class AttachedPlan:
         """Return counters since attach. Bytes and seconds are this worker's.
 
         - `iterations`, `workers`, `buckets`.
-        - `exchanges`: exchanges of gradients. `jobs`: exchanges of programs.
+        - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
         - `bytes_sent`, and `predicted_bytes` by the plan. `predicted_bytes_per_iteration` and
           `predicted_wire_bytes_per_iteration` are of gradients.
         - `exchange_seconds`: an exchange was in flight. `kernel_seconds`: kernels ran. `exposed_seconds`: the training
           loop waited.
-        - `trips`: blocks whose decode check failed, so that they were sent to this worker again, in full.
+        - `resent_blocks`: blocks that failed their decode check and were sent to this worker again, uncompressed.
         - `staleness`: the largest number of iterations between the start of an exchange and its result.
 
-        With asynchronous exchanges: `launched`, `landed` and `dropped` count those that were started, applied and
-        dropped. `matching_seconds` is how long they waited for their peers, `lost_workers` the number of dead workers.
+        With asynchronous exchanges: `started`, `applied` and `dropped` count them. `matching_seconds` is how long they
+        waited for their peers, and `lost_workers` is the number of dead workers.
         """
         stats = stats_of(self._context)
-        return {name: value + self._earlier_stats.get(name, 0) for name, value in stats.items()}
+        return Stats({name: value + self._earlier_stats.get(name, 0) for name, value in stats.items()})
 
     @contextmanager
     def record(self, path: str | Path) -> Iterator[None]:

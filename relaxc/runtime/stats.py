@@ -2,16 +2,44 @@
 
 from __future__ import annotations
 
+import warnings
+from collections import OrderedDict
 from typing import Any
 
 from relaxc.runtime.context import AttachContext
 from relaxc.runtime.execution.programs import ProgramRuntime
 
 COUNTERS = (
-    "bytes_sent", "exchange_seconds", "kernel_seconds", "exposed_seconds", "exchanges", "trips", "predicted_bytes",
-    "jobs", "launched", "landed", "dropped", "matching_seconds",
+    "bytes_sent", "exchange_seconds", "kernel_seconds", "exposed_seconds", "exchanges", "resent_blocks",
+    "predicted_bytes", "program_exchanges", "started", "applied", "dropped", "matching_seconds",
 )  # fmt: skip
-"""The names of those that only grow while a plan is attached."""
+"""The keys whose values only grow while a plan is attached."""
+RENAMED = {"trips": "resent_blocks", "jobs": "program_exchanges", "launched": "started", "landed": "applied"}
+"""The current key for each deprecated key of version 0.1."""
+
+
+class Stats(dict[str, float | int]):
+    """A dictionary that also accepts the deprecated keys, with a DeprecationWarning."""
+
+    def __missing__(self, key: str) -> float | int:
+        if key not in RENAMED:
+            raise KeyError(key)
+        return self[_current_key(key)]
+
+    def __contains__(self, key: Any) -> bool:
+        return super().__contains__(_current_key(key))
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return super().get(_current_key(key), default)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return OrderedDict, (list(self.items()),)  # torch.load would refuse a checkpoint that names this class
+
+
+def _current_key(key: str) -> str:
+    if key in RENAMED:
+        warnings.warn(f'stats()["{key}"] is now called "{RENAMED[key]}"', DeprecationWarning, stacklevel=3)
+    return RENAMED.get(key, key)
 
 
 def stats_of(context: AttachContext) -> dict[str, float | int]:
@@ -38,11 +66,11 @@ def _with_programs(stats: dict[str, Any], programs: ProgramRuntime) -> dict[str,
         for exchange in programs.async_exchanges.exchanges:
             counters = {key: value + counters[key] for key, value in exchange.engine.counters().items()}
             counters["exposed_seconds"] += exchange.stats.exposed_seconds
-    for key in ("bytes_sent", "exchange_seconds", "kernel_seconds", "exposed_seconds", "trips"):
+    for key in ("bytes_sent", "exchange_seconds", "kernel_seconds", "exposed_seconds", "resent_blocks"):
         stats[key] += counters[key]
     return {
         **stats,
-        "jobs": counters["exchanges"],
+        "program_exchanges": counters["exchanges"],
         "iterations": max(state.iterations for state in programs.iteration_states),
         "predicted_bytes": stats["predicted_bytes"] + programs.transfers.predicted_bytes,
     }

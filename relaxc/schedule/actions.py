@@ -130,7 +130,7 @@ class _Binding:
         key = (made_by, message)
         if key not in self.buffers:
             self.buffers[key] = len(self.sizes)
-            sizes = self.chunks.blocks() if message.what == "trips" else self.bytes[message.exact]
+            sizes = self.chunks.blocks() if message.kind == "check" else self.bytes[message.exact]
             self.sizes.append(sizes[message.chunk])
         return self.buffers[key]
 
@@ -139,19 +139,19 @@ class _Binding:
         if resent is None:
             return -1
         maker, message = resent
-        return self.buffer(message.stage, Message(maker, message.chunk, "trips"))
+        return self.buffer(message.stage, Message(maker, message.chunk, "check"))
 
     def action(self, operation: RouteOperation) -> Action:
         match operation:
             case Run():
                 return self._run(operation)
-            case Send(message=Message(what="values") as message, made_by=made_by, peer=peer, tag=tag):
+            case Send(message=Message(kind="values") as message, made_by=made_by, peer=peer, tag=tag):
                 return Action(
                     "resend", self.kernels["check"], self.chunks.chunks[message.chunk],
                     buffer=self.failed_blocks((made_by, message)), peer=peer, tag=self.first_tag + tag,
                     block=self.block,
                 )  # fmt: skip
-            case Receive(message=Message(what="values") as message, made_by=made_by, peer=peer):
+            case Receive(message=Message(kind="values") as message, made_by=made_by, peer=peer):
                 return Action("receive_resent", buffer=self.failed_blocks((made_by, message)), peer=peer)
             case Send(message=message, made_by=made_by, peer=peer, tag=tag):
                 return Action("send", buffer=self.buffer(made_by, message), peer=peer, tag=self.first_tag + tag)

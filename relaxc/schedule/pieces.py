@@ -17,6 +17,10 @@ from relaxc.protocol.message_layout import Layout
 from relaxc.protocol.ownership import shares
 from relaxc.protocol.parameters import Parameter
 
+PIECE_SECONDS = 0.001
+"""The approximate time to send one piece to one peer at 1 Gbit/s."""
+MAX_PIPELINE_DEPTH = 8
+
 
 @dataclass(frozen=True, slots=True)
 class Range:
@@ -29,6 +33,15 @@ class Range:
 
 Chunk = tuple[Range, ...]
 """The ranges of a piece that one rank owns."""
+
+
+def pipeline_depth(latency: float) -> int:
+    """Return how many further pieces a worker sends before it waits for a message of a piece.
+
+    `latency` is the one-way delay of the link in seconds. A deep pipeline keeps a long link busy, but is about 10 %
+    slower on a short one (docs/explanation/decisions.md). The depth never changes a result.
+    """
+    return min(max(int(latency / PIECE_SECONDS), 1), MAX_PIPELINE_DEPTH)
 
 
 def cut_pieces(

@@ -95,6 +95,7 @@ class Engine {
       : worker_(worker),
         device_library_(device),
         queue_(std::make_shared<ExchangeQueue>(make_transport(channel, device_of(device), device != nullptr), device_of(device))) {
+    queue_->pipeline_depth = channel.pipeline_depth;
     if (library) library_ = std::make_shared<Library>(*library);
   }
 
@@ -139,7 +140,7 @@ class Engine {
     result["kernel_seconds"] = static_cast<double>(counters.kernel_ns.load()) * 1e-9;
     result["exposed_seconds"] = exposed_seconds;
     result["exchanges"] = counters.exchanges.load();
-    result["trips"] = counters.failed_blocks.load();
+    result["resent_blocks"] = counters.failed_blocks.load();
     return result;
   }
 
@@ -262,14 +263,15 @@ class PyProgramEngine : public Engine {
 
 void define_channel(py::module_& module) {
   py::class_<Channel>(module, "Channel")
-      .def(py::init([](Group group, Group device_group, double timeout, std::vector<c10::intrusive_ptr<c10d::ProcessGroup>> more_groups) {
-             Channel channel{std::move(group), std::nullopt, std::move(more_groups)};
+      .def(py::init([](Group group, Group device_group, double timeout, std::vector<c10::intrusive_ptr<c10d::ProcessGroup>> more_groups,
+                       size_t pipeline_depth) {
+             Channel channel{std::move(group), std::nullopt, std::move(more_groups), pipeline_depth};
              const std::chrono::milliseconds ms(static_cast<int64_t>(timeout * 1e3));
              if (device_group) channel.device_group = DeviceGroup{std::move(*device_group), ms};
              return channel;
            }),
            py::arg("group") = py::none(), py::arg("device_group") = py::none(), py::arg("timeout") = 0.0,
-           py::arg("more_groups") = std::vector<c10::intrusive_ptr<c10d::ProcessGroup>>());
+           py::arg("more_groups") = std::vector<c10::intrusive_ptr<c10d::ProcessGroup>>(), py::arg("pipeline_depth") = 1);
 }
 
 void define_sources(py::module_& module) {

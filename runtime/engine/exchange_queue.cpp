@@ -25,10 +25,6 @@ struct NextPhase {
   }
 };
 
-// Rounds between two phases of a piece. At 1 Gbit/s, steps with a depth of 16 were up to twice as fast as with 1 if the link had
-// a delay of 25 ms, and a tenth slower if it had none. 8 is a compromise. relaxc/planner/predict/queue.py has the same number.
-constexpr size_t pipeline_depth = 8;
-
 // An all-reduce needs no help from the exchange thread, so the thread waits for it last.
 constexpr size_t last_round = std::numeric_limits<size_t>::max();
 

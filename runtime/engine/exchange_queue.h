@@ -65,6 +65,8 @@ class ExchangeQueue {
 
   // Settings. Set them before start().
 
+  // Rounds between two phases of a piece; see run_work(). Workers with different depths could deadlock.
+  size_t pipeline_depth = 1;
   // Whether message tags include the iteration, so that workers notice if their training loops differ. It is off for
   // gradients, because all workers take part in each backward. Turning it on made a sum of 16 MB at 100 Mbit/s 3 % slower.
   bool iteration_in_tags = false;

@@ -24,6 +24,7 @@ struct Channel {
   Group group;  // of the host; none for a single worker
   std::optional<DeviceGroup> device_group;
   std::vector<c10::intrusive_ptr<c10d::ProcessGroup>> more_groups;  // of the host, if messages use several connections
+  size_t pipeline_depth = 1;  // see ExchangeQueue
 };
 
 // `through_host`: the buffers are on `device`, and `group` sends from the memory of the host only.

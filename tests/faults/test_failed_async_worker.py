@@ -50,7 +50,7 @@ def test_the_others_drop_the_exchange_and_continue(processes: WorkerProcesses, s
         noticed = next(step for step in steps if step["lost_workers"])
         if "die" in name:
             assert noticed["time"] - lost < TIMEOUT  # by the closed connection
-        assert steps[-1]["landed"] > noticed["landed"] + 1  # those that are left go on exchanging
+        assert steps[-1]["applied"] > noticed["applied"] + 1  # those that are left go on exchanging
         assert max(b["time"] - a["time"] for a, b in itertools.pairwise(steps)) < TIMEOUT  # nobody has waited
     assert 1 <= dropped <= 3
     assert {worker.event("consensus")["workers"] for worker in left} == {3}

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 from cases import pairs
-from worker_processes import Worker, WorkerProcesses, patience
+from worker_processes import Worker, WorkerProcesses, scaled_timeout
 
 from relaxc.runtime.membership.store import serve
 
@@ -43,7 +43,7 @@ class Run:
         return self.workers[-1]
 
     def until(self, true: Callable[[], object]) -> None:
-        end = time.monotonic() + patience(15)
+        end = time.monotonic() + scaled_timeout(15)
         while not true():
             in_order = time.monotonic() < end and all(w.status in (None, 0, -SIGKILL) for w in self.workers)
             assert in_order, "\n".join(f"{w.status} {w.events('step')[-1:]} {w.stderr}" for w in self.workers)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from cases import one_in
 from scripted_membership import Views
-from worker_processes import Worker, WorkerProcesses, patience
+from worker_processes import Worker, WorkerProcesses, scaled_timeout
 
 
 class Run:
@@ -31,7 +31,7 @@ class Run:
         os.kill(worker.pid, signal.SIGKILL)
 
     def until(self, true: Callable[[], object]) -> None:
-        end = time.monotonic() + patience(30)
+        end = time.monotonic() + scaled_timeout(30)
         while not true():
             assert time.monotonic() < end, "\n".join(f"{w.events('step')[-1:]} {w.stderr}" for w in self.workers)
             self.processes.look(0.02)
@@ -117,9 +117,9 @@ def test_a_worker_without_the_result_of_a_round_gets_it(processes: WorkerProcess
     assert survivors_agree(workers, 2, 4)
 
 
-def test_the_giver_of_state_dies(processes: WorkerProcesses, tmp_path: Path) -> None:
+def test_the_donor_of_state_dies(processes: WorkerProcesses, tmp_path: Path) -> None:
     run = Run(processes, tmp_path, "all", keep_gradients=True)
-    [first] = run.start("a", fault="dies as giver")
+    [first] = run.start("a", fault="dies as donor")
     [second] = run.start("b")
     run.views.form("a", "b")
     run.until(lambda: len(steps(second, 1)) > 5)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from ports import free_port
-from worker_processes import patience
+from worker_processes import scaled_timeout
 
 PROGRAM = Path(__file__).parent / "programs" / "elastic.py"
 
@@ -46,13 +46,13 @@ def running(what: str, folder: Path, *options: str) -> Iterator[subprocess.Popen
 
 def interrupt(process: subprocess.Popen[str], folder: Path) -> str:
     """Send Ctrl-C as soon as a worker waits. Return the standard error of torchrun."""
-    end = time.monotonic() + patience(60)
+    end = time.monotonic() + scaled_timeout(60)
     while not (folder / "waiting").exists():
         assert time.monotonic() < end and process.poll() is None
         time.sleep(0.1)
     time.sleep(1)
     os.killpg(process.pid, signal.SIGINT)  # as a terminal does
-    return process.communicate(timeout=patience(30))[1]
+    return process.communicate(timeout=scaled_timeout(30))[1]
 
 
 def test_control_c_leaves_no_process(tmp_path: Path) -> None:
@@ -67,7 +67,7 @@ def test_control_c_leaves_no_process(tmp_path: Path) -> None:
 @pytest.mark.slow  # test_process_end.py attaches repeatedly on one store, too
 def test_the_second_attempt_trains(tmp_path: Path) -> None:
     with running("die", tmp_path, "--max-restarts=1") as process:
-        _, said = process.communicate(timeout=patience(90))
+        _, said = process.communicate(timeout=scaled_timeout(90))
     assert process.returncode == 0, said
     assert "terminate called" not in said
     assert sorted(p.name for p in tmp_path.glob("done.*")) == ["done.1.0", "done.1.1"]

@@ -48,21 +48,21 @@ def typed_of(name: str) -> CheckedProgram:
 
 
 def kernels_text(paths: Paths) -> str:
-    """Of f32 parameters: what gradients need while backward runs, then the fragments."""
+    """Of f32 parameters: what gradients need while backward runs, then the fused kernels."""
     parts = []
     for body in paths.bodies:
         kernels = Kernels(("f32",))
         if body.gradient is not None:
             native_exchange(body.gradient.exchange, kernels)
         parts += [str(kernel) for kernel in kernels.by_symbol.values()]
-        parts += fragments_text(body)
+        parts += fused_kernels_text(body)
     return "\n\n".join(parts) + "\n" if parts else "nothing is computed\n"
 
 
-def fragments_text(body: PathBody) -> list[str]:
+def fused_kernels_text(body: PathBody) -> list[str]:
     return [
-        str(build_fused_kernel(f"fragment{number}", body, fragment, "f32").kernel)
-        for number, fragment in enumerate(body.fused_kernels)
+        str(build_fused_kernel(f"fused{number}", body, fused_kernel, "f32").kernel)
+        for number, fused_kernel in enumerate(body.fused_kernels)
     ]
 
 
@@ -89,7 +89,7 @@ def transfers_text(bodies: tuple[BodyPlan, ...], piece_bytes: int, few_piece_byt
                 sources=sources, few_piece_bytes=few_piece_bytes,
             )  # fmt: skip
             lines += [
-                f"transfer {number}, leaves {transfer.sends_from}, lands {transfer.receives_into}",
+                f"transfer {number}, sends from {transfer.sends_from}, receives into {transfer.receives_into}",
                 *pieces_lines(made.pieces),
             ]
             lines += [f"bytes handed over {made.sent_bytes}"]

@@ -28,7 +28,7 @@ GRID = one_in(3, [(case, dtype) for case in CASES for dtype in DTYPES])
 @pytest.fixture(scope="session")
 def fused() -> list[FusedKernelCode]:
     return [
-        build_fused_kernel(f"fragment_{n}", case.body, case.fragment, dtype) for n, (case, dtype) in enumerate(GRID)
+        build_fused_kernel(f"fused_{n}", case.body, case.fused_kernel, dtype) for n, (case, dtype) in enumerate(GRID)
     ]
 
 
@@ -76,7 +76,7 @@ def test_a_fused_kernel_equals_its_definition(number_of_case: int, fused: list[F
         worlds.append(_world(case, code, dtype, parts[-1], kind, rng))
     with np.errstate(all="ignore"):
         expected = [case.meaning(w) for w in worlds]
-    message = _run(library[f"fragment_{number_of_case}"], case, code, dtype, parts, worlds)
+    message = _run(library[f"fused_{number_of_case}"], case, code, dtype, parts, worlds)
     assert message == b"".join(w.message for w in expected)
     for part, world, outcome in zip(parts, worlds, expected, strict=True):
         _compare(case, code, dtype, part, world, outcome)
@@ -97,7 +97,7 @@ def _run(function: Any, case: Case, code: FusedKernelCode, dtype: str, parts: li
     transfer = case.transfer
     codec = transfer.exchange.codec if transfer else None
     size = None
-    if codec is not None and case.fragment.encodes is not None:
+    if codec is not None and case.fused_kernel.encodes is not None:
         size = sum(codec.layout.bytes_of(p.elements, real_of(dtype)().itemsize) for p in parts)
     messages = []
     for k in range(len(worlds[0].inputs)):
@@ -136,6 +136,6 @@ def test_a_state_never_becomes_non_finite(fused: list[FusedKernelCode], library:
     arrays = {o.name: np.ones(64, np.float32) for o in code.kernel.operands}
     arrays["grad"][:3] = (np.nan, np.inf, -1e30)
     numbers = [number(e, case.numbers) for e in code.numbers]
-    call(library["fragment_0"], [Part([arrays[o.name] for o in code.kernel.operands], 64)], numbers=numbers)
+    call(library["fused_0"], [Part([arrays[o.name] for o in code.kernel.operands], 64)], numbers=numbers)
     assert dtype == code.kernel.dtype
     assert (arrays["m"][:2] == 1).all() and (arrays["v"][:3] == 1).all() and (arrays["m"][2] < -1e28)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any
 
-import fused_kernel_cases as fragments
+import fused_kernel_cases
 import manual_codecs as codecs
 import numpy as np
 import pytest
@@ -33,7 +33,7 @@ CASES: list[tuple[Codec, Kernel, str]] = [
     (codecs.qsgd(4), KEEP, "f32"), (codecs.randomk(33), KEEP, "f32"), (modulo(5), KEEP, "f32"),
     (per_tensor(codecs.minmax(4)), KEEP, "f32"), (per_tensor(codecs.minmax(4)), SPREAD, "f32"),
 ]  # fmt: skip
-NORMS = next(case for case in fragments.CASES if case.name == "norms")
+NORMS = next(case for case in fused_kernel_cases.CASES if case.name == "norms")
 RANGES = [(0, END), (0, 1), (1, 512), (511, 1512), (1024, 1025), (1511, 1512), (1512, 2600), (2543, END), (TOTAL, END)]
 
 
@@ -42,7 +42,7 @@ def library() -> Any:
     if shutil.which("g++") is None:
         pytest.skip("no g++ on this machine")
     kernels = [build_kernel(f"range_{n}", codec, kernel, dtype) for n, (codec, kernel, dtype) in enumerate(CASES)]
-    kernels.append(build_fused_kernel("norms", NORMS.body, NORMS.fragment, "f32").kernel)
+    kernels.append(build_fused_kernel("norms", NORMS.body, NORMS.fused_kernel, "f32").kernel)
     return ctypes.CDLL(str(build_kernels(emit_kernels(kernels))))
 
 
@@ -120,7 +120,7 @@ def test_a_parameter_without_elements_belongs_to_the_last_range(
     ranges: list[tuple[int, int]], written: tuple[bool, bool], library: Any
 ) -> None:
     scalars = [[np.full(1, -1, np.float32) for _ in NORMS.body.states] for _ in (5, 0)]
-    names = [o.name for o in build_fused_kernel("norms", NORMS.body, NORMS.fragment, "f32").kernel.operands]
+    names = [o.name for o in build_fused_kernel("norms", NORMS.body, NORMS.fused_kernel, "f32").kernel.operands]
     parts = []
     for n, of_parameter in zip((5, 0), scalars, strict=True):
         states = {s.name: scalar for s, scalar in zip(NORMS.body.states, of_parameter, strict=True)}

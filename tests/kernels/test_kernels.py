@@ -17,7 +17,7 @@ import pytest
 from cases import one_in
 from fused_kernel_cases import WEIGHTS, modulo, per_tensor
 from kernel_calls import Array, Part, Segment, call, expected, measured, real_of, to_bits
-from kernel_inputs import of_cpus
+from kernel_inputs import compile_for_cpu
 
 from relaxc import pipeline, resources
 from relaxc.build.kernels import build_kernels
@@ -260,5 +260,5 @@ def test_a_sum_without_messages_is_negative_zero(tmp_path: Path) -> None:
     """In whole blocks and in a short one. Adding -0 changes no number."""
     kernel = build_kernel("nobody", codecs.minmax(8), gather_kernels("mix", "none")[1], "f32")
     part = Part([np.full(700, 7, np.float32)], 700, 0, 0)
-    call(of_cpus([kernel], tmp_path)["nobody"], [part], [], None, 1, [], [], None)
+    call(compile_for_cpu([kernel], tmp_path)["nobody"], [part], [], None, 1, [], [], None)
     assert (part.operands[0] == 0).all() and np.signbit(part.operands[0]).all()

@@ -19,7 +19,7 @@ class Moment:
     """One iteration of a worker: the round that it starts, the round that it applies, and its peers."""
 
     launches: int | None = None
-    lands: int | None = None
+    applies: int | None = None
     partner: Partner | None = None
 
 
@@ -53,7 +53,7 @@ class Simulation:
         self.exchange(w, moment)
 
     def exchange(self, w: int, moment: Moment) -> None:
-        if moment.lands is not None:
+        if moment.applies is not None:
             self.land(w, moment)
         if moment.launches is not None:
             self.snapshots[w, moment.launches] = self.weights[w].copy()
@@ -66,7 +66,7 @@ class AsyncAverage(Simulation):
     """x += average of the snapshots - own snapshot"""
 
     def land(self, w: int, moment: Moment) -> None:
-        round = moment.lands
+        round = moment.applies
         average = sum(self.snapshots[v, round] for v in range(len(self.weights))) / len(self.weights)
         self.weights[w] = self.weights[w] + average - self.snapshots[w, round]
 
@@ -75,7 +75,7 @@ class Swarm(Simulation):
     """x += (S_i + S_j) / 2 - S_i"""
 
     def land(self, w: int, moment: Moment) -> None:
-        own = self.snapshots[w, moment.lands]
+        own = self.snapshots[w, moment.applies]
         other = own if moment.partner is None else self.snapshots[moment.partner]
         self.weights[w] = self.weights[w] + (own + other) / 2 - own
 
@@ -110,9 +110,9 @@ class Swarm8bit(Simulation):
         return found(x) if wrong.any() else found(near)
 
     def land(self, w: int, moment: Moment) -> None:
-        own = self.snapshots[w, moment.lands]
-        assert moment.lands is not None
-        mine = self.quantised((w, moment.lands), own)
+        own = self.snapshots[w, moment.applies]
+        assert moment.applies is not None
+        mine = self.quantised((w, moment.applies), own)
         theirs = mine if moment.partner is None else self.quantised(moment.partner, own)
         self.weights[w] = self.weights[w] + (theirs - mine) / 2
 
@@ -133,9 +133,9 @@ class AsyncByteGrad(Simulation):
         return low + np.clip(np.round((x - low) / scale), 0, 255) * scale if scale else np.full_like(x, low)
 
     def exchange(self, w: int, moment: Moment) -> None:
-        if moment.lands is not None:
-            moved = self.mean(moment.lands)
-            self.weights[w] = self.weights[w] + moved - self.snapshots[w, moment.lands]
+        if moment.applies is not None:
+            moved = self.mean(moment.applies)
+            self.weights[w] = self.weights[w] + moved - self.snapshots[w, moment.applies]
             self.base[w] = self.base[w] + moved
         if moment.launches is not None:
             own = self.weights[w] - self.base[w]

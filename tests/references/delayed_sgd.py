@@ -8,9 +8,9 @@ from references.harness.team import Given, Team, average, step_with
 
 
 def rule(team: Team, given: Given, late: int = 1) -> Iterator[None]:
-    under_way = []
+    in_flight = []
     while True:
-        under_way.append(average([w.gradient for w in team]))
-        if len(under_way) > late:
-            step_with(team, under_way.pop(0))
+        in_flight.append(average([w.gradient for w in team]))
+        if len(in_flight) > late:
+            step_with(team, in_flight.pop(0))
         yield

@@ -13,7 +13,7 @@ from torch import Tensor
 def rule(team: Team, given: Given, late: int = 1) -> Iterator[None]:
     n = len(team)
     values, masses = [worker.weight.clone() for worker in team], [1.0] * n
-    under_way: list[deque[tuple[int, Tensor, float]]] = [deque() for _ in team]
+    in_flight: list[deque[tuple[int, Tensor, float]]] = [deque() for _ in team]
     for k in range(10**6):
         for i, worker in enumerate(team):
             before = worker.weight
@@ -23,11 +23,11 @@ def rule(team: Team, given: Given, late: int = 1) -> Iterator[None]:
         for i in range(n):
             others = [j for j in range(n) if j != i]
             sent = sum((shares[i, j] * values[j] for j in others), 0 * values[i])
-            under_way[i].append((k + late, sent, sum(float(shares[i, j]) * masses[j] for j in others)))
+            in_flight[i].append((k + late, sent, sum(float(shares[i, j]) * masses[j] for j in others)))
         for i, worker in enumerate(team):
             values[i], masses[i] = shares[i, i] * values[i], float(shares[i, i]) * masses[i]
-            while under_way[i] and under_way[i][0][0] == k:
-                _, value, mass = under_way[i].popleft()
+            while in_flight[i] and in_flight[i][0][0] == k:
+                _, value, mass = in_flight[i].popleft()
                 values[i], masses[i] = values[i] + value, masses[i] + mass
             worker.weight = values[i] / masses[i]
         yield

@@ -17,13 +17,13 @@ SETTINGS = {"period": 7, "late": 3}
 def rule(team: Team, given: Given, period: int, late: int, keep: float = 0.5) -> Iterator[None]:
     anchor = torch.nn.Parameter(team[0].weight.clone())
     outer = torch.optim.SGD([anchor], 0.7, momentum=0.9, nesterov=True)
-    squeeze, under_way = Squeeze(lambda x: minmax(4, x)), {}
+    squeeze, in_flight = Squeeze(lambda x: minmax(4, x)), {}
     for t in range(1, 10**6):
         step_alone(team)
         if (t + given.head_start(period)) % period == 0:
-            under_way[t + late] = squeeze.mean([anchor.detach() - w.weight for w in team])
-        if t in under_way:
-            anchor.grad = under_way.pop(t)
+            in_flight[t + late] = squeeze.mean([anchor.detach() - w.weight for w in team])
+        if t in in_flight:
+            anchor.grad = in_flight.pop(t)
             outer.step()
             for worker in team:
                 worker.weight = keep * worker.weight + (1 - keep) * anchor.detach()

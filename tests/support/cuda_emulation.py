@@ -62,7 +62,7 @@ class EmulationError(AssertionError):
 
 
 @dataclass(frozen=True)
-class How:
+class LaunchConfig:
     """One way to launch a kernel.
 
     `grid` is the number of blocks, `order` the order of threads. Arrays start `skew` items after an aligned address,
@@ -94,7 +94,7 @@ class Emulated:
     library: Any
     launch: LaunchPlan
 
-    def run(self, call: CudaCall, how: How) -> None:
+    def run(self, call: CudaCall, how: LaunchConfig) -> None:
         message = ctypes.create_string_buffer(4096)
         wrong = self.library.relaxrt_emulate(
             self.library[self.launch.symbol], how.grid, self.launch.threads, ctypes.byref(call), how.order,
@@ -134,7 +134,7 @@ def call(
     weights: list[float] | None = None,
     numbers: list[float] | None = None,
     near: list[Array | None] | None = None,
-    how: How = How(),
+    how: LaunchConfig = LaunchConfig(),
 ) -> bytes:
     """Call a kernel as kernel_calls.call does. The kernel writes to the arrays of `parts`."""
     launch, off = kernel.launch, 3 * how.skew

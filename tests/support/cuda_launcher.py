@@ -1,5 +1,5 @@
 """Launch generated CUDA kernels one by one through a driver: a real one, or the fake one of the tests
-(tests/kernels/cuda/fake_driver.cpp). kernel_inputs.of_cuda does the same under the emulation."""
+(tests/kernels/cuda/fake_driver.cpp). kernel_inputs.run_emulated does the same under the emulation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from cuda_emulation import CudaCall, rows_of
 from kernel_calls import KEY, OWN, SHARED, Array
-from kernel_inputs import WORKERS, Drawn, drawn, of_cpu, same
+from kernel_inputs import WORKERS, KernelInputs, drawn, run_on_cpu, same
 
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.manifest import LaunchPlan
@@ -109,7 +109,7 @@ class Launched:
     function: Any
     launch: LaunchPlan
 
-    def __call__(self, given: Drawn, grid: int, skew: int) -> tuple[bytes, list[Array]]:
+    def __call__(self, given: KernelInputs, grid: int, skew: int) -> tuple[bytes, list[Array]]:
         """Return the message and all operands after the call. Arrays start `skew` items after an aligned address."""
         arena, launch = self.device.arena(), self.launch
         operands = [[arena.put(o, skew) for o in part.operands] for part in given.parts]
@@ -138,14 +138,14 @@ class Launched:
         ]
         return arena.read(output, np.empty(given.size or 0, np.uint8)).tobytes(), held
 
-    def gives_what(self, function: Any, kernel: BlockKernel, seed: int, hows: Sequence[tuple[int, int]]) -> None:
+    def assert_matches(self, function: Any, kernel: BlockKernel, seed: int, hows: Sequence[tuple[int, int]]) -> None:
         """Check that the kernel gives the same bits as the CPU `function`, for each (grid, skew) in `hows`.
 
         On a GPU, f64 kernels that use an operation in LIBRARY are compared with a tolerance. Their messages are not
         compared, because a small difference can change a quantization level.
         """
         given = drawn(kernel, self.launch, seed)
-        message, memory = of_cpu(function, given)
+        message, memory = run_on_cpu(function, given)
         rough = self.device.where.type == "cuda" and kernel.real == "f64" and of_a_library(kernel)
         for grid, skew in hows:
             made, held = self(given, grid, skew)

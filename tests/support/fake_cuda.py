@@ -56,10 +56,10 @@ def _compile(arguments: list[str], library: Path) -> None:
 
 
 @contextmanager
-def standing_in(driver: str, image: bytes) -> Iterator[None]:
+def fake_nccl(driver: str, image: bytes) -> Iterator[None]:
     """Plans that are attached in this context use the fake device."""
-    device_kernels.stand_in = device_kernels.StandIn(driver, image)
+    device_kernels.fake_device = device_kernels.FakeDevice(driver, image)
     try:
         yield
     finally:
-        device_kernels.stand_in = None
+        device_kernels.fake_device = None

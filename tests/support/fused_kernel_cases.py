@@ -85,7 +85,7 @@ class Outcome:
 class Case:
     name: str
     body: PathBody
-    fragment: FusedKernel
+    fused_kernel: FusedKernel
     meaning: Callable[[World], Outcome]
     numbers: Mapping[str, float] = field(default_factory=dict)
     libm: bool = False
@@ -93,17 +93,17 @@ class Case:
 
     @property
     def transfer(self) -> Transfer | None:
-        number = self.fragment.encodes if self.fragment.encodes is not None else self.fragment.decodes
+        number = self.fused_kernel.encodes if self.fused_kernel.encodes is not None else self.fused_kernel.decodes
         return None if number is None else self.body.transfers[number]
 
 
 def body(
-    fragment: FusedKernel, states: str = "", cells: str = "", transfer: Transfer | None = None, kept: int = 0
+    fused_kernel: FusedKernel, states: str = "", cells: str = "", transfer: Transfer | None = None, kept: int = 0
 ) -> Any:
     made = [State(name, Constant(0.0), "tensor") for name in states.split()]
     made += [State(name, Constant(0.0), "cell") for name in cells.split()]
     transfers = () if transfer is None else (transfer,)
-    return PathBody(None, None, tuple(made), (), transfers, (SavedValue("tensor", 1),) * kept, (fragment,), (), ())
+    return PathBody(None, None, tuple(made), (), transfers, (SavedValue("tensor", 1),) * kept, (fused_kernel,), (), ())
 
 
 def transfer(kind: str, codec: Codec, feedback: str = "none", coded: bool = False) -> Transfer:
@@ -145,7 +145,7 @@ def _adam() -> Case:
     rate = apply("/", Read("lr"), apply("-", 1, apply("^", 0.9, apply("+", Read("t"), 1))))
     step = apply("/", apply("*", rate, Read("m.1")), apply("+", apply("sqrt", Read("v.1")), 1e-8))
     stores = (Store("m", Read("m.1")), Store("v", Read("v.1")), Store("weight", apply("-", W, step)))
-    fragment = FusedKernel(lets, stores)
+    fused_kernel = FusedKernel(lets, stores)
 
     def meaning(w: World) -> Outcome:
         m = finite(w.number(0.9) * w["m"] + w.number(1 - 0.9) * w["grad"], w["m"])
@@ -153,16 +153,16 @@ def _adam() -> Case:
         rate = w.number(w.numbers["lr"] / (1 - 0.9 ** (w.numbers["t"] + 1)))
         return Outcome({"m": m, "v": v, "weight": w["weight"] - rate * m / (np.sqrt(v) + w.number(1e-8))})
 
-    return Case("adam", body(fragment, "m v"), fragment, meaning, {"lr": 0.01, "t": 4.0})
+    return Case("adam", body(fused_kernel, "m v"), fused_kernel, meaning, {"lr": 0.01, "t": 4.0})
 
 
 def _swap() -> Case:
     """All operands are read before any of them is written."""
-    fragment = FusedKernel((), (Store("a", Read("b")), Store("b", Read("a")), Store("grad", W), Store("weight", G)))
+    fused_kernel = FusedKernel((), (Store("a", Read("b")), Store("b", Read("a")), Store("grad", W), Store("weight", G)))
     return Case(
         "swap",
-        body(fragment, "a b"),
-        fragment,
+        body(fused_kernel, "a b"),
+        fused_kernel,
         lambda w: Outcome({"a": w["b"], "b": w["a"], "grad": w["weight"], "weight": w["grad"]}),
     )
 
@@ -170,7 +170,7 @@ def _swap() -> Case:
 def _rounded_between() -> Case:
     """A weight that is read after its assignment has been rounded to its type."""
     lets = (Let("w", apply("stored", apply("*", W, apply("/", 1, 3)))),)
-    fragment = FusedKernel(
+    fused_kernel = FusedKernel(
         lets, (Store("weight", Read("w")), Store("a", apply("-", Read("w"), G)), Store("saved.0", W))
     )
 
@@ -178,7 +178,7 @@ def _rounded_between() -> Case:
         third = w.stored(w["weight"] * w.number(1 / 3))
         return Outcome({"weight": third, "a": third - w["grad"], "saved.0": w["weight"]})
 
-    return Case("rounded between", body(fragment, "a", kept=1), fragment, meaning)
+    return Case("rounded between", body(fused_kernel, "a", kept=1), fused_kernel, meaning)
 
 
 def _everything() -> Case:
@@ -193,7 +193,7 @@ def _everything() -> Case:
         Store("a", pick), Store("b", bent), Store("saved.0", apply("/", roots, x)), Store("saved.1", powers),
         Store("grad", apply("*", rest, Optimizer("exp_avg", True))), Store("weight", Read("lr")),
     )  # fmt: skip
-    fragment = FusedKernel((), stores)
+    fused_kernel = FusedKernel((), stores)
 
     def meaning(w: World) -> Outcome:
         x, y, lr = w["a"], w["b"], w.number(w.numbers["lr"])
@@ -222,7 +222,9 @@ def _everything() -> Case:
             }
         )
 
-    return Case("everything", body(fragment, "a b", kept=2), fragment, meaning, {"lr": 0.7, "t": 3.0}, libm=True)
+    return Case(
+        "everything", body(fused_kernel, "a b", kept=2), fused_kernel, meaning, {"lr": 0.7, "t": 3.0}, libm=True
+    )
 
 
 def _powers_of_two() -> Case:
@@ -233,7 +235,7 @@ def _powers_of_two() -> Case:
         Store("saved.0", exponent), Store("saved.1", apply("^", 2, far)), Store("a", apply("^", 2, exponent)),
         Store("b", apply("*", x, apply("^", 2, apply("neg", exponent)))),
     )  # fmt: skip
-    fragment = FusedKernel((), stores)
+    fused_kernel = FusedKernel((), stores)
 
     def meaning(w: World) -> Outcome:
         x = w["a"]
@@ -245,7 +247,7 @@ def _powers_of_two() -> Case:
         far = np.rint(w["b"] * w.number(700))
         return Outcome({"saved.0": exponent, "saved.1": two_to(far), "a": two_to(exponent), "b": x * two_to(-exponent)})
 
-    return Case("powers of two", body(fragment, "a b", kept=2), fragment, meaning)
+    return Case("powers of two", body(fused_kernel, "a b", kept=2), fused_kernel, meaning)
 
 
 def _exponent(x: float) -> float:
@@ -261,8 +263,8 @@ def _exponent(x: float) -> float:
 
 def _norms() -> Case:
     inside = apply("sqrt", Reduce("norm", apply("-", W, G)))
-    fragment = FusedKernel((), (Store("size", Reduce("norm", G)), Store("apart", apply("+", inside, Read("size")))))
-    fragment = replace(fragment, computes_norm=True)
+    fused_kernel = FusedKernel((), (Store("size", Reduce("norm", G)), Store("apart", apply("+", inside, Read("size")))))
+    fused_kernel = replace(fused_kernel, computes_norm=True)
 
     def meaning(w: World) -> Outcome:
         difference = w["weight"] - w["grad"]
@@ -270,17 +272,17 @@ def _norms() -> Case:
         apart = np.sqrt(np.sqrt(lanes(difference * difference))) + w["size"]
         return Outcome({"size": np.full(1, size), "apart": np.full(1, apart)})
 
-    return Case("norms", body(fragment, cells="size apart"), fragment, meaning)
+    return Case("norms", body(fused_kernel, cells="size apart"), fused_kernel, meaning)
 
 
 def _clipped() -> Case:
-    fragment = FusedKernel((), (Store("grad", apply("*", G, apply("min", 1, apply("/", 3, Read("size"))))),))
+    fused_kernel = FusedKernel((), (Store("grad", apply("*", G, apply("min", 1, apply("/", 3, Read("size"))))),))
 
     def meaning(w: World) -> Outcome:
         scale = w.number(3) / w["size"]
         return Outcome({"grad": w["grad"] * np.where(scale > 1, w.number(1), scale)})
 
-    return Case("clipped", body(fragment, cells="size"), fragment, meaning)
+    return Case("clipped", body(fused_kernel, cells="size"), fused_kernel, meaning)
 
 
 # --- with messages
@@ -288,7 +290,7 @@ def _clipped() -> Case:
 
 def _choco_sends(codec: Codec) -> Case:
     stores = (Store("seen", apply("+", Read("seen"), Read("coded"))),)
-    fragment = FusedKernel((), stores, encodes=0, value=apply("-", W, Read("seen")))
+    fused_kernel = FusedKernel((), stores, encodes=0, value=apply("-", W, Read("seen")))
 
     def meaning(w: World) -> Outcome:
         message = w.code(w["weight"] - w["seen"])
@@ -296,8 +298,8 @@ def _choco_sends(codec: Codec) -> Case:
 
     return Case(
         f"choco sends {codec.text}",
-        body(fragment, "seen", transfer=transfer("mix", codec, coded=True)),
-        fragment,
+        body(fused_kernel, "seen", transfer=transfer("mix", codec, coded=True)),
+        fused_kernel,
         meaning,
     )
 
@@ -305,21 +307,21 @@ def _choco_sends(codec: Codec) -> Case:
 def _choco_receives(codec: Codec) -> Case:
     lets = (Let("around.1", apply("finite", apply("+", Read("around"), Read("arrived")), Read("around"))),)
     weight = apply("+", W, apply("*", 0.4, apply("-", Read("around.1"), Read("seen"))))
-    fragment = FusedKernel(lets, (Store("around", Read("around.1")), Store("weight", weight)), decodes=0)
+    fused_kernel = FusedKernel(lets, (Store("around", Read("around.1")), Store("weight", weight)), decodes=0)
 
     def meaning(w: World) -> Outcome:
         mixed = total([x * w.number(k) for x, k in zip(w.arrived(), WEIGHTS, strict=True)])
         around = finite(w["around"] + mixed, w["around"])
         return Outcome({"around": around, "weight": w["weight"] + w.number(0.4) * (around - w["seen"])})
 
-    made = body(fragment, "around seen", transfer=transfer("mix", codec, coded=True))
-    return Case(f"choco receives {codec.text}", made, fragment, meaning)
+    made = body(fused_kernel, "around seen", transfer=transfer("mix", codec, coded=True))
+    return Case(f"choco receives {codec.text}", made, fused_kernel, meaning)
 
 
 def _momentum_sends(codec: Codec) -> Case:
     """With error feedback: the residual is added before encoding and updated after it."""
     value = apply("+", apply("*", 0.9, Read("m")), apply("*", Read("share"), G))
-    fragment = FusedKernel((), (Store("saved.0", G),), encodes=0, value=value)
+    fused_kernel = FusedKernel((), (Store("saved.0", G),), encodes=0, value=value)
 
     def meaning(w: World) -> Outcome:
         put = w.number(0.9) * w["m"] + w.number(w.numbers["share"]) * w["grad"] + w["residual"]
@@ -327,33 +329,33 @@ def _momentum_sends(codec: Codec) -> Case:
         residual = finite(put - w.decode(message), w["residual"])
         return Outcome({"saved.0": w["grad"], "residual": residual}, message)
 
-    made = body(fragment, "m", transfer=transfer("mean", codec, "both"), kept=1)
-    return Case(f"momentum sends {codec.text}", made, fragment, meaning, {"share": 0.1})
+    made = body(fused_kernel, "m", transfer=transfer("mean", codec, "both"), kept=1)
+    return Case(f"momentum sends {codec.text}", made, fused_kernel, meaning, {"share": 0.1})
 
 
 def _momentum_receives(codec: Codec) -> Case:
     """One message comes from the owner, and the update is fused behind its decoding."""
     lets = (Let("m.1", apply("finite", Read("arrived"), Read("m"))),)
     step = apply("/", apply("*", Read("lr"), Read("m.1")), apply("+", apply("sqrt", Read("v")), 1e-8))
-    fragment = FusedKernel(lets, (Store("m", Read("m.1")), Store("weight", apply("-", W, step))), decodes=0)
+    fused_kernel = FusedKernel(lets, (Store("m", Read("m.1")), Store("weight", apply("-", W, step))), decodes=0)
 
     def meaning(w: World) -> Outcome:
         (arrived,) = w.arrived()
         m = finite(arrived, w["m"])
         return Outcome({"m": m, "weight": w["weight"] - w.number(0.01) * m / (np.sqrt(w["v"]) + w.number(1e-8))})
 
-    made = body(fragment, "m v", transfer=transfer("mean", codec, "both"))
-    return Case(f"momentum receives {codec.text}", made, fragment, meaning, {"lr": 0.01})
+    made = body(fused_kernel, "m v", transfer=transfer("mean", codec, "both"))
+    return Case(f"momentum receives {codec.text}", made, fused_kernel, meaning, {"lr": 0.01})
 
 
 def _mean_of_codes(codec: Codec) -> Case:
-    fragment = FusedKernel((), (Store("grad", Read("arrived")),), decodes=0)
+    fused_kernel = FusedKernel((), (Store("grad", Read("arrived")),), decodes=0)
 
     def meaning(w: World) -> Outcome:
         return Outcome({"grad": total(w.arrived()) * (w.real(1) / w.real(WORKERS))})
 
     return Case(
-        f"mean of {codec.text}", body(fragment, transfer=transfer("mean", codec, coded=True)), fragment, meaning
+        f"mean of {codec.text}", body(fused_kernel, transfer=transfer("mean", codec, coded=True)), fused_kernel, meaning
     )
 
 
@@ -372,19 +374,19 @@ def modulo(bits: int) -> Codec:
 
 def _swarm_sends(codec: Codec) -> Case:
     stores = (Store("weight", apply("-", W, Read("coded"))), Store("saved.0", W))
-    fragment = FusedKernel((), stores, encodes=0, value=W)
+    fused_kernel = FusedKernel((), stores, encodes=0, value=W)
 
     def meaning(w: World) -> Outcome:
         message = w.code(w["weight"])
         return Outcome({"weight": w["weight"] - w.decode(message, w["weight"]), "saved.0": w["weight"]}, message)
 
-    made = body(fragment, transfer=transfer("mix", codec, coded=True), kept=1)
-    return Case(f"swarm sends {codec.text}", made, fragment, meaning)
+    made = body(fused_kernel, transfer=transfer("mix", codec, coded=True), kept=1)
+    return Case(f"swarm sends {codec.text}", made, fused_kernel, meaning)
 
 
 def _nearby_sends_with_feedback(codec: Codec) -> Case:
     """The exchange buffer keeps the encoded value with the residual."""
-    fragment = FusedKernel((), (Store("buffer.0", W),), encodes=0, value=W)
+    fused_kernel = FusedKernel((), (Store("buffer.0", W),), encodes=0, value=W)
 
     def meaning(w: World) -> Outcome:
         put = w["weight"] + w["residual"]
@@ -392,20 +394,20 @@ def _nearby_sends_with_feedback(codec: Codec) -> Case:
         residual = finite(put - w.decode(message, put), w["residual"])
         return Outcome({"buffer.0": put, "residual": residual}, message)
 
-    made = body(fragment, transfer=replace(transfer("mix", codec, "worker"), receives_into="buffer"))
-    return Case(f"nearby sends {codec.text}", made, fragment, meaning)
+    made = body(fused_kernel, transfer=replace(transfer("mix", codec, "worker"), receives_into="buffer"))
+    return Case(f"nearby sends {codec.text}", made, fused_kernel, meaning)
 
 
 def _swarm_receives(codec: Codec) -> Case:
     stores = (Store("weight", apply("+", W, Read("arrived"))),)
-    fragment = FusedKernel((), stores, decodes=0, near=apply("*", Read("saved.0"), 2))
+    fused_kernel = FusedKernel((), stores, decodes=0, near=apply("*", Read("saved.0"), 2))
 
     def meaning(w: World) -> Outcome:
         parts = w.arrived(near=w["saved.0"] * w.number(2))
         return Outcome({"weight": w["weight"] + total([x * w.number(k) for x, k in zip(parts, WEIGHTS, strict=True)])})
 
-    made = body(fragment, transfer=transfer("mix", codec, coded=True), kept=1)
-    return Case(f"swarm receives {codec.text}", made, fragment, meaning)
+    made = body(fused_kernel, transfer=transfer("mix", codec, coded=True), kept=1)
+    return Case(f"swarm receives {codec.text}", made, fused_kernel, meaning)
 
 
 def per_tensor(codec: Codec) -> Codec:

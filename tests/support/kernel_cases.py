@@ -6,7 +6,7 @@ import itertools
 from functools import cache
 
 import manual_codecs as codecs
-from fused_kernel_cases import CASES as FRAGMENTS
+from fused_kernel_cases import CASES as FUSED_KERNELS
 from fused_kernel_cases import modulo, per_tensor
 
 from relaxc import pipeline
@@ -81,13 +81,13 @@ def _symbol(kind: str, number: int, codec: Codec | None, name: str, dtype: str) 
     return f"{kind}_{number}_{name}_{text}_{dtype}"
 
 
-def by_fragments() -> list[BlockKernel]:
+def fused_kernels() -> list[BlockKernel]:
     """Each fused kernel in two types, which take turns."""
     made = []
-    for number, case in enumerate(FRAGMENTS):
+    for number, case in enumerate(FUSED_KERNELS):
         for dtype in (DTYPES[number % 4], DTYPES[(number + 1 + number // 4) % 4]):
-            symbol = _symbol("fragment", number, None, "".join(c if c.isalnum() else "_" for c in case.name), dtype)
-            made.append(build_fused_kernel(symbol, case.body, case.fragment, dtype).kernel)
+            symbol = _symbol("fused", number, None, "".join(c if c.isalnum() else "_" for c in case.name), dtype)
+            made.append(build_fused_kernel(symbol, case.body, case.fused_kernel, dtype).kernel)
     return list({kernel.symbol: kernel for kernel in made}.values())
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import kernel_calls
 import numpy as np
-from cuda_emulation import Emulated, How, at_skew, call
+from cuda_emulation import Emulated, LaunchConfig, at_skew, call
 from kernel_calls import Array, Part, to_bits
 from launch_sizes import blocks_of, message_bytes
 
@@ -38,7 +38,7 @@ SPECIAL = ("normal", "nan", "inf", "denormal")
 
 
 @dataclass
-class Drawn:
+class KernelInputs:
     """The inputs of a kernel. `parts` hold the values of the operands as they are in memory."""
 
     parts: list[Part]
@@ -89,7 +89,7 @@ def _lengths(kernel: BlockKernel, lengths: tuple[int, ...]) -> tuple[int, ...]:
     return lengths if 0 < (kernel.block or 0) <= max(lengths) else (*lengths, LONG)
 
 
-def drawn(kernel: BlockKernel, launch: LaunchPlan, seed: int, lengths: Lengths | None = None) -> Drawn:
+def drawn(kernel: BlockKernel, launch: LaunchPlan, seed: int, lengths: Lengths | None = None) -> KernelInputs:
     rng = np.random.default_rng(seed)
     real = kernel_calls.real_of(kernel.dtype)
     parts = []
@@ -109,7 +109,9 @@ def drawn(kernel: BlockKernel, launch: LaunchPlan, seed: int, lengths: Lengths |
     total = sum(p.elements for p in parts)
     near = [None, *(rng.standard_normal(total).astype(real) for _ in range(WORKERS - 1))] if "near" in ops else None
     weights = [float(w) for w in rng.random(senders)] if "weight" in ops else None
-    return Drawn(parts, messages, _size(kernel, launch, parts), weights, [float(x) for x in rng.random(16)], near)
+    return KernelInputs(
+        parts, messages, _size(kernel, launch, parts), weights, [float(x) for x in rng.random(16)], near
+    )
 
 
 def _memory(kernel: BlockKernel, operand: Operand, kind: str, n: int, rng: np.random.Generator) -> Array:
@@ -167,7 +169,7 @@ def _float(kind: str, real: Any) -> Any:
 # --- both targets
 
 
-def of_cpus(kernels: Sequence[BlockKernel], where: Path) -> dict[str, Any]:
+def compile_for_cpu(kernels: Sequence[BlockKernel], where: Path) -> dict[str, Any]:
     """Compile the CPU functions, and return them by symbol.
 
     Optimization is off, which takes a tenth of the time and gives the same bits.
@@ -186,7 +188,7 @@ def of_cpus(kernels: Sequence[BlockKernel], where: Path) -> dict[str, Any]:
         return {symbol: function for found in compilers.map(half, range(2)) for symbol, function in found.items()}
 
 
-def of_cpu(function: Any, given: Drawn) -> tuple[bytes, list[Array]]:
+def run_on_cpu(function: Any, given: KernelInputs) -> tuple[bytes, list[Array]]:
     """Return the message and all operands after the call."""
     parts = [
         Part([kernel_calls.unaligned(o) for o in p.operands], p.elements, p.first, p.parameter) for p in given.parts
@@ -198,7 +200,7 @@ def of_cpu(function: Any, given: Drawn) -> tuple[bytes, list[Array]]:
     return message, [o for p in parts for o in p.operands]
 
 
-def of_cuda(kernel: Emulated, given: Drawn, how: How) -> tuple[bytes, list[Array]]:
+def run_emulated(kernel: Emulated, given: KernelInputs, how: LaunchConfig) -> tuple[bytes, list[Array]]:
     parts = [Part([at_skew(o, how.skew) for o in p.operands], p.elements, p.first, p.parameter) for p in given.parts]
     near = None if given.near is None else [None if n is None else at_skew(n, how.skew) for n in given.near]
     message = call(kernel, parts, given.messages, given.size, WORKERS, given.weights, given.numbers, near, how)

@@ -26,12 +26,12 @@ BLOCK = 1
 
 
 def _add(target: str, factor: float, other: str) -> FusedKernelPlan:
-    kernel = KernelPlan("add", "fragment", "f32", (target, other))
+    kernel = KernelPlan("add", "fused", "f32", (target, other))
     late = tuple(name for name in (target, other) if name in ("buffer.0", "saved.0")) if target == "weight" else ()
     return FusedKernelPlan((kernel,), (factor,), (target,), None, None, late, "add")
 
 
-FRAGMENTS = (
+FUSED_KERNELS = (
     _add("buffer.0", -1.0, "buffer.0"), _add("buffer.0", 1.0, "weight"), _add("saved.0", -1.0, "saved.0"),
     _add("saved.0", 1.0, "weight"), _add("weight", 1.0, "buffer.0"), _add("weight", -1.0, "saved.0"),
 )  # fmt: skip
@@ -62,7 +62,7 @@ def plan(kind: str = "mix", topology: Any = None, most: int = 0) -> Plan:
         control,
         (TransferPlan(exchange, "buffer", "buffer", BLOCK, 1, asynchronous=True),),
         (SavedValuePlan("tensor", 1),),
-        FRAGMENTS,
+        FUSED_KERNELS,
         (),
         paths,
         (),

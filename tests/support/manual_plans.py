@@ -137,8 +137,8 @@ def exchange(kind: str = "mean", codec: CodecPlan | None = None, **given: Any) -
     return ExchangePlan(kind=kind, codec=codec, **(plan | given))
 
 
-def transfer(of: ExchangePlan, leaves: str = "buffer", lands: str = "buffer") -> TransferPlan:
-    return TransferPlan(of, leaves, lands, block=0, copies=1)
+def transfer(of: ExchangePlan, sends_from: str = "buffer", receives_into: str = "buffer") -> TransferPlan:
+    return TransferPlan(of, sends_from, receives_into, block=0, copies=1)
 
 
 def program(*transfers: TransferPlan) -> ProgramPlan:

@@ -44,7 +44,7 @@ def _module(library: Path) -> Any:
 
 
 @contextmanager
-def standing_in(library: Path, *, blocks: bool = True) -> Iterator[list[dist.ProcessGroup]]:
+def fake_nccl(library: Path, *, blocks: bool = True) -> Iterator[list[dist.ProcessGroup]]:
     """Plans that are attached in this context use such groups, which the list collects.
 
     Without `blocks`, waiting for a message returns at once, as on a device, and the message belongs to no tensor.
@@ -58,8 +58,8 @@ def standing_in(library: Path, *, blocks: bool = True) -> Iterator[list[dist.Pro
         made.append(group)
         return group
 
-    nccl.stand_in = make
+    nccl.make_fake_group = make
     try:
         yield made
     finally:
-        nccl.stand_in = None
+        nccl.make_fake_group = None

@@ -66,7 +66,7 @@ from relaxc.reference.interpreter import Interpreter
 from relaxc.schedule.control_flow import Control
 
 NOTHING = np.nan
-PATIENCE = 1000
+MAX_IDLE_PASSES = 1000
 """The number of passes over all workers, with none of them finishing, that counts as a deadlock."""
 
 
@@ -83,8 +83,8 @@ class _Store:
     """By worker, and by block of an `after` and the iteration that started it: the scalars that it reads when applied."""
     slots: dict[tuple[int, int], list[Array]] = field(default_factory=dict)
     kept: dict[tuple[int, int], dict[int, Array]] = field(default_factory=dict)
-    under_way: dict[tuple[int, int], list[Array | None]] = field(default_factory=dict)
-    meetings: dict[tuple[int, int], dict[int, Array | Encoded]] = field(default_factory=dict)
+    in_flight: dict[tuple[int, int], list[Array | None]] = field(default_factory=dict)
+    contributions: dict[tuple[int, int], dict[int, Array | Encoded]] = field(default_factory=dict)
     """The inputs, by worker, of each exchange that only some workers have started so far."""
 
 
@@ -156,9 +156,9 @@ class PathRunner:
                 store.tensors[w][state.name] = np.zeros(shape, real)
             store.numbers.append(numbers)
             self._add_control(store, body, parameter, w)
-            for fragment in (body.fused_kernels[n] for n in body.start):
+            for fused_kernel in (body.fused_kernels[n] for n in body.start):
                 evaluator = _Evaluator(real, numbers, dict(store.tensors[w]), dtype=parameter.dtype, size=flat.size)
-                for name, value in evaluator.stores(fragment):
+                for name, value in evaluator.stores(fused_kernel):
                     old = store.tensors[w][name]
                     store.tensors[w][name] = np.broadcast_to(np.asarray(value, real), old.shape).copy()
         return store
@@ -221,13 +221,13 @@ class _Evaluator(Evaluator):
     def full(self, value: float | Array) -> Array:
         return np.broadcast_to(np.asarray(value, self.real), (self.size,)).copy()
 
-    def bind(self, fragment: FusedKernel) -> None:
-        for let in fragment.lets:
+    def bind(self, fused_kernel: FusedKernel) -> None:
+        for let in fused_kernel.lets:
             self.tensors = {**self.tensors, let.name: np.asarray(self.value(let.value), self.real)}
 
-    def stores(self, fragment: FusedKernel) -> list[tuple[str, float | Array]]:
-        self.bind(fragment)
-        return [(store.target, self.value(store.value)) for store in fragment.stores]
+    def stores(self, fused_kernel: FusedKernel) -> list[tuple[str, float | Array]]:
+        self.bind(fused_kernel)
+        return [(store.target, self.value(store.value)) for store in fused_kernel.stores]
 
 
 def _iteration(owner: PathRunner, parameter: Parameter, grads: Sequence[Array | None]) -> list[Array | None]:
@@ -247,7 +247,7 @@ def _iteration(owner: PathRunner, parameter: Parameter, grads: Sequence[Array | 
                 del going[w]
                 stuck = 0
         stuck += 1
-        assert stuck < PATIENCE, "workers wait for one another"
+        assert stuck < MAX_IDLE_PASSES, "workers wait for one another"
     return [run.gradient for run in runs]
 
 
@@ -313,27 +313,27 @@ class _Run:
                 case "finish":
                     yield from self.finish(operation, self.body.transfers[operation.number])
 
-    def compute(self, fragment: FusedKernel) -> None:
-        evaluator = self.evaluator(fragment)
-        if fragment.encodes is not None:
-            assert fragment.value is not None
-            self.encode(fragment, evaluator)
-        stores = evaluator.stores(fragment)
-        if fragment.near is not None:
-            self.check_near(fragment, evaluator)
+    def compute(self, fused_kernel: FusedKernel) -> None:
+        evaluator = self.evaluator(fused_kernel)
+        if fused_kernel.encodes is not None:
+            assert fused_kernel.value is not None
+            self.encode(fused_kernel, evaluator)
+        stores = evaluator.stores(fused_kernel)
+        if fused_kernel.near is not None:
+            self.check_near(fused_kernel, evaluator)
         for target, value in stores:
             self.put(target, np.asarray(value, self.real))
 
-    def encode(self, fragment: FusedKernel, evaluator: _Evaluator) -> None:
+    def encode(self, fused_kernel: FusedKernel, evaluator: _Evaluator) -> None:
         """Encode a value. The fused kernel may then read its decoded message, but the value itself must not depend on
         it."""
-        assert fragment.encodes is not None and fragment.value is not None
-        transfer = self.body.transfers[fragment.encodes]
+        assert fused_kernel.encodes is not None and fused_kernel.value is not None
+        transfer = self.body.transfers[fused_kernel.encodes]
         tensors = evaluator.tensors
-        for let in fragment.lets:
-            if "coded" not in _reads_through(fragment, let.value):
+        for let in fused_kernel.lets:
+            if "coded" not in _reads_through(fused_kernel, let.value):
                 evaluator.tensors = {**evaluator.tensors, let.name: np.asarray(evaluator.value(let.value), self.real)}
-        value: Array | Encoded = evaluator.full(evaluator.value(fragment.value))
+        value: Array | Encoded = evaluator.full(evaluator.value(fused_kernel.value))
         evaluator.tensors = tensors
         if transfer.pre_encoded:
             exchange = transfer.exchange
@@ -345,40 +345,42 @@ class _Run:
             message = encode(exchange.codec, value, keys, states=states, shared=shared)
             value = Encoded(exchange.codec, value, message, states, shared=shared)
             evaluator.tensors = {**tensors, "coded": value.decoded()}
-        self.put_in[fragment.encodes] = value
+        self.put_in[fused_kernel.encodes] = value
 
     def moment(self, transfer: Transfer) -> int:
         """The iteration or round that random numbers belong to."""
         return self.flow.rounds[transfer.block] if transfer.asynchronous else self.owner.iteration
 
-    def check_near(self, fragment: FusedKernel, evaluator: _Evaluator) -> None:
-        assert fragment.near is not None and fragment.decodes is not None
-        put = self.put_in[fragment.decodes]
+    def check_near(self, fused_kernel: FusedKernel, evaluator: _Evaluator) -> None:
+        assert fused_kernel.near is not None and fused_kernel.decodes is not None
+        put = self.put_in[fused_kernel.decodes]
         put = put.input if isinstance(put, Encoded) else put
-        assert evaluator.full(evaluator.value(fragment.near)).tobytes() == put.tobytes(), "near is not what was sent"
+        assert evaluator.full(evaluator.value(fused_kernel.near)).tobytes() == put.tobytes(), (
+            "near is not what was sent"
+        )
 
     def start(self, number: int, transfer: Transfer) -> None:
         """Compute the exchange by its definition. Its result must not be read before it has completed."""
         key = (number, self.copy(transfer.block, transfer.copies))
         value = self.store.slots[key][self.w] if transfer.sends_from == "buffer" else self.put_in[number]
         if transfer.asynchronous:
-            self.owner.post.put(self.occurrence(transfer, [value] * self.owner.workers, None), self.w)
+            self.owner.post.put(self.instance(transfer, [value] * self.owner.workers, None), self.w)
             return
-        assert key not in self.store.under_way, f"slot {key} is taken while it is under way"
-        meeting = self.store.meetings.setdefault(key, {})
-        meeting[self.w] = value
-        if len(meeting) < self.owner.workers:
+        assert key not in self.store.in_flight, f"slot {key} is taken while it is under way"
+        contributed = self.store.contributions.setdefault(key, {})
+        contributed[self.w] = value
+        if len(contributed) < self.owner.workers:
             return
-        del self.store.meetings[key]
-        values = [meeting[w] for w in range(self.owner.workers)]
+        del self.store.contributions[key]
+        values = [contributed[w] for w in range(self.owner.workers)]
         rows = None
         if transfer.exchange.topology is not None:
             round, seed = self.flow.rounds[transfer.block], self.owner.seed
             everyone = range(self.owner.workers)
             rows = [weights(transfer.exchange.topology, self.owner.workers, round, seed, w) for w in everyone]
-        self.store.under_way[key] = list(run_exchange(self.occurrence(transfer, values, rows)))
+        self.store.in_flight[key] = list(run_exchange(self.instance(transfer, values, rows)))
 
-    def occurrence(self, transfer: Transfer, values: Sequence[Array | Encoded], rows: Any) -> ExchangeInstance:
+    def instance(self, transfer: Transfer, values: Sequence[Array | Encoded], rows: Any) -> ExchangeInstance:
         parameter = self.sent_of(transfer)
         held = self.owner.held.setdefault(
             (transfer.exchange.encoding_id, parameter.number), [{} for _ in range(self.owner.workers)]
@@ -399,13 +401,13 @@ class _Run:
     def finish(self, operation: Operation, transfer: Transfer) -> Iterator[None]:
         block = transfer.after if operation.delayed else transfer.block
         key = (operation.number, self.copy(block, transfer.copies))
-        while key not in self.store.under_way:
+        while key not in self.store.in_flight:
             yield
-        results = self.store.under_way[key]
+        results = self.store.in_flight[key]
         result, results[self.w] = results[self.w], None
         assert result is not None, "a result is taken twice"
         if all(r is None for r in results):
-            del self.store.under_way[key]
+            del self.store.in_flight[key]
         if transfer.receives_into == "buffer":
             self.store.slots.setdefault(key, [result] * self.owner.workers)[self.w] = result
         else:
@@ -414,11 +416,11 @@ class _Run:
     def land(self, number: int, transfer: Transfer) -> Iterator[None]:
         applying = self.store.blocks[self.w][transfer.after].applying
         assert applying is not None and transfer.receives_into == "buffer"
-        flight, exchange, parameter = applying.work, _summed(transfer), self.parameter.number
-        while not self.owner.post.is_complete(exchange, parameter, self.w, flight.round, self.owner.peers(flight)):
+        work, exchange, parameter = applying.work, _summed(transfer), self.parameter.number
+        while not self.owner.post.is_complete(exchange, parameter, self.w, work.round, self.owner.peers(work)):
             yield
-        peers, residuals = self.owner.peers(flight), self.residuals(transfer)
-        result = self.owner.post.receive(_summed(transfer), self.parameter, flight, peers, residuals)
+        peers, residuals = self.owner.peers(work), self.residuals(transfer)
+        result = self.owner.post.receive(_summed(transfer), self.parameter, work, peers, residuals)
         self.store.slots.setdefault((number, 0), [result] * self.owner.workers)[self.w] = result
 
     # --- memory
@@ -454,24 +456,24 @@ class _Run:
         else:
             memory[target] = keep_where_nonfinite(memory[target], value)
 
-    def evaluator(self, fragment: FusedKernel) -> _Evaluator:
+    def evaluator(self, fused_kernel: FusedKernel) -> _Evaluator:
         w = self.w
         tensors, numbers = dict(self.store.tensors[w]), {}
-        lets = {let.name for let in fragment.lets}
-        for name in _names(fragment) - lets - {"coded"}:
+        lets = {let.name for let in fused_kernel.lets}
+        for name in _names(fused_kernel) - lets - {"coded"}:
             if name.startswith(("buffer.", "saved.")):
                 memory: Mapping[Any, Any] = self.store.slots if name.startswith("buffer.") else self.store.kept
-                held = memory[self.key(name, name in fragment.late_operands)][w]
+                held = memory[self.key(name, name in fused_kernel.late_operands)][w]
                 cell = name.startswith("buffer.") and self.body.transfers[int(name.partition(".")[2])].shape == "cell"
                 tensors[name] = held.reshape(()) if cell else held
             elif name == "own_coded":
-                assert fragment.decodes is not None
-                sent = self.put_in[fragment.decodes]
+                assert fused_kernel.decodes is not None
+                sent = self.put_in[fused_kernel.decodes]
                 assert isinstance(sent, Encoded)
                 tensors[name] = sent.decoded()
             elif name == "arrived":
-                assert fragment.decodes is not None
-                tensors[name] = self.arrived[fragment.decodes]
+                assert fused_kernel.decodes is not None
+                tensors[name] = self.arrived[fused_kernel.decodes]
             elif name.startswith("optimizer."):
                 assert self.owner.optimizer is not None
                 tensors[name] = self.owner.optimizer.state(w, self.parameter, name.removeprefix("optimizer."))
@@ -501,13 +503,13 @@ def _summed(transfer: Transfer) -> Exchange:
     return replace(exchange, kind="sum") if reduced else exchange
 
 
-def _names(fragment: FusedKernel) -> set[str]:
-    return {name_of(p) for e in expressions(fragment) for p in subexpressions(e) if isinstance(p, Read | Optimizer)}
+def _names(fused_kernel: FusedKernel) -> set[str]:
+    return {name_of(p) for e in expressions(fused_kernel) for p in subexpressions(e) if isinstance(p, Read | Optimizer)}
 
 
-def _reads_through(fragment: FusedKernel, e: Expression) -> set[str]:
+def _reads_through(fused_kernel: FusedKernel, e: Expression) -> set[str]:
     """The names that `e` reads, also through the variables of the fused kernel."""
-    lets = {let.name: let.value for let in fragment.lets}
+    lets = {let.name: let.value for let in fused_kernel.lets}
     found: set[str] = set()
     open_ = [p.name for p in subexpressions(e) if isinstance(p, Read)]
     while open_:

@@ -166,11 +166,11 @@ def _move(
 
 def _sent(worker: _Worker, message: Message, made_by: int, peer: int) -> SymbolicMessage:
     """Return the message to send. Check that a worker resends only its own values, and only to a peer that asked."""
-    if message.what != "values":
+    if message.kind != "values":
         return worker.held[made_by, message]
     _require(made_by == worker.rank and message.stage == peer, "resent values have the wrong sender or receiver")
     _require(
-        (peer, Message(worker.rank, message.chunk, "trips")) in worker.held, "values are sent that nobody asked for"
+        (peer, Message(worker.rank, message.chunk, "check")) in worker.held, "values are sent that nobody asked for"
     )
     return worker.held[worker.rank, Message(0, message.chunk)]
 

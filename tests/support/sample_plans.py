@@ -24,8 +24,8 @@ def manifest_of(text: str) -> Manifest:
     """The manifest of a spec, which is given by its text or by the name of a shipped one."""
     path = folder("specs") / f"{text}.relax"
     source = Source.read(path) if " " not in text and path.exists() else Source("<text>", text)
-    judged = pipeline.to_checked(pipeline.to_spec(source, {}))
-    return emit(judged.program, pipeline.to_paths(judged.program), judged.facts, "spec", None).manifest
+    checked = pipeline.to_checked(pipeline.to_spec(source, {}))
+    return emit(checked.program, pipeline.to_paths(checked.program), checked.facts, "spec", None).manifest
 
 
 def profile_of(

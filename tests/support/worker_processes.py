@@ -24,7 +24,7 @@ from ports import free_port
 PROGRAM = Path(__file__).parents[1] / "faults" / "programs" / "fork_server.py"
 
 
-def patience(seconds: float) -> float:
+def scaled_timeout(seconds: float) -> float:
     """The time limit for something that takes `seconds` on an idle machine. It stays below pytest's limit."""
     return min(4 * seconds, 240)
 
@@ -111,7 +111,7 @@ class WorkerProcesses:
 
     def wait(self, workers: list[Worker], seconds: float) -> None:
         """Wait until all workers have ended, and fail after the time limit. A stopped worker does not end."""
-        end = time.monotonic() + patience(seconds)
+        end = time.monotonic() + scaled_timeout(seconds)
         while any(w.status is None for w in workers):
             assert time.monotonic() < end, "\n".join(f"{w.log} hangs:\n{w.stderr}" for w in workers if w.status is None)
             self.look(0.1)
@@ -126,7 +126,7 @@ class WorkerProcesses:
         worker.pid, worker.status = said.get("pid", worker.pid), said.get("status", worker.status)
 
     def wait_for(self, worker: Worker, event: str, seconds: float) -> dict[str, Any]:
-        end = time.monotonic() + patience(seconds)
+        end = time.monotonic() + scaled_timeout(seconds)
         while not worker.events(event):
             assert time.monotonic() < end and worker.status is None, f"no {event}; {worker.status}\n{worker.stderr}"
             self.look(0.02)

@@ -38,7 +38,7 @@ def test_an_example_causes_its_error_alone(entry: ErrorEntry, tmp_path: Path) ->
         (tmp_path / name).write_text(text)
     (tmp_path / "example.relax").write_text(entry.example)
     source = Source.read(tmp_path / "example.relax")
-    checked, errors = spec_commands.attempt(lambda: spec_commands.checked(source, {}))
+    checked, errors = spec_commands.attempt(lambda: spec_commands.check_spec(source, {}))
     diagnostics = errors if checked is None else checked.warnings
     raised_in_training = entry.code >= "RX0600"
     assert {d.code for d in diagnostics} == (set() if raised_in_training else {entry.code})

@@ -86,9 +86,9 @@ def test_consensus_is_the_mean_after_any_number_of_steps(pool: Pool, spec: str, 
     for means, _, stats in found:
         assert means == pytest.approx([added, 2 * added], rel=1e-5)
         assert stats["exposed_seconds"] == 0  # training has not waited
-        assert stats["launched"] - stats["landed"] in (0, 1)
+        assert stats["started"] - stats["applied"] in (0, 1)
     assert sum(last for _, last, _ in found) / workers == pytest.approx(2 * added, rel=1e-5)
-    assert min(stats["landed"] for _, _, stats in found) >= 1
+    assert min(stats["applied"] for _, _, stats in found) >= 1
 
 
 def test_encoded_exchanges_keep_the_sum(pool: Pool) -> None:
@@ -97,14 +97,14 @@ def test_encoded_exchanges_keep_the_sum(pool: Pool) -> None:
     added = sum(steps[rank] * (rank + 1.0) for rank in range(3)) / 3
     for means, _, stats in found:
         assert means == pytest.approx([added, 2 * added], rel=1e-5)
-        assert stats["landed"] >= 1
+        assert stats["applied"] >= 1
 
 
 def test_a_synchronous_gradient_beside_an_asynchronous_exchange(pool: Pool) -> None:
     found = pool.run(wander, 2, MIXED, [30, 30])
     for means, _, stats in found:
         assert means == pytest.approx([30 * 1.5, 60 * 1.5])
-        assert stats["landed"] >= 1
+        assert stats["applied"] >= 1
     assert sum(last for _, last, _ in found) == pytest.approx(2 * 60 * 1.5)
 
 
@@ -128,8 +128,8 @@ def test_a_slow_worker_does_not_slow_the_others(pool: Pool) -> None:
     for steps, stats in fast:
         assert steps > 2.5 * slow[0]
         assert stats["exposed_seconds"] == 0
-        assert stats["landed"] > slow[1]["landed"]
-    assert slow[1]["landed"] >= 2
+        assert stats["applied"] > slow[1]["applied"]
+    assert slow[1]["applied"] >= 2
 
 
 def bounded(rank: int, workers: int, most: int) -> Any:
@@ -147,7 +147,7 @@ def test_staleness_is_bounded(pool: Pool, most: int) -> None:
     found = pool.run(bounded, 2, most)
     assert sum(last for last, _ in found) == pytest.approx(30 * 3)
     for _, stats in found:
-        assert stats["landed"] >= 20 // (most + 2)
+        assert stats["applied"] >= 20 // (most + 2)
     # the one that is through first waits for nobody; the other's last launch may wait for that one's
     assert min(stats["staleness"] for _, stats in found) <= most
 
@@ -179,32 +179,32 @@ IN_STEP = """algorithm both() {
 relax with both"""
 
 
-def lands_late(rank: int, workers: int) -> int:
+def applies_late(rank: int, workers: int) -> int:
     """The exchange of rank 1 is applied two iterations late, so its next one starts two iterations after that of rank
     0."""
     from relaxc.runtime.asynchronous.async_exchange import AsyncExchange
 
     weights, optimizer, relaxed = start(rank, IN_STEP)
-    (lane,) = relaxed._programs.async_exchanges.exchanges
+    (exchange,) = relaxed._programs.async_exchanges.exchanges
 
-    def lands(t: int, most: int) -> bool:
-        young = lane.in_flight is not None and t - lane.in_flight.t < 2
-        lane.applying = None
-        return False if young else AsyncExchange.poll_arrival(lane, t, most)
+    def poll_arrival(t: int, most: int) -> bool:
+        young = exchange.in_flight is not None and t - exchange.in_flight.t < 2
+        exchange.applying = None
+        return False if young else AsyncExchange.poll_arrival(exchange, t, most)
 
     if rank == 1:
-        lane.poll_arrival = lands
+        exchange.poll_arrival = poll_arrival
     for _ in range(16):
         weights.state_dict()  # the launch is offered
         time.sleep(0.05)
         step(weights, optimizer, rank)
-    landed = relaxed.stats()["landed"]
+    applied = relaxed.stats()["applied"]
     relaxed.detach()
-    return landed
+    return applied
 
 
 def test_an_async_exchange_after_a_synchronous_one_is_not_waited_for(pool: Pool) -> None:
-    assert min(pool.run(lands_late, 2)) >= 2
+    assert min(pool.run(applies_late, 2)) >= 2
 
 
 def interrupted(rank: int, workers: int, spec: str, folder: str) -> Any:
@@ -249,7 +249,7 @@ def test_training_resumes_from_a_checkpoint(pool: Pool, spec: str, tmp_path: Pat
         assert after_load == pytest.approx(at_save)
         assert mean == pytest.approx(added + 10 * 2.0, rel=1e-5)
         assert launched and all(value >= 0 for value in launched.values())
-        assert stats["launched"] >= 1
+        assert stats["started"] >= 1
     if spec is MEAN:  # all are at the same number of launches; of pairs, one that is alone in a round may be ahead
         assert len({tuple(sorted((k.rpartition("/")[0], v) for k, v in one[3].items())) for one in found}) == 1
 
@@ -378,14 +378,14 @@ def followed(rank: int, workers: int) -> tuple[int, set[str]]:
         def __getattr__(self, name: str) -> Any:
             return getattr(self.engine, name)
 
-    for lane in relaxed._programs.async_exchanges.exchanges:
-        lane.engine = Asking(lane.engine)
-    while relaxed.stats()["landed"] < 3:
+    for exchange in relaxed._programs.async_exchanges.exchanges:
+        exchange.engine = Asking(exchange.engine)
+    while relaxed.stats()["applied"] < 3:
         step(weights, optimizer, rank)
         time.sleep(0.01)
-    landed = relaxed.stats()["landed"]
+    applied = relaxed.stats()["applied"]
     relaxed.detach()
-    return landed, asked
+    return applied, asked
 
 
 def test_the_training_stream_waits_for_the_messages(pool: Pool) -> None:

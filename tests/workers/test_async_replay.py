@@ -21,7 +21,7 @@ from relaxc.reference.replay import read_record, replay
 SHAPES = {"a": ((40, 30), "f32"), "b": ((7,), "f32"), "c": ((5, 120), "f64")}
 PARAMETERS = [Parameter(n, name, shape, dtype) for n, (name, (shape, dtype)) in enumerate(SHAPES.items())]
 RATE, ITERATIONS = 0.1, (25, 40, 32, 28)
-PATIENCE = 300
+MAX_EXTRA_ITERATIONS = 300
 """Additional iterations on a busy machine, until an exchange has been applied."""
 
 CODED = "let code = encode(weight, minmax(4, block = 64, rounding = stochastic))"
@@ -85,8 +85,8 @@ def train(rank: int, workers: int, spec: str, path: str) -> tuple[list[list[Any]
     draw, seen = random.Random(rank), []
     tensors = [model[p.name] for p in PARAMETERS]
     with relaxed.record(path):
-        for iteration in range(ITERATIONS[rank] + PATIENCE):
-            if iteration >= ITERATIONS[rank] and relaxed.stats()["landed"]:
+        for iteration in range(ITERATIONS[rank] + MAX_EXTRA_ITERATIONS):
+            if iteration >= ITERATIONS[rank] and relaxed.stats()["applied"]:
                 break
             made = [torch.from_numpy(gradient(rank, iteration, p)).reshape(p.shape) for p in PARAMETERS]
             optimizer.zero_grad()
@@ -95,9 +95,9 @@ def train(rank: int, workers: int, spec: str, path: str) -> tuple[list[list[Any]
             relaxed.complete()
             seen.append([t.detach().numpy().ravel().copy() for t in tensors])
             time.sleep(0.006 * draw.random())
-        landed = relaxed.stats()["landed"]
+        applied = relaxed.stats()["applied"]
         relaxed.detach()
-    return seen, landed
+    return seen, applied
 
 
 class Sgd:
@@ -121,8 +121,8 @@ class Sgd:
 @pytest.mark.parametrize(("name", "workers"), pairs(SPECS, (2, 3, 4)))
 def test_the_interpreter_repeats_a_record(pool: Pool, name: str, workers: int, tmp_path: Path) -> None:
     answers = pool.run(train, workers, SPECS[name], str(tmp_path))
-    found, landed = zip(*answers, strict=True)
-    assert sum(landed) >= 1  # one that is through before the others begin may have met nobody
+    found, applied = zip(*answers, strict=True)
+    assert sum(applied) >= 1  # one that is through before the others begin may have met nobody
     program = pipeline.to_program(pipeline.to_spec(Source("spec", SPECS[name]), {}))
     wanted = replay(
         program, PARAMETERS, workers, SEED, [first_weight(p) for p in PARAMETERS], Sgd,

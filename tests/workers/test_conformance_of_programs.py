@@ -211,7 +211,7 @@ relax with r
 """,
     "own": "algorithm o { step  weight = mix(weight, ring) + own(ring) * weight * 1e-3 }\nrelax with o",
 }
-TRIPPING = ("moniqua", "weights near", *(name for name in VARIANTS if name.startswith("far apart")))
+RESENDING = ("moniqua", "weights near", *(name for name in VARIANTS if name.startswith("far apart")))
 """The weights of workers differ by more than the codec can decode, so that blocks are sent again in full."""
 OWNING = {
     "one_bit_adam": "relax with one_bit_adam { warmup = 4 }",
@@ -320,7 +320,7 @@ def train(
     relaxed.complete()
     stats = relaxed.stats()
     relaxed.detach()
-    return seen, state, (stats["bytes_sent"], stats["predicted_bytes"], stats["trips"])
+    return seen, state, (stats["bytes_sent"], stats["predicted_bytes"], stats["resent_blocks"])
 
 
 class Sgd:
@@ -390,10 +390,10 @@ def test_weights_are_those_of_the_interpreter(pool: Pool, name: str, workers: in
     answers = pool.run(train, workers, spec, momentum, False, name in LIBRARY and all_cases())
     wanted, interpreter = interpreted(spec, workers, momentum)
     exact = only_encoded(spec)
-    trips = sum(trips for _seen, _state, (_sent, _predicted, trips) in answers)
-    assert (trips > 0) == (name in TRIPPING and workers > 1)
+    resent = sum(resent for _seen, _state, (_sent, _predicted, resent) in answers)
+    assert (resent > 0) == (name in RESENDING and workers > 1)
     for rank, (seen, state, (sent, predicted, _trips)) in enumerate(answers):
-        assert sent == predicted or (trips and sent > predicted), "bytes on the wire are not the plan's"
+        assert sent == predicted or (resent and sent > predicted), "bytes on the wire are not the plan's"
         assert sent > 0 or workers == 1
         for iteration in range(ITERATIONS):
             for p in PARAMETERS:

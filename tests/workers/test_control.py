@@ -92,7 +92,7 @@ def test_a_started_exchange_is_applied_even_if_its_block_does_not_run() -> None:
     found = turns(every(3.0), after(2, parent=0, block=2))
     assert on(found, 1) == [4, 7, 10]
     assert [flow.rounds[2] for flow in found if flow.predicate_values[1]] == [0, 1, 2], (
-        "the round is the launching run's"
+        "the round is the starting run's"
     )
     assert [flow.applied_rounds[1][1] for flow in found if flow.predicate_values[1]] == [0, 1, 2]
 
@@ -163,11 +163,11 @@ def number(name: str, initial: Any) -> StatePlan:
     return StatePlan(name, "number", initial)
 
 
-def run(cohort: LockstepGroup, count: int) -> None:
+def run(group: LockstepGroup, count: int) -> None:
     for _ in range(count):
-        cohort.choose_path()
-        cohort.freeze_hyperparameters()
-        cohort.commit()
+        group.choose_path()
+        group.freeze_hyperparameters()
+        group.commit()
 
 
 def test_scalar_states_are_committed_at_the_end_of_an_iteration() -> None:
@@ -175,19 +175,19 @@ def test_scalar_states_are_committed_at_the_end_of_an_iteration() -> None:
         states=(number("x", ["+", "workers", 0.5]),),
         paths=(path((), numbers=(("x@1", ["*", "x", 2]), ("x@2", ["+", "x@1", "t"])), states=(("x", "x@2"),)),),
     )
-    cohort = LockstepGroup(plan, (), None, Worker(1, 3, SEED))
-    assert cohort.scalars == {"x": 3.5}
-    run(cohort, 2)
-    assert cohort.scalars == {"x": 2 * (2 * 3.5 + 0) + 1}
+    group = LockstepGroup(plan, (), None, Worker(1, 3, SEED))
+    assert group.scalars == {"x": 3.5}
+    run(group, 2)
+    assert group.scalars == {"x": 2 * (2 * 3.5 + 0) + 1}
 
 
 def test_no_scalar_state_becomes_non_finite() -> None:
     plan = program(
         states=(number("x", 4.0),), paths=(path((), numbers=(("x@1", ["/", "x", "t"]),), states=(("x", "x@1"),)),)
     )
-    cohort = LockstepGroup(plan, (), None, Worker(0, 1, SEED))
-    run(cohort, 3)
-    assert cohort.scalars == {"x": 4.0 / 2} and math.isfinite(cohort.scalars["x"])
+    group = LockstepGroup(plan, (), None, Worker(0, 1, SEED))
+    run(group, 3)
+    assert group.scalars == {"x": 4.0 / 2} and math.isfinite(group.scalars["x"])
 
 
 def capturing() -> ProgramPlan:
@@ -203,12 +203,12 @@ def capturing() -> ProgramPlan:
 
 
 def test_a_delayed_block_reads_the_scalars_of_its_start() -> None:
-    cohort = LockstepGroup(capturing(), (), None, Worker(0, 1, SEED))
-    run(cohort, 2)
-    assert cohort.scalars == {"x": -1.0}
-    run(cohort, 4)
-    assert cohort.scalars == {"x": 3.0}, "t = 5 lands what was launched at 3"
-    assert len(cohort.captured_scalars) == 2, "what has landed is forgotten"
+    group = LockstepGroup(capturing(), (), None, Worker(0, 1, SEED))
+    run(group, 2)
+    assert group.scalars == {"x": -1.0}
+    run(group, 4)
+    assert group.scalars == {"x": 3.0}, "t = 5 lands what was launched at 3"
+    assert len(group.captured_scalars) == 2, "what has applied is forgotten"
 
 
 def test_control_resumes_from_a_snapshot() -> None:
@@ -219,8 +219,8 @@ def test_control_resumes_from_a_snapshot() -> None:
     run(other, 1)
     restore(other, saved)
     assert flatten(take_snapshot(other)) == saved
-    for cohort in (straight, other):
-        run(cohort, 4)
+    for group in (straight, other):
+        run(group, 4)
     assert flatten(take_snapshot(straight)) == flatten(take_snapshot(other))
 
 
@@ -235,15 +235,15 @@ def test_each_exchange_in_flight_has_its_own_saved_value() -> None:
         paths=tuple(path((a, b), stages=stage if b else {}) for a in (True, False) for b in (True, False)),
     )
     assert applying_predicates(plan) == {"saved.0": 1}
-    cohort = LockstepGroup(plan, (), None, Worker(0, 1, SEED))
+    group = LockstepGroup(plan, (), None, Worker(0, 1, SEED))
     written, read = [], []
     for _ in range(12):
-        cohort.choose_path()
-        if cohort.flow.predicate_values[0]:
-            written.append(cohort.buffer_version("saved.0", late=False))
-        if cohort.flow.predicate_values[1]:
-            read.append(cohort.buffer_version("saved.0", late=True))
-        cohort.commit()
+        group.choose_path()
+        if group.flow.predicate_values[0]:
+            written.append(group.buffer_version("saved.0", late=False))
+        if group.flow.predicate_values[1]:
+            read.append(group.buffer_version("saved.0", late=True))
+        group.commit()
     assert written == [0, 1, 0, 1, 0, 1] and read == [0, 1, 0, 1]
 
 
@@ -253,18 +253,18 @@ def mix_over(topology: Any) -> ExchangePlan:
 
 @pytest.mark.parametrize("rank", range(3))
 def test_peers_of_a_fixed_topology(rank: int) -> None:
-    partners = PeerSchedule(mix_over(["ring", []]), 3, rank, SEED)
-    assert not partners.changing and partners.round_of(7) == 0
-    meeting = partners.peers_at(4)
-    assert meeting.receive_from == (0, 1, 2) and meeting.send_to == tuple(r for r in range(3) if r != rank)
-    assert meeting.weights == pytest.approx((1 / 3, 1 / 3, 1 / 3))
+    schedule = PeerSchedule(mix_over(["ring", []]), 3, rank, SEED)
+    assert not schedule.changing and schedule.round_of(7) == 0
+    peers = schedule.peers_at(4)
+    assert peers.receive_from == (0, 1, 2) and peers.send_to == tuple(r for r in range(3) if r != rank)
+    assert peers.weights == pytest.approx((1 / 3, 1 / 3, 1 / 3))
 
 
 def test_peers_of_a_directed_topology_that_changes() -> None:
     """The out-neighbours of a worker are those that receive from it."""
     for round in range(3):
         met = [PeerSchedule(mix_over(["one_peer_exponential", []]), 5, rank, SEED).peers_at(round) for rank in range(5)]
-        for rank, meeting in enumerate(met):
-            assert rank in meeting.receive_from and len(meeting.receive_from) == len(meeting.weights) == 2
-            assert all(rank in met[peer].receive_from for peer in meeting.send_to)
+        for rank, peers in enumerate(met):
+            assert rank in peers.receive_from and len(peers.receive_from) == len(peers.weights) == 2
+            assert all(rank in met[peer].receive_from for peer in peers.send_to)
     assert PeerSchedule(mix_over(["one_peer_exponential", []]), 5, 0, SEED).changing

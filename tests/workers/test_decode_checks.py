@@ -27,7 +27,7 @@ def moved(rank: int, workers: int) -> None:
         return relaxed.stats()
 
     stats = step()
-    assert stats["trips"] == 0 and stats["bytes_sent"] == stats["predicted_bytes"] > 0
+    assert stats["resent_blocks"] == 0 and stats["bytes_sent"] == stats["predicted_bytes"] > 0
     with torch.no_grad():
         if rank == 0:
             model[0][2 * 512 + 7] = 5.0
@@ -35,7 +35,7 @@ def moved(rank: int, workers: int) -> None:
     step()
     stats = step()
     peers = workers - 1
-    assert stats["trips"] == 2 * (peers if rank == 0 else 1)
+    assert stats["resent_blocks"] == 2 * (peers if rank == 0 else 1)
     again = (512 + 100) * 4 * (peers if rank == 0 else 1)
     assert stats["bytes_sent"] == stats["predicted_bytes"] + again
     torch.testing.assert_close(model[0][2 * 512 + 7].item(), 5.0 / workers, rtol=0, atol=0.004)
@@ -65,7 +65,7 @@ def many_rounds(rank: int, workers: int, rounds: int) -> list[torch.Tensor]:
         relaxed.complete()
         if t % 100 == 0 or t == rounds - 1:
             seen.append(model[0].detach().clone())
-    assert relaxed.stats()["trips"] > rounds / 20
+    assert relaxed.stats()["resent_blocks"] > rounds / 20
     relaxed.detach()
     return [tensor.numpy() for tensor in seen]
 

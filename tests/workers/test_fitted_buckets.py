@@ -50,9 +50,7 @@ def trained(rank: int, workers: int, spec: str, buckets: tuple[tuple[str, ...], 
 
 def _sites(relaxed: object) -> list[object]:
     programs = relaxed._programs
-    return (
-        [site.bucket for cohort in programs.lockstep_groups for site in cohort.buckets] if programs is not None else []
-    )
+    return [site.bucket for group in programs.lockstep_groups for site in group.buckets] if programs is not None else []
 
 
 @pytest.mark.parametrize("spec", SPECS)

@@ -68,10 +68,10 @@ def test_the_sum_of_the_workers_is_kept(pool: Pool, tmp_path: Path, kind: str, t
             torch.testing.assert_close(tensor, torch.full_like(tensor, added / workers))
     total = sum(weights[0][0].item() for _, weights, _ in found)
     assert total == pytest.approx(added)
-    launched = [stats["launched"] for _, _, stats in found]
-    landed = [stats["landed"] for _, _, stats in found]
-    assert all(0 <= a - b <= 1 for a, b in zip(launched, landed, strict=True))
-    assert max(landed) >= 1
+    launched = [stats["started"] for _, _, stats in found]
+    applied = [stats["applied"] for _, _, stats in found]
+    assert all(0 <= a - b <= 1 for a, b in zip(launched, applied, strict=True))
+    assert max(applied) >= 1
     assert all(stats["dropped"] == 0 for _, _, stats in found)
 
 
@@ -91,4 +91,4 @@ def test_the_record_has_each_start_and_its_end(pool: Pool, tmp_path: Path) -> No
             if line["event"] != "launch":
                 met[rank, line["round"]] = tuple(line["peers"][0])
     assert met
-    assert all(met[peer] == key for key, peer in met.items())  # both sides of each pair have landed
+    assert all(met[peer] == key for key, peer in met.items())  # both sides of each pair have applied

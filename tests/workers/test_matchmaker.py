@@ -119,8 +119,8 @@ def test_poll_soon_polls_at_once(monkeypatch) -> None:
     counting = Counting(PrefixStore("a", (store := dist.HashStore())))
     with Team([counting, PrefixStore("a", store)]) as team:
         all_launch(team, 0)
-        monkeypatch.setattr(matchmaking, "PAUSE_GROWTH", 1e6)  # only now: the first round may need several polls
-        monkeypatch.setattr(matchmaking, "LONGEST_PAUSE", 600.0)
+        monkeypatch.setattr(matchmaking, "POLL_BACKOFF", 1e6)  # only now: the first round may need several polls
+        monkeypatch.setattr(matchmaking, "MAX_POLL_INTERVAL", 600.0)
         Launched(team.makers[0], 1, members=(0, 1))
         time.sleep(0.2)
         for _ in range(3):

@@ -56,7 +56,7 @@ def train_in_three_views(rank: int, workers: int, port: int, library: str) -> tu
     torch.manual_seed(rank)
     model = torch.nn.Linear(20, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with ordered_groups.standing_in(Path(library)) as made:
+    with ordered_groups.fake_nccl(Path(library)) as made:
         relaxed = relaxc.compile("relax gradients").attach(model, optimizer, membership=membership)
         for iteration in range(6):
             if iteration in {2, 4}:

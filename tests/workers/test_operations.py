@@ -132,11 +132,11 @@ def exchanged(rank: int, workers: int, exchange: ExchangePlan, kinds: tuple[str,
 MEAN = by_hand.exchange(codec=by_hand.EXACT)
 CASES = {
     "all": (MEAN, ("buffer", "buffer")),
-    "all by fragments": (MEAN, ("message", "message")),
+    "all by fused kernels": (MEAN, ("message", "message")),
     "all, lands in a slot": (MEAN, ("message", "buffer")),
     "ring": (by_hand.exchange(codec=by_hand.EXACT, route="ring"), ("buffer", "buffer")),
     "sum of codes": (by_hand.exchange("sum", by_hand.EXACT, encoded=True), ("buffer", "buffer")),
-    "sum of codes by fragments": (by_hand.exchange("sum", by_hand.EXACT, encoded=True), ("message", "message")),
+    "sum of codes by fused kernels": (by_hand.exchange("sum", by_hand.EXACT, encoded=True), ("message", "message")),
     "dense": (by_hand.exchange("sum"), ("buffer", "buffer")),
 }
 
@@ -173,7 +173,7 @@ def mixed(rank: int, workers: int) -> list[torch.Tensor]:
         made.start(job, round_, weights=weights)
         made.wait(job)
         results.append(slot.clone())
-    made.drain()  # what has landed here may not have left for others
+    made.drain()  # what has applied here may not have left for others
     made.stop()
     return results
 

@@ -43,7 +43,7 @@ def library() -> str:
 
 
 def ordered(rank: int, workers: int, spec: str, library: str) -> tuple[list[bytes], int]:
-    with ordered_groups.standing_in(Path(library)) as made:
+    with ordered_groups.fake_nccl(Path(library)) as made:
         return train(rank, workers, spec, "cpu", SHAPES), len(made)
 
 
@@ -74,7 +74,7 @@ def test_one_worker_has_a_group(name: str, pool: Pool, library: str) -> None:
 def uneven(rank: int, workers: int, spec: str, library: str) -> list[bytes]:
     """Gradients are ready one by one, slowly on the last rank, so that the other ranks are idle meanwhile."""
     shapes = dict.fromkeys("abcd", (600, 600))
-    with ordered_groups.standing_in(Path(library)) if library else nullcontext():
+    with ordered_groups.fake_nccl(Path(library)) if library else nullcontext():
         model = model_of(shapes)
         for parameter in model.values():
             parameter.register_hook(lambda _: time.sleep(0.1 * (rank == workers - 1)))
@@ -95,7 +95,7 @@ def test_groups_keep_their_order_where_gradients_are_ready_at_other_times(pool: 
 
 def lost(rank: int, workers: int, spec: str, library: str, blocks: bool) -> str:
     """Rank 1 stops after two iterations. The others do not block in a wait, as on a device, or do."""
-    with ordered_groups.standing_in(Path(library), blocks=blocks):
+    with ordered_groups.fake_nccl(Path(library), blocks=blocks):
         model = loops.mlp()
         optimizer = loops.sgd(model)
         _attached = loops.plan(spec).attach(model, optimizer, timeout=3)
@@ -113,7 +113,7 @@ def lost(rank: int, workers: int, spec: str, library: str, blocks: bool) -> str:
 
 def lost_in_the_end(rank: int, workers: int, spec: str, library: str) -> str:
     """Rank 1 skips the last iteration, in which the others do not block in a wait, as on a device."""
-    with ordered_groups.standing_in(Path(library), blocks=False):
+    with ordered_groups.fake_nccl(Path(library), blocks=False):
         model = loops.mlp()
         optimizer = loops.sgd(model)
         relaxed = loops.plan(spec).attach(model, optimizer, timeout=3)
@@ -140,15 +140,15 @@ def test_a_failure_in_the_last_iteration_is_reported(pool: Pool, library: str) -
 def limits(rank: int, workers: int, library: str) -> list[float]:
     """The timeouts of the groups, as multiples of the timeout of attach."""
     seen = []
-    with ordered_groups.standing_in(Path(library)):
-        make = groups_in_order.stand_in
+    with ordered_groups.fake_nccl(Path(library)):
+        make = groups_in_order.make_fake_group
         assert make is not None
 
         def watched(store: Store, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:
             seen.append(limit.total_seconds() / 30)
             return make(store, rank, workers, limit)
 
-        groups_in_order.stand_in = watched
+        groups_in_order.make_fake_group = watched
         model = loops.mlp()
         loops.plan(TWO_QUEUES).attach(model, loops.sgd(model), timeout=30).detach()
     return seen
@@ -203,7 +203,7 @@ class PretendedGroup:
 )
 def test_which_messages_use_ordered_groups(spec: str, goes: bool, library: str) -> None:
     manifest = relaxc.compile(spec).manifest
-    with ordered_groups.standing_in(Path(library)):
+    with ordered_groups.fake_nccl(Path(library)):
         assert uses_nccl(manifest, None, torch.device("cpu")) == goes
     assert not uses_nccl(manifest, None, torch.device("cpu"))
 

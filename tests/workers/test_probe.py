@@ -23,7 +23,7 @@ PROBE = """
 from relaxc.cli.main import main
 from relaxc.probe import run
 
-run.LONGEST_ROUND, run.REDUCE_SECONDS, run.WIRE_SECONDS = 0.3, 1.0, 1.0
+run.MAX_ROUND_SECONDS, run.REDUCE_SECONDS, run.WIRE_SECONDS = 0.3, 1.0, 1.0
 main()
 """
 """The command with shorter measurements."""

@@ -392,7 +392,7 @@ def told(rank: int, workers: int) -> None:
     relaxed.complete()
     stats = relaxed.stats()
     assert stats["bytes_sent"] == stats["predicted_bytes"] > 0
-    assert stats["iterations"] == 4 and stats["jobs"] == 4
+    assert stats["iterations"] == 4 and stats["program_exchanges"] == 4
     assert all(isinstance(value, (int, float)) for value in stats.values())
     norms = relaxed.residual_norms()
     assert set(norms) == {name for name, _ in model.named_parameters()} and any(norms.values())

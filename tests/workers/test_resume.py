@@ -61,7 +61,7 @@ def test_the_same_bits_as_not_stopping(pool: Pool, spec: str, workers: int) -> N
     pool.run(resumed, workers, spec)
 
 
-def before_the_first_landing(rank: int, workers: int) -> None:
+def before_the_first_result(rank: int, workers: int) -> None:
     """Save at iteration 1 with a delay of 2. The second iteration without a gradient is still to come."""
     model, optimizer = kit()
     relaxed = loops.plan(loops.LATE).attach(model, optimizer)
@@ -80,7 +80,7 @@ def before_the_first_landing(rank: int, workers: int) -> None:
 
 
 def test_before_the_first_delayed_gradient(pool: Pool) -> None:
-    pool.run(before_the_first_landing, 2)
+    pool.run(before_the_first_result, 2)
 
 
 class Scale:

@@ -50,7 +50,7 @@ def messages(rank: int, workers: int, layers: int, spec: str) -> dict[str, int]:
         pass
     with counted(counts, "state"):
         relaxed.load_state_dict(relaxed.state_dict())
-    counts["exchanges"] = int(relaxed.stats()["exchanges"] + relaxed.stats().get("jobs", 0))
+    counts["exchanges"] = int(relaxed.stats()["exchanges"] + relaxed.stats().get("program_exchanges", 0))
     relaxed.detach()
     return counts
 

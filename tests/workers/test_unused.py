@@ -148,7 +148,7 @@ def frozen_at_attach(rank: int, workers: int) -> None:
     assert "frozen at attach" in sentence and "attach again after unfreezing" in sentence
 
 
-def thawed_after_detach(rank: int, workers: int) -> None:
+def unfrozen_after_detach(rank: int, workers: int) -> None:
     model = loops.mlp()
     model[0].requires_grad_(False)
     loops.attach(loops.EXACT, model).detach()
@@ -164,7 +164,7 @@ def test_frozen_at_attach_is_not_exchanged_and_refused_when_unfrozen(pool: Pool)
 
 
 def test_frozen_unfrozen_and_attached_again(pool: Pool) -> None:
-    pool.run(thawed_after_detach, 2)
+    pool.run(unfrozen_after_detach, 2)
 
 
 class Shared(nn.Module):

@@ -136,7 +136,7 @@ def sent(_rank: int, workers: int, spec: str) -> list[list[float]]:
         for _ in range(6):
             step()
         stats = relaxed.stats()
-        result.append([stats[name] for name in COUNTS] + [stats.get("jobs", 0)])
+        result.append([stats[name] for name in COUNTS] + [stats.get("program_exchanges", 0)])
         relaxed.detach()
     return result
 

@@ -12,7 +12,7 @@ from torch import nn
 import relaxc
 from relaxc.runtime.exchange import transfers
 
-LENT = "algorithm pair() { step weight += mix(weight, ring) - weight }\nrelax with pair\n"
+ZERO_COPY = "algorithm pair() { step weight += mix(weight, ring) - weight }\nrelax with pair\n"
 COPIED = (
     "relax with dpsgd",  # leaves at the beginning: the optimiser steps meanwhile
     "algorithm pair() { step weight += mix(2 * weight, ring) - weight }\nrelax with pair\n",
@@ -44,7 +44,7 @@ def mean(all_values: list[torch.Tensor], own: torch.Tensor) -> torch.Tensor:
 def average(rank: int, workers: int) -> int:
     model = nn.ParameterDict({n: nn.Parameter(start(rank, n, 0)) for n in SHAPES})
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    relaxed = relaxc.compile(LENT).attach(model, optimizer)
+    relaxed = relaxc.compile(ZERO_COPY).attach(model, optimizer)
     lent, made = [], transfers.zero_copy_send
 
     def counted(*arguments: Any) -> Any:
@@ -75,16 +75,18 @@ def test_weights_sent_in_place_are_averaged_like_copies(pool: Pool, workers: int
     assert pool.run(average, workers) == [2] * workers
 
 
-def lending(spec: str) -> list[bool]:
+def is_zero_copy(spec: str) -> list[bool]:
     program = relaxc.compile(spec).manifest.bodies[0].program
     assert program is not None
-    return [fragment.sends_weight_in_place for fragment in program.fused_kernels if fragment.encodes is not None]
+    return [
+        fused_kernel.sends_weight_in_place for fused_kernel in program.fused_kernels if fused_kernel.encodes is not None
+    ]
 
 
 def test_a_weight_is_sent_in_place_if_nothing_writes_to_it() -> None:
-    assert lending(LENT) == [True]
+    assert is_zero_copy(ZERO_COPY) == [True]
 
 
 @pytest.mark.parametrize("spec", COPIED)
 def test_other_weights_are_copied(spec: str) -> None:
-    assert not any(lending(spec))
+    assert not any(is_zero_copy(spec))

@@ -21,7 +21,7 @@ from relaxc.compiler.ir.program import (
     StochasticRound,
     Transform,
 )
-from relaxc.protocol.scalar_expressions import LONGEST_PRODUCT
+from relaxc.protocol.scalar_expressions import MAX_PRODUCT_EXPONENT
 
 INTEGRAL = frozenset({"round", "floor", "dither", "number", "sign", "logb", "level", "index", "count"})
 """Operations whose results have no fraction, whatever their arguments are."""
@@ -117,7 +117,7 @@ class Arithmetic:
 
     def power(self, base: Expression, exponent: Expression) -> int:
         match self.folded(exponent):
-            case Constant(value=value) if float(value).is_integer() and abs(value) <= LONGEST_PRODUCT:
+            case Constant(value=value) if float(value).is_integer() and abs(value) <= MAX_PRODUCT_EXPONENT:
                 return self.product(self.number(base), int(value))
         by = self.number(exponent)
         if self.folded(base) == Constant(2.0) and by in integral(self.builder.values, self.known_integral):

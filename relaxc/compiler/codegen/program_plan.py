@@ -33,7 +33,7 @@ from relaxc.manifest import (
 from relaxc.protocol.topology.topology import to_plain
 
 WEIGHT = "weight"
-FRAGMENT = "fragment"
+FUSED = "fused"
 
 
 def program_plan(body: PathBody, kernels: Kernels) -> ProgramPlan:
@@ -126,7 +126,7 @@ def _fused_kernel(body: PathBody, number: int, kernels: Kernels) -> FusedKernelP
         type = dtype if code.depends_on_dtype or _rounds(fused) else real_of(dtype)
         if type not in by_type:
             by_type[type] = build_fused_kernel("", body, fused, type).kernel
-        plans.append(kernels.plan(FRAGMENT, dtype, by_type[type]))
+        plans.append(kernels.plan(FUSED, dtype, by_type[type]))
     return FusedKernelPlan(
         kernels=tuple(plans), numbers=code.numbers, writes=tuple(dict.fromkeys(s.target for s in fused.stores)),
         encodes=fused.encodes, decodes=fused.decodes, late_operands=fused.late_operands, label=label(fused),

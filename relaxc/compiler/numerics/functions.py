@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from relaxc.protocol.message_layout import LANES
-from relaxc.protocol.scalar_expressions import LONGEST_PRODUCT
+from relaxc.protocol.scalar_expressions import MAX_PRODUCT_EXPONENT
 
 Array = NDArray[Any]
 Function = Callable[..., Any]
@@ -33,7 +33,7 @@ Function = Callable[..., Any]
 def power(base: Array, exponent: float | Array, divide: Function) -> Array:
     """base ** exponent. The exponent is a float if it is a constant of the spec, else an array."""
     if isinstance(exponent, float | int):
-        if float(exponent).is_integer() and abs(exponent) <= LONGEST_PRODUCT:
+        if float(exponent).is_integer() and abs(exponent) <= MAX_PRODUCT_EXPONENT:
             return _product(base, int(exponent), divide)
         exponent = np.asarray(exponent, base.dtype)
     return np.asarray(_precise(np.power)(base, exponent))

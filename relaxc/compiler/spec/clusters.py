@@ -16,7 +16,7 @@ from relaxc.compiler.syntax.source import Span
 
 KEYS = ("workers", "per_machine", "bandwidth", "inner", "latency", "loss", "connections")
 AUTO = "auto"
-MOST_CONNECTIONS = 16
+MAX_CONNECTIONS = 16
 """The largest number of TCP connections between two workers. Each needs two threads in both workers."""
 EXAMPLE = "cluster { workers = 16, per_machine = 4, bandwidth = 10Gbps, latency = 50us }"
 
@@ -105,10 +105,10 @@ def _count(clause: tree.Clause, value: tree.Expression, report: Report) -> float
 
 def _connections(value: tree.Expression, report: Report) -> float | None:
     number = number_of(value) if isinstance(value, tree.Number) else None
-    if number not in range(1, MOST_CONNECTIONS + 1):
+    if number not in range(1, MAX_CONNECTIONS + 1):
         message, help_ = (
             f"`connections` can't be {short_text(value)}",
-            f"write a number from 1 to {MOST_CONNECTIONS}, or `auto`",
+            f"write a number from 1 to {MAX_CONNECTIONS}, or `auto`",
         )
         report.error("RX0241", message, value.span, help=help_)
         return None

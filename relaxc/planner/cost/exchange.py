@@ -69,7 +69,7 @@ def _routed_work(route: str, workers: int) -> KernelWork:
 def _count(phases: Sequence[Phase], chunks: int) -> KernelWork:
     """Count the kernels of rank 0, where a tensor has so many chunks."""
     runs = [operation for phase in phases for operation in phase if isinstance(operation, Run)]
-    outputs = [run.output for run in runs if run.output is not None and run.output.what != "trips"]
+    outputs = [run.output for run in runs if run.output is not None and run.output.kind != "check"]
     inputs = [[message for _, message in run.inputs] for run in runs if run.inputs]
     return KernelWork(
         _calls([1 for message in outputs if not message.exact], chunks),

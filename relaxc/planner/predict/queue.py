@@ -13,9 +13,7 @@ from relaxc.planner.predict.events import Compute, Event, Simulator, Thread
 from relaxc.planner.predict.kernel_costs import KernelCosts
 from relaxc.planner.predict.links import Links
 from relaxc.schedule.actions import Action, Piece
-
-PIPELINE_DEPTH = 8
-"""Rounds between two phases of a piece."""
+from relaxc.schedule.pieces import pipeline_depth
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,13 +78,13 @@ class Queue:
 class _Execution:
     """Executes pieces as a pipeline.
 
-    Phase k of piece i belongs to round i + k * PIPELINE_DEPTH. While the next bucket is not ready, the started pieces
-    run less than 2 * PIPELINE_DEPTH rounds ahead.
+    Phase k of piece i belongs to round i + k * depth. While the next bucket is not ready, the started pieces run less
+    than 2 * depth rounds ahead.
     """
 
     def __init__(self, work: Work, simulator: Simulator, links: Links, costs: KernelCosts) -> None:
         self._work, self._simulator, self._links, self._costs = work, simulator, links, costs
-        self._pieces = work.pieces
+        self._pieces, self._depth = work.pieces, pipeline_depth(links.latency)
         self._phase = [0] * len(self._pieces)
         """The next phase of each piece."""
         self._all_reduces: dict[int, Event] = {}
@@ -113,14 +111,14 @@ class _Execution:
         round = self._in_flight[0][0] if self._in_flight else math.inf
         if self._started == len(self._pieces) or round < self._started:
             return False
-        return round >= self._started + 2 * PIPELINE_DEPTH or self._next_ready().time is not None
+        return round >= self._started + 2 * self._depth or self._next_ready().time is not None
 
     def _advance(self, number: int) -> Thread:
         """Do the next phase of a piece."""
         piece = self._pieces[number]
         yield from self._next_phase(number, piece)
         if (phase := self._phase[number]) < piece.phases:
-            round = math.inf if piece.piece is None else number + phase * PIPELINE_DEPTH  # all-reduces end last
+            round = math.inf if piece.piece is None else number + phase * self._depth  # all-reduces end last
             heapq.heappush(self._in_flight, (round, phase, number))
             return
         self._unfinished[piece.bucket] -= 1

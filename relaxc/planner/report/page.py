@@ -17,7 +17,7 @@ from relaxc.planner.report.svg import drawing
 from relaxc.schedule.timeline import LANES, Timeline, busy
 from relaxc.units import format_seconds
 
-SHORTEST_COMPARED = 1e-6
+MIN_COMPARED_SECONDS = 1e-6
 """Seconds. A measured time below this is too short for a relative error."""
 
 
@@ -32,7 +32,7 @@ class PredictionError:
     @property
     def relative(self) -> float | None:
         """None where the measured time is too short."""
-        return (self.predicted - self.measured) / self.measured if self.measured > SHORTEST_COMPARED else None
+        return (self.predicted - self.measured) / self.measured if self.measured > MIN_COMPARED_SECONDS else None
 
 
 def prediction_errors(predicted: Timeline, measured: Timeline) -> list[PredictionError]:

@@ -81,16 +81,16 @@ class Message:
     """A message about one chunk. Together with the rank that made it, it identifies a buffer."""
 
     stage: int
-    """Distinguishes the messages that one worker makes of a chunk; 0 is its contribution. For "trips" it is the rank
+    """Distinguishes the messages that one worker makes of a chunk; 0 is its contribution. For "check" it is the rank
     whose message was checked, for "values" the rank that receives them."""
     chunk: int
-    what: str = "code"
-    """"code": the encoded chunk. "numbers": the uncompressed chunk. "trips": the result of a decode check, one byte per
+    kind: str = "code"
+    """"code": the encoded chunk. "numbers": the uncompressed chunk. "check": the result of a decode check, one byte per
     block. "values": the uncompressed blocks that failed the check."""
 
     @property
     def exact(self) -> bool:
-        return self.what == NUMBERS
+        return self.kind == NUMBERS
 
 
 @dataclass(frozen=True, slots=True)

@@ -181,7 +181,7 @@ def gather_phases(
         return tuple(send), (*receive, Run("gather", 0, inputs))
     check: list[RouteOperation] = []
     for peer in receives_from:
-        failed = Message(peer, 0, "trips")
+        failed = Message(peer, 0, "check")
         check += [
             Receive(own, peer, peer, 0),
             Run("check", 0, ((peer, own),), failed),
@@ -189,7 +189,7 @@ def gather_phases(
         ]
     resend: list[RouteOperation] = []
     for peer in sends_to:
-        failed, blocks = Message(rank, 0, "trips"), Message(peer, 0, "values")
+        failed, blocks = Message(rank, 0, "check"), Message(peer, 0, "values")
         resend += [Receive(failed, peer, peer, CHECK_TAG), Send(blocks, rank, peer, RESEND_TAG)]
     resent = Message(rank, 0, "values")
     receive_again: list[RouteOperation] = [Receive(resent, peer, peer, RESEND_TAG) for peer in receives_from]

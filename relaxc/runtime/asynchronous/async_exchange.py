@@ -23,10 +23,10 @@ from relaxc.errors import ExchangeError
 from relaxc.manifest import OperationPlan, PathPlan, ProgramPlan
 from relaxc.runtime.asynchronous.live_ranks import HEARTBEAT_INTERVAL
 from relaxc.runtime.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
-from relaxc.runtime.comm.failure import RESTART, FailureMonitor, short
+from relaxc.runtime.comm.failure import RESTART, FailureMonitor, first_line
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.peers import Peers, PeerSchedule
-from relaxc.runtime.exchange.transfers import JOBS, TransferCache
+from relaxc.runtime.exchange.transfers import MAX_CACHED_JOBS, TransferCache
 
 
 class Status(Enum):
@@ -107,7 +107,7 @@ class AsyncExchange:
         """The round whose result is applied in this iteration."""
         self.stats = AsyncStats()
         self.on_event: OnEvent = lambda event, exchange, work, t: None
-        self.in_lockstep = False
+        self.has_sync_exchanges = False
         """Whether all workers are in the same iteration, because other exchanges of the plan are synchronous."""
         self._program, self._peer_schedules = program, peer_schedules
         self._cache, self._monitor = cache, monitor
@@ -244,13 +244,13 @@ class AsyncExchange:
         return job
 
     def _job(self, transfer: int, peers: Peers) -> Any:
-        """The C++ runtime's job for a transfer with these peers. The last JOBS of them are kept."""
+        """The C++ runtime's job for a transfer with these peers. The last MAX_CACHED_JOBS of them are kept."""
         bound = [self._cache.bound_transfer(bucket, transfer, peers, 0) for bucket in self.buckets]
         self._cache.predicted_bytes += sum(b.schedule.sent_bytes for b in bound)
         key = (transfer, peers)
         if key not in self._jobs:
             self._jobs[key] = self.engine.make_exchange([piece for b in bound for piece in b.pieces])
-            if len(self._jobs) > JOBS:
+            if len(self._jobs) > MAX_CACHED_JOBS:
                 self._jobs.popitem(last=False)
         self._jobs.move_to_end(key)
         return self._jobs[key]
@@ -329,7 +329,7 @@ class AsyncExchange:
                 self._cache.replace_buffers(bucket, transfer)
         if kind := self._kind_for_all_ranks():
             ranks = ", ".join(map(str, sorted(self._find_dead_ranks())))
-            failed = f"rank {ranks} has failed" if ranks else f"an unknown rank has failed ({short(work.error)})"
+            failed = f"rank {ranks} has failed" if ranks else f"an unknown rank has failed ({first_line(work.error)})"
             message = f"rank {self._rank}: asynchronous {kind} {work.number} (block {self.block}) needs all ranks, and"
             raise ExchangeError("RX0622", f"{message} {failed}", RESTART)
 
@@ -374,8 +374,8 @@ class AsyncExchange:
         live_ranks, started = self.matchmaker.live_ranks, time.monotonic()
         request = self._match_request(work)
         if work.status is Status.WAITING_FOR_PEERS and (
-            self._blocked_by_barrier == (work.number, live_ranks.barriers_done)
-            or (self.in_lockstep and not self.matchmaker.members_are_ready(request))
+            self._blocked_by_barrier == (work.number, live_ranks.barriers_reached)
+            or (self.has_sync_exchanges and not self.matchmaker.members_are_ready(request))
         ):
             return
         peers = [r for r in request.members or request.candidates if r != self._rank]
@@ -386,7 +386,7 @@ class AsyncExchange:
             if work.status is Status.WAITING_FOR_PEERS and now - checked_at > BARRIER_CHECK_INTERVAL:
                 checked_at = now
                 if self.matchmaker.locked(lambda: live_ranks.any_waiting(peers)):
-                    self._blocked_by_barrier = (work.number, live_ranks.barriers_done)
+                    self._blocked_by_barrier = (work.number, live_ranks.barriers_reached)
                     return
             if now - started > live_ranks.timeout:
                 message = (

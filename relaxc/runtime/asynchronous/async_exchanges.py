@@ -32,10 +32,10 @@ class AsyncExchanges:
         for exchange in self.exchanges:
             exchange.on_event = self._on_event
 
-    def set_lockstep(self, in_lockstep: bool) -> None:
-        """`in_lockstep`: whether the plan has synchronous exchanges too, which keep all workers in one iteration."""
+    def set_has_sync_exchanges(self, has_sync_exchanges: bool) -> None:
+        """Record whether the plan has synchronous exchanges too, which keep all workers in one iteration."""
         for exchange in self.exchanges:
-            exchange.in_lockstep = in_lockstep
+            exchange.has_sync_exchanges = has_sync_exchanges
 
     def start(self) -> None:
         self.matchmaker.start()
@@ -89,7 +89,7 @@ class AsyncExchanges:
             return
         everyone = self._all_groups
         self._members, rank = ranks, ranks.index(everyone.rank)
-        name = f"control/{self.matchmaker.live_ranks.barriers_done}"
+        name = f"control/{self.matchmaker.live_ranks.barriers_reached}"
         control = join_group(everyone.store, name, rank, len(ranks), everyone.timeout)
         self.groups = replace(everyone, control=control, rank=rank, workers=len(ranks))
 
@@ -114,8 +114,8 @@ class AsyncExchanges:
     def stats(self) -> dict[str, float | int]:
         stats = [exchange.stats for exchange in self.exchanges]
         return {
-            "launched": sum(s.started for s in stats),
-            "landed": sum(s.applied for s in stats),
+            "started": sum(s.started for s in stats),
+            "applied": sum(s.applied for s in stats),
             "dropped": sum(s.dropped for s in stats),
             "matching_seconds": sum(s.matching_seconds for s in stats),
             "lost_workers": len(self.matchmaker.live_ranks.dead),

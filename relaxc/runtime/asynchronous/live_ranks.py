@@ -34,7 +34,7 @@ class LiveRanks:
         self.rank, self.workers, self.timeout = rank, workers, timeout
         self.dead: set[int] = set()
         """The ranks that this worker knows to be dead."""
-        self.barriers_done = 0
+        self.barriers_reached = 0
         """How many barriers this worker has reached."""
         self.in_barrier = False
         self.steps = 0
@@ -122,13 +122,13 @@ class LiveRanks:
 
     def arrive_at_barrier(self) -> int:
         """Tell the others that this worker has reached its next barrier. Returns the barrier's number."""
-        self.barriers_done += 1
-        self._store.set(f"barrier/{self.barriers_done}/{self.rank}", "1")
-        return self.barriers_done
+        self.barriers_reached += 1
+        self._store.set(f"barrier/{self.barriers_reached}/{self.rank}", "1")
+        return self.barriers_reached
 
     def any_waiting(self, ranks: Iterable[int]) -> bool:
         """Whether one of `ranks` waits at the next barrier, so that it starts no exchange."""
-        return any(self._has_reached(self.barriers_done + 1, r) for r in ranks if r not in self.dead)
+        return any(self._has_reached(self.barriers_reached + 1, r) for r in ranks if r not in self.dead)
 
     def _has_reached(self, barrier: int, rank: int) -> bool:
         return bool(self._store.check([f"barrier/{barrier}/{rank}"]))

@@ -31,14 +31,14 @@ from relaxc.errors import ExchangeError
 from relaxc.runtime.asynchronous.live_ranks import HEARTBEAT_INTERVAL, LiveRanks, excluded_by_others
 from relaxc.runtime.comm.failure import RESTART, STORE_HOST
 
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.001, 0.03
+MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.03
 """Seconds between two polls while a request waits. Each poll takes the GIL from the training thread and time from the
 store's host: with four workers that polled every 10 ms it was 5 % of a core."""
-PAUSE_GROWTH = 1.25
+POLL_BACKOFF = 1.25
 """The backoff factor of the polling interval. Polling adds at most about 25 % to the wait for a match."""
-URGENT_PAUSE = 0.005
+URGENT_POLL_INTERVAL = 0.005
 """Seconds between two polls while training waits for the result."""
-YIELD_FOR = LONGEST_PAUSE
+YIELD_FOR = MAX_POLL_INTERVAL
 """Seconds for which a new request lets waiting peers of higher rank claim it, before it claims one of lower rank."""
 IDLE = "idle"
 
@@ -109,8 +109,8 @@ class Matchmaker:
         self._wake.set()
 
     def poll_soon(self) -> None:
-        """Poll within URGENT_PAUSE seconds, since training waits for the result."""
-        if time.monotonic() - self._poll_started > URGENT_PAUSE:
+        """Poll within URGENT_POLL_INTERVAL seconds, since training waits for the result."""
+        if time.monotonic() - self._poll_started > URGENT_POLL_INTERVAL:
             self._wake.set()
 
     def add_callback(self, callback: Callable[[], bool]) -> None:
@@ -144,7 +144,7 @@ class Matchmaker:
             self._existing_keys.clear()
             self._published_rounds.clear()
             self._seen_rounds.clear()
-            self.generation = self.live_ranks.barriers_done
+            self.generation = self.live_ranks.barriers_reached
 
     def members_are_ready(self, request: MatchRequest) -> bool:
         """Whether all living members have requested the round. False for a request to any ready peer."""
@@ -177,7 +177,7 @@ class Matchmaker:
 
     def _run(self) -> None:
         try:
-            pause = SHORTEST_PAUSE
+            pause = MIN_POLL_INTERVAL
             while not self._stopped.is_set():
                 self._wake.clear()
                 self._poll_started = self._store_call_since = time.monotonic()
@@ -185,7 +185,7 @@ class Matchmaker:
                     has_work = self._poll()
                 self._store_call_since = None
                 woken = self._wake.wait(pause if has_work else HEARTBEAT_INTERVAL)
-                pause = SHORTEST_PAUSE if woken else min(PAUSE_GROWTH * pause, LONGEST_PAUSE)
+                pause = MIN_POLL_INTERVAL if woken else min(POLL_BACKOFF * pause, MAX_POLL_INTERVAL)
         except Exception as error:  # noqa: BLE001 - `check` raises it in the training thread
             self.error = error
 

@@ -246,7 +246,7 @@ class FailureMonitor:
         if not reports:
             state = "has ended" if self._reports.store_lost else "does not answer"
             return ExchangeError(
-                "RX0604", f"{failed}{_connection(own)}, and {STORE_HOST} {state} ({short(own.error)})", RESTART
+                "RX0604", f"{failed}{_connection(own)}, and {STORE_HOST} {state} ({first_line(own.error)})", RESTART
             )
         missing = [r for r in range(self._workers) if r not in reports]
         if missing:
@@ -255,7 +255,7 @@ class FailureMonitor:
         if calls and len(calls) < len(reports) and not missing:
             message = (
                 f"{failed}; rank {_list(calls)} called {next(iter(calls.values()))}, and rank "
-                f"{_list(reports.keys() - calls.keys())} did not ({short(own.error)})"
+                f"{_list(reports.keys() - calls.keys())} did not ({first_line(own.error)})"
             )
             return ExchangeError("RX0603", message, SAME_CALLS)
         return ExchangeError("RX0603", self._describe(own, reports, missing), RESTART)
@@ -279,7 +279,7 @@ class FailureMonitor:
             cause = f"; {different}"
         else:
             cause = f"{_connection(shown)}, though all workers are alive"
-        return f"{failed}{cause} ({short(shown.error)})"
+        return f"{failed}{cause} ({first_line(shown.error)})"
 
 
 def _different_iterations(reports: Mapping[int, Report]) -> str:
@@ -305,6 +305,6 @@ def _place(report: Report) -> str:
     return ", ".join(names) or "a wait"
 
 
-def short(text: str) -> str:
+def first_line(text: str) -> str:
     """The first line of an error's text, at most 200 characters."""
     return text.strip().splitlines()[0][:200] if text.strip() else "no details"

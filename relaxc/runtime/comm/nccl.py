@@ -26,7 +26,7 @@ POLL_INTERVAL = 0.002
 MakeGroup = Callable[[Store, int, int, timedelta], dist.ProcessGroup]
 """Makes a process group from its store, rank, number of workers and timeout."""
 
-stand_in: MakeGroup | None = None
+make_fake_group: MakeGroup | None = None
 """Set by tests only: makes groups that follow NCCL's rules on the CPU. All plans then use them."""
 
 
@@ -38,10 +38,10 @@ class Channels:
     programs: Any
 
 
-def gloo_channels(runtime: ModuleType, groups: ProcessGroups) -> Channels:
+def gloo_channels(runtime: ModuleType, groups: ProcessGroups, pipeline_depth: int) -> Channels:
     return Channels(
-        runtime.Channel(groups.gradients, more_groups=groups.more_gradients),
-        runtime.Channel(groups.programs, more_groups=groups.more_programs),
+        runtime.Channel(groups.gradients, more_groups=groups.more_gradients, pipeline_depth=pipeline_depth),
+        runtime.Channel(groups.programs, more_groups=groups.more_programs, pipeline_depth=pipeline_depth),
     )
 
 
@@ -50,7 +50,7 @@ def uses_nccl(manifest: Manifest, users_group: dist.ProcessGroup | None, device:
     exchanges = [*_gradient_exchanges(manifest), *_program_exchanges(manifest)]
     if not exchanges or any(map(_has_decode_check, exchanges)):
         return False
-    if stand_in is not None:
+    if make_fake_group is not None:
         return True
     return device.type == "cuda" and dist.is_nccl_available() and _backend_name(users_group, device) == "nccl"
 
@@ -104,7 +104,7 @@ def _channel(
     if not is_used:
         return runtime.Channel(gloo)
     store, limit = PrefixStore(f"nccl/{name}", groups.store), BACKEND_TIMEOUT_FACTOR * groups.timeout
-    nccl = (stand_in or _make_nccl_group)(store, groups.rank, groups.workers, limit)
+    nccl = (make_fake_group or _make_nccl_group)(store, groups.rank, groups.workers, limit)
     ones = torch.ones(1, device=device)  # NCCL connects in the first collective call
     _wait(nccl.allreduce([ones]), groups)
     if ones.item() != groups.workers:

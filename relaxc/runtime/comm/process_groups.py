@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import time
+import timeit
 import zlib
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -76,6 +77,8 @@ class ProcessGroups:
     rank: int
     workers: int
     timeout: timedelta
+    latency: float
+    """The one-way delay between this worker and the store, in seconds."""
     more_gradients: Sequence[dist.ProcessGroup] = ()
     """Like `gradients`, for plans that spread each message over several connections."""
     more_programs: Sequence[dist.ProcessGroup] = ()
@@ -172,13 +175,20 @@ def make_groups(
     try:
         publish_process(store, rank)
         control, *exchange = connect([make] * count, store, rank, workers, wait_for_all)
+        latency = _measure_latency(store)
     except RuntimeError as error:
         raise connection_lost(rank, error) from error
     gradients, *more_gradients = exchange[:connections]
     of_programs = exchange[connections:]
     return ProcessGroups(
-        gradients, next(iter(of_programs), None), control, store, rank, workers, limit, more_gradients, of_programs[1:]
-    )
+        gradients, next(iter(of_programs), None), control, store, rank, workers, limit, latency, more_gradients,
+        of_programs[1:],
+    )  # fmt: skip
+
+
+def _measure_latency(store: Store) -> float:
+    """Return half of a round trip to the store, in seconds. The faster of two counts, since the store may be busy."""
+    return min(timeit.repeat(lambda: store.check([ABSENT]), number=1, repeat=2)) / 2
 
 
 def to_timedelta(timeout: timedelta | float | None) -> timedelta:

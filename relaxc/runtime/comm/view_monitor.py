@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import NoReturn
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.comm.failure import FailureMonitor, short
+from relaxc.runtime.comm.failure import FailureMonitor, first_line
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.membership.membership import Membership
 
@@ -45,7 +45,7 @@ class ViewMonitor(FailureMonitor):
 
     def on_failure(self, _iteration: int, _bucket: int, _peer: int, error: str) -> NoReturn:
         self.view_ended = True
-        message = f"rank {self._rank}: a worker was lost or wants to join during an exchange ({short(error)})"
+        message = f"rank {self._rank}: a worker was lost or wants to join during an exchange ({first_line(error)})"
         raise ExchangeError("RX0603", message, "call it again after the next iteration, in which all members take part")
 
     def on_backward_exception(self, iteration: int) -> None:

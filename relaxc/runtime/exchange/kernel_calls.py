@@ -162,7 +162,7 @@ def zero_copy_send(bucket: BoundBucket, number: int, range: Range, message: torc
     fused_kernel = bucket.program.fused_kernels[number]
     operand = bucket.operand(WEIGHT, range, {}, (), fused_kernel.encodes)
     segment = bucket.runtime.Segment(range.parameter, range.first, range.elements, [operand])
-    return bucket.engine.call("", f"relaxc::lend/bucket{bucket.number}", [segment], [], message)
+    return bucket.engine.call("", f"relaxc::zero_copy/bucket{bucket.number}", [segment], [], message)
 
 
 def message_call(

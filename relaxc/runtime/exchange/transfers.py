@@ -26,7 +26,7 @@ from relaxc.schedule.actions import Action
 from relaxc.schedule.pieces import Range
 from relaxc.schedule.transfers import MessageCall, TransferSchedule, schedule_transfer
 
-JOBS = 256
+MAX_CACHED_JOBS = 256
 """How many jobs are kept. Random peers among many workers would otherwise fill the memory."""
 Key = tuple[int, int, int]
 """The numbers of a bucket, a transfer, and a version of its exchange buffer."""
@@ -199,12 +199,12 @@ class TransferCache:
     # --- making transfers
 
     def bound_transfer(self, bucket: BoundBucket, number: int, peers: Peers, version: int) -> BoundTransfer:
-        """A transfer with these peers. The last JOBS of them are kept."""
+        """A transfer with these peers. The last MAX_CACHED_JOBS of them are kept."""
         transfers = self._messages[bucket.number, number].transfers
         key = (peers, version)
         if key not in transfers:
             transfers[key] = self._bind(bucket, number, peers, version)
-            if len(transfers) > JOBS:
+            if len(transfers) > MAX_CACHED_JOBS:
                 transfers.popitem(last=False)
         transfers.move_to_end(key)
         return transfers[key]
@@ -250,7 +250,7 @@ class TransferCache:
         key = (tuple(bucket.number for bucket in buckets), number, peers, version)
         if key not in self._jobs:
             self._jobs[key] = self._engine.make_exchange([piece for transfer in transfers for piece in transfer.pieces])
-            if len(self._jobs) > JOBS:
+            if len(self._jobs) > MAX_CACHED_JOBS:
                 self._engine.wait_reusable(self._jobs.popitem(last=False)[1])
         self._jobs.move_to_end(key)
         return self._jobs[key]

@@ -14,7 +14,7 @@ from relaxc.runtime.context import AttachContext
 from relaxc.runtime.execution.iteration import Closure, Iteration
 from relaxc.runtime.state.state_transfer import copy_settings, set_settings
 
-MOST_STEPS = 100
+MAX_STEPS = 100
 """How often the other optimizers may step before the last one does. The view can't change in that time."""
 
 
@@ -137,7 +137,7 @@ class ElasticIteration(Iteration):
             self._earlier_settings = copy_settings(self._context)
         if number == len(self._context.optimizers) - 1:
             self._end_iteration()
-        elif len(self._stepped) > MOST_STEPS:
+        elif len(self._stepped) > MAX_STEPS:
             self._check_steps()
 
     def _end_iteration(self) -> None:

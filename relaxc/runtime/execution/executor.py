@@ -70,7 +70,7 @@ class Executor:
     def _run_operation(self, group: LockstepGroup, bucket: BoundBucket, operation: OperationPlan) -> None:
         if operation.kind == "compute":
             self._compute(group, bucket, operation.number)
-            self.results += group.changes_with_all(operation.number)
+            self.results += group.applies_collective(operation.number)
         elif operation.kind == "finish" and not group.program.transfers[operation.number].asynchronous:
             version = group.buffer_version(f"buffer.{operation.number}", operation.late)
             self._transfers.wait(bucket, operation.number, version)

@@ -72,7 +72,7 @@ class Iteration:
         does. In a compiled model only the forward of the whole model counts: each hook would break its graph."""
         if torch.compiler.is_compiling():
             return
-        if self.join.active or (self._programs is not None and not self._programs.idle):
+        if self.join.active or (self._programs is not None and not self._programs.weights_ready):
             self._start(whole=False)
 
     @_disable_dynamo  # torch.compiler.disable would import the compiler now
@@ -81,7 +81,7 @@ class Iteration:
         if training and self._engine.enabled:
             self.join.pre_forward()
         if self._programs is not None:
-            if not self._programs.idle:  # weights may change here
+            if not self._programs.weights_ready:  # weights may change here
                 drop_gathered_weights(self._model)
             if not self.paused:
                 with torch.no_grad():
@@ -205,7 +205,7 @@ def _run_once(closure: Closure) -> Closure:
     with torch.enable_grad():
         losses = [closure()]
 
-    def stand_in() -> Any:
+    def return_loss() -> Any:
         if not losses:
             raise ExchangeError(
                 "RX0614", "the optimizer evaluates its closure more than once in a step, as LBFGS does",
@@ -213,4 +213,4 @@ def _run_once(closure: Closure) -> Closure:
             )  # fmt: skip
         return losses.pop()
 
-    return stand_in
+    return return_loss

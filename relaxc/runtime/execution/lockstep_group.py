@@ -98,7 +98,7 @@ class LockstepGroup:
         ]
         self._self_weights = SelfWeights(program.self_weights, worker.workers, worker.rank, worker.seed)
         self._paths = {path.predicate_values: path for path in program.paths}
-        self._paths_with_all = {path.predicate_values for path in program.paths if _waits_for_all(program, path)}
+        self._collective_paths = {path.predicate_values for path in program.paths if _waits_for_all(program, path)}
         self._predicates = [c for c in program.control if c.kind != "set"]
         self._applying = applying_predicates(program)
         self._applies_before_step = arrivals_can_wait_for_step(program)
@@ -212,12 +212,12 @@ class LockstepGroup:
         """The operations of a stage."""
         return self.path.stages.get(name, ())
 
-    def changes_with_all(self, number: int) -> bool:
+    def applies_collective(self, number: int) -> bool:
         """Whether fused kernel `number` changes weights, gradients or states, in an iteration that uses a mean or sum
         over all workers."""
         writes = self.program.fused_kernels[number].writes
         changes = any(not name.startswith(("saved.", "buffer.")) for name in writes)
-        return changes and self.path.predicate_values in self._paths_with_all
+        return changes and self.path.predicate_values in self._collective_paths
 
     def scalars_of(self, fused_kernel: FusedKernelPlan) -> list[float]:
         """The host scalars that a fused kernel takes."""

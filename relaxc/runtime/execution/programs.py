@@ -60,7 +60,7 @@ class ProgramRuntime:
         return any(not t.asynchronous for group in self.lockstep_groups for t in group.program.transfers)
 
     @property
-    def idle(self) -> bool:
+    def weights_ready(self) -> bool:
         """Whether a read of weights has nothing to wait for: the forward of the whole model has waited, or each module
         does."""
         if self.waits is not None and self.waits.active:

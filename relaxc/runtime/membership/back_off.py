@@ -11,7 +11,7 @@ SHORT_LIFE = 120.0
 """Seconds. A process that has been a member for longer does not count as a failed start."""
 FREE_STARTS = 3
 """How many processes may join in a row without a wait, although each had a short life."""
-LONGEST_WAIT = 600.0
+MAX_WAIT = 600.0
 """Seconds."""
 
 
@@ -33,4 +33,4 @@ def count_start(previous: Start | None, now: float) -> Start:
 def seconds_to_wait(start: Start) -> float:
     """0, then 60, 120, 240 and so on."""
     extra = start.count - FREE_STARTS
-    return min(60.0 * 2.0 ** (extra - 1), LONGEST_WAIT) if extra > 0 else 0.0
+    return min(60.0 * 2.0 ** (extra - 1), MAX_WAIT) if extra > 0 else 0.0

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 
 from relaxc.runtime.membership.membership import Membership
-from relaxc.runtime.membership.store import POLL_INTERVAL, RUN_FINISHED, within
+from relaxc.runtime.membership.store import POLL_INTERVAL, RUN_FINISHED, call_with_timeout
 
 FINISHED = "finished"
 """The event that a member has called detach()."""
@@ -20,7 +20,9 @@ CONNECTED = "connected"
 
 def announce(membership: Membership, event: str) -> None:
     """Tell the members of the current view that this worker has reached `event`."""
-    within(membership.timeout.total_seconds(), membership.store.set, _key(membership, event, membership.rank), "1")
+    call_with_timeout(
+        membership.timeout.total_seconds(), membership.store.set, _key(membership, event, membership.rank), "1"
+    )
 
 
 def finish(membership: Membership, change_view: Callable[[], None]) -> None:
@@ -31,9 +33,9 @@ def finish(membership: Membership, change_view: Callable[[], None]) -> None:
     while time.monotonic() < end:
         lost, waiting = membership.lost_and_waiting_ranks()
         keys = [_key(membership, awaited, rank) for rank in range(membership.workers) if rank not in lost]
-        if not keys or within(seconds, membership.store.check, keys):
+        if not keys or call_with_timeout(seconds, membership.store.check, keys):
             if awaited == FINISHED:
-                within(seconds, membership.store.set, RUN_FINISHED, "1")
+                call_with_timeout(seconds, membership.store.set, RUN_FINISHED, "1")
             return
         if waiting:
             change_view()

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, TCPStore  # not exported to type checkers
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.comm.failure import short
+from relaxc.runtime.comm.failure import first_line
 from relaxc.runtime.comm.liveness import own_process
 from relaxc.runtime.comm.process_groups import to_timedelta
 from relaxc.runtime.membership.agreement import Agreement, Limits
@@ -65,7 +65,7 @@ class Membership:
         """Workers with different limits would not agree on a view."""
         if self.min_workers < 1:
             raise ExchangeError("RX0653", f"min_workers is {self.min_workers}", "give a number from 1")
-        common = int(self._store.share("min_workers", str(self.min_workers)))
+        common = int(self._store.set_default("min_workers", str(self.min_workers)))
         if common != self.min_workers:
             raise ExchangeError(
                 "RX0653", f"min_workers is {self.min_workers} here and {common} in the run",
@@ -231,7 +231,7 @@ def membership(
         store = TCPStore(host.strip("[]"), int(port), is_master=False, wait_for_workers=False, timeout=limit)
     except RuntimeError as error:
         raise ExchangeError(
-            "RX0604", f"there is no store at {address} ({short(str(error))})",
+            "RX0604", f"there is no store at {address} ({first_line(str(error))})",
             "start torchrun on that host first, or `relaxc store`",
         ) from error  # fmt: skip
     return Membership(

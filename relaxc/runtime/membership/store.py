@@ -30,7 +30,7 @@ def serve(port: int) -> TCPStore:
     return TCPStore("0.0.0.0", port, is_master=True, wait_for_workers=False)
 
 
-def within(seconds: float, call: Callable[..., T], *arguments: Any) -> T:
+def call_with_timeout(seconds: float, call: Callable[..., T], *arguments: Any) -> T:
     """Return `call(*arguments)`, a call of the store. Raise ExchangeError RX0604 if it fails or takes longer.
 
     torch's own calls wait forever if the host of the store has lost its network, and ignore Ctrl-C.
@@ -65,7 +65,7 @@ class RunStore:
         self.store, self._timeout = store, timeout
 
     def append(self, view: int, record: Record) -> None:
-        within(self._timeout, self._append, view, record)
+        call_with_timeout(self._timeout, self._append, view, record)
 
     def _append(self, view: int, record: Record) -> None:
         self.store.append(f"log/{view}", msgspec.json.encode(record).decode() + "\n")
@@ -77,7 +77,7 @@ class RunStore:
 
     def has_ended(self, view: int) -> bool:
         """Whether the log has records that end the view. Sends less than `read_log`."""
-        return bool(within(self._timeout, self.store.check, [f"ended/{view}"]))
+        return bool(call_with_timeout(self._timeout, self.store.check, [f"ended/{view}"]))
 
     def last_view(self) -> View:
         """Return the last published view, or view 0 if there is none. A newer view may already have begun."""
@@ -94,14 +94,14 @@ class RunStore:
 
     def get(self, key: str) -> bytes:
         """The value of `key`, or nothing."""
-        return within(self._timeout, lambda: self.store.get(key) if self.store.check([key]) else b"")
+        return call_with_timeout(self._timeout, lambda: self.store.get(key) if self.store.check([key]) else b"")
 
     def set(self, key: str, value: str) -> None:
-        within(self._timeout, self.store.set, key, value)
+        call_with_timeout(self._timeout, self.store.set, key, value)
 
-    def share(self, key: str, value: str) -> str:
+    def set_default(self, key: str, value: str) -> str:
         """Set `key` if no worker has done so, and return its value."""
-        return str(within(self._timeout, self.store.compare_set, key, "", value), "utf-8")
+        return str(call_with_timeout(self._timeout, self.store.compare_set, key, "", value), "utf-8")
 
 
 class ViewStore(Store):
@@ -116,30 +116,30 @@ class ViewStore(Store):
         self._store, self._timeout, self._check_view = store, timeout, check_view
 
     def set(self, key: str, value: str) -> None:
-        within(self._timeout, self._store.set, key, value)
+        call_with_timeout(self._timeout, self._store.set, key, value)
 
     def get(self, key: str) -> bytes:
         self.wait([key])
-        return within(self._timeout, self._store.get, key)
+        return call_with_timeout(self._timeout, self._store.get, key)
 
     def add(self, key: str, value: int) -> int:
-        return within(self._timeout, self._store.add, key, value)
+        return call_with_timeout(self._timeout, self._store.add, key, value)
 
     def compare_set(self, key: str, expected: str, desired: str) -> bytes:
-        return within(self._timeout, self._store.compare_set, key, expected, desired)
+        return call_with_timeout(self._timeout, self._store.compare_set, key, expected, desired)
 
     def check(self, keys: Sequence[str]) -> bool:
         self._check_view()
         return self._has(keys)
 
     def _has(self, keys: Sequence[str]) -> bool:
-        return within(self._timeout, self._store.check, list(keys))
+        return call_with_timeout(self._timeout, self._store.check, list(keys))
 
     def delete_key(self, key: str) -> bool:
-        return within(self._timeout, self._store.delete_key, key)
+        return call_with_timeout(self._timeout, self._store.delete_key, key)
 
     def num_keys(self) -> int:
-        return within(self._timeout, self._store.num_keys)
+        return call_with_timeout(self._timeout, self._store.num_keys)
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
         seconds = self._timeout if timeout is None else timeout.total_seconds()

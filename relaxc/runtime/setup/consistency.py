@@ -7,7 +7,7 @@ caught. This comparison is the only protection, so it covers every message.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
@@ -30,19 +30,26 @@ Facts = Mapping[str, Any]
 PART = "their part of a parameter"
 
 
-def compare_workers(context: AttachContext) -> bool:
-    """Raise ExchangeError (RX0601) on every worker if two of them differ, and name the first difference.
+class Comparison(NamedTuple):
+    """The result of `compare_workers`, which is the same on all workers."""
 
-    Return whether the parameters and buffers have the same values on all workers.
-    """
+    models_are_equal: bool
+    """Whether the parameters and buffers have the same values on all workers."""
+    max_latency: float
+    """The longest one-way delay between a worker and the store, in seconds."""
+
+
+def compare_workers(context: AttachContext) -> Comparison:
+    """Raise ExchangeError (RX0601) on every worker if two of them differ, and name the first difference."""
     facts = _model_facts(context) | _schedule_facts(context)
     messages = _message_sizes([*context.schedule.pieces, *context.program_schedule.pieces])
     values = digest(tensors_of(context.model)) if context.membership is None else ""  # else the state is handed over
-    answers = _gather(context.groups, {"facts": facts, "spec": context.manifest.spec, "values": values, **messages})
+    answer = {"facts": facts, "spec": context.manifest.spec, "values": values, "latency": context.groups.latency}
+    answers = _gather(context.groups, answer | messages)
     _raise_refusals(answers)
     _compare_facts([answer["facts"] for answer in answers], [answer["spec"] for answer in answers])
     _compare_messages(answers)
-    return all(answer["values"] == values for answer in answers)
+    return Comparison(all(a["values"] == values for a in answers), max(a["latency"] for a in answers))
 
 
 def report_refusal(groups: ProcessGroups, error: RelaxError) -> None:

@@ -20,21 +20,21 @@ from relaxc.runtime.setup.model_parameters import ModelParameters
 UPDATE = "install NVIDIA's driver for this GPU, or train on the CPU with model.cpu()"
 
 
-class StandIn(NamedTuple):
+class FakeDevice(NamedTuple):
     """A CUDA driver of the tests, whose memory is the host's, and the image that it loads in place of a cubin."""
 
     driver: str
     image: bytes
 
 
-stand_in: StandIn | None = None
+fake_device: FakeDevice | None = None
 """Set by tests only: every attach then uses that driver, with tensors on the CPU."""
 
 
 def load_kernels(context: AttachContext) -> None:
     """Raise BuildError (RX05) if there are no kernels for the model's device, and they can't be built."""
     device = context.parameters.device
-    if stand_in is not None or device.type != "cpu":
+    if fake_device is not None or device.type != "cpu":
         context.library = None
         context.device_library = device_library(context.runtime, context.folder, context.compiled, device)
         return
@@ -63,10 +63,10 @@ def device_library(runtime: ModuleType, folder: Path | None, plan: Manifest, dev
     """
     if not plan.launches:
         return runtime.DeviceLibrary(None, device, 0, b"", [])
-    driver = _driver(runtime, stand_in.driver if stand_in is not None else "")
+    driver = _driver(runtime, fake_device.driver if fake_device is not None else "")
     launches = [runtime.LaunchPlan(**_launch(launch)) for launch in plan.launches]
-    if stand_in is not None:
-        return runtime.DeviceLibrary(driver, device, 0, stand_in.image, launches)
+    if fake_device is not None:
+        return runtime.DeviceLibrary(driver, device, 0, fake_device.image, launches)
     assert folder is not None, "a plan without its files"
     return _load(runtime, driver, torch.device("cuda", device.index or 0), launches, folder, plan)
 
@@ -75,7 +75,7 @@ def _driver(runtime: ModuleType, path: str) -> Any:
     try:
         return runtime.Driver(path)
     except runtime.DriverError as error:
-        raise BuildError("RX0535", f"the model is on a GPU, and {_lower(error)}", UPDATE) from error
+        raise BuildError("RX0535", f"the model is on a GPU, and {_one_line(error)}", UPDATE) from error
 
 
 def _load(
@@ -104,17 +104,17 @@ def refusal(error: Exception, version: int) -> BuildError | ModelError:
     """The error for a driver that loads no kernels."""
     if "OUT_OF_MEMORY" in str(error):
         return ModelError(
-            "RX0425", f"no room for the plan's kernels on the GPU: {_lower(error)}",
+            "RX0425", f"no room for the plan's kernels on the GPU: {_one_line(error)}",
             "free memory of the GPU, which other processes may hold, or take a smaller model",
         )  # fmt: skip
     cuda = f"{version // 1000}.{version % 1000 // 10}"
     return BuildError(
-        "RX0536", f"the driver, which is of CUDA {cuda}, does not load the plan's kernels: {_lower(error)}",
+        "RX0536", f"the driver, which is of CUDA {cuda}, does not load the plan's kernels: {_one_line(error)}",
         f"update the driver, or install the NVRTC that matches it: pip install nvidia-cuda-nvrtc-cu{version // 1000}",
     )  # fmt: skip
 
 
-def _lower(error: Exception) -> str:
+def _one_line(error: Exception) -> str:
     return " ".join(str(error).split())
 
 

@@ -55,7 +55,7 @@ def make_programs(context: AttachContext, channel: Any) -> ProgramRuntime | None
     programs.waits = find_waits(manifest, context.model, programs.iteration_states)
     if programs.async_exchanges is not None:
         exchanges_gradients = any(body.gradient is not None for body in manifest.bodies)
-        programs.async_exchanges.set_lockstep(exchanges_gradients or programs.is_synchronous)
+        programs.async_exchanges.set_has_sync_exchanges(exchanges_gradients or programs.is_synchronous)
     with torch.no_grad():
         executor.initialize_states(programs.lockstep_groups)
     return programs
@@ -107,9 +107,8 @@ class _AsyncExchangeMaker:
         return {block: self._exchange(group, block) for block in blocks}
 
     def _exchange(self, group: LockstepGroup, block: int) -> AsyncExchange:
-        engine = _make_program_engine(
-            self._context, self._context.runtime.Channel(self._process_group()), tolerates_failures=True
-        )
+        channel = self._context.runtime.Channel(self._process_group(), pipeline_depth=self._context.pipeline_depth)
+        engine = _make_program_engine(self._context, channel, tolerates_failures=True)
         exchange = AsyncExchange(
             group.program, block, group.buckets, group.peer_schedules, engine, self._transfers, self._matchmaker,
             self._context.failures,
@@ -121,7 +120,7 @@ class _AsyncExchangeMaker:
         groups = self._context.groups
         if groups.workers == 1:
             return None
-        name, limit = f"lane/{len(self._exchanges)}", BACKEND_TIMEOUT_FACTOR * groups.timeout
+        name, limit = f"async-exchange/{len(self._exchanges)}", BACKEND_TIMEOUT_FACTOR * groups.timeout
         return join_group(groups.store, name, groups.rank, groups.workers, limit)
 
     def all(self) -> AsyncExchanges | None:

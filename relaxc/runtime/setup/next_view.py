@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from relaxc.errors import BuildError, ExchangeError
-from relaxc.runtime.comm.failure import short
+from relaxc.runtime.comm.failure import first_line
 from relaxc.runtime.comm.objects import encode
 from relaxc.runtime.comm.process_groups import CollectiveError
 from relaxc.runtime.comm.view_monitor import LOST_WORKER_CODES
@@ -45,10 +45,10 @@ def join_run(context: AttachContext) -> list[str]:
     return messages
 
 
-def join_next_view(context: AttachContext, own: CarriedState | None) -> list[str]:
+def join_next_view(context: AttachContext, carried: CarriedState | None) -> list[str]:
     """Join the run, or go on with its next members. Return warnings for the user.
 
-    `own` is what this worker has kept from the view before, or None if it lacks the state of the run. If a member fails
+    `carried` is this worker's state from the previous view, or None if it lacks the state of the run. If a member fails
     meanwhile, the others start over with the view after it.
 
     Raise ExchangeError if the run can't continue, and the errors of attach.
@@ -57,14 +57,14 @@ def join_next_view(context: AttachContext, own: CarriedState | None) -> list[str
     assert membership is not None
     members, failures = None, 0
     while True:
-        membership.change((membership.iteration or None) if own is None else context.progress.iterations)
+        membership.change((membership.iteration or None) if carried is None else context.progress.iterations)
         failures = failures + 1 if membership.view.members == members else 0
         members = membership.view.members
         try:
             context.groups = join_workers(context.compiled, None, context.timeout)
             membership.set_abort_callback(context.groups.abort)
             messages = prepare(context, context.groups.rank, context.groups.workers)
-            connect(context, own=own)
+            connect(context, carried)
         except (CollectiveError, ExchangeError) as error:
             if isinstance(error, ExchangeError) and error.code not in LOST_WORKER_CODES:
                 raise
@@ -80,6 +80,6 @@ def _not_connected(membership: Membership, error: Exception) -> ExchangeError:
     others = [member for rank, member in enumerate(membership.view.members) if rank != membership.rank]
     names = ", ".join(f"{member.name} ({member.process.host})" for member in others)
     return ExchangeError(
-        "RX0652", f"this worker can't connect to all other members: {names} ({short(str(error))})",
+        "RX0652", f"this worker can't connect to all other members: {names} ({first_line(str(error))})",
         "let the workers reach each other on all ports, or set GLOO_SOCKET_IFNAME to the network interface",
     )  # fmt: skip

@@ -28,9 +28,10 @@ from relaxc.runtime.setup.program_schedule import schedule_programs
 from relaxc.runtime.setup.registry import refuse_attached
 from relaxc.runtime.setup.sharding import check_sharding
 from relaxc.runtime.setup.worker_counts import mixing_warnings, world_size_warnings
-from relaxc.runtime.state.carried_state import CarriedState, put_back
+from relaxc.runtime.state.carried_state import CarriedState, restore_state
 from relaxc.runtime.state.handover import Handover
 from relaxc.schedule.gradients import make_schedule, unused_bodies
+from relaxc.schedule.pieces import pipeline_depth
 
 
 def check_model(context: AttachContext) -> list[str]:
@@ -59,23 +60,24 @@ def prepare(context: AttachContext, rank: int, workers: int) -> list[str]:
     mixing = mixing_warnings(manifest, workers)
     check_memory(context)
     # Warn only about selectors with a name, which may be misspelled. It is normal for a shape to match no parameter.
-    idle = [body for body in unused_bodies(manifest, context.schedule.bodies) if '"' in body.statement]
+    unused = [body for body in unused_bodies(manifest, context.schedule.bodies) if '"' in body.statement]
     return [
-        *(f"`{body.statement}` governs no parameter of this model" for body in idle),
+        *(f"`{body.statement}` governs no parameter of this model" for body in unused),
         *local_size_warnings(context.compiled),
         *mixing,
         *world_size_warnings(manifest, workers),
     ]
 
 
-def connect(context: AttachContext, own: CarriedState | None = None) -> None:
-    """Compare the plan with the other workers' and make what exchanges gradients and weights.
+def connect(context: AttachContext, carried: CarriedState | None = None) -> None:
+    """Compare the plan with the other workers' and make the engines that exchange gradients and weights.
 
-    `own` is what this worker has kept of the plan, if the members of the run have changed.
+    `carried` is this worker's state from the previous view, if the members of the run have changed.
     """
-    models_are_equal = compare_workers(context)
-    channels = gloo_channels(context.runtime, context.groups)
-    handover = None if context.membership is None else Handover(context, own)
+    models_are_equal, max_latency = compare_workers(context)
+    context.pipeline_depth = pipeline_depth(max_latency)
+    channels = gloo_channels(context.runtime, context.groups, context.pipeline_depth)
+    handover = None if context.membership is None else Handover(context, carried)
     if handover is None and not models_are_equal:
         try:
             broadcast_model(context.model, context.groups)
@@ -92,7 +94,7 @@ def connect(context: AttachContext, own: CarriedState | None = None) -> None:
     context.gradients = make_engine(context, channels.gradients)
     context.programs = make_programs(context, channels.programs)
     if handover is not None:
-        put_back(context, handover.complete())
+        restore_state(context, handover.complete())
         handover.catch_up()
 
 

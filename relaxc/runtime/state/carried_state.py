@@ -106,7 +106,7 @@ def _control(iteration: IterationState) -> Iterator[tuple[str, dict[str, float]]
         yield control_prefix(group), {key: value for key, value in scalars.items() if not key.startswith(DELAYED)}
 
 
-def put_back(context: AttachContext, state: CarriedState) -> None:
+def restore_state(context: AttachContext, state: CarriedState) -> None:
     """Put a state into the new engines, before they start. An owner keeps the residuals of what it still owns."""
     context.gradients.engine.restore(state.backwards, [])
     with torch.no_grad():

@@ -1,10 +1,10 @@
 """How all members of a view come to the same state.
 
-The giver is the worker that has applied the latest result of an exchange. If several have, it is the one with the most
-iterations. Workers that lack this result, and processes that join, take over all of the giver's state
+The donor is the worker that has applied the latest result of an exchange. If several have, it is the one with the most
+iterations. Workers that lack this result, and processes that join, take over all of the donor's state
 (state_transfer.py). The others don't wait for that: they go on until an exchange needs all workers.
 
-A left-out iteration may also have changed something on some workers only. So all workers take over the giver's
+A left-out iteration may also have changed something on some workers only. So all workers take over the donor's
 counters, the settings of its optimizers, and the user's shared objects.
 """
 
@@ -24,60 +24,60 @@ from relaxc.runtime.state.state_transfer import common_state, receive_state, sen
 
 
 class Status(NamedTuple):
-    """The state that a worker brings to a view. The worker with the largest status is the giver."""
+    """The state that a worker brings to a view. The worker with the largest status is the donor."""
 
     has_state: bool
     last_result: list[int]
     iterations: int
     has_lost_a_round: bool
 
-    def is_behind(self, giver: Status) -> bool:
-        if not giver.has_state:  # a run begins, from a checkpoint if its workers have loaded one
-            return self.iterations < giver.iterations
-        return not self.has_state or self.last_result < giver.last_result
+    def is_behind(self, donor: Status) -> bool:
+        if not donor.has_state:  # a run begins, from a checkpoint if its workers have loaded one
+            return self.iterations < donor.iterations
+        return not self.has_state or self.last_result < donor.last_result
 
 
 class Handover:
     """The handover of one view. All members create it together."""
 
-    def __init__(self, context: AttachContext, own: CarriedState | None) -> None:
-        """`own` is this worker's part of the plan's state, or None if it lacks the state of the run."""
+    def __init__(self, context: AttachContext, carried: CarriedState | None) -> None:
+        """`carried` is this worker's part of the plan's state, or None if it lacks the state of the run."""
         groups, membership = context.groups, context.membership
         assert membership is not None
-        has_lost_a_round = own is not None and own.has_lost_a_round
-        status = Status(own is not None, list(context.progress.last_result), membership.iteration, has_lost_a_round)
+        has_lost_a_round = carried is not None and carried.has_lost_a_round
+        status = Status(carried is not None, list(context.progress.last_result), membership.iteration, has_lost_a_round)
         statuses = [Status(*each) for each in groups.gather(status)]
         best = max(statuses)
         if not best.has_state:
-            own, context.progress = CarriedState(), Progress(membership.iteration)
+            carried, context.progress = CarriedState(), Progress(membership.iteration)
             if best.iterations == 0:
                 broadcast_model(context.model, groups)
-        self._context, self._giver = context, statuses.index(best)
+        self._context, self._donor = context, statuses.index(best)
         behind = [rank for rank, each in enumerate(statuses) if each.is_behind(best)]
         if any(each.has_lost_a_round for each in statuses):
-            behind = [rank for rank in range(groups.workers) if rank != self._giver]
-        is_giver = groups.rank == self._giver
+            behind = [rank for rank in range(groups.workers) if rank != self._donor]
+        is_donor = groups.rank == self._donor
         common = broadcast_object(
-            common_state(context, own) if own is not None and is_giver else None, self._giver, groups
+            common_state(context, carried) if carried is not None and is_donor else None, self._donor, groups
         )
-        if own is not None and is_giver and behind:
-            send_state(context, own, behind)
+        if carried is not None and is_donor and behind:
+            send_state(context, carried, behind)
         set_settings(context, common)
         self._common = common
-        self._own = None if groups.rank in behind else own
+        self._carried = None if groups.rank in behind else carried
         self._latest: dict[str, Any] | None = None
-        """What the giver has changed while this worker received its state."""
+        """What the donor has changed while this worker received its state."""
         self._restart_mixes()
 
     def complete(self) -> CarriedState:
         """Return this worker's part of the plan's state. If it lacks the state of the run, wait for it."""
-        if self._own is None:
-            self._own, self._latest = receive_state(self._context, self._giver)
+        if self._carried is None:
+            self._carried, self._latest = receive_state(self._context, self._donor)
         self._context.progress = Progress(**self._common["progress"])
-        return replace(self._own, control=self._common["control"], backwards=self._common["backwards"])
+        return replace(self._carried, control=self._common["control"], backwards=self._common["backwards"])
 
     def catch_up(self) -> None:
-        """Skip the iterations without an exchange that the giver has made while this worker received its state."""
+        """Skip the iterations without an exchange that the donor has made while this worker received its state."""
         context, latest = self._context, self._latest
         if latest is None or context.programs is None or any(b.gradient is not None for b in context.manifest.bodies):
             return
@@ -93,16 +93,18 @@ class Handover:
         context = self._context
         bodies = [context.manifest.bodies[body] for body in context.schedule.bodies]
         parameters = zip(context.parameters.parameters, context.parameters.tensors, bodies, strict=True)
-        restarted = {parameter.name: tensor.data for parameter, tensor, body in parameters if _knows_neighbours(body)}
+        restarted = {
+            parameter.name: tensor.data for parameter, tensor, body in parameters if _depends_on_neighbours(body)
+        }
         if restarted:
-            own = self.complete()
+            carried = self.complete()
             with torch.no_grad():
                 average(list(restarted.values()), context.groups)
-            kept = {key: tensor for key, tensor in own.tensors.items() if key.split("/", 2)[-1] not in restarted}
-            self._own = replace(own, tensors=kept)
+            kept = {key: tensor for key, tensor in carried.tensors.items() if key.split("/", 2)[-1] not in restarted}
+            self._carried = replace(carried, tensors=kept)
 
 
-def _knows_neighbours(body: BodyPlan) -> bool:
+def _depends_on_neighbours(body: BodyPlan) -> bool:
     program = body.program
     if program is None or all(t.exchange.topology is None for t in program.transfers):
         return False

@@ -28,10 +28,10 @@ LARGE = 100_000_000
 # --- what all workers take over
 
 
-def common_state(context: AttachContext, own: CarriedState) -> dict[str, Any]:
-    """The giver's counters and settings."""
+def common_state(context: AttachContext, carried: CarriedState) -> dict[str, Any]:
+    """The donor's counters and settings."""
     return {
-        "progress": vars(context.progress), "control": own.control, "backwards": own.backwards,
+        "progress": vars(context.progress), "control": carried.control, "backwards": carried.backwards,
         **copy_settings(context),
     }  # fmt: skip
 
@@ -65,13 +65,13 @@ def set_settings(context: AttachContext, common: Mapping[str, Any]) -> None:
 # --- all state
 
 
-def send_state(context: AttachContext, own: CarriedState, ranks: Sequence[int]) -> None:
+def send_state(context: AttachContext, carried: CarriedState, ranks: Sequence[int]) -> None:
     """Copy the state of this worker, and send it to `ranks` in a thread. Warn if it is large."""
     state = {
         "frozen": [t.detach() for t in _frozen(context)],
         "trained": [t.detach().to("cpu", copy=True) for t in _trained(context)],
         "optimizers": [_copy(optimizer.state_dict()["state"]) for optimizer in context.optimizers],
-        "plan": own.without_residuals(),  # the old engine's memory, which nothing else uses
+        "plan": carried.without_residuals(),  # the old engine's memory, which nothing else uses
     }
     encode(_without_data(state))  # an error in the thread would only make the receiver wait
     changing = sum(t.nbytes for key in ("trained", "optimizers", "plan") for t in _tensors(state[key]))

@@ -339,14 +339,14 @@ def leave_a_round(job):
     ViewMonitor.__init__, TransferCache.wait = connected, waited
 
 
-def die_as_giver(job):
+def die_as_donor(job):
     """End when another worker asks for this one's state."""
     from relaxc.runtime.state import state_transfer
 
     state_transfer._send = lambda *_: die(job)
 
 
-FAULTS = {"dies amid a round": die_amid_a_round, "leaves a round": leave_a_round, "dies as giver": die_as_giver}
+FAULTS = {"dies amid a round": die_amid_a_round, "leaves a round": leave_a_round, "dies as donor": die_as_donor}
 
 
 def send_slowly(job):

@@ -131,7 +131,7 @@ def test_a_plan_for_gpus_serves_a_model_on_the_cpu(monkeypatch: pytest.MonkeyPat
 
 
 def with_driver(monkeypatch: pytest.MonkeyPatch, driver: str, **settings: object) -> None:
-    monkeypatch.setattr(devices, "stand_in", devices.StandIn(driver, b"nothing\0"))
+    monkeypatch.setattr(devices, "fake_device", devices.FakeDevice(driver, b"nothing\0"))
     for name, value in settings.items():
         monkeypatch.setenv(f"FAKE_CUDA_{name}", str(value))
 

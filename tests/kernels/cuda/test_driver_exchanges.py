@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from cases import one_in
-from fake_cuda import fake_driver, image_of, standing_in
+from fake_cuda import fake_driver, fake_nccl, image_of
 from fixed_gradients import ITERATIONS, LOW_RANK, SHAPES, SPECS, plan_of, train
 from pool import Pool
 
@@ -20,7 +20,7 @@ Shapes = dict[str, tuple[int, ...]]
 
 
 def on_device(rank: int, workers: int, spec: str, driver: str, image: bytes, shapes: Shapes = SHAPES) -> list[bytes]:
-    with standing_in(driver, image):
+    with fake_nccl(driver, image):
         return train(rank, workers, spec, "cpu", shapes)
 
 

@@ -10,9 +10,9 @@ from typing import Any
 import manual_codecs as codecs
 import numpy as np
 import pytest
-from cuda_emulation import BACKWARD, FORWARD, SHUFFLED, CudaCall, Emulated, EmulationError, How, compiled
+from cuda_emulation import BACKWARD, FORWARD, SHUFFLED, CudaCall, Emulated, EmulationError, LaunchConfig, compiled
 from kernel_cases import ROUTES
-from kernel_inputs import drawn, of_cuda, same
+from kernel_inputs import drawn, run_emulated, same
 
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
@@ -81,7 +81,7 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Any:
 def run(library: Any, name: str, order: int, grid: int = 1) -> Any:
     out = np.zeros(THREADS, np.int32)
     call = CudaCall(output=out.ctypes.data)
-    Emulated(library, LaunchPlan(name, THREADS, None, False, 0, 4, ())).run(call, How(grid, order))
+    Emulated(library, LaunchPlan(name, THREADS, None, False, 0, 4, ())).run(call, LaunchConfig(grid, order))
     return out
 
 
@@ -125,16 +125,16 @@ def test_every_barrier_of_a_kernel_is_needed(codec: Any, route: int, barriers: i
     source, (launch,) = emit_cuda([kernel])
     parts = source.split(MARK)
     given = drawn(kernel, launch, 1)
-    ways = [How(1, order, 1, seed) for order in (FORWARD, BACKWARD) for seed in (1,)]
-    ways += [How(1, SHUFFLED, 1, seed) for seed in range(6)]
+    ways = [LaunchConfig(1, order, 1, seed) for order in (FORWARD, BACKWARD) for seed in (1,)]
+    ways += [LaunchConfig(1, SHUFFLED, 1, seed) for seed in range(6)]
     whole = Emulated(compiled(source, tmp_path / "whole.so"), launch)
-    wanted = of_cuda(whole, given, ways[0])
-    assert all(_equal(of_cuda(whole, given, how), wanted) for how in ways)
+    wanted = run_emulated(whole, given, ways[0])
+    assert all(_equal(run_emulated(whole, given, how), wanted) for how in ways)
     assert len(parts) - 1 == barriers
     for left_out in range(barriers):
         text = MARK.join(parts[: left_out + 1]) + MARK.join(["", *parts[left_out + 1 :]])[len(MARK) :]
         mutant = Emulated(compiled(text, tmp_path / f"mutant_{left_out}.so"), launch)
-        assert not all(_equal(of_cuda(mutant, given, how), wanted) for how in ways), left_out
+        assert not all(_equal(run_emulated(mutant, given, how), wanted) for how in ways), left_out
 
 
 def _equal(a: Any, b: Any) -> bool:

@@ -39,7 +39,7 @@ def test_the_sanitizer_is_given_kernels_and_an_exchange(script: ModuleType) -> N
         *script.SANITIZED,
     ]
     listed = subprocess.run(command, cwd=script.ROOT, capture_output=True, text=True, check=True).stdout
-    for some in ("[route_1_", "[route_40_", "[fragment_2", "test_one_rank_in_other_types"):
+    for some in ("[route_1_", "[route_40_", "[fused_2", "test_one_rank_in_other_types"):
         assert some in listed
 
 

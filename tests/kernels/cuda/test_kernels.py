@@ -9,20 +9,20 @@ from typing import Any
 import manual_codecs as codecs
 import pytest
 from cases import all_cases, one_in
-from cuda_emulation import BACKWARD, FORWARD, SHUFFLED, Emulated, How, emulated
+from cuda_emulation import BACKWARD, FORWARD, SHUFFLED, Emulated, LaunchConfig, emulated
 from kernel_calls import Part
-from kernel_cases import ROUTES, by_fragments, by_routes, by_specs
-from kernel_inputs import Drawn, drawn, every, of_cpu, of_cpus, of_cuda, same
+from kernel_cases import ROUTES, by_routes, by_specs, fused_kernels
+from kernel_inputs import KernelInputs, compile_for_cpu, drawn, every, run_emulated, run_on_cpu, same
 from launch_sizes import message_bytes
 
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 
 OF_ROUTES = one_in(2, by_routes())
-ALL = [*OF_ROUTES, *one_in(2, by_fragments()), *one_in(11, by_specs())]
+ALL = [*OF_ROUTES, *one_in(2, fused_kernels()), *one_in(11, by_specs())]
 WAYS = [
-    (How(1, FORWARD, 0), How(3, SHUFFLED, 1, 7)),
-    (How(2, BACKWARD, 0), How(64, SHUFFLED, 3, 5)),
-    (How(3, SHUFFLED, 0, 3), How(7, BACKWARD, 1)),
+    (LaunchConfig(1, FORWARD, 0), LaunchConfig(3, SHUFFLED, 1, 7)),
+    (LaunchConfig(2, BACKWARD, 0), LaunchConfig(64, SHUFFLED, 3, 5)),
+    (LaunchConfig(3, SHUFFLED, 0, 3), LaunchConfig(7, BACKWARD, 1)),
 ]
 """Grids of one block, of several, and of more than there are blocks of data, with aligned arrays and others."""
 
@@ -30,7 +30,7 @@ WAYS = [
 @pytest.fixture(scope="module")
 def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], dict[str, Emulated]]:
     where = tmp_path_factory.mktemp("cuda")
-    return of_cpus(ALL, where), emulated(ALL, where)
+    return compile_for_cpu(ALL, where), emulated(ALL, where)
 
 
 @pytest.mark.timeout(600)  # the first one compiles all
@@ -39,16 +39,16 @@ def test_both_targets_give_the_same_bytes(number: int, both: tuple[dict[str, Any
     kernel, (functions, cuda) = ALL[number], both
     of_it = cuda[kernel.symbol]
     given = drawn(kernel, of_it.launch, number)
-    message, memory = of_cpu(functions[kernel.symbol], given)
+    message, memory = run_on_cpu(functions[kernel.symbol], given)
     for how in WAYS[number % len(WAYS)]:
-        made, held = of_cuda(of_it, given, how)
+        made, held = run_emulated(of_it, given, how)
         assert made == message, how
         assert all(map(same, held, memory)), how
 
 
 QUICK = [n for n, kernel in enumerate(OF_ROUTES) if all_cases() or kernel.block != 1]
 """Blocks of one element take as long as all others together."""
-STARTS = (How(2, FORWARD, 0), How(3, BACKWARD, 1), How(5, SHUFFLED, 3, 11))
+STARTS = (LaunchConfig(2, FORWARD, 0), LaunchConfig(3, BACKWARD, 1), LaunchConfig(5, SHUFFLED, 3, 11))
 
 
 @pytest.mark.timeout(600)
@@ -60,9 +60,9 @@ def test_codecs_at_every_length_and_start_with_every_special_number(
     kernel, (functions, cuda) = OF_ROUTES[number], both
     of_it = cuda[kernel.symbol]
     given = drawn(kernel, of_it.launch, number, every(kernel))
-    message, memory = of_cpu(functions[kernel.symbol], given)
+    message, memory = run_on_cpu(functions[kernel.symbol], given)
     for how in STARTS if all_cases() else [STARTS[number % len(STARTS)]]:
-        made, held = of_cuda(of_it, given, how)
+        made, held = run_emulated(of_it, given, how)
         assert made == message, how
         assert all(map(same, held, memory)), how
 
@@ -84,9 +84,9 @@ def test_blocks_after_2_to_the_32_elements(route: int, tmp_path: Path) -> None:
     before = sum(message_bytes(one.launch, p.elements) for p in given.parts[:at])
     messages = [m[before : before + message_bytes(one.launch, 1031)] for m in given.messages]
     size = None if given.size is None else message_bytes(one.launch, 1031)
-    near = Drawn([Part(whole.operands, 1031, 0, 5)], messages, size, None, [], None)
+    near = KernelInputs([Part(whole.operands, 1031, 0, 5)], messages, size, None, [], None)
     assert FAR * 96 > 2**32
-    assert _bytes(of_cuda(one, near, How(2, far=FAR))) == _bytes(of_cuda(one, near, How(2)))
+    assert _bytes(run_emulated(one, near, LaunchConfig(2, far=FAR))) == _bytes(run_emulated(one, near, LaunchConfig(2)))
 
 
 def _bytes(made: tuple[bytes, list[Any]]) -> tuple[bytes, list[bytes]]:

@@ -12,7 +12,7 @@ from cuda_emulation import compiled
 from cuda_launcher import Arena, Device, Launched
 from fake_cuda import fake_driver
 from kernel_cases import by_routes
-from kernel_inputs import of_cpus
+from kernel_inputs import compile_for_cpu
 
 from relaxc.compiler.codegen.cuda import emit_cuda
 
@@ -26,14 +26,14 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], dict
     library = where / "kernels.so"
     compiled(source, library)
     device = Device(fake_driver(where), "cpu")
-    return of_cpus(SOME, where), device.loaded(str(library).encode() + b"\0", launches)
+    return compile_for_cpu(SOME, where), device.loaded(str(library).encode() + b"\0", launches)
 
 
 @pytest.mark.parametrize("number", range(len(SOME)), ids=[k.symbol for k in SOME])
 def test_kernels_one_by_one(number: int, both: tuple[dict[str, Any], dict[str, Launched]]) -> None:
     functions, launched = both
     kernel = SOME[number]
-    launched[kernel.symbol].gives_what(functions[kernel.symbol], kernel, number, [(1, 0), (5, 1)])
+    launched[kernel.symbol].assert_matches(functions[kernel.symbol], kernel, number, [(1, 0), (5, 1)])
 
 
 def test_a_write_after_the_end_of_an_array_is_noticed() -> None:

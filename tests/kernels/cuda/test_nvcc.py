@@ -9,14 +9,14 @@ from pathlib import Path
 import nvcc
 import pytest
 from cuda_launcher import of_a_library
-from kernel_cases import by_fragments, by_routes, of_specs
+from kernel_cases import by_routes, fused_kernels, of_specs
 
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.resources import folder
 
 pytestmark = pytest.mark.timeout(600)
 FLAGS = ("-arch=sm_80", "--fmad=false", "-std=c++17", "-Xptxas", "-v", "-diag-suppress", "177")
-SAMPLE = [*by_routes()[::12], *by_fragments()[::12], *of_specs()[::48]]
+SAMPLE = [*by_routes()[::12], *fused_kernels()[::12], *of_specs()[::48]]
 
 
 @pytest.fixture(scope="module")

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 import torch
 from cuda_launcher import Device, Launched
-from kernel_cases import by_fragments, by_routes, by_specs
-from kernel_inputs import of_cpus
+from kernel_cases import by_routes, by_specs, fused_kernels
+from kernel_inputs import compile_for_cpu
 
 from relaxc.build.cuda_kernels import build_cubin
 from relaxc.compiler.codegen.cuda import emit_cuda
 
-ALL = [*by_routes(), *by_fragments(), *by_specs()]
+ALL = [*by_routes(), *fused_kernels(), *by_specs()]
 CHUNKS = 8
 
 
@@ -29,7 +29,7 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], dict
         images = list(compilers.map(lambda s: build_cubin(s[0], architecture).read_bytes(), sources))
     device = Device("libcuda.so.1", "cuda:0")
     cuda = [device.loaded(image, launches) for image, (_, launches) in zip(images, sources, strict=True)]
-    return of_cpus(ALL, tmp_path_factory.mktemp("cpu")), {s: one for found in cuda for s, one in found.items()}
+    return compile_for_cpu(ALL, tmp_path_factory.mktemp("cpu")), {s: one for found in cuda for s, one in found.items()}
 
 
 @pytest.mark.timeout(600)  # the first one compiles all
@@ -37,4 +37,4 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], dict
 def test_every_kernel_on_the_gpu(number: int, both: tuple[dict[str, Any], dict[str, Launched]]) -> None:
     functions, launched = both
     kernel = ALL[number]
-    launched[kernel.symbol].gives_what(functions[kernel.symbol], kernel, number, [(1, 0), (7, 1), (64, 3)])
+    launched[kernel.symbol].assert_matches(functions[kernel.symbol], kernel, number, [(1, 0), (7, 1), (64, 3)])

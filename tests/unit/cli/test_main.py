@@ -129,7 +129,7 @@ def test_specs_of_the_library_go_by_their_names(
         ("nothing_alike", "`relaxc specs` lists the library"),
     ):
         with pytest.raises(spec_commands.UsageError) as caught:
-            spec_commands.named(name)
+            spec_commands.read_spec(name)
         assert str(caught.value) == f"there is no file '{name}', and the library has no spec of that name: {said}"
     with pytest.raises(spec_commands.UsageError, match="can't read 'choco'"):
         spec_commands.format_(["choco"])
@@ -226,7 +226,7 @@ def test_imports(command: str, text: str, good: Path) -> None:
 
 LIBRARIES = {"lark", "regex", "unicodedata2"}
 """All that a check may import beside relaxc and the standard library. lark uses the other two if they are installed."""
-MOST_MODULES = 90
+MAX_MODULES = 90
 
 
 def test_a_check_imports_little(good: Path) -> None:
@@ -239,7 +239,7 @@ def test_a_check_imports_little(good: Path) -> None:
     modules = done.stderr.split()
     packages = {name.partition(".")[0] for name in modules if not name.startswith("_")}
     assert packages - set(sys.stdlib_module_names) - LIBRARIES == {"relaxc"}
-    assert len([name for name in modules if name.startswith("relaxc")]) <= MOST_MODULES
+    assert len([name for name in modules if name.startswith("relaxc")]) <= MAX_MODULES
 
 
 def test_a_cluster_says_how_many_workers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

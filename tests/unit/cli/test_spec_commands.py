@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from relaxc.cli.main import status
-from relaxc.cli.spec_commands import copy_of, described, summary
+from relaxc.cli.spec_commands import copy_of, library_summaries, summary
 from relaxc.compiler.spec import library
 from relaxc.errors import RelaxError
 
@@ -20,7 +20,7 @@ def test_a_summary_is_the_first_sentence_without_its_source() -> None:
 
 
 def test_each_spec_has_a_line() -> None:
-    lines = dict(described())
+    lines = dict(library_summaries())
     assert set(lines) == set(library.specs())
     assert all(10 < len(line) < 200 for line in lines.values()), lines
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from relaxc.planner.cost.network import LinearCost
-from relaxc.probe.links import BULK, MOST, SIZES, measured, with_background_traffic
+from relaxc.probe.links import BULK, MAX_REPEATS, SIZES, measured, with_background_traffic
 from relaxc.probe.network import fit
 
 LINE = LinearCost(2e-4, 8e-9)
@@ -81,7 +81,7 @@ class Shaped(Wire):
 def test_a_quick_link_is_measured_in_full() -> None:
     wire = Wire(LinearCost(1e-5, 1e-10))
     assert measured(2.0, wire, wire.clock) == {size: wire.line.at(size) for size in SIZES}
-    assert len(wire.asked) == MOST * len(SIZES)
+    assert len(wire.asked) == MAX_REPEATS * len(SIZES)
     assert wire.asked[: len(SIZES)] == list(SIZES) == wire.asked[len(SIZES) : 2 * len(SIZES)]
 
 

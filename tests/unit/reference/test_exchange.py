@@ -38,7 +38,7 @@ def exchange(
     return Exchange(kind, Read("x"), codec, feedback, "" if kind in ("mix", "push") else route, topology, encoding_id=4)
 
 
-def occurrence(
+def instance(
     e: Exchange, values: Any, p: Parameter, iteration: int = 0, residuals: Residuals | None = None, round_: int = 0
 ) -> ExchangeInstance:
     n = len(values)
@@ -76,7 +76,7 @@ def test_a_relay_adds_up_everyone_as_old_as_the_path_is_long(name: str, workers:
         values = drawn(30, workers, seed=t)
         history.append(values)
         one, other = (
-            run(replace(occurrence(e, values, p, t), memory=h))
+            run(replace(instance(e, values, p, t), memory=h))
             for run, h in zip((run_exchange, run_messages), held, strict=True)
         )
         for i in range(workers):
@@ -123,8 +123,8 @@ def test_messages_and_definition_give_the_same_bits(
         by = [Residuals.zeros(p, workers) for _ in range(2)]
         for iteration in range(3):
             values = drawn(elements, workers, np.float64 if dtype == "f64" else np.float32, iteration)
-            one = run_exchange(occurrence(e, values, p, iteration, by[0]))
-            other = run_messages(occurrence(e, values, p, iteration, by[1]))
+            one = run_exchange(instance(e, values, p, iteration, by[0]))
+            other = run_messages(instance(e, values, p, iteration, by[1]))
             assert [x.tobytes() for x in one] == [x.tobytes() for x in other]
             assert one[0].dtype == values[0].dtype
         for left, right in zip([*by[0].worker, by[0].owner], [*by[1].worker, by[1].owner], strict=True):
@@ -144,8 +144,8 @@ def test_what_trips_is_sent_again(name: str, feedback: str, workers: int) -> Non
         values[-1][-1] -= 1e5
         by = [Residuals.zeros(p, workers) for _ in range(2)]
         for iteration in range(3):
-            one = run_exchange(occurrence(e, values, p, iteration, by[0]))
-            other = run_messages(occurrence(e, values, p, iteration, by[1]))
+            one = run_exchange(instance(e, values, p, iteration, by[0]))
+            other = run_messages(instance(e, values, p, iteration, by[1]))
             assert [x.tobytes() for x in one] == [x.tobytes() for x in other]
             for rank, found in enumerate(one):
                 row = weights(Topology(name), workers, 0, 9, rank)
@@ -159,17 +159,17 @@ def test_the_sum_of_the_workers_stays_to_rounding(workers: int) -> None:
     times."""
     p, topology, draw = parameter(130), Topology("ring"), np.random.default_rng(5)
     x = drawn(130, workers)
-    total, trips, rounds = sum(x), 0, short_or_full(100, 300)
+    total, resent, rounds = sum(x), 0, short_or_full(100, 300)
     codec = codecs.guarded(8, 0.01, 64)
     for iteration in range(rounds):
         if iteration % 50 == 0:
             thrown = draw.standard_normal(130) * 30
             x[0], x[1] = x[0] + thrown, x[1] - thrown
         codes = coded(codec, x, p, iteration)
-        trips += sum((~passes_check(codec, c.message, y)).sum() for c in codes for y in x)
-        heard = run_exchange(occurrence(exchange("mix", topology=topology), codes, p, iteration))
+        resent += sum((~passes_check(codec, c.message, y)).sum() for c in codes for y in x)
+        heard = run_exchange(instance(exchange("mix", topology=topology), codes, p, iteration))
         x = [mine + (h - c.decoded()) for mine, h, c in zip(x, heard, codes, strict=True)]
-    assert trips > rounds / 10
+    assert resent > rounds / 10
     np.testing.assert_allclose(sum(x), total, rtol=0, atol=1e-10)
     assert max(np.abs(mine - total / workers).max() for mine in x) < 1, "they came together"
 
@@ -185,8 +185,8 @@ def test_a_code_is_exchanged_as_it_is(codec: Codec, kind: str, workers: int) -> 
     topology = Topology("ring") if kind == "mix" else None
     e = exchange(kind, topology=topology)
     codes = coded(codec, values, p)
-    one = run_exchange(occurrence(e, codes, p))
-    other = run_messages(occurrence(e, codes, p))
+    one = run_exchange(instance(e, codes, p))
+    other = run_messages(instance(e, codes, p))
     assert [x.tobytes() for x in one] == [x.tobytes() for x in other]
     for rank, found in enumerate(one):
         heard = [decode(codec, c.message, 300, np.float64, values[rank]) for c in codes]
@@ -203,7 +203,7 @@ def test_an_uncompressed_mix_is_the_product_with_its_matrix(workers: int) -> Non
     for i in range(workers):
         for j in {i, (i - 1) % workers, (i + 1) % workers}:
             w[i, j] = 1 / len({i, (i - 1) % workers, (i + 1) % workers})
-    found = run_exchange(occurrence(e, values, parameter(40)))
+    found = run_exchange(instance(e, values, parameter(40)))
     np.testing.assert_allclose(np.stack(found), w @ np.stack(values), rtol=1e-14, atol=1e-15)
 
 
@@ -211,7 +211,7 @@ def test_weights_are_rounded_once_and_terms_added_in_rank_order() -> None:
     """Rank 0 of a ring of 3, in f32: ((a/3 + b/3) + c/3), each third rounded to f32."""
     a, b, c = drawn(50, 3, np.float32)
     third = np.float32(1 / 3)
-    found = run_exchange(occurrence(exchange("mix", topology=Topology("ring")), [a, b, c], parameter(50, "f32")))
+    found = run_exchange(instance(exchange("mix", topology=Topology("ring")), [a, b, c], parameter(50, "f32")))
     for x in found:
         assert x.tobytes() == ((a * third + b * third) + c * third).tobytes()
 
@@ -224,7 +224,7 @@ def test_a_mean_of_a_code_is_rounded_once() -> None:
     signs = [np.where(x >= 0, 1, -1) for x in values]
     scales = [np.abs(x).mean() for x in values]
     wanted = sum(s * scale for s, scale in zip(signs, scales, strict=True)) / 3
-    found = run_exchange(occurrence(exchange("mean"), codes, p))
+    found = run_exchange(instance(exchange("mean"), codes, p))
     np.testing.assert_allclose(found[0], wanted, rtol=1e-6)
     assert len({x.tobytes() for x in found}) == 1
 
@@ -232,7 +232,7 @@ def test_a_mean_of_a_code_is_rounded_once() -> None:
 @pytest.mark.parametrize(("kind", "factor"), [("mean", 1 / 4), ("sum", 1.0)])
 def test_without_a_codec_it_is_plain_arithmetic(kind: str, factor: float) -> None:
     values = drawn(10, 4)
-    found = run_exchange(occurrence(exchange(kind), values, parameter(10)))
+    found = run_exchange(instance(exchange(kind), values, parameter(10)))
     wanted = (((values[0] + values[1]) + values[2]) + values[3]) * factor
     assert all(x.tobytes() == wanted.tobytes() for x in found)
 
@@ -246,7 +246,7 @@ def test_residuals_of_a_mix_make_up_for_what_was_lost() -> None:
     for iteration in range(20):
         values = drawn(64, 2, seed=iteration)
         contributed += (values[0] + values[1]) / 2
-        received += run_exchange(occurrence(e, values, p, iteration, residuals))[0]
+        received += run_exchange(instance(e, values, p, iteration, residuals))[0]
     kept = (residuals.worker[0] + residuals.worker[1]) / 2
     np.testing.assert_allclose(received + kept, contributed, rtol=1e-12, atol=1e-12)
     assert not residuals.owner.any()
@@ -257,7 +257,7 @@ def test_what_is_not_finite_leaves_no_residual() -> None:
     values = drawn(64, 2)
     values[1][5] = np.nan
     residuals = Residuals.zeros(p, 2)
-    found = run_exchange(occurrence(exchange("mean", codec, "both"), values, p, 0, residuals))
+    found = run_exchange(instance(exchange("mean", codec, "both"), values, p, 0, residuals))
     assert np.isnan(found[0][:32]).all() and np.isfinite(found[0][32:]).all()
     assert all(np.isfinite(r).all() for r in [*residuals.worker, residuals.owner])
     assert residuals.worker[0][:32].any() and not residuals.worker[1][:32].any()
@@ -268,7 +268,7 @@ def test_near_needs_no_large_numbers() -> None:
     p, codec = parameter(200), codecs.modulo(8, 0.01)
     values = [1000 + 0.1 * x for x in drawn(200, 2)]
     codes = coded(codec, values, p)
-    mixed = run_exchange(occurrence(exchange("mix", topology=Topology("complete")), codes, p))
+    mixed = run_exchange(instance(exchange("mix", topology=Topology("complete")), codes, p))
     moved = [v + m - c.decoded() for v, m, c in zip(values, mixed, codes, strict=True)]
     np.testing.assert_allclose(sum(moved), sum(values), rtol=1e-14)
     assert np.abs(moved[0] - sum(values) / 2).max() <= 0.01
@@ -280,7 +280,7 @@ def test_a_tensor_or_a_share_is_one_block(unit: str) -> None:
     2)."""
     codec = per(codecs.minmax(8), unit)
     x = drawn(1500, 1)[0]
-    found = run_exchange(occurrence(exchange("mean", codec), [x, x], parameter(1500)))[0]
+    found = run_exchange(instance(exchange("mean", codec), [x, x], parameter(1500)))[0]
     cuts = [(0, 1500)] if unit == "tensor" else [(0, 512), (512, 1500)]
     for start, end in cuts:
         part = x[start:end]
@@ -303,15 +303,15 @@ def test_a_machine_with_one_worker_is_that_worker(name: str) -> None:
     by = [Residuals.zeros(p, 4) for _ in range(2)]
     for iteration in range(3):
         values = drawn(1100, 4, np.float32, iteration)
-        one = run_exchange(occurrence(exchange("mean", CODECS[name], "both"), values, p, iteration, by[0]))
-        other = run_exchange(occurrence(hierarchical(CODECS[name], "both", 1), values, p, iteration, by[1]))
+        one = run_exchange(instance(exchange("mean", CODECS[name], "both"), values, p, iteration, by[0]))
+        other = run_exchange(instance(hierarchical(CODECS[name], "both", 1), values, p, iteration, by[1]))
         assert one[0].tobytes() == other[0].tobytes()
 
 
 def test_on_one_machine_nothing_is_lost() -> None:
     p, values = parameter(300), drawn(300, 4)
     residuals = Residuals.zeros(p, 4)
-    found = run_exchange(occurrence(hierarchical(codecs.onebit(64), "both", 4), values, p, 0, residuals))
+    found = run_exchange(instance(hierarchical(codecs.onebit(64), "both", 4), values, p, 0, residuals))
     wanted = (((values[0] + values[1]) + values[2]) + values[3]) * 0.25
     assert all(x.tobytes() == wanted.tobytes() for x in found)
     assert not residuals.owner.any() and not any(r.any() for r in residuals.worker)
@@ -322,7 +322,7 @@ def test_only_leaders_lose_and_only_of_what_they_lead() -> None:
     its number on a machine."""
     p, codec = parameter(256, number=3), codecs.onebit(64)
     values, residuals = drawn(256, 4), Residuals.zeros(p, 4)
-    run_exchange(occurrence(hierarchical(codec, "worker", 2), values, p, 0, residuals))
+    run_exchange(instance(hierarchical(codec, "worker", 2), values, p, 0, residuals))
     lost = [{block for block in range(4) if residuals.worker[w][64 * block : 64 * block + 64].any()} for w in range(4)]
     assert lost == [{1, 3}, {0, 2}, {1, 3}, {0, 2}]
     block = slice(64, 128)
@@ -340,7 +340,7 @@ def test_what_leaders_lose_they_add_next_time(feedback: str) -> None:
     for iteration in range(20):
         values = drawn(256, 6, seed=iteration)
         contributed += sum(values) / 6
-        received += run_exchange(occurrence(hierarchical(codec, feedback, 2), values, p, iteration, residuals))[0]
+        received += run_exchange(instance(hierarchical(codec, feedback, 2), values, p, iteration, residuals))[0]
     kept = sum(residuals.worker) / 6 + residuals.owner
     missing = np.abs(received + kept - contributed).max()
     assert (missing < 1e-12) == (feedback == "both")

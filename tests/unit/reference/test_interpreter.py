@@ -373,16 +373,16 @@ class Streaming:
     def __init__(self, workers: int, head: int) -> None:
         self.x = np.stack([start()] * workers)
         self.anchor, self.velocity, self.count = start(), np.zeros(SIZE), head
-        self.under_way: list[tuple[int, Array]] = []
+        self.in_flight: list[tuple[int, Array]] = []
 
     def iterate(self, t: int, grads: Array) -> None:
         self.x = self.x - RATE * grads
         self.count += 1
         if self.count == 6:
             self.count = 0
-            self.under_way.append((t + 2, self.anchor - self.x.mean(axis=0)))
-        if self.under_way and self.under_way[0][0] == t:
-            drift = self.under_way.pop(0)[1]
+            self.in_flight.append((t + 2, self.anchor - self.x.mean(axis=0)))
+        if self.in_flight and self.in_flight[0][0] == t:
+            drift = self.in_flight.pop(0)[1]
             self.velocity = 0.9 * self.velocity + drift
             self.anchor = self.anchor - 0.7 * (drift + 0.9 * self.velocity)
             self.x = 0.5 * self.x + 0.5 * self.anchor
@@ -393,7 +393,7 @@ def test_streaming_diloco_lands_late_and_staggered(workers: int) -> None:
     parameters = [Parameter(n, f"p{n}", (SIZE,), "f64") for n in range(3)]
     interpreter = Interpreter(algorithm(STREAMING), parameters, workers, SEED, [start()] * 3, Momentum())
     wanted = [Streaming(workers, head) for head in (0, 2, 4)]
-    landed = set()
+    applied = set()
     for t in range(30):
         grads = [[drawn(t, 10 * w + n) for n in range(3)] for w in range(workers)]
         interpreter.iterate(grads)
@@ -403,8 +403,8 @@ def test_streaming_diloco_lands_late_and_staggered(workers: int) -> None:
             found = np.stack([w[n] for w in interpreter.weights])
             np.testing.assert_allclose(found, one_of_them.x, rtol=1e-12, atol=1e-12)
             if one_of_them.anchor is not before:
-                landed.add((n, t))
-    assert {t for n, t in landed if n == 1} == {5, 11, 17, 23, 29}
+                applied.add((n, t))
+    assert {t for n, t in applied if n == 1} == {5, 11, 17, 23, 29}
 
 
 SWARM = "step  every geometric(3) { weight = mix(weight, random_pairs) }"

@@ -116,8 +116,8 @@ def test_a_record_of_something_else_is_noticed(tmp_path: Path) -> None:
 def test_a_slow_worker_holds_nobody_up_where_pairs_find_each_other() -> None:
     kept = Kept()
     run("adpsgd", 4, schedule(4, 50), kept)
-    landed = [sum(line["event"] == "land" for line in kept.lines[w]) for w in range(4)]
-    assert landed[0] < min(landed[1:])
+    applied = [sum(line["event"] == "land" for line in kept.lines[w]) for w in range(4)]
+    assert applied[0] < min(applied[1:])
 
 
 def test_nothing_synchronous_at_ones_own_pace() -> None:
@@ -126,7 +126,7 @@ def test_nothing_synchronous_at_ones_own_pace() -> None:
 
 
 def test_pairs_keep_the_sum_of_what_all_have() -> None:
-    """Without gradients; when all have landed and nobody is in between, the sum is what it was."""
+    """Without gradients; when all have applied and nobody is in between, the sum is what it was."""
     for name in ("adpsgd", "swarm_8bit"):
         interpreter = Interpreter(program(name), PARAMETERS, 4, 3, [np.zeros(SIZE)], Descent())
         for store in interpreter._stores:
@@ -159,7 +159,7 @@ def moments(kept: Kept, workers: int, drawn: bool) -> dict[tuple[int, int], refe
             if drawn:
                 row = weights(Topology("random_pairs"), workers, line["round"], 3, w)
                 partner = next(((peer, line["round"]) for peer, _ in row if peer != w), None)
-            found[w, line["t"]] = reference.Moment(lands=line["round"], partner=partner)
+            found[w, line["t"]] = reference.Moment(applies=line["round"], partner=partner)
     return found
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import jinja2
 import manual_codecs as codecs
 import pytest
-from kernel_cases import FRAGMENTS, MEAN, MIX, PLAIN, ROUTES, SELECTING, by_routes, of_specs
+from kernel_cases import FUSED_KERNELS, MEAN, MIX, PLAIN, ROUTES, SELECTING, by_routes, of_specs
 from launch_sizes import blocks_of, message_bytes
 
 from relaxc.compiler.codegen import cuda
@@ -143,9 +143,9 @@ def test_message_sizes_equal_those_of_the_layout(codec, dtype):
 
 
 def test_an_empty_segment_has_a_block_if_the_kernel_stores_a_norm():
-    norms, clipped = (next(c for c in FRAGMENTS if c.name == name) for name in ("norms", "clipped"))
-    assert blocks_of(launch(build_fused_kernel("k", norms.body, norms.fragment, "f32").kernel), 0) == 1
-    assert blocks_of(launch(build_fused_kernel("k", clipped.body, clipped.fragment, "f32").kernel), 0) == 0
+    norms, clipped = (next(c for c in FUSED_KERNELS if c.name == name) for name in ("norms", "clipped"))
+    assert blocks_of(launch(build_fused_kernel("k", norms.body, norms.fused_kernel, "f32").kernel), 0) == 1
+    assert blocks_of(launch(build_fused_kernel("k", clipped.body, clipped.fused_kernel, "f32").kernel), 0) == 0
     assert blocks_of(launch(kernel(codecs.topk(0.1))), 0) == 0
     assert blocks_of(launch(kernel(codecs.topk(0.1))), 5) == 1
 

@@ -111,7 +111,7 @@ def test_buffer_kernels_work_in_the_arithmetic_type():
 
 
 @pytest.mark.parametrize(
-    ("kind", "leaves", "lands", "names"),
+    ("kind", "sends_from", "receives_into", "names"),
     [
         ("mean", "buffer", "buffer", ["contribute", "combine", "spread"]),
         ("mean", "message", "buffer", ["combine", "spread"]),
@@ -120,8 +120,8 @@ def test_buffer_kernels_work_in_the_arithmetic_type():
         ("mix", "buffer", "message", ["contribute"]),
     ],
 )
-def test_steps_in_fused_kernels_have_no_kernel_of_their_own(kind, leaves, lands, names):
-    moved = replace(transfer(kind, codecs.minmax(8)), sends_from=leaves, receives_into=lands)
+def test_steps_in_fused_kernels_have_no_kernel_of_their_own(kind, sends_from, receives_into, names):
+    moved = replace(transfer(kind, codecs.minmax(8)), sends_from=sends_from, receives_into=receives_into)
     made = replace(body(FusedKernel((), ()), transfer=moved), paths=(line(),))
     assert [k.kernel for k in program(made).transfers[0].exchange.kernels] == names
 

@@ -1,4 +1,4 @@
-"""The kernel of a fragment. What compiled ones compute is in tests/kernels/test_fused_kernels.py."""
+"""Generating fused kernels. Their results are tested in tests/kernels/test_fused_kernels.py."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NAMED = {case.name: case for case in CASES}
 
 def fused(name: str, dtype: str = "f32"):
     case = NAMED[name]
-    return build_fused_kernel("k", case.body, case.fragment, dtype)
+    return build_fused_kernel("k", case.body, case.fused_kernel, dtype)
 
 
 def ops(section) -> list[str]:
@@ -83,9 +83,9 @@ kernel k: before bf16, f32 in f32, inputs none
     field 0[i] <- %2
     operand 1[i] <- %6"""
     stores = (Store("seen", apply("+", Read("seen"), Read("coded"))),)
-    fragment = FusedKernel((), stores, encodes=0, value=apply("-", W, Read("seen")))
-    made = body(fragment, "seen", transfer=transfer("mix", codecs.cast("bf16"), coded=True))
-    assert str(build_fused_kernel("k", made, fragment, "f32").kernel) == text
+    fused_kernel = FusedKernel((), stores, encodes=0, value=apply("-", W, Read("seen")))
+    made = body(fused_kernel, "seen", transfer=transfer("mix", codecs.cast("bf16"), coded=True))
+    assert str(build_fused_kernel("k", made, fused_kernel, "f32").kernel) == text
 
 
 def test_a_mix_weights_each_message_and_a_mean_divides_once():
@@ -114,8 +114,10 @@ def test_a_stored_value_is_rounded_where_it_is_read_again():
 
 def test_the_digest_of_a_kernel_ignores_names():
     def kernel(state: str, other: str = "grad"):
-        fragment = FusedKernel((Let(f"{state}.1", apply("*", 2, Read(state))),), (Store(state, Read(f"{state}.1")),))
-        return build_fused_kernel("k", body(fragment, state), fragment, "f32").kernel
+        fused_kernel = FusedKernel(
+            (Let(f"{state}.1", apply("*", 2, Read(state))),), (Store(state, Read(f"{state}.1")),)
+        )
+        return build_fused_kernel("k", body(fused_kernel, state), fused_kernel, "f32").kernel
 
     assert kernel("a").digest == kernel("b").digest
     assert fused("adam", "f32").kernel.digest != fused("adam", "f64").kernel.digest
@@ -126,16 +128,16 @@ def test_states_can_have_names_that_are_keywords_of_cpp():
     """The same holds for names that the template uses."""
     states = "double n first call total segment int32_t WHOLE"
     stores = tuple(Store(s, apply("+", Read(s), 1)) for s in states.split())
-    fragment = FusedKernel((), stores)
-    source = emit_kernels([build_fused_kernel("k", body(fragment, states), fragment, "f32").kernel])
+    fused_kernel = FusedKernel((), stores)
+    source = emit_kernels([build_fused_kernel("k", body(fused_kernel, states), fused_kernel, "f32").kernel])
     assert "double_p0" in source and " n_p1" in source
 
 
 def test_the_largest_host_scalars_are_arguments():
     rate = apply("*", Read("lr"), apply("+", Read("rate.now"), 1))
     stores = (Store("grad", apply("*", rate, G)), Store("weight", apply("-", W, apply("*", rate, Read("shared")))))
-    fragment = FusedKernel((Let("shared", apply("/", Optimizer("momentum", False), 2)),), stores)
-    made = build_fused_kernel("k", body(fragment), fragment, "f32")
+    fused_kernel = FusedKernel((Let("shared", apply("/", Optimizer("momentum", False), 2)),), stores)
+    made = build_fused_kernel("k", body(fused_kernel), fused_kernel, "f32")
     whole = ("*", "lr", ("+", "rate.now", 1.0))
     assert made.numbers == (whole, ("*", whole, ("/", "optimizer.momentum", 2.0)))
     assert ops(made.kernel.main).count("given") == 2

@@ -75,10 +75,10 @@ def test_phases_exclude_one_another() -> None:
 def test_a_landing_is_free_and_the_blocks_inside_of_one_that_does_not_run_do_not() -> None:
     made = body(algorithm("step  every 3 { let d = mean(weight)  after 2 { every 2 { weight += d - weight } } }"))
     assert [(g.kind, g.parent) for g in made.control] == [("every", -1), ("land", 0), ("every", 1)]  # type: ignore[union-attr]
-    every, lands, inner = zip(*(path.predicate_values for path in made.paths), strict=True)
+    every, applies, inner = zip(*(path.predicate_values for path in made.paths), strict=True)
     assert len(made.paths) == 6
-    assert not any(i and not land for i, land in zip(inner, lands, strict=True))
-    assert any(land and not e for e, land in zip(every, lands, strict=True))
+    assert not any(i and not land for i, land in zip(inner, applies, strict=True))
+    assert any(land and not e for e, land in zip(every, applies, strict=True))
 
 
 def test_numbers_that_guards_depend_on_are_part_of_control() -> None:

@@ -84,16 +84,16 @@ def test_an_automatic_unit_follows_the_distance_of_workers(apart: float) -> None
     codec, draw = modulo(), np.random.default_rng(1)
     x = draw.standard_normal(1100).astype(np.float32)
     here, there = States(), States()
-    trips = []
+    resent = []
     for k in range(short_or_full(40, 120)):
         y = (x + apart * draw.uniform(-1, 1, x.size)).astype(np.float32)
         sent, heard = encode(codec, x, (1, k), states=here), encode(codec, y, (2, k), states=there)
-        trips.append(int((~passes_check(codec, sent, y)).sum()))
+        resent.append(int((~passes_check(codec, sent, y)).sum()))
         error = np.abs(decode(codec, sent, x.size, x.dtype, decode_reference(codec, sent, y, x)) - x).max()
         update_states(codec, sent, y, there)
         update_states(codec, heard, x, here)
-    assert sum(trips[8:]) == 0
-    assert (trips[0] > 0) == (apart > 1e-4), "a first unit is a millionth of the largest"
+    assert sum(resent[8:]) == 0
+    assert (resent[0] > 0) == (apart > 1e-4), "a first unit is a millionth of the largest"
     assert error < 1.1 * 2 * apart / 127 + 1e-6
 
 

@@ -78,9 +78,9 @@ CONTRIBUTE = ROUTES["all"].kernels("none")[0]
 @pytest.fixture(scope="module")
 def fused() -> dict[str, FusedKernelCode]:
     return {
-        function: build_fused_kernel(f"function_{n}", body(fragment, "a b c"), fragment, "f32")
+        function: build_fused_kernel(f"function_{n}", body(fused_kernel, "a b c"), fused_kernel, "f32")
         for n, function in enumerate(ALL)
-        for fragment in [FusedKernel((), (Store("weight", of(function, *NAMES)),))]
+        for fused_kernel in [FusedKernel((), (Store("weight", of(function, *NAMES)),))]
     }
 
 

@@ -175,9 +175,9 @@ def test_a_delayed_exchange_needs_the_reference_in_a_buffer() -> None:
 
 def test_an_after_saves_its_operands_when_it_starts() -> None:
     made = algorithm("step  every 3 { weight += delay(mix(weight, ring) - weight, 2) }")
-    launching = next(p for p in made.paths if p.predicate_values == (True, False))
-    landing = next(p for p in made.paths if p.predicate_values == (False, True))
-    (send,), (land,) = computed(made, launching), computed(made, landing)
+    starting = next(p for p in made.paths if p.predicate_values == (True, False))
+    applying = next(p for p in made.paths if p.predicate_values == (False, True))
+    (send,), (land,) = computed(made, starting), computed(made, applying)
     assert send.stores == (Store("saved.0", WEIGHT),)
     assert land.stores == (Store("weight", plus(WEIGHT, minus(Read("buffer.0"), Read("saved.0")))),)
     assert land.late_operands == ("buffer.0", "saved.0")

@@ -107,9 +107,9 @@ def test_an_unused_result_is_awaited_too() -> None:
 
 def test_delayed_results_are_awaited_where_they_are_applied() -> None:
     made = body("relax weights { every = 3, delay = 2 }")
-    landing = next(p for p in made.paths if p.predicate_values == (False, True))
-    assert placed(landing) == [("deferred", "finish"), ("deferred", "compute")]
-    assert whys(landing, "finish") == ["it was started in an earlier iteration and is applied here"]
+    applying = next(p for p in made.paths if p.predicate_values == (False, True))
+    assert placed(applying) == [("deferred", "finish"), ("deferred", "compute")]
+    assert whys(applying, "finish") == ["it was started in an earlier iteration and is applied here"]
 
 
 def test_the_optimizer_does_not_step_without_a_gradient() -> None:

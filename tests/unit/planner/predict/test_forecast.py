@@ -280,8 +280,3 @@ def test_the_pieces_of_a_pipeline_wait_for_a_long_link_together() -> None:
     manifest = manifest_of("relax gradients { compress = 8bit }")
     network = replace(free_network(0.0), link=LinearCost(1.0, 0.0))
     assert predict(manifest, profile_of([2 * MILLION], ready=[2.0]), network, 2).exposed < 2.1  # of 8 pieces
-
-
-def test_the_pipeline_is_as_deep_as_that_of_the_runtime() -> None:
-    source = (folder("runtime") / "engine" / "exchange_queue.cpp").read_text()
-    assert f"pipeline_depth = {queue.PIPELINE_DEPTH};" in source

@@ -110,8 +110,8 @@ def test_parse_grid() -> None:
 
 
 def made(variant: Variant) -> Manifest:
-    judged = pipeline.to_checked(pipeline.to_spec(variant.source, variant.settings))
-    return emit(judged.program, pipeline.to_paths(judged.program), judged.facts, "x", None).manifest
+    checked = pipeline.to_checked(pipeline.to_spec(variant.source, variant.settings))
+    return emit(checked.program, pipeline.to_paths(checked.program), checked.facts, "x", None).manifest
 
 
 def found_for(spec: str, **given: tuple[str, ...]):

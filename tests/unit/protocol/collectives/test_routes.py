@@ -77,15 +77,15 @@ def test_a_relay_delivers_each_value_once():
     held = {rank: {(rank, kept_message(peer)): Counter() for peer in TREE[rank]} for rank in TREE}
     for t in range(5):
         phases = {rank: relay_phases(rank, TREE[rank]) for rank in TREE}
-        under_way, results = {}, {rank: Counter({(rank, t): 1}) for rank in TREE}
+        in_flight, results = {}, {rank: Counter({(rank, t): 1}) for rank in TREE}
         for number in range(2):
             for rank in TREE:
                 for move in phases[rank][number]:
                     match move:
                         case Send():
-                            under_way[rank, move.peer, move.tag] = move.message, held[rank][rank, move.message]
+                            in_flight[rank, move.peer, move.tag] = move.message, held[rank][rank, move.message]
                         case Receive():
-                            message, held[rank][move.made_by, move.message] = under_way.pop((move.peer, rank, move.tag))
+                            message, held[rank][move.made_by, move.message] = in_flight.pop((move.peer, rank, move.tag))
                             assert message == move.message
                         case Run():
                             kernel = kernels[move.kernel]
@@ -96,7 +96,7 @@ def test_a_relay_delivers_each_value_once():
                                 results[rank] = total
                             else:
                                 held[rank][rank, move.output] = total
-        assert not under_way
+        assert not in_flight
         for i in TREE:
             ages = {j: 0 if i == j else distance[min(i, j), max(i, j)] - 1 for j in TREE}
             assert results[i] == Counter({(j, t - age): 1 for j, age in ages.items() if t >= age})
