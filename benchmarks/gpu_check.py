@@ -17,7 +17,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 BUDGET = 340.0
 """Seconds for all checks together."""
-SANITIZED = ("-k", "(one_rank_in_other_types and float64) or (every_kernel and (route_1_ or route_40_ or fragment_2))")
+SANITIZED = ("-k", "(one_rank_in_other_types and float64) or (every_kernel and (route_1_ or route_40_ or fused_2))")
 """The tests that run with compute-sanitizer, which makes kernels up to a hundred times slower."""
 
 

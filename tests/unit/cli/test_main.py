@@ -172,7 +172,7 @@ def test_a_bug_is_status_70_with_a_dump(
     def broken(*_: object) -> None:
         raise RuntimeError("of ours")
 
-    monkeypatch.setattr(spec_commands, "checked", broken)
+    monkeypatch.setattr(spec_commands, "check_spec", broken)
     assert main.status(["check", str(good)]) == 70
     err = capsys.readouterr().err
     assert err.count("\n") == 1 and "RuntimeError: of ours" in err
@@ -187,7 +187,7 @@ def test_what_is_missing_is_status_1(
     def absent(*_: object) -> None:
         raise BuildError("RX0501", "no compiler", "install g++")
 
-    monkeypatch.setattr(spec_commands, "checked", absent)
+    monkeypatch.setattr(spec_commands, "check_spec", absent)
     assert main.status(["check", str(good)]) == 1
     assert (
         capsys.readouterr().err
