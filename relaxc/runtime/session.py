@@ -241,11 +241,12 @@ class AttachedPlan:
 
         Raise ExchangeError (RX0617) in a run without a membership.
         """
-        if self._context.membership is None:
+        if not isinstance(self._iteration, ElasticIteration):
             raise ExchangeError(
                 "RX0617", "relaxed.iterations and relaxed.every() need a membership",
                 "count the iterations in your loop, or pass `membership` to attach",
             )  # fmt: skip
+        self._iteration.run_skipped_steps()
         return self._context.progress.iterations
 
     def every(self, period: int) -> bool:

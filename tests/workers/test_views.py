@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
@@ -180,8 +179,8 @@ def test_changes_and_detached_plans_leave_no_threads_and_files(pool: Pool, spec:
         for resource in (0, 1):
             for series in (changes, attaches):
                 numbers = [c[resource] for c in series]
-                assert max(numbers) - min(numbers) <= 2, counts
-                assert not all(a < b for a, b in itertools.pairwise(numbers)), counts
+                # A liveness check opens up to three files for a moment, so single counts may be higher.
+                assert min(numbers[-2:]) - min(numbers[:2]) <= 2, counts
 
 
 def load_old_states(_rank: int, workers: int) -> None:
@@ -244,3 +243,28 @@ def test_the_view_changes_only_after_the_last_optimizer(pool: Pool) -> None:
 def test_a_state_that_would_be_unpickled_as_code_is_refused() -> None:
     with pytest.raises(ExchangeError, match=r"RX0653: .* holds a types\.SimpleNamespace"):
         encode({"shared": SimpleNamespace()})
+
+
+def overflow_on_rank_1(rank: int, workers: int, spec: str, calls_every: bool) -> tuple[int, list[int]]:
+    """Return the number of iterations, and those after which `every(2)` was true."""
+    model, scaler = torch.nn.Linear(3, 2), torch.amp.GradScaler("cpu", init_scale=8.0)
+    optimizer, membership, due = torch.optim.SGD(model.parameters(), 0.1), SameMembers(workers), []
+    relaxed = plan(spec).attach(model, optimizer, timeout=30, membership=membership, scaler=scaler)
+    for iteration in range(1, 7):
+        membership.change_requested = iteration == 3
+        factor = float("inf") if rank == 1 and iteration in (2, 5) else 1.0
+        optimizer.zero_grad()
+        scaler.scale(model(torch.ones(4, 3)).mean() * factor).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        if calls_every and relaxed.every(2):
+            due.append(iteration)
+    iterations = relaxed.iterations
+    relaxed.detach()
+    return iterations, due
+
+
+@pytest.mark.parametrize("calls_every", [False, True])
+@pytest.mark.parametrize("spec", ["relax updates { every = 2 }", "dpsgd"])
+def test_a_step_that_one_worker_skips_counts_as_an_iteration(pool: Pool, spec: str, calls_every: bool) -> None:
+    assert pool.run(overflow_on_rank_1, 2, spec, calls_every) == [(6, [2, 4, 6] if calls_every else [])] * 2

@@ -42,6 +42,11 @@ class ElasticIteration(Iteration):
         """In a left-out iteration, the settings from before the loop steps its scheduler."""
         super().__init__(context, in_consensus)
 
+    def connect(self, context: AttachContext) -> None:
+        super().connect(context)
+        if self._programs is not None:
+            self._programs.on_skipped_step = self._count_step
+
     @property
     def left_out(self) -> bool:
         return self._context.failures.view_ended
@@ -69,7 +74,10 @@ class ElasticIteration(Iteration):
             self._run(super().pre_module_forward, module)
 
     def _start_iteration(self) -> None:
-        if not self._between_iterations or self.paused or not torch.is_grad_enabled():
+        if self.paused or not torch.is_grad_enabled():
+            return
+        self.run_skipped_steps()
+        if not self._between_iterations:
             return
         if self._stepped and self._context.scaler is None:  # a GradScaler may skip any step
             self._check_steps()
@@ -132,6 +140,15 @@ class ElasticIteration(Iteration):
         if self._exchanges_gradients and not self.left_out:
             self._context.progress.add_results(self._membership.view.number, 1)
         self._run(super().post_step, number)
+        self._count_step(number)
+
+    def run_skipped_steps(self) -> None:
+        """Run the programs of steps that a GradScaler has skipped. Such steps count, since other workers made them."""
+        if self._programs is not None and self._context.scaler is not None:
+            with torch.no_grad():
+                self._run(self._programs.run_skipped_steps)
+
+    def _count_step(self, number: int) -> None:
         self._stepped.append(number)
         if self.left_out and self._earlier_settings is None:
             self._earlier_settings = copy_settings(self._context)

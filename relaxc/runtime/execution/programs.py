@@ -44,6 +44,8 @@ class ProgramRuntime:
         """Set if a forward waits for each bucket in the module that reads it, and not for all weights at its start."""
         self.announce_step: Callable[[int], None] = lambda _optimizer: None
         """Tells the other workers of a step of this optimizer, within join()."""
+        self.on_skipped_step: Callable[[int], None] = lambda _optimizer: None
+        """Called after the programs of this optimizer have run without its step."""
 
     @property
     def results(self) -> int:
@@ -164,8 +166,11 @@ class ProgramRuntime:
     def _run_skipped_step(self, state: IterationState) -> None:
         """If a GradScaler has skipped optimizer.step(), run the program without it: the other workers wait for it."""
         if state.backwards and self._was_skipped():
-            self.announce_step(self.by_optimizer.index(state))
+            optimizer = self.by_optimizer.index(state)
+            self.announce_step(optimizer)
             state.skip()
+            self.complete_step(state)
+            self.on_skipped_step(optimizer)
 
     def _was_skipped(self) -> bool:
         """Return whether the GradScaler skipped the step, which is the case if it has lowered the loss scale."""
