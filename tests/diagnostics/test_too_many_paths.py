@@ -1,4 +1,4 @@
-"""Errors of later passes are shown in the same form."""
+"""Errors of later compiler passes have the same format as errors of the check."""
 
 from __future__ import annotations
 

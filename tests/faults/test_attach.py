@@ -19,7 +19,7 @@ def make_model() -> Any:
     return nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4), nn.Linear(4, 4))
 
 
-# --- what the odd worker does differently: each returns (model, spec, arguments of attach)
+# --- ways in which the last worker differs: each returns (model, spec, arguments of attach)
 
 
 def other_spec(model: Any) -> Any:
@@ -136,7 +136,7 @@ def differ(rank: int, workers: int, names: list[str]) -> list[tuple[str, str, fl
             model, spec, arguments = globals()[name](model)
         before = [p.detach().clone() for p in model.parameters()]
         plan = make_plan(spec, arguments.pop("piece_bytes", None))
-        torch.distributed.barrier()  # nobody compiles any more
+        torch.distributed.barrier()  # all workers have compiled their plans
         start = time.monotonic()
         kind, text = attach(plan, model, arguments)
         same = all(torch.equal(a, b) for a, b in zip(before, model.parameters(), strict=True))
@@ -187,8 +187,8 @@ def test_every_worker_names_the_first_difference(differing: Any, name: str) -> N
         assert kind == "ExchangeError"
         assert text.startswith("RX0601: ")
         assert all(part in text for part in DIFFERENCES[name]), text
-        assert seconds < TIMEOUT, "it is told, nobody waits for the end of a timeout"
-        assert same, "nothing is changed by an attach that fails"
+        assert seconds < TIMEOUT, "the error must be reported before the timeout"
+        assert same, "a failed attach must not change the parameters"
 
 
 def test_a_refusal_on_one_worker_ends_attach_on_all(differing: Any) -> None:

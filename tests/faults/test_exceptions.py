@@ -78,7 +78,7 @@ def after_it_left(rank: int, workers: int) -> None:
         assert "restart the run from a checkpoint" in loops.refused("RX0612", call)
     loops.refused("RX0612", relaxed.detach)
     model.zero_grad()
-    loops.backward(model, rank, 2)  # the hooks are gone all the same
+    loops.backward(model, rank, 2)  # the hooks were removed despite the error
 
 
 def test_an_exception_after_the_first_exchange(pool: Pool) -> None:
@@ -142,7 +142,7 @@ def buffers(rank: int, workers: int) -> None:
     relaxed.detach()
 
 
-def test_buffers_become_rank_0s(pool: Pool) -> None:
+def test_buffers_get_the_values_of_rank_0(pool: Pool) -> None:
     pool.run(buffers, 2)
 
 
@@ -159,6 +159,6 @@ def on_one_worker(rank: int, workers: int) -> str:
     return loops.refused("RX0603", lambda: loops.backward(model, rank, 0))
 
 
-def test_the_other_workers_learn_of_it_before_their_timeout(pool: Pool) -> None:
+def test_an_exception_is_reported_to_the_other_workers_before_their_timeout(pool: Pool) -> None:
     told, _ = pool.run(on_one_worker, 2, timeout=20)  # loops.attach gives them 30 seconds
     assert "an exception interrupted backward() on rank 1" in told

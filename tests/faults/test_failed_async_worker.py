@@ -49,9 +49,9 @@ def test_the_others_drop_the_exchange_and_continue(processes: WorkerProcesses, s
         steps = worker.events("step")
         noticed = next(step for step in steps if step["lost_workers"])
         if "die" in name:
-            assert noticed["time"] - lost < TIMEOUT  # by the closed connection
-        assert steps[-1]["applied"] > noticed["applied"] + 1  # those that are left go on exchanging
-        assert max(b["time"] - a["time"] for a, b in itertools.pairwise(steps)) < TIMEOUT  # nobody has waited
+            assert noticed["time"] - lost < TIMEOUT  # the closed connection reveals the failure
+        assert steps[-1]["applied"] > noticed["applied"] + 1  # the remaining workers continue to exchange
+        assert max(b["time"] - a["time"] for a, b in itertools.pairwise(steps)) < TIMEOUT  # no step blocked
     assert 1 <= dropped <= 3
     assert {worker.event("consensus")["workers"] for worker in left} == {3}
     assert len({worker.event("consensus")["weight"] for worker in left}) == 1
@@ -65,7 +65,7 @@ def test_a_resumed_worker_is_told_that_it_was_excluded(
     workers = scenarios[name]
     processes.wait(rest(workers, 3), 90)
     assert workers[3].status is None and workers[3].pid is not None
-    # rank 0, which had the store, has ended: so it hears of that at the latest
+    # Rank 0, which hosted the store, has ended, so the resumed worker notices at least the lost store.
     os.kill(workers[3].pid, signal.SIGCONT)
     processes.wait(workers, 20)
     assert workers[3].status == 1
@@ -76,7 +76,7 @@ def test_a_resumed_worker_is_told_that_it_was_excluded(
 def test_an_average_of_all_cannot_continue(processes: WorkerProcesses, scenarios: Scenarios) -> None:
     workers = scenarios["average, die"]
     processes.wait(workers, 60)
-    for worker in rest(workers, 3):  # rank 0 has the store, which the others may lose before they know
+    for worker in rest(workers, 3):  # rank 0 hosts the store, so the others may report a lost store instead
         assert worker.event("error")["code"] in ("RX0622", "RX0604")
         assert not worker.aborted()
     assert workers[0].event("error")["code"] == "RX0622"

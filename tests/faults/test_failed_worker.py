@@ -93,7 +93,7 @@ def test_survivors_name_the_worker_that_died_or_stopped(
         processes.wait(workers, 5)
         assert workers[lost].status == -signal.SIGKILL
         return
-    # The one that was stopped comes back: it hears that it was given up.
+    # Resume the stopped worker. It learns that the others have reported it as failed.
     assert workers[lost].status is None and workers[lost].pid is not None
     os.kill(workers[lost].pid, signal.SIGCONT)
     processes.wait(workers, TIMEOUT + REPORT_TIMEOUT + SLACK)

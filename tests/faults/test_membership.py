@@ -43,7 +43,7 @@ class Run:
 
 
 def steps(worker: Worker, view: int) -> dict[int, str]:
-    """By iteration, the weights after it in a view."""
+    """Return the weights after each iteration of a view, by iteration."""
     return {s["iteration"]: s["weights"] for s in worker.events("step") if s["view"] == view}
 
 
@@ -79,7 +79,7 @@ def test_a_run_goes_on_without_a_killed_worker_and_takes_it_back(
         assert len(synchronized) > 1 or not PERIODS.get(spec)
         for iteration in synchronized:
             assert len({steps(w, view)[iteration] for w in workers}) == 1
-        if spec == "choco":  # its states describe neighbours, so they begin anew, which needs equal weights
+        if spec == "choco":  # its states describe neighbours, so they are reset, which needs equal weights
             assert len({start_of(w, view) for w in workers}) == 1
 
 
@@ -90,8 +90,8 @@ def survivors_agree(workers: list[Worker], view: int, period: int) -> bool:
     return len(last) == 3 and all(len({steps(w, view)[n] for w in workers}) == 1 for n in last)
 
 
-def test_a_death_amid_a_round_of_several_buckets(processes: WorkerProcesses, tmp_path: Path) -> None:
-    """Some workers may have assigned a bucket that others have not. All get it, or the anchors would differ for ever."""
+def test_a_worker_dies_during_a_round_of_several_buckets(processes: WorkerProcesses, tmp_path: Path) -> None:
+    """Only some workers may have applied a bucket's result. All must get it, or their anchors would stay different."""
     run = Run(processes, tmp_path, "updates")
     first, second = run.start("a", "b")
     [third] = run.start("c", fault="dies amid a round", at=7)
@@ -131,7 +131,7 @@ def test_the_donor_of_state_dies(processes: WorkerProcesses, tmp_path: Path) -> 
     run.end(second, third)
     assert survivors_agree([second, third], 3, 1)
     assert third.event("attached")["iteration"] > 4
-    assert second.events("view")[-1]["gradients"] == 0  # a reduction that was given up could still write to them
+    assert second.events("view")[-1]["gradients"] == 0  # an aborted reduction could still write to them
 
 
 def test_the_others_train_while_a_worker_receives_the_state(processes: WorkerProcesses, tmp_path: Path) -> None:
@@ -148,12 +148,12 @@ def test_the_others_train_while_a_worker_receives_the_state(processes: WorkerPro
     meanwhile = [s for s in second.events("step") if s["view"] == 2 and s["time"] < attached["time"]]
     assert len(meanwhile) > 10
     assert attached["iteration"] >= meanwhile[-1]["iteration"] - 5
-    for iteration in (100, 200):  # in the same rounds
+    for iteration in (100, 200):  # all workers average in the same iterations
         assert len({steps(w, 2)[iteration] for w in workers}) == 1
 
 
 def test_all_evaluate_together_and_reach_the_end(processes: WorkerProcesses, tmp_path: Path) -> None:
-    """With accumulated gradients, and while the members change."""
+    """The workers accumulate gradients, and the members change during the run."""
     run = Run(processes, tmp_path, "none", steps=60, every=10, accumulate=True)
     first, second, third = run.start("a", "b", "c")
     run.views.form("a", "b", "c")
@@ -194,9 +194,7 @@ def test_a_spec_that_does_not_suit_each_number_of_workers_is_refused(
     assert "a run with min_workers = 1 may come to 3 workers" in text and "any number of workers" in text
 
 
-def test_a_newcomer_has_the_scheduler_of_others_that_went_past_a_delayed_round(
-    processes: WorkerProcesses, tmp_path: Path
-) -> None:
+def test_a_newcomers_scheduler_is_in_step_after_a_delayed_round(processes: WorkerProcesses, tmp_path: Path) -> None:
     run = Run(processes, tmp_path, "late updates", slow=0.1)
     [first] = run.start("a")
     run.views.form("a")

@@ -67,7 +67,7 @@ def test_sigterm_ends_a_wait(processes: WorkerProcesses, scenarios: Any) -> None
 def test_gradients_are_exchanged_if_the_result_of_attach_is_dropped(processes: WorkerProcesses, scenarios: Any) -> None:
     processes.wait(scenarios["dropped"], 30)
     left, right = (w.event("weights")["sum"] for w in scenarios["dropped"])
-    assert left == right, "workers have different data: equal weights come from an exchange"
+    assert left == right, "workers have different data, so only an exchange makes their weights equal"
 
 
 def test_children_of_a_training_process_end(processes: WorkerProcesses, scenarios: Any) -> None:
@@ -94,7 +94,7 @@ def test_groups_that_overlap(processes: WorkerProcesses, scenarios: Any) -> None
         assert len({sums[rank][str(ranks)] for rank in ranks}) == 1
 
 
-def test_the_timeout_of_the_users_group_is_not_the_plans(processes: WorkerProcesses, scenarios: Any) -> None:
+def test_a_plan_has_its_own_timeout(processes: WorkerProcesses, scenarios: Any) -> None:
     processes.wait(scenarios["other timeout"], 30)
     for worker in scenarios["other timeout"]:
         clean(worker)

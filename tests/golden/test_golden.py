@@ -1,7 +1,7 @@
-"""Texts that the compiler makes of the shipped specs: the explanation of each, and the kernels' IR and the schedule of
-some. Kernels and schedules of the others have no form that these lack, and other tests compare their results.
+"""Golden files of the shipped specs: the explanation of each, and the kernel IR and schedule of some.
 
-A change that moves one of these shows in the diff; `--update-golden` rewrites them.
+The kernels and schedules of the other specs have no further constructs, and other tests compare their results.
+`--update-golden` rewrites the files, so that a change shows in the diff.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def typed_of(name: str) -> CheckedProgram:
 
 
 def kernels_text(paths: Paths) -> str:
-    """Of f32 parameters: what gradients need while backward runs, then the fused kernels."""
+    """Return the kernel IR for f32 parameters: the kernels of the gradient exchange, then the fused kernels."""
     parts = []
     for body in paths.bodies:
         kernels = Kernels(("f32",))
@@ -67,14 +67,14 @@ def fused_kernels_text(body: PathBody) -> list[str]:
 
 
 def schedule_text(schedule: Schedule) -> str:
-    """What leaves while backward runs."""
+    """Return the buckets, pieces and bytes of the gradient exchange as text."""
     lines = [f"bucket {n}: body {b.body} {b.dtype} {list(b.parameters)}" for n, b in enumerate(schedule.buckets)]
     lines += pieces_lines(schedule.pieces)
     return "\n".join([*lines, f"bytes handed over {schedule.sent_bytes}, payload {schedule.wire_bytes}"]) + "\n"
 
 
 def transfers_text(bodies: tuple[BodyPlan, ...], piece_bytes: int, few_piece_bytes: int, seed: int) -> str:
-    """What the exchanges of programs send in round 0."""
+    """Return the pieces and bytes of each program exchange in round 0 as text."""
     lines = []
     for body in bodies:
         for number, transfer in enumerate(body.program.transfers if body.program else ()):

@@ -126,4 +126,4 @@ def test_a_parameter_without_elements_belongs_to_the_last_range(
         states = {s.name: scalar for s, scalar in zip(NORMS.body.states, of_parameter, strict=True)}
         parts.append(Part([states.get(name, np.ones(n, np.float32)) for name in names], n))
     call(library["norms"], parts, ranges=ranges)
-    assert tuple(norms[0][0] >= 0 for norms in scalars) == written  # the norms of no elements and of five
+    assert tuple(norms[0][0] >= 0 for norms in scalars) == written  # a norm that was not written is still -1

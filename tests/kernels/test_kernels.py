@@ -257,7 +257,7 @@ def test_a_non_finite_block_decodes_non_finite() -> None:
 
 
 def test_a_sum_without_messages_is_negative_zero(tmp_path: Path) -> None:
-    """In whole blocks and in a short one. Adding -0 changes no number."""
+    """This holds for whole blocks and for a short one. Adding -0 changes no number."""
     kernel = build_kernel("nobody", codecs.minmax(8), gather_kernels("mix", "none")[1], "f32")
     part = Part([np.full(700, 7, np.float32)], 700, 0, 0)
     call(compile_for_cpu([kernel], tmp_path)["nobody"], [part], [], None, 1, [], [], None)

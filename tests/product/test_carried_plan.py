@@ -52,10 +52,10 @@ def train_without_compiler(plan: Path, folder: Path) -> subprocess.CompletedProc
 def test_a_carried_plan_needs_no_compiler(tmp_path: Path) -> None:
     done = train_without_compiler(compiled(tmp_path, "--carry-runtime"), tmp_path)
     assert done.returncode == 0, done.stderr
-    assert not (tmp_path / "cache" / "runtime").exists(), "nothing was built"
+    assert not (tmp_path / "cache" / "runtime").exists(), "the plan must run without a build"
 
 
-def test_a_plan_that_carries_nothing_says_what_is_missing(tmp_path: Path) -> None:
+def test_a_plan_without_the_runtime_says_what_is_missing(tmp_path: Path) -> None:
     done = train_without_compiler(compiled(tmp_path), tmp_path)
     assert done.returncode != 0
     assert "RX0501" in done.stderr

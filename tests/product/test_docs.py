@@ -142,7 +142,7 @@ def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, capsys
 
 
 def test_the_site_builds(tmp_path: Path) -> None:
-    """Without a warning, such as one about a link to a page that does not exist."""
+    """The build must give no warning, for example about a broken link."""
     pytest.importorskip("sphinx")
     run(f"sphinx-build --fail-on-warning --quiet {ROOT}/docs {tmp_path}/site", tmp_path)
 

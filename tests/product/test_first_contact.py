@@ -1,4 +1,4 @@
-"""What a new user ran into: each test says what one expects."""
+"""Regression tests for problems that a new user ran into."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ def same(model: nn.Module) -> bool:
     return all(torch.equal(mine, other) for other in all_of_them)
 
 
-# --- security: entries of the fallback in /tmp are believed whoever owns them
+# --- security: the owner of the fallback cache in /tmp
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="chown")
-def test_a_fallback_cache_of_another_user_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fallback_cache_of_another_user_is_not_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from relaxc.build import cache
     from relaxc.build.file_listing import write_listing
 
@@ -48,7 +48,7 @@ def test_a_fallback_cache_of_another_user_is_not_believed(tmp_path: Path, monkey
     assert cache.lookup("kernels", "key") is None
 
 
-# --- silent: a frozen parameter moves
+# --- a frozen parameter must not change
 
 
 def _frozen(rank: int, workers: int) -> float:
@@ -71,7 +71,7 @@ def test_a_parameter_frozen_with_zeroed_gradients_stays(pool: Pool) -> None:
     assert pool.run(_frozen, 2) == [0.0, 0.0]
 
 
-# --- silent: trained without exchange
+# --- training without an exchange must be an error
 
 
 def _trained_without(rank: int, workers: int, how: str) -> bool:
@@ -154,7 +154,7 @@ def test_an_error_of_a_spec_says_where_and_what_to_do() -> None:
     assert "1:30" in str(caught.value) and "use 1bit, 2bit, 4bit or 8bit" in str(caught.value)
 
 
-def test_many_names_in_one_selector_are_no_nesting(tmp_path: Path) -> None:
+def test_many_names_in_one_selector_do_not_count_as_nesting(tmp_path: Path) -> None:
     names = " or ".join(f'"layer{i}.*"' for i in range(150))
     (tmp_path / "a.relax").write_text(f"relax gradients for {names}\nrelax gradients\n")
     assert relaxc_cli("check", str(tmp_path / "a.relax")).returncode == 0
@@ -170,7 +170,7 @@ def test_replacing_a_plan_keeps_files_that_are_not_its_own(tmp_path: Path) -> No
 
 
 def without_torch(tmp_path: Path) -> dict[str, str]:
-    """An environment whose `import torch` says that there is none."""
+    """An environment in which `import torch` fails as if torch were not installed."""
     (tmp_path / "torch.py").write_text("raise ModuleNotFoundError(\"No module named 'torch'\", name='torch')\n")
     return {**os.environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), str(Path(relaxc.__file__).parents[1])])}
 
@@ -223,5 +223,5 @@ def test_bad_arguments_and_states_are_relax_errors(pool: Pool, what: str) -> Non
     assert set(pool.run(_bad, 2, what)) == {"RelaxError"}
 
 
-def test_frozen_integers_do_not_hinder(pool: Pool) -> None:
+def test_frozen_integer_parameters_are_accepted(pool: Pool) -> None:
     assert pool.run(_bad, 2, "integers") == ["served", "served"]

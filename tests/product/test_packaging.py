@@ -27,7 +27,7 @@ pytestmark = [
 
 
 def run(*command: str | Path, cwd: Path, **environment: str) -> str:
-    """Standard output; the environment has no PYTHONPATH, which would let the checkout in by the back door."""
+    """Run a command and return its standard output. PYTHONPATH is unset, so that it cannot expose the checkout."""
     variables = {k: v for k, v in os.environ.items() if k != "PYTHONPATH"} | environment
     done = subprocess.run(list(map(str, command)), cwd=cwd, env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
@@ -36,7 +36,7 @@ def run(*command: str | Path, cwd: Path, **environment: str) -> str:
 
 @pytest.fixture(scope="module")
 def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An sdist of the checkout, and a wheel made from that sdist: what `python -m build` does."""
+    """Build an sdist of the checkout and a wheel from that sdist, as `python -m build` does."""
     out = tmp_path_factory.mktemp("dist")
     run(sys.executable, "-m", "build", "--no-isolation", "--outdir", out, ROOT, cwd=out)
     return out
@@ -56,7 +56,7 @@ def environment(folder: Path) -> Path:
 
 
 def install(python: Path, *what: str | Path) -> None:
-    """With the pip of this environment, without dependencies and without the network."""
+    """Install with the pip of this environment, without dependencies and without the network."""
     flags = (
         "--quiet",
         "--disable-pip-version-check",
@@ -74,7 +74,7 @@ def tracked() -> set[str]:
     return {p.relative_to(ROOT).as_posix() for p in files if "__pycache__" not in p.parts}
 
 
-def test_the_wheel_is_pure_and_carries_all(dist: Path) -> None:
+def test_the_wheel_is_pure_and_complete(dist: Path) -> None:
     wheel = only(dist, "*.whl")
     assert wheel.name.endswith("-py3-none-any.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
@@ -84,7 +84,7 @@ def test_the_wheel_is_pure_and_carries_all(dist: Path) -> None:
     assert all(n.startswith(("relaxc/", "relaxc-")) for n in names)
 
 
-def test_the_sdist_carries_all(dist: Path) -> None:
+def test_the_sdist_is_complete(dist: Path) -> None:
     with tarfile.open(only(dist, "*.tar.gz")) as archive:
         names = {name.split("/", 1)[1] for name in archive.getnames() if "/" in name}
     assert tracked() <= names
@@ -100,7 +100,7 @@ def test_metadata(dist: Path) -> None:
 
 
 def check_it(python: Path, empty: Path, expected: Path) -> None:
-    """From an empty folder: the package is the installed one, and `relaxc check` reads a spec that it ships."""
+    """Check in an empty folder that the installed package is imported, and that `relaxc check` reads a shipped spec."""
     where = run(
         python, "-c", "import relaxc, sys; print(relaxc.__file__); assert 'torch' not in sys.modules", cwd=empty
     )
@@ -126,8 +126,7 @@ def test_an_editable_install_works(tmp_path: Path) -> None:
     check_it(python, tmp_path / "empty", ROOT)
 
 
-def test_versions_agree() -> None:
-    """The changelog has a place for this version or for what comes next."""
+def test_the_changelog_has_an_open_section_and_torch_is_pinned() -> None:
     assert "## Unreleased" in (ROOT / "CHANGELOG.md").read_text()
     pins = (ROOT / "constraints.txt").read_text()
     assert "\ntorch==2.13.0\n" in pins

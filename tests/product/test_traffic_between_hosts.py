@@ -1,4 +1,4 @@
-"""Two hosts of two workers, in namespaces of their own: what crosses the link between them is what explain says."""
+"""`relaxc explain` predicts the traffic between two emulated hosts with two workers each."""
 
 from __future__ import annotations
 
@@ -76,10 +76,10 @@ def crossed(hosts: Hosts, spec: str, port: int) -> list[int]:
 
 
 @pytest.mark.slow  # the conformance tests of hierarchies count bytes, too
-def test_what_crosses_is_what_explain_says(hosts: Hosts) -> None:
-    """To a twentieth: packets have headers, and a census of a byte per parameter goes along."""
+def test_explain_predicts_the_bytes_between_hosts(hosts: Hosts) -> None:
+    """The tolerance is 5%, for packet headers and for a one-byte flag per parameter that says if it has a gradient."""
     for spec in SPECS.values():
-        relaxc.compile(spec)  # once, before all workers want it
+        relaxc.compile(spec)  # fill the cache before the workers start
     typed = pipeline.to_checked(pipeline.to_spec(Source("spec", SPECS["hierarchy"]), {}))
     (sent,) = sent_in(typed.program.bodies[0], "")
     each = routed_bytes(sent, HOSTS * INNER)[True]

@@ -84,7 +84,7 @@ DEEP = 70
     ],
     ids=["blocks", "brackets", "chain", "signs", "calls", "topologies", "exchanges", "header"],
 )
-def test_deep_and_right(body: str) -> None:
+def test_deeply_nested_valid_programs(body: str) -> None:
     survives(f"algorithm a() {{ step {body} }} relax with a")
     assert is_valid(f"algorithm a() {{ step {body} }} relax with a")
 

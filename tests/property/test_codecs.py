@@ -96,7 +96,7 @@ def test_natural_gives_one_of_two_neighbours(x: Array) -> None:
 
 @settings(max_examples=examples(300), deadline=None)
 @given(st.integers(2, 8), st.floats(-0.999, 0.999), tensors())
-def test_modulo_decodes_next_to_what_is_near(bits: int, part: float, x: Array) -> None:
+def test_modulo_decodes_within_a_unit_if_the_reference_is_in_range(bits: int, part: float, x: Array) -> None:
     unit = 0.125
     near = x.astype(np.float64) + part * (2 ** (bits - 1) - 1) * unit
     code = encode(codecs.modulo(bits, unit), x.astype(np.float64), (3, 4))

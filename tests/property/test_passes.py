@@ -97,7 +97,7 @@ def test_results_and_residuals_add_up_to_the_gradients(setting: tuple[str, str],
 
 
 def test_paths_give_the_results_of_their_program() -> None:
-    """Passes may refuse a small part of the programs only."""
+    """The passes may refuse only a small fraction of the random programs."""
     refused: list[bool] = []
 
     @settings(max_examples=examples(80), deadline=None, suppress_health_check=list(HealthCheck))

@@ -1,4 +1,4 @@
-"""Data-parallel SGD: everyone steps with the mean gradient."""
+"""Data-parallel SGD: every worker steps with the mean gradient."""
 
 from __future__ import annotations
 

@@ -91,10 +91,13 @@ class AdPsgd(Swarm):
 
 
 class Swarm8bit(Simulation):
-    """Both move by half the difference of the two quantised values: c = floor(x / s + u) mod q, and decoded next to y
-    it is the value of that residue that is nearest to y. `noise(worker, round)` are the u."""
+    """Both peers move by half the difference of their quantised values.
 
-    cell, levels = float(np.float32(0.001)), 256  # the cell's side travels with the message
+    A value is encoded as c = floor(x / s + u) mod q, and decoded to the value with that residue that is nearest to the
+    decode reference. `noise(worker, round)` returns u.
+    """
+
+    cell, levels = float(np.float32(0.001)), 256  # the quantization step is sent in f32
     noise: Callable[[int, int], Array]
 
     def quantised(self, sent: Partner, near: Array) -> Array:

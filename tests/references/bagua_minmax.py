@@ -1,4 +1,4 @@
-"""Bagua's MinMaxUInt8 on what each worker sums of the bucket, on both legs."""
+"""Bagua's MinMaxUInt8, with each worker's share of the bucket as a block. Contributions and their mean are encoded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gradients in bfloat16: 8 significant bits, on both legs of the mean."""
+"""Gradients and their mean are rounded to bfloat16, which has 8 significant bits."""
 
 from __future__ import annotations
 

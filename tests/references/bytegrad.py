@@ -1,4 +1,5 @@
-"""ByteGrad (Gan et al. 2021): 8-bit min-max on both legs, nothing remembered, here on each 512 elements."""
+"""ByteGrad (Gan et al. 2021): gradients and their mean are encoded with 8-bit min-max, without error feedback. Blocks
+have 512 elements here."""
 
 from __future__ import annotations
 

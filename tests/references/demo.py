@@ -35,7 +35,10 @@ def fast_parts(team: Team, decay: float, side: int, keep: int) -> Iterator[None]
 
 
 def fastest(x: Tensor, side: int, keep: int) -> Tensor:
-    """Block by block. A short last one is its whole rows, and a row of what is left."""
+    """Keep the `keep` largest cosine coefficients of each block, and transform them back.
+
+    A short last block is transformed in two parts: its whole rows, and one row of the remaining elements.
+    """
     return torch.cat([of_block(block, side, keep) for block in x.flatten().split(side**2)]).reshape(x.shape)
 
 
@@ -55,4 +58,4 @@ def cosines(length: int) -> Tensor:
     k, j = torch.arange(length, dtype=torch.float64)[:, None], torch.arange(length, dtype=torch.float64)
     made = torch.cos(math.pi * (2 * j + 1) * k / (2 * length)) * math.sqrt(2 / length)
     made[0] /= math.sqrt(2)
-    return torch.where(made.abs() < 1e-14, 0.0, made)  # of a quarter of a turn: signs are taken of what is made of it
+    return torch.where(made.abs() < 1e-14, 0.0, made)  # cos(pi / 2) must be exactly 0, since the update takes signs

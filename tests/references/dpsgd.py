@@ -1,4 +1,4 @@
-"""D-PSGD (Lian et al. 2017, algorithm 1): x_i = sum_j W_ij x_j - lr g_i, the gradient of x_i as it was."""
+"""D-PSGD (Lian et al. 2017, algorithm 1): x_i = sum_j W_ij x_j - lr g_i, with g_i computed before the mix."""
 
 from __future__ import annotations
 

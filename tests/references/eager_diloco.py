@@ -1,5 +1,5 @@
-"""Eager DiLoCo (Kale et al. 2025): the outer gradient of worker i is its own change / M, and what the mean of the last
-round had besides its own share. The outer optimizer is torch's own."""
+"""Eager DiLoCo (Kale et al. 2025): the outer gradient of a worker is the mean of its own change in this round and the
+other workers' changes in the previous round. The outer optimizer is torch's own."""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""Elastic averaging SGD (Zhang, Choromanska and LeCun 2015), synchronous: with alpha = beta / p, in one iteration of
-each `period` x_i -= alpha (x_i - c) and c += alpha sum (x_i - c), both with the values of before, and the gradient of
-x_i as it was."""
+"""Synchronous elastic averaging SGD (Zhang, Choromanska and LeCun 2015), with alpha = beta / p.
+
+Once in each `period`, x_i -= alpha (x_i - c) and c += alpha sum (x_i - c). Both updates and the gradient use the values
+from the start of the iteration.
+"""
 
 from __future__ import annotations
 

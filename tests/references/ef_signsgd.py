@@ -1,4 +1,4 @@
-"""EF-signSGD (Karimireddy et al. 2019, algorithm 2; among workers with an exact mean of what they send)."""
+"""EF-signSGD (Karimireddy et al. 2019, algorithm 2), with an exact mean of the workers' decoded messages."""
 
 from __future__ import annotations
 

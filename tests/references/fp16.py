@@ -1,4 +1,4 @@
-"""Gradients in float16: 11 significant bits, on both legs of the mean."""
+"""Gradients and their mean are rounded to float16, which has 11 significant bits."""
 
 from __future__ import annotations
 

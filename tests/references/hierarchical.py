@@ -1,5 +1,7 @@
-"""Full precision within a machine, 8-bit min-max across (as in Bagua, Gan et al. 2021): each machine's sum is coded,
-with what its code lost before, and the mean of all machines' codes is coded once more for the way back."""
+"""Full precision within a node, and 8-bit min-max between nodes (as in Bagua, Gan et al. 2021).
+
+Each node's sum is encoded with error feedback. The mean over the nodes is encoded again before it is sent back.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from torch import Tensor
 
 
 def rule(team: Team, given: Given, inner: int = 1) -> Iterator[None]:
-    """`inner` workers are on each machine."""
+    """`inner` is the local size."""
     machines = [team[first : first + inner] for first in range(0, len(team), inner)]
     lost = [0 * team[0].weight for _ in machines]
     while True:

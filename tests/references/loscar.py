@@ -1,5 +1,5 @@
-"""LOSCAR-SGD (Maziane et al. 2026): the mean of the drawn coordinates of y arrives some steps later, when x is z: x = z +
-mean(y) - y there, and z elsewhere."""
+"""LOSCAR-SGD (Maziane et al. 2026): workers average random coordinates y of their weights x. The result is applied to
+these coordinates `late` steps later, as x += mean(y) - y."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ TURN, BLOCK = 256, 512
 
 
 def rule(team: Team, given: Given, unit: float = 0.001) -> Iterator[None]:
-    iteration, unit = 0, float(torch.tensor(unit, dtype=torch.float32))  # which travels with each block
+    iteration, unit = 0, float(torch.tensor(unit, dtype=torch.float32))  # each block sends it in f32
     while True:
         put = [w.weight.reshape(-1) for w in team]
         levels = [torch.floor(x / unit + given.uniforms(iteration, i)) for i, x in enumerate(put)]

@@ -1,4 +1,4 @@
-"""Ying et al. 2021: adapt then combine, in turn with the neighbour 1, 2, 4, ... further, half each."""
+"""Ying et al. 2021: adapt then combine. A worker averages with the peer at distance 1, 2, 4, ... in turn."""
 
 from __future__ import annotations
 

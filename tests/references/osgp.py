@@ -1,5 +1,5 @@
-"""Overlap SGP (Assran et al. 2019, algorithm 2): what is sent in iteration k is added in iteration k + late, value and
-mass together; what a worker keeps for itself it has at once."""
+"""Overlap SGP (Assran et al. 2019, algorithm 2): the value and mass that are sent in iteration k are added in iteration
+k + late. A worker's own share is not delayed."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""QAdam (Bagua): torch's Adam while warming up; then v is frozen, its correction goes on, and m is averaged in 8 bits
-on both legs."""
+"""QAdam (Bagua): torch's Adam during the warm-up. Then v is frozen, its bias correction continues, and m is averaged,
+with contributions and their mean encoded in 8 bits."""
 
 from __future__ import annotations
 

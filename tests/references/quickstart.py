@@ -1,4 +1,4 @@
-"""4-bit min-max with both memories for matrices, the exact mean for all others."""
+"""Matrices use 4-bit min-max with error feedback for contributions and mean. Other parameters use the exact mean."""
 
 from __future__ import annotations
 

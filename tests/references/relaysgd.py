@@ -1,6 +1,8 @@
-"""RelaySGD (Vogels et al. 2021): x_i = (1/n) sum_j of x_j + 1/2 step of as many iterations ago as the path from j to i
-is long, less one; before the start, of the first weights. Written as that sum, from a history of all workers: no
-messages."""
+"""RelaySGD (Vogels et al. 2021), computed from a history of all workers instead of with messages.
+
+x_i is the mean of all x_j after their local step, each from d - 1 iterations ago, where d is the distance from j to i.
+The worker's own value is the current one. The initial weights replace values from before the first iteration.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ def rule(team: Team, given: Given) -> Iterator[None]:
 
 
 def distances(matrix: Tensor) -> list[list[int]]:
-    """How many links are between two workers, by Floyd and Warshall; there is a link where the matrix has a weight."""
+    """Return the distances between all workers (Floyd-Warshall). Each nonzero entry of the matrix is an edge."""
     n = len(matrix)
     apart = [[0 if i == j else 1 if matrix[i, j] else n for j in range(n)] for i in range(n)]
     for k in range(n):

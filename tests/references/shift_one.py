@@ -1,4 +1,4 @@
-"""Bagua's shift_one: D-PSGD with one partner. In step s of n workers, r < n / 2 meets (s + r) mod (n / 2) + n / 2."""
+"""Bagua's shift_one: D-PSGD with one peer. In step s of n workers, r < n / 2 pairs with (s + r) mod (n / 2) + n / 2."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from references.harness.team import Given, Team
 
 def rule(team: Team, given: Given) -> Iterator[None]:
     n = len(team)
-    if n % 2 == 0:  # what an odd number does is not published
+    if n % 2 == 0:  # the rule for an odd number of workers is not published
         for s in range(n):
             expected = torch.eye(n, dtype=torch.float64) / 2
             for r in range(n // 2):

@@ -1,4 +1,4 @@
-"""SPARTA (Beton et al. 2025): everyone steps alone, then the drawn weights are averaged and the others left alone."""
+"""SPARTA (Beton et al. 2025): each worker takes a local step, then a random subset of the weights is averaged."""
 
 from __future__ import annotations
 

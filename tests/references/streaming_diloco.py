@@ -1,6 +1,9 @@
-"""Streaming DiLoCo (Douillard et al. 2025): what a fragment has moved leaves in one iteration and is applied `late`
-ones later: the outer step on the anchor, then weights between themselves and it. Each parameter is a fragment with its
-own offset; 4-bit levels with both memories. The outer optimiser is torch's own."""
+"""Streaming DiLoCo (Douillard et al. 2025): the mean change of a fragment is applied `late` iterations after it is
+sent.
+
+The anchor takes a step of torch's SGD, and the weights move part of the way to the anchor. Each parameter is a fragment
+with its own offset. Contributions and their mean are encoded in 4 bits, each with error feedback.
+"""
 
 from __future__ import annotations
 

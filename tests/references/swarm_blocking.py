@@ -9,12 +9,12 @@ from references.harness.team import Given, Team, mixed, place, step_alone
 
 
 def rule(team: Team, given: Given) -> Iterator[None]:
-    met = 0
+    rounds = 0
     for t in range(10**6):
         step_alone(team)
         if given.drawn(t, 4):
-            matrix = given.matrix(met)
-            assert all(float(w) in (0, 0.5, 1) for w in matrix.reshape(-1)), "pairs, or alone"
+            matrix = given.matrix(rounds)
+            assert all(float(w) in (0, 0.5, 1) for w in matrix.reshape(-1)), "a worker must have at most one peer"
             place(team, mixed(matrix, [w.weight for w in team]))
-            met += 1
+            rounds += 1
         yield

@@ -43,7 +43,7 @@ def test_specs_that_reach_the_optimum_with_different_data(pool: Pool, spec: str)
 
 
 @pytest.mark.parametrize("spec", one_in(4, ["dpsgd", "dpsgd_atc", "local_sgd", "gossipgrad"]))
-def test_specs_that_do_not(pool: Pool, spec: str) -> None:
+def test_specs_that_miss_the_optimum_with_different_data(pool: Pool, spec: str) -> None:
     assert max(pool.run(distance, WORKERS, spec, 0.1, False)) > 0.1
 
 

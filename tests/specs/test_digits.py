@@ -102,11 +102,11 @@ def train(rank: int, workers: int, digits: Any, spec: str | None, settings: tupl
 def test_a_shipped_spec_trains(pool: Pool, digits: Any, name: str) -> None:
     accuracies = pool.run(train, WORKERS, digits, SHORT.get(name, name), SETTINGS.get(name, SGD))
     assert min(accuracies) > BARS.get(name, BAR), accuracies
-    assert len(set(accuracies)) == 1, "all hold the average"
+    assert len(set(accuracies)) == 1, "all workers must end with the averaged weights"
 
 
 def test_the_limit_is_missed_without_an_exchange(pool: Pool, digits: Any) -> None:
     assert max(pool.run(train, WORKERS, digits, None, SGD)) < 0.6
     assert max(pool.run(train, WORKERS, digits, "relax with local_sgd { period = 1000 }", SGD)) < 0.65, (
-        "but for the average"
+        "averaging only at the end must not be enough"
     )

@@ -46,4 +46,4 @@ def test_a_higher_loss_is_in_the_comment(spec: str) -> None:
     comment = " ".join(line.removeprefix("#").strip() for line in text.splitlines() if line.startswith("#"))
     is_stated = f"its held-out loss came to {loss(spec):.2f}" in comment
     assert is_stated or loss(spec) - loss("allreduce") <= TOLERANCE
-    assert len(text.splitlines()) <= 50, "a page"
+    assert len(text.splitlines()) <= 50, "a spec must fit on one page"

@@ -92,9 +92,9 @@ def test_a_variant_equals_its_reference(pool: Pool, variant: str, workers: int, 
 
 
 def test_every_reference_has_a_spec() -> None:
-    assert set(KNOWN) <= set(SPECS), f"references of nothing: {set(KNOWN) - set(SPECS)}"
+    assert set(KNOWN) <= set(SPECS), f"references without a spec: {set(KNOWN) - set(SPECS)}"
     assert not ASYNCHRONOUS & set(KNOWN), (
-        f"they have their references, so take them off ASYNCHRONOUS: {ASYNCHRONOUS & set(KNOWN)}"
+        f"these specs have a reference, so remove them from ASYNCHRONOUS: {ASYNCHRONOUS & set(KNOWN)}"
     )
 
 
@@ -116,7 +116,7 @@ def test_no_reference_imports_relaxc() -> None:
             }, path
 
 
-# --- that the tolerance separates a rule from its neighbours
+# --- the tolerance is tight enough to tell similar algorithms apart
 
 
 def test_a_rule_that_is_slightly_wrong_is_noticed() -> None:

@@ -155,7 +155,7 @@ def call(
     )  # fmt: skip
     kernel.run(given, how)
     assert (room[:GUARD] == 0xAB).all() and (output[size or 0 :] == 0xAB).all(), "wrote outside its message"
-    assert (scratch[each * how.grid :] == 0xFF).all(), "wrote behind its scratch"
+    assert (scratch[each * how.grid :] == 0xFF).all(), "wrote past the end of its scratch memory"
     return output[: size or 0].tobytes()
 
 

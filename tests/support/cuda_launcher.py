@@ -74,8 +74,8 @@ class Arena:
     def put(self, values: Array, skew: int = 0) -> int:
         """Copy `values` to `skew` items after a multiple of 64 bytes, and return the address."""
         at = -(-self._used // 64) * 64 + skew * values.itemsize
-        before, self._used = self._used, at + values.nbytes + 64  # and a gap, which must stay as it is
-        assert self._used <= self._here.size, "a test's call is larger than its room"
+        before, self._used = self._used, at + values.nbytes + 64  # the gap reveals writes past the end
+        assert self._used <= self._here.size, "the call needs more than ROOM bytes"
         self._here[before : self._used] = UNWRITTEN
         self._here[at : at + values.nbytes] = np.ascontiguousarray(values).reshape(-1).view(np.uint8)
         return int(self._base + at)

@@ -89,7 +89,7 @@ class Case:
     meaning: Callable[[World], Outcome]
     numbers: Mapping[str, float] = field(default_factory=dict)
     libm: bool = False
-    """It calls functions that C libraries round differently in f64."""
+    """Whether the kernel calls functions that C libraries round differently in f64."""
 
     @property
     def transfer(self) -> Transfer | None:
@@ -258,7 +258,7 @@ def _exponent(x: float) -> float:
     return float(int(power) + leading.bit_length() - 53)
 
 
-# --- cells
+# --- parameter scalars
 
 
 def _norms() -> Case:
@@ -334,7 +334,7 @@ def _momentum_sends(codec: Codec) -> Case:
 
 
 def _momentum_receives(codec: Codec) -> Case:
-    """One message comes from the owner, and the update is fused behind its decoding."""
+    """The kernel decodes one message from the owner and then computes the update."""
     lets = (Let("m.1", apply("finite", Read("arrived"), Read("m"))),)
     step = apply("/", apply("*", Read("lr"), Read("m.1")), apply("+", apply("sqrt", Read("v")), 1e-8))
     fused_kernel = FusedKernel(lets, (Store("m", Read("m.1")), Store("weight", apply("-", W, step))), decodes=0)
@@ -385,7 +385,7 @@ def _swarm_sends(codec: Codec) -> Case:
 
 
 def _nearby_sends_with_feedback(codec: Codec) -> Case:
-    """The exchange buffer keeps the encoded value with the residual."""
+    """The exchange buffer stores the encoder's input, which includes the residual."""
     fused_kernel = FusedKernel((), (Store("buffer.0", W),), encodes=0, value=W)
 
     def meaning(w: World) -> Outcome:

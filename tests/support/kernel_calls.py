@@ -97,7 +97,7 @@ def expected(
     with np.errstate(all="ignore"):
         terms = [
             codecs.decode(codec, codecs.encode(codec, x, **drawn), x.size, real, held, **drawn) for x in segment.inputs
-        ]  # contributions that dither are as good as any
+        ]  # any valid messages will do as inputs, also dithered ones
         if kernel.weighted:
             terms = [term * real(weight) for term, weight in zip(terms, weights or [], strict=True)]
         if kernel.tensor:

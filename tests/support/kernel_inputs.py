@@ -28,7 +28,7 @@ FLAGS = ("-std=c++17", "-O0", "-ffp-contract=off", "-fno-math-errno", "-fPIC", "
 WORKERS = 3
 LENGTHS = (513, 0, 1, 511, 1031, 512, 0, 2)
 LONG = 4099
-"""For large blocks."""
+"""A segment length for codecs with large blocks."""
 KINDS = (
     "normal", "zeros", "nan", "inf", "both", "denormal", "normal", "huge", "ties", "constant", "near ties",
 )  # fmt: skip

@@ -130,6 +130,6 @@ def everywhere(found: Sequence[torch.Tensor], workers: int) -> list[list[torch.T
 
 def refused(code: str, call: Callable[[], Any]) -> str:
     """Check that `call` raises an error with this code, and return its message."""
-    with pytest.raises(Exception, match=code) as caught:  # whichever class: the code is the contract
+    with pytest.raises(Exception, match=code) as caught:  # only the error code matters, not the class
         call()
     return str(caught.value)

@@ -1,4 +1,4 @@
-"""A clock that models move themselves, so that the expected times of a profile are known exactly."""
+"""A clock that test models advance explicitly, so that the expected times of a profile are known exactly."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class HandClock:
 
 
 CLOCK = HandClock()
-"""The one that `takes` moves."""
+"""The clock that `takes` advances."""
 
 
 class _Takes(torch.autograd.Function):

@@ -72,7 +72,11 @@ MAX_IDLE_PASSES = 1000
 
 @dataclass
 class _Store:
-    """The memory of one parameter. Tensors and scalars are by worker and name, `slots` and `kept` by (number, copy)."""
+    """The memory of one parameter.
+
+    Tensors and scalars are indexed by worker and name. Exchange buffers (`slots`) and saved values (`kept`) are indexed
+    by (number, copy).
+    """
 
     tensors: list[dict[str, Array]]
     numbers: list[dict[str, float]]
@@ -80,7 +84,7 @@ class _Store:
     blocks: list[dict[int, AsyncBlock]] = field(default_factory=list)
     """By worker: the asynchronous blocks, by number."""
     captured: list[dict[tuple[int, int], dict[str, float]]] = field(default_factory=list)
-    """By worker, and by block of an `after` and the iteration that started it: the scalars that it reads when applied."""
+    """The scalars that a delayed block reads when it is applied, by worker and by (block, iteration of its start)."""
     slots: dict[tuple[int, int], list[Array]] = field(default_factory=dict)
     kept: dict[tuple[int, int], dict[int, Array]] = field(default_factory=dict)
     in_flight: dict[tuple[int, int], list[Array | None]] = field(default_factory=dict)
@@ -115,7 +119,7 @@ class PathRunner:
 
     @property
     def weights(self) -> list[list[Array]]:
-        """By worker and parameter."""
+        """Return the weights by worker and parameter."""
         return [[store.tensors[w]["weight"] for store in self._stores] for w in range(self.workers)]
 
     def states(self, worker: int, parameter: int) -> dict[str, float | Array]:
@@ -356,7 +360,7 @@ class _Run:
         put = self.put_in[fused_kernel.decodes]
         put = put.input if isinstance(put, Encoded) else put
         assert evaluator.full(evaluator.value(fused_kernel.near)).tobytes() == put.tobytes(), (
-            "near is not what was sent"
+            "the decode reference differs from the value that was sent"
         )
 
     def start(self, number: int, transfer: Transfer) -> None:
@@ -366,7 +370,7 @@ class _Run:
         if transfer.asynchronous:
             self.owner.post.put(self.instance(transfer, [value] * self.owner.workers, None), self.w)
             return
-        assert key not in self.store.in_flight, f"slot {key} is taken while it is under way"
+        assert key not in self.store.in_flight, f"exchange buffer {key} is reused while its exchange is in flight"
         contributed = self.store.contributions.setdefault(key, {})
         contributed[self.w] = value
         if len(contributed) < self.owner.workers:
@@ -448,7 +452,7 @@ class _Run:
             self.present = self.present or target == "grad"
         elif target.startswith("buffer."):
             cell = self.body.transfers[int(target.partition(".")[2])].shape == "cell"
-            held = value.reshape(1) if cell else full  # what is exchanged has elements, if only one
+            held = value.reshape(1) if cell else full  # a scalar is exchanged as an array of one element
             self.store.slots.setdefault(self.key(target, False), [held] * self.owner.workers)[w] = held
         elif target.startswith("saved."):
             shape = self.body.saved_values[int(target.partition(".")[2])].shape

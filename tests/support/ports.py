@@ -7,7 +7,7 @@ import socket
 from pathlib import Path
 
 FIRST = 10_000
-"""Below it are services."""
+"""The lowest port to use. Lower ports are left to services."""
 
 
 def free_port() -> int:

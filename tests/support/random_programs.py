@@ -209,10 +209,10 @@ class Writer:
                 return [Phase(number, "p", first, last, body)]
         return [After(number, self.pick(1, 2, 3), body)]
 
-    # --- what lands when it has arrived
+    # --- asynchronous exchanges
 
     def asynchronous(self, names: dict[str, str], top: bool) -> list[Statement]:
-        """Variables with exchanges that only their `after async` reads, and that block."""
+        """Return variables that hold exchanges, and the `after async` block that is their only reader."""
         made, inner = [], dict(names)
         for _ in range(self.pick(1, 1, 2)):
             made += self.launched(names, inner)

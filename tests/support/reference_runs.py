@@ -71,7 +71,7 @@ def close(found: Weights, wanted: Weights) -> None:
                 assert difference < 1e-9, f"rank {rank}, step {step}, parameter {number}: {difference}"
 
 
-# --- what is injected
+# --- inputs from relaxc
 
 
 def program_of(spec: str) -> Program:

@@ -83,13 +83,15 @@ def verify_gather(topology: Topology, workers: int, rounds: int = 4, seed: int =
         return
     for round, guarded in itertools.product(range(rounds), (False, True)):
         kernels = {k.name: k for k in gather_kernels("mix", "none", guarded)}
-        heard = [in_neighbours(topology, workers, round, seed, rank) for rank in range(workers)]
-        told = [out_neighbours(topology, workers, round, seed, rank) for rank in range(workers)]
-        world = [_Worker(rank, gather_phases(rank, heard[rank], told[rank], guarded)) for rank in range(workers)]
+        sources = [in_neighbours(topology, workers, round, seed, rank) for rank in range(workers)]
+        destinations = [out_neighbours(topology, workers, round, seed, rank) for rank in range(workers)]
+        world = [
+            _Worker(rank, gather_phases(rank, sources[rank], destinations[rank], guarded)) for rank in range(workers)
+        ]
         _verify_phases(str(topology), gather_tags(guarded), world)
         _run(world, kernels)
         for worker in world:
-            wanted = tuple(sorted({worker.rank, *heard[worker.rank]}))
+            wanted = tuple(sorted({worker.rank, *sources[worker.rank]}))
             _require(worker.results[0].contributions == wanted, f"{topology}: a neighbour is lost or doubled")
             _require(worker.results[0].roundings == 1, f"{topology}: encoded more than once")
 
@@ -125,7 +127,7 @@ def _verify_losses(route: Route, feedback: str, kernels: dict[str, Kernel], worl
 
 
 Mail = dict[tuple[int, int, int], tuple[Message, SymbolicMessage]]
-"""What is under way, by (sender, receiver, tag)."""
+"""The messages in flight, by (sender, receiver, tag)."""
 
 
 def _run(world: list[_Worker], kernels: dict[str, Kernel]) -> None:

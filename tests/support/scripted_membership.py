@@ -1,4 +1,4 @@
-"""A membership whose views a test decides, so that it can choose who fails, who joins, and when."""
+"""A membership whose views a test decides, so that it can choose when each worker fails or joins."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Views:
 
 
 class ScriptedMembership:
-    """The worker's side, with what the runtime uses of relaxc.Membership."""
+    """The worker's side: the part of relaxc.Membership that the runtime uses."""
 
     def __init__(self, port: int, name: str) -> None:
         self.store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False, timeout=LIMIT)

@@ -74,7 +74,7 @@ class Setting:
     build: Callable[[], nn.Module] = Net
     wrap: type[nn.Module] | tuple[type[nn.Module], ...] = nn.Linear
     options: Mapping[str, Any] = field(default_factory=dict)
-    """Of `fully_shard`."""
+    """Keyword arguments of `fully_shard`."""
     step: Step = ordinary_step
     steps: int = 3
 

@@ -1,4 +1,4 @@
-"""A kept file is whole or as if absent."""
+"""A checked file is either read completely or treated as absent."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from relaxc.checked_files import read, write
 
 
-def test_what_was_kept_comes_back(tmp_path: Path) -> None:
+def test_round_trip(tmp_path: Path) -> None:
     path = tmp_path / "a" / "b"
     assert write(path, b"body") and read(path) == b"body"
     assert write(path, b"") and read(path) == b""
@@ -17,14 +17,14 @@ def test_what_was_kept_comes_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cut", [0, 1, 31, 35])
-def test_half_a_file_is_none(tmp_path: Path, cut: int) -> None:
+def test_a_truncated_file_is_treated_as_absent(tmp_path: Path, cut: int) -> None:
     path = tmp_path / "b"
     write(path, b"body")
     path.write_bytes(path.read_bytes()[:cut])
     assert read(path) is None
 
 
-def test_where_nothing_can_be_written(tmp_path: Path) -> None:
+def test_writing_to_an_unwritable_path_returns_false(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     assert not write(tmp_path / "file" / "b", b"body")
     assert read(tmp_path / "file" / "b") is None

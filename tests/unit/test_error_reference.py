@@ -23,11 +23,11 @@ def test_every_code_has_an_entry_and_every_entry_a_code() -> None:
     raised = {code for path in sources for code in re.findall(r"\bRX\d{4}\b", path.read_text("utf-8"))}
     assert set(ENTRIES) == raised
     headings = re.findall(r"^## (RX\d{4})", PATH.read_text("utf-8"), re.MULTILINE)
-    assert headings == sorted(ENTRIES), "an entry has another shape, stands twice or not in order"
+    assert headings == sorted(ENTRIES), "an entry is malformed, duplicated or out of order"
 
 
-def test_specs_have_examples_of_all_their_mistakes() -> None:
-    """The others need a long text, a command line, or are a note of `relaxc explain`."""
+def test_error_codes_of_specs_have_examples() -> None:
+    """The three exceptions need a long text or a command line, or are a note of `relaxc explain`."""
     without = [entry.code for entry in ENTRIES.values() if entry.code < "RX0400" and entry.language != "relax"]
     assert without == ["RX0007", "RX0109", "RX0366"]
 

@@ -1,4 +1,4 @@
-"""Whose line an exception is blamed on."""
+"""Finding the line of user code that caused an exception."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def compiled() -> None:
     exec(compile("1 / 0", "<made>", "exec"))
 
 
-def test_the_innermost_line_of_the_users_own() -> None:
+def test_the_innermost_line_of_user_code_is_reported() -> None:
     assert user_line(raised(multiply)) == f" ({__file__}:{line_of('# ' + 'blamed')})"
     assert user_line(raised(parse)) == f" ({__file__}:{line_of('# ' + 'of the library')})"
     assert user_line(raised(compiled)) == f" ({__file__}:{line_of('exec(' + 'compile')})"
@@ -60,16 +60,16 @@ def test_an_error_without_a_line_has_none() -> None:
     assert user_line(SyntaxError("no", ("model.py", 7, 1, "x"))) == " (model.py:7)"
 
 
-def test_what_led_to_it_counts() -> None:
+def test_the_cause_of_an_exception_is_searched_too() -> None:
     inner = raised(multiply)
     outer = RuntimeError("somewhere in torch")
     outer.__cause__ = inner
     assert user_line(outer) == user_line(inner)
-    outer.__cause__, inner.__context__ = inner, outer  # a circle ends
+    outer.__cause__, inner.__context__ = inner, outer  # a cycle must not loop forever
     assert user_line(outer) == user_line(inner)
 
 
-def test_one_sentence() -> None:
+def test_a_description_is_one_sentence() -> None:
     assert describe(ValueError("first. second\nthird")) == "ValueError: first"
     assert describe(KeyError()) == "KeyError"
     long = describe(ValueError(" ".join(itertools.repeat("word", 100))))

@@ -148,7 +148,7 @@ def test_staleness_is_bounded(pool: Pool, most: int) -> None:
     assert sum(last for last, _ in found) == pytest.approx(30 * 3)
     for _, stats in found:
         assert stats["applied"] >= 20 // (most + 2)
-    # the one that is through first waits for nobody; the other's last launch may wait for that one's
+    # Only the worker that finishes first must meet the limit. The other's last exchange may stay in flight longer.
     assert min(stats["staleness"] for _, stats in found) <= most
 
 
@@ -195,7 +195,7 @@ def applies_late(rank: int, workers: int) -> int:
     if rank == 1:
         exchange.poll_arrival = poll_arrival
     for _ in range(16):
-        weights.state_dict()  # the launch is offered
+        weights.state_dict()  # requests the exchange
         time.sleep(0.05)
         step(weights, optimizer, rank)
     applied = relaxed.stats()["applied"]
@@ -250,7 +250,7 @@ def test_training_resumes_from_a_checkpoint(pool: Pool, spec: str, tmp_path: Pat
         assert mean == pytest.approx(added + 10 * 2.0, rel=1e-5)
         assert launched and all(value >= 0 for value in launched.values())
         assert stats["started"] >= 1
-    if spec is MEAN:  # all are at the same number of launches; of pairs, one that is alone in a round may be ahead
+    if spec is MEAN:  # all have started equally many exchanges; with pairs, an unpaired worker may be ahead
         assert len({tuple(sorted((k.rpartition("/")[0], v) for k, v in one[3].items())) for one in found}) == 1
 
 
@@ -337,7 +337,7 @@ def recorded_twice(rank: int, workers: int, folder: str) -> tuple[list[str], int
 def test_only_one_record_at_a_time(pool: Pool, tmp_path: Path) -> None:
     for (twice, nowhere, late), launches in pool.run(recorded_twice, 2, str(tmp_path)):
         assert "recorded already" in twice and "/dev/null/record" in nowhere and "detached" in late
-        assert launches > 0, "the one that was refused has ended the other"
+        assert launches > 0, "the refused recording has stopped the running one"
 
 
 def waits_at_the_limit(rank: int, workers: int) -> float:

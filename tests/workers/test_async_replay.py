@@ -122,7 +122,7 @@ class Sgd:
 def test_the_interpreter_repeats_a_record(pool: Pool, name: str, workers: int, tmp_path: Path) -> None:
     answers = pool.run(train, workers, SPECS[name], str(tmp_path))
     found, applied = zip(*answers, strict=True)
-    assert sum(applied) >= 1  # one that is through before the others begin may have met nobody
+    assert sum(applied) >= 1  # a worker that finishes before the others begin may have applied no exchange
     program = pipeline.to_program(pipeline.to_spec(Source("spec", SPECS[name]), {}))
     wanted = replay(
         program, PARAMETERS, workers, SEED, [first_weight(p) for p in PARAMETERS], Sgd,

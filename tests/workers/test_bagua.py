@@ -56,7 +56,7 @@ def exchange(rank: int, workers: int, spec: str) -> list[Any]:
         model.zero_grad()
         (model[0] * made).sum().backward()
         found.append(model[0].grad.clone().numpy())
-    assert not [key for key in relaxed.state_dict() if key.startswith(("residual", "owner"))], "nothing is remembered"
+    assert not [key for key in relaxed.state_dict() if key.startswith(("residual", "owner"))], "unexpected residuals"
     relaxed.detach()
     return found
 
@@ -213,7 +213,7 @@ def test_bytegrad_is_byte_grad_on_a_finer_grid(pool: Pool, workers: int) -> None
             level = max(float(np.ptp(made[rank][step].numpy())) for rank in range(workers)) / 255
             ours = np.abs(gradient - exact.numpy())
             assert ours.max() <= 1.01 * level
-            assert 0.2 * level < ours.max(), "it is coded"
+            assert 0.2 * level < ours.max(), "the gradient was not quantized"
             assert np.abs(ours).mean() <= (theirs - exact).abs().mean()
 
 
@@ -228,8 +228,8 @@ def decentralised(partners: Callable[[int, int], list[int]], workers: int) -> li
         weights = [worker.weight for worker in team]
         for rank, worker in enumerate(team):
             worker.backward()
-            heard = [weights[peer] for peer in partners(step, rank)]
-            worker.weight = sum(heard) / len(heard)
+            received = [weights[peer] for peer in partners(step, rank)]
+            worker.weight = sum(received) / len(received)
             worker.step()
             made[rank].append(worker.weight.numpy())
     return made
@@ -260,8 +260,11 @@ def test_decentralised_by_shift_one(pool: Pool, workers: int) -> None:
 
 @pytest.mark.parametrize("workers", [3, 4])
 def test_low_precision_decentralised(pool: Pool, workers: int) -> None:
-    """After the optimiser z = x + L/3 + R/3 - 5/3 W; Q(z) is sent; L, R and W move by what they hear, and x = W. With
-    two workers Bagua hears the other one twice, which no doubly stochastic ring does."""
+    """After the optimizer's step, z = x + L/3 + R/3 - 5/3 W, and Q(z) is sent. L, R and W each add the Q(z) of their
+    worker, and x = W.
+
+    With two workers Bagua counts the peer twice, unlike a doubly stochastic ring.
+    """
     team = [Local(rank, 0.9) for rank in range(workers)]
     left, right, own = ([worker.weight for worker in team] for _ in range(3))
     made: list[list[Any]] = [[] for _ in team]

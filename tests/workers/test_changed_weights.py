@@ -185,7 +185,7 @@ class Inheriting(torch.optim.SGD):
 
 
 def inherited(rank: int, workers: int, spec: str) -> None:
-    torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=1.0)  # by which torch wraps the base's step too
+    torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=1.0)  # makes torch wrap the base class's step, too
     found = []
     for kind in (torch.optim.SGD, Inheriting):
         model = loops.mlp()

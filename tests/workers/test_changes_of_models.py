@@ -1,4 +1,4 @@
-"""What loops do with models and optimizers around attach: it works as without relaxc, or says what is wrong."""
+"""Changes to models and optimizers before and after attach either work as without relaxc or are reported."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ def selected_by_name(rank: int, workers: int) -> None:
     relaxed.detach()
 
 
-def test_selectors_see_through_the_wrapper(pool: Pool) -> None:
+def test_selectors_ignore_the_wrapper_of_torch_compile(pool: Pool) -> None:
     pool.run(selected_by_name, 2)
 
 

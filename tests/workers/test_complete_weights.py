@@ -26,5 +26,5 @@ def read_behind_step(rank: int, workers: int, spec: str) -> None:
 
 
 @pytest.mark.parametrize("spec", ["choco", "relax with local_sgd { period = 2 }", "dcd_psgd", "dpsgd_atc"])
-def test_weights_are_complete_behind_the_step(pool: Pool, spec: str) -> None:
+def test_weights_are_complete_after_the_step(pool: Pool, spec: str) -> None:
     pool.run(read_behind_step, 3, spec)

@@ -166,7 +166,7 @@ def same_gradient(found: Any, wanted: Any, exact: bool, where: str) -> None:
     wanted = wanted.reshape(found.shape).astype(np.float64)
     if exact:
         np.testing.assert_array_equal(found, wanted, err_msg=where)
-    else:  # a backend sums in an order, and for half types in a precision, of its own
+    else:  # the backend chooses the order of a sum, and its precision for half types
         fine = 1e-2 if where.startswith(("in_half", "in_brain")) else 1e-5
         largest = np.abs(wanted[np.isfinite(wanted)]).max(initial=0)
         np.testing.assert_allclose(found, wanted, rtol=fine, atol=fine * largest, err_msg=where)

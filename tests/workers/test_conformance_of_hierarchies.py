@@ -17,7 +17,7 @@ from relaxc.protocol.collectives.hierarchical import hierarchy
 from relaxc.protocol.collectives.operations import Send
 
 INNERS = [(1, 1), (2, 1), (2, 2), (4, 1), (4, 2), (4, 4), (6, 2), (6, 3)]
-"""(workers, workers of each node)"""
+"""(workers, local size)"""
 GRADIENTS = {
     "worker": "relax gradients { route = hierarchy%s, compress = 8bit, feedback = worker }",
     "both": "relax gradients { topology = hierarchy%s, compress = 1bit, feedback = both }",
@@ -90,7 +90,7 @@ def as_the_interpreter(pool: Pool, spec: str, workers: int) -> None:
         programs.same_states(state, interpreter, rank, True)
 
 
-# --- as torchrun says
+# --- the local size from torchrun
 
 
 @contextmanager

@@ -435,7 +435,7 @@ def same(found: Any, wanted: Any, exact: bool, parameter: Parameter, where: str)
     wanted = np.asarray(wanted, np.float64).reshape(found.shape)
     if exact:
         np.testing.assert_array_equal(found, wanted, err_msg=where)
-    else:  # a backend sums in an order, and for half types in a precision, of its own
+    else:  # the backend chooses the order of a sum, and its precision for half types
         fine = {"bf16": 3e-2, "f64": 1e-12}.get(parameter.dtype, 1e-4)
         largest = np.abs(wanted[np.isfinite(wanted)]).max(initial=0)
         np.testing.assert_allclose(found, wanted, rtol=fine, atol=fine * largest, err_msg=where)

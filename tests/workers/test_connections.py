@@ -29,7 +29,7 @@ def trained(rank: int, _workers: int, spec: str) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize("spec", [loops.EXACT, CODED, PROGRAM])
 def test_results_do_not_depend_on_the_number_of_connections(pool: Pool, spec: str) -> None:
-    """Between two workers. A sum over more of them may be rounded in another order, as with any all-reduce."""
+    """The test uses two workers. A sum over more may be rounded in another order, as with any all-reduce."""
     for one, several in zip(pool.run(trained, 2, spec), pool.run(trained, 2, THREE + spec), strict=True):
         loops.same(one, several)
 

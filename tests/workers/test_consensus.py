@@ -67,7 +67,7 @@ def averaged(rank: int, workers: int, spec: str) -> None:
 
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("spec", [CHOCO, MIXED, loops.EXACT, "relax with local_sgd { period = 2 }"])
-def test_the_average_and_back(pool: Pool, spec: str, workers: int) -> None:
+def test_weights_are_averaged_and_restored(pool: Pool, spec: str, workers: int) -> None:
     pool.run(averaged, workers, spec)
 
 
@@ -127,7 +127,7 @@ def refused_within(rank: int, workers: int) -> None:
     relaxed.detach()
 
 
-def test_training_within_is_refused(pool: Pool) -> None:
+def test_training_within_consensus_is_refused(pool: Pool) -> None:
     pool.run(refused_within, 2)
 
 

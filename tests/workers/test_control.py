@@ -92,7 +92,7 @@ def test_a_started_exchange_is_applied_even_if_its_block_does_not_run() -> None:
     found = turns(every(3.0), after(2, parent=0, block=2))
     assert on(found, 1) == [4, 7, 10]
     assert [flow.rounds[2] for flow in found if flow.predicate_values[1]] == [0, 1, 2], (
-        "the round is the starting run's"
+        "a delayed block must see the round in which its exchange started"
     )
     assert [flow.applied_rounds[1][1] for flow in found if flow.predicate_values[1]] == [0, 1, 2]
 
@@ -111,8 +111,10 @@ def test_rounds_count_earlier_runs() -> None:
 
 
 def test_scalars_that_predicates_depend_on() -> None:
-    """In `every gap { let next = rounds + 5 gap = next } every gap { }` the executor of a path commits the scalars;
-    here there is none."""
+    """The program is `every gap { let next = rounds + 5 gap = next } every gap { }`.
+
+    Only the executor of a path commits scalars. This test has no executor, so each iteration starts with gap = 2.
+    """
     plan = (
         every("gap"),
         ControlPlan("set", 0, name="next", value=["+", "rounds", 5]),
@@ -137,7 +139,7 @@ def test_scalars_of_a_path_are_evaluated_at_their_first_use() -> None:
     assert values["b"] == 2.5 and values["b"] == 2.5 and asked == ["t", "lr"]
 
 
-# --- cohorts
+# --- lockstep groups
 
 
 def path(guards: tuple[bool, ...], **fields: Any) -> PathPlan:
@@ -207,8 +209,8 @@ def test_a_delayed_block_reads_the_scalars_of_its_start() -> None:
     run(group, 2)
     assert group.scalars == {"x": -1.0}
     run(group, 4)
-    assert group.scalars == {"x": 3.0}, "t = 5 lands what was launched at 3"
-    assert len(group.captured_scalars) == 2, "what has applied is forgotten"
+    assert group.scalars == {"x": 3.0}, "t = 5 must apply the exchange that started at t = 3"
+    assert len(group.captured_scalars) == 2, "the scalars of applied exchanges must be dropped"
 
 
 def test_control_resumes_from_a_snapshot() -> None:
@@ -263,8 +265,10 @@ def test_peers_of_a_fixed_topology(rank: int) -> None:
 def test_peers_of_a_directed_topology_that_changes() -> None:
     """The out-neighbours of a worker are those that receive from it."""
     for round in range(3):
-        met = [PeerSchedule(mix_over(["one_peer_exponential", []]), 5, rank, SEED).peers_at(round) for rank in range(5)]
-        for rank, peers in enumerate(met):
+        peers_by_rank = [
+            PeerSchedule(mix_over(["one_peer_exponential", []]), 5, rank, SEED).peers_at(round) for rank in range(5)
+        ]
+        for rank, peers in enumerate(peers_by_rank):
             assert rank in peers.receive_from and len(peers.receive_from) == len(peers.weights) == 2
-            assert all(rank in met[peer].receive_from for peer in peers.send_to)
+            assert all(rank in peers_by_rank[peer].receive_from for peer in peers.send_to)
     assert PeerSchedule(mix_over(["one_peer_exponential", []]), 5, 0, SEED).changing

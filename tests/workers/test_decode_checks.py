@@ -1,5 +1,4 @@
-"""Decode checks at run time. Failed blocks are counted and sent again, without others, and workers that are far apart
-converge."""
+"""Decode checks at run time. Only failed blocks are counted and sent again, and workers that are far apart converge."""
 
 from __future__ import annotations
 
@@ -70,7 +69,7 @@ def many_rounds(rank: int, workers: int, rounds: int) -> list[torch.Tensor]:
     return [tensor.numpy() for tensor in seen]
 
 
-def test_the_sum_of_the_workers_stays_over_many_rounds(pool: Pool) -> None:
+def test_the_sum_of_the_weights_is_preserved_over_many_rounds(pool: Pool) -> None:
     answers = pool.run(many_rounds, 4, short_or_full(200, 1000))
     totals = [sum(torch.from_numpy(a[n]) for a in answers) for n in range(len(answers[0]))]
     torch.manual_seed(1234)

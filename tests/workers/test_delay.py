@@ -118,7 +118,7 @@ def beside_training(rank: int, workers: int) -> None:
         time.sleep(1.5)
     start = time.monotonic()
     loops.backward(model, rank, 0)
-    assert time.monotonic() - start < 1.0, "waited for what is not due"
+    assert time.monotonic() - start < 1.0, "waited for an exchange before it was due"
     loops.backward(model, rank, 1)
     relaxed.detach()
 

@@ -21,7 +21,7 @@ def round_trip(rank: int, workers: int, folder: str) -> None:
     relaxed.detach()
 
     taken_up = loops.attach(loops.EVERYTHING, model)
-    for t in range(3, 6):  # as many late results: a state of the right shapes, with other numbers
+    for t in range(3, 6):  # gives a state with as many delayed results as the saved one, but other values
         model.zero_grad()
         loops.backward(model, rank, t)
     state = taken_up.state_dict()

@@ -58,5 +58,5 @@ def test_other_loops_have_no_warning(pool: Pool, loop: str) -> None:
     assert pool.run(warnings_of, 2, loops.CODED, loop) == [[], []]
 
 
-def test_gradients_that_the_plan_does_not_remember_may_be_dropped(pool: Pool) -> None:
+def test_gradients_that_leave_no_state_in_the_plan_may_be_dropped(pool: Pool) -> None:
     assert pool.run(warnings_of, 2, loops.EXACT, "dropped") == [[], []]

@@ -51,7 +51,7 @@ def train(model: torch.nn.Module, rank: int, iteration: int) -> None:
 
 def engine_for(manifest: Manifest, model: torch.nn.Module) -> tuple[Any, Any]:
     groups, read = make_groups(None, 60), read_parameters(model)
-    torch.distributed.barrier()  # before one leaves a group that another still connects to
+    torch.distributed.barrier()  # no worker may leave the group while another still connects
     schedule = make_schedule(manifest, read.parameters, groups.workers, groups.rank)
     runtime = load_runtime()
     channel = runtime.Channel(groups.gradients)

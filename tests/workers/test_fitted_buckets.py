@@ -50,7 +50,9 @@ def trained(rank: int, workers: int, spec: str, buckets: tuple[tuple[str, ...], 
 
 def _sites(relaxed: object) -> list[object]:
     programs = relaxed._programs
-    return [site.bucket for group in programs.lockstep_groups for site in group.buckets] if programs is not None else []
+    return (
+        [entry.bucket for group in programs.lockstep_groups for entry in group.buckets] if programs is not None else []
+    )
 
 
 @pytest.mark.parametrize("spec", SPECS)
@@ -75,10 +77,10 @@ def test_workers_with_different_buckets_are_refused(pool: Pool) -> None:
 
 def told(rank: int, workers: int) -> list[str]:
     net = model()
-    with warnings.catch_warnings(record=True) as heard:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         fitted(loops.CODED, NAMES).attach(net, torch.optim.SGD(net.parameters(), lr=0.05)).detach()
-    return [str(w.message) for w in heard if "optimized for" in str(w.message)]
+    return [str(w.message) for w in caught if "optimized for" in str(w.message)]
 
 
 def test_a_plan_for_another_number_of_workers_warns_once(pool: Pool) -> None:

@@ -31,7 +31,7 @@ def test_uncompressed_is_data_parallel_training(pool: Pool, workers: int, bitwis
 
 
 def mean_when_backward_returns(rank: int, workers: int) -> None:
-    model = loops.mlp(seed=rank)  # attach makes all of them rank 0's
+    model = loops.mlp(seed=rank)  # attach copies the weights of rank 0 to all workers
     relaxed = loops.attach(loops.EXACT, model)
     loops.same(loops.weights(model), loops.weights(loops.mlp(seed=0)))
     loops.backward(model, rank, 0)
@@ -107,7 +107,7 @@ def edited(rank: int, workers: int, spec: str) -> None:
                 p.grad = torch.ones_like(p)
         optimizer.step()
         loops.same(loops.weights(model), [w - 1 for w in before])
-    loops.backward(model, rank, 2)  # nothing of the edits is left where gradients are exchanged
+    loops.backward(model, rank, 2)  # the next exchange still runs after the edits
     relaxed.detach()
 
 

@@ -130,11 +130,11 @@ def test_real_workers_agree_with_the_interpreter(pool: Pool, spec: str, workers:
                 np.testing.assert_allclose(weight, right, atol=close[parameter.dtype], rtol=0, err_msg=parameter.name)
 
 
-# --- what is not finite
+# --- non-finite gradients
 
 
 def broken_once(rank: int, workers: int) -> list[bool]:
-    """Return whether gradients are finite after each iteration. One of worker 1 is not in the second."""
+    """Return whether gradients are finite after each iteration. Worker 1 has infinite inputs in the second one."""
     import loops
     import torch
 
@@ -172,7 +172,7 @@ def test_training_recovers_from_a_gradient_that_is_not_finite(pool: Pool) -> Non
 
 
 def test_the_host_reads_no_value_of_a_device() -> None:
-    """On the meta device, which has no memory, reading one is an error."""
+    """The test runs on the meta device, where reading a value raises an error."""
     assert all(made.is_meta for made in exchanged(matrix_on("meta")))
 
 
@@ -308,7 +308,7 @@ def test_another_number_of_workers_keeps_q_and_the_mean_residual(pool: Pool) -> 
             np.testing.assert_allclose(np.mean(new, axis=0), np.mean(old, axis=0), atol=1e-6)
 
 
-# --- large and small
+# --- large and small magnitudes
 
 
 def magnitudes(rank: int, workers: int, size: float) -> list[Any]:
@@ -330,7 +330,7 @@ def magnitudes(rank: int, workers: int, size: float) -> list[Any]:
 
 
 @pytest.mark.parametrize("size", [1e-20, 1e20, 1e32])
-def test_a_scale_changes_nothing_but_the_scale(pool: Pool, size: float) -> None:
+def test_results_scale_with_the_gradients(pool: Pool, size: float) -> None:
     for found, wanted in zip(pool.run(magnitudes, 2, size), pool.run(magnitudes, 2, 1.0), strict=True):
         for one, other in zip(found, wanted, strict=True):
             np.testing.assert_allclose(one, other, atol=1e-4)

@@ -40,7 +40,7 @@ def one_bad_step(rank: int, workers: int, spec: str, value: float) -> None:
     if rank == 1:
         bad[0, 700] = value
     found = given(model, bad)
-    assert not torch.isfinite(found).all(), "the step looks normal"
+    assert not torch.isfinite(found).all(), "the exchange hid the non-finite gradient"
     everyone = loops.everywhere([torch.isfinite(found)], workers)
     for other in everyone:
         loops.same(other, everyone[0])
@@ -93,9 +93,7 @@ def plain_values(rank: int, workers: int, spec: str) -> None:
         if name in ("zeros", "constant") and "stochastic" not in spec:
             torch.testing.assert_close(found, gradient, rtol=1e-6, atol=0)
         if name == "outlier":
-            assert (found - gradient)[0, 1000:].abs().max() < 1e-4, (
-                "the outlier's block is not the only one that feels it"
-            )
+            assert (found - gradient)[0, 1000:].abs().max() < 1e-4, "the outlier affects other blocks than its own"
         everyone = loops.everywhere([found], workers)
         loops.same(everyone[0], everyone[-1])
         assert all(torch.isfinite(v).all() for v in relaxed.state_dict().values() if isinstance(v, torch.Tensor))

@@ -55,7 +55,9 @@ def train(rank: int, workers: int, kind: str, topology: Any, steps: list[int], p
 @pytest.mark.parametrize(
     ("workers", "kind", "topology"), pairs([1, 2, 3, 4], [("mix", PAIRS), ("mix", READY), ("mix", RING)])
 )
-def test_the_sum_of_the_workers_is_kept(pool: Pool, tmp_path: Path, kind: str, topology: Any, workers: int) -> None:
+def test_the_sum_of_the_weights_is_preserved(
+    pool: Pool, tmp_path: Path, kind: str, topology: Any, workers: int
+) -> None:
     """After any number of steps and exchanges, consensus is the mean of what the workers added."""
     import torch
 
@@ -77,18 +79,19 @@ def test_the_sum_of_the_workers_is_kept(pool: Pool, tmp_path: Path, kind: str, t
 
 def test_the_record_has_each_start_and_its_end(pool: Pool, tmp_path: Path) -> None:
     pool.run(train, 3, "mix", READY, [20, 20, 20], [0.003, 0.0, 0.006], str(tmp_path))
-    met = {}
+    peer_of = {}
     for rank in range(3):
         text = (tmp_path / f"rank{rank}.jsonl").read_text()
         group, *lines = [json.loads(line) for line in text.splitlines()]
         assert group["parameters"] == [0, 1]
         events = [line["event"] for line in lines]
         assert set(events) <= {"launch", "land", "settle"}
-        assert all((a == "launch") != (b == "launch") for a, b in itertools.pairwise(events))  # in turn
+        # starts and ends alternate
+        assert all((a == "launch") != (b == "launch") for a, b in itertools.pairwise(events))
         rounds = [line["round"] for line in lines if line["event"] == "launch"]
         assert rounds == list(range(len(rounds)))
         for line in lines:
             if line["event"] != "launch":
-                met[rank, line["round"]] = tuple(line["peers"][0])
-    assert met
-    assert all(met[peer] == key for key, peer in met.items())  # both sides of each pair have applied
+                peer_of[rank, line["round"]] = tuple(line["peers"][0])
+    assert peer_of
+    assert all(peer_of[peer] == key for key, peer in peer_of.items())  # both sides of each pair have applied

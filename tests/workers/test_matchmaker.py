@@ -153,7 +153,7 @@ def test_ready_workers_pair_up_and_both_sides_agree(stores) -> None:
         for number in range(launches):
             launch = Launched(maker, number, candidates=tuple(r for r in range(workers) if r != rank))
             while not launch.begun.wait(0.05):
-                if left.is_set():  # the others are done: nobody is left to meet
+                if left.is_set():  # the other workers have finished, so no peer is left
                     return
             seen[rank].append((number, launch.match))
             time.sleep(draw.random() * 0.01)
@@ -165,12 +165,12 @@ def test_ready_workers_pair_up_and_both_sides_agree(stores) -> None:
             thread.start()
         for thread in threads:
             thread.join(60)
-    met = {(rank, number): match for rank, of in enumerate(seen) for number, match in of}
-    assert len(met) >= launches
+    matches = {(rank, number): match for rank, of in enumerate(seen) for number, match in of}
+    assert len(matches) >= launches
     tags: dict[tuple[int, int], list[int]] = {}
-    for (rank, number), match in met.items():
+    for (rank, number), match in matches.items():
         ((peer, theirs),) = match.peers
-        other = met.get((peer, theirs))
+        other = matches.get((peer, theirs))
         assert other is None or other == Match(((rank, number),), match.tag)
         if other is None:
             assert left.is_set()
@@ -212,7 +212,7 @@ def test_a_worker_without_heartbeats_is_dead_after_the_timeout(stores) -> None:
         maker.stop()
 
 
-def test_paused_workers_start_only_what_their_peers_wait_for(stores) -> None:
+def test_paused_workers_start_only_exchanges_that_their_peers_wait_for(stores) -> None:
     with Team(stores(2)) as team:
         for maker in team.makers:
             maker.pause()
@@ -227,9 +227,8 @@ def test_paused_workers_start_only_what_their_peers_wait_for(stores) -> None:
         known = [Launched(maker, 1, members=(0, 1)) for maker in team.makers]
         for maker in team.makers:
             maker.pause()
-            maker.locked(
-                maker.live_ranks.heartbeat_counts
-            )  # an answer of the store, as all have when they meet: what was told before is there
+            # A round trip to the store, as in a barrier, ensures that earlier writes have arrived.
+            maker.locked(maker.live_ranks.heartbeat_counts)
         for maker in team.makers:
             maker.flush()
         assert all(launch.begun.is_set() for launch in known)
@@ -257,7 +256,7 @@ def test_a_barrier_returns_the_living_members(stores) -> None:
 
 @pytest.mark.parametrize("trains", [True, False])
 def test_a_barrier_waits_only_for_workers_that_make_progress(stores, trains: bool) -> None:
-    """For one that trains it waits three times the timeout and longer."""
+    """If the other worker trains, the barrier waits for it for more than three times the timeout."""
     with Team(stores(2), timeout=2.0) as team:
         waiting, other = team.makers
 

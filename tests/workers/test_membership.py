@@ -22,7 +22,7 @@ stores: list[Any] = []
 
 
 def join(rank: int, port: int, **arguments: Any) -> relaxc.Membership:
-    dist.destroy_process_group()  # that of the pool
+    dist.destroy_process_group()  # the pool's group
     if rank == 0:
         stores.append(dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False))
     return relaxc.membership(f"127.0.0.1:{port}", **arguments)
@@ -43,7 +43,7 @@ def change_often(rank: int, workers: int, port: int) -> list[tuple[int, ...]]:
     return counts
 
 
-def test_threads_and_files_stay_after_many_changes(pool: Pool) -> None:
+def test_many_changes_leak_no_threads_or_files(pool: Pool) -> None:
     for counts in pool.run(change_often, 2, free_port()):
         before, after = counts[5:15], counts[-10:]
         assert min(threads for threads, _ in after) <= max(threads for threads, _ in before)
@@ -70,7 +70,7 @@ def train_in_three_views(rank: int, workers: int, port: int, library: str) -> tu
 
 
 def test_each_view_has_new_nccl_groups(pool: Pool) -> None:
-    """As far as groups on the CPU can show it, which follow the rules of NCCL."""
+    """The test uses groups on the CPU that follow the rules of NCCL."""
     first, second = pool.run(train_in_three_views, 2, free_port(), str(ordered_groups.built()))
     assert first == second
     assert first[1] == 3
@@ -104,7 +104,7 @@ def disagree(rank: int, workers: int, port: int) -> None:
     relaxc.membership(f"127.0.0.1:{port}", min_workers=2)
 
 
-def test_all_workers_have_the_same_minimum(pool: Pool) -> None:
+def test_a_different_min_workers_is_refused(pool: Pool) -> None:
     with pytest.raises(WorkerError, match="RX0653: min_workers is 2 here and 1 in the run"):
         pool.run(disagree, 1, free_port())
 

@@ -72,7 +72,7 @@ def weights(rank: int, workers: int, spec: str, readers: bool) -> tuple[list[lis
         step(net, optimizer, rank, t)
         if t == 2:
             with torch.no_grad():
-                net(torch.zeros(1, 12))  # complete at once: nobody says what an evaluation reads
+                net(torch.zeros(1, 12))  # completes all weights, since an evaluation may read any
     relaxed.detach()
     return [p.detach().flatten().tolist() for p in net.parameters()], left
 
@@ -97,7 +97,7 @@ def without_backward(rank: int, workers: int) -> list[list[float]]:
         net(torch.zeros(1, 5))
     assert waiting(relaxed) == 1
     net.second(torch.zeros(1, 9))
-    assert waiting(relaxed) == 0, "a part by itself, behind an exception, waits for all"
+    assert waiting(relaxed) == 0, "after an exception, calling a submodule must complete all weights"
     step(net, optimizer, rank, 4)
     relaxed.complete()
     assert waiting(relaxed) == 0

@@ -54,7 +54,7 @@ class Watch:
 
 def operations(timeout: float = 60, watch: Watch | None = None) -> Any:
     groups = make_groups(None, timeout)
-    torch.distributed.barrier()  # before one leaves a group that another still connects to
+    torch.distributed.barrier()  # no worker may leave the group while another still connects
     runtime = load_runtime()
     made = runtime.ProgramEngine(
         runtime.Channel(groups.gradients), groups.rank, groups.workers, SEED, str(by_hand.library()), watch or Watch()
@@ -77,12 +77,13 @@ class Bucket:
                 runtime_piece(runtime, piece, buffers, lambda a, b=buffers: self.call(a, b))
                 for piece, buffers in zip(schedule.pieces, self.messages, strict=True)
             ]
-        lands = "spread" if transfer.exchange.kind == "mean" and not transfer.exchange.encoded else "gather"
+        decode_kernel = "spread" if transfer.exchange.kind == "mean" and not transfer.exchange.encoded else "gather"
         self.encodes = [
             self._made("contribute", c.ranges, [], self.messages[c.piece][c.buffers[0]]) for c in schedule.encodes
         ]
         self.decodes = [
-            self._made(lands, c.ranges, [self.messages[c.piece][b] for b in c.buffers], None) for c in schedule.decodes
+            self._made(decode_kernel, c.ranges, [self.messages[c.piece][b] for b in c.buffers], None)
+            for c in schedule.decodes
         ]
 
     def call(self, action: Action, buffers: Sequence[torch.Tensor]) -> Any:
@@ -173,7 +174,7 @@ def mixed(rank: int, workers: int) -> list[torch.Tensor]:
         made.start(job, round_, weights=weights)
         made.wait(job)
         results.append(slot.clone())
-    made.drain()  # what has applied here may not have left for others
+    made.drain()  # this worker may have its result while its sends are still in flight
     made.stop()
     return results
 

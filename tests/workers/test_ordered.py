@@ -49,11 +49,11 @@ def ordered(rank: int, workers: int, spec: str, library: str) -> tuple[list[byte
 
 @pytest.mark.parametrize("name", [*SPECS, *MORE])
 def test_ordered_messages_give_the_same_bytes_as_tagged_ones(name: str, pool: Pool, library: str) -> None:
-    """In pieces and over several rounds. Codecs with a decode check and asynchronous exchanges stay on Gloo."""
+    """Exchanges have several pieces and rounds. Codecs with a decode check and asynchronous exchanges stay on Gloo."""
     spec, workers = (
         (SPECS | MORE)[name],
         2 if name == "dense" else short_or_full(3, 4),
-    )  # a sum of more than two is of any order
+    )  # an all-reduce over more than two workers sums in no fixed order
     tagged = pool.run(train, workers, spec, "cpu", SHAPES)
     for rank, (wanted, (found, groups)) in enumerate(
         zip(tagged, pool.run(ordered, workers, spec, library), strict=True)
@@ -64,7 +64,7 @@ def test_ordered_messages_give_the_same_bytes_as_tagged_ones(name: str, pool: Po
 
 @pytest.mark.parametrize("name", ["bytegrad", "choco", "dense", "low rank"])
 def test_one_worker_has_a_group(name: str, pool: Pool, library: str) -> None:
-    """So a single card can test what several do."""
+    """This lets a single GPU test the code that several GPUs use."""
     spec = (SPECS | MORE)[name]
     ((found, groups),) = pool.run(ordered, 1, spec, library)
     assert [found] == pool.run(train, 1, spec, "cpu", SHAPES)
@@ -94,7 +94,7 @@ def test_groups_keep_their_order_where_gradients_are_ready_at_other_times(pool: 
 
 
 def lost(rank: int, workers: int, spec: str, library: str, blocks: bool) -> str:
-    """Rank 1 stops after two iterations. The others do not block in a wait, as on a device, or do."""
+    """Rank 1 stops after two iterations. Without `blocks`, the waits of the others return at once, as on a device."""
     with ordered_groups.fake_nccl(Path(library), blocks=blocks):
         model = loops.mlp()
         optimizer = loops.sgd(model)
@@ -154,14 +154,14 @@ def limits(rank: int, workers: int, library: str) -> list[float]:
     return seen
 
 
-def test_our_deadline_comes_before_the_watchdogs(pool: Pool, library: str) -> None:
-    """In every group, since the watchdog of NCCL ends the process without naming the exchange."""
+def test_the_plan_times_out_before_the_nccl_watchdog(pool: Pool, library: str) -> None:
+    """This must hold in every group, since the watchdog of NCCL ends the process without naming the exchange."""
     for seen in pool.run(limits, 2, library):
         assert len(seen) == 2 and min(seen) >= 2
 
 
-def test_nccl_is_given_that_limit_and_a_stream_of_high_priority(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As far as this can be tested with a torch without NCCL."""
+def test_nccl_is_given_the_timeout_and_a_stream_of_high_priority(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ProcessGroupNCCL is replaced by a stub, so that the test runs without NCCL."""
     monkeypatch.setattr(dist, "ProcessGroupNCCL", PretendedNccl, raising=False)
     monkeypatch.setattr(dist, "ProcessGroup", PretendedGroup)
     group = groups_in_order._make_nccl_group(dist.HashStore(), 0, 1, timedelta(seconds=12))

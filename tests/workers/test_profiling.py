@@ -46,7 +46,7 @@ def profiled(rank: int, workers: int, spec: str, path: str) -> None:
     assert [x for x in dict.fromkeys(labels) if x in ("forward", "backward", "step")] == ["forward", "backward", "step"]
     buckets = {s.bucket for s in timeline.spans if s.lane == "link"}
     if schedule.buckets:
-        assert buckets == {*range(len(schedule.buckets) + 1)}  # the census too
+        assert buckets == {*range(len(schedule.buckets) + 1)}  # one more for the flags of used parameters
     else:
         assert buckets == {first_program_bucket(schedule)}
     assert busy(timeline.spans, "link") > 0

@@ -52,7 +52,7 @@ def adapt_then_combine(rank: int, workers: int) -> None:
         for m in team:
             for p, mean in zip(m.parameters(), means, strict=True):
                 p.data.copy_(mean)
-        model.state_dict()  # weights are complete for whoever asks
+        model.state_dict()  # state_dict() completes the weights
         loops.close(loops.weights(model), means, 1e-5)
     relaxed.detach()
 
@@ -153,7 +153,7 @@ def test_a_forward_in_parts(pool: Pool) -> None:
     pool.run(in_parts, 2)
 
 
-def test_a_forward_around_the_model_reads_complete_weights(pool: Pool) -> None:
+def test_a_forward_that_bypasses_the_model_reads_complete_weights(pool: Pool) -> None:
     pool.run(around, 2)
 
 
@@ -216,7 +216,7 @@ def owning(rank: int, workers: int) -> None:
         optimizer.step()
         rates = [g["lr"] for g in optimizer.param_groups]
         clock.step()
-        assert all(p.grad is not None for p in model.parameters()), "gradients are given back after the step"
+        assert all(p.grad is not None for p in model.parameters()), "gradients must be restored after the step"
         wanted = [w - rates[n > 1] * g for n, (w, g) in enumerate(zip(before, grads, strict=True))]
         relaxed.complete()
         loops.close(loops.weights(model), wanted, 1e-6)
@@ -332,7 +332,7 @@ def skipped_without_step(rank: int, workers: int, spec: str) -> None:
     relaxed = loops.plan(spec).attach(model, optimizer, scaler=scaler, timeout=20)
     for t in range(4):
         loss = scaler.scale(loops.loss(model, loops.batch(rank, t))) * (float("inf") if rank == 1 and t == 2 else 1.0)
-        optimizer.zero_grad()  # behind the forward, so that the gradients of the skipped step are still there then
+        optimizer.zero_grad()  # after the forward, which must still see the gradients of the skipped step
         loss.backward()
         scaler.step(optimizer)
         scaler.update()
@@ -346,7 +346,7 @@ OWN_UPDATES = ["grad = mean(grad, compress = 8bit)  weight -= lr * grad", "weigh
 
 
 @pytest.mark.parametrize("body", OWN_UPDATES)
-def test_a_skipped_step_of_a_body_without_one(pool: Pool, body: str) -> None:
+def test_a_skipped_step_of_a_body_that_makes_the_update(pool: Pool, body: str) -> None:
     pool.run(skipped_without_step, 2, f"algorithm own1 {{ {body} }}\nrelax with own1")
 
 
@@ -640,7 +640,7 @@ def frozen(rank: int, workers: int) -> None:
         optimizer.step()
         relaxed.complete()
         if t == 3:
-            assert torch.equal(before, model[0].weight), "all are equal, and nobody steps"
+            assert torch.equal(before, model[0].weight), "a frozen weight that is equal on all workers must not change"
     assert not torch.equal(before, model[0].weight)
     relaxed.detach()
 
@@ -657,7 +657,7 @@ def alone_at_last(rank: int, workers: int) -> str:
     for t in range(2):
         loops.step(model, optimizer, rank, t)
     if rank == 1:
-        torch.distributed.barrier()  # it lives on until worker 0 has been told
+        torch.distributed.barrier()  # stay alive until worker 0 has raised its error
         return ""
     try:
         for t in range(2, 5):

@@ -70,7 +70,7 @@ def refusal(rank: int, workers: int, case: str) -> None:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_refused_with_what_to_do(pool: Pool, case: str) -> None:
+def test_a_refusal_names_a_remedy(pool: Pool, case: str) -> None:
     pool.run(refusal, 2, case)
 
 

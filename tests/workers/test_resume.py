@@ -42,7 +42,7 @@ def resumed(rank: int, workers: int, spec: str) -> None:
 
     other, again = kit(seed=5)
     taken_up = loops.plan(spec).attach(other, again)
-    loops.step(other, again, rank, 99)  # what it did before must leave no trace
+    loops.step(other, again, rank, 99)  # loading must discard the state of this step
     other.load_state_dict(saved["model"])
     again.load_state_dict(saved["optimizer"])
     taken_up.load_state_dict(saved["relaxed"])
@@ -57,7 +57,7 @@ def resumed(rank: int, workers: int, spec: str) -> None:
 @pytest.mark.parametrize(
     ("spec", "workers"), pairs([loops.EVERYTHING, loops.LATE, loops.CODED, CODED_RING, loops.EXACT], (3, 1))
 )
-def test_the_same_bits_as_not_stopping(pool: Pool, spec: str, workers: int) -> None:
+def test_resuming_gives_the_same_bits(pool: Pool, spec: str, workers: int) -> None:
     pool.run(resumed, workers, spec)
 
 
@@ -108,7 +108,7 @@ def with_a_scale(rank: int, workers: int) -> None:
             inputs, _ = loops.batch(rank, t)
             (model(inputs.half()).float().sum() * 2e-8 * 2.0**12).backward()
             seen += loops.gradients(model)
-        assert (seen[-2] / 2.0**12 * 2.0**12 != seen[-2]).any(), "nothing would be lost without the scale"
+        assert (seen[-2] / 2.0**12 * 2.0**12 != seen[-2]).any(), "unscaling must lose bits, or this tests nothing"
         relaxed.detach()
         runs.append(seen)
     loops.same(*runs)

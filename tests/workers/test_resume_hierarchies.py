@@ -21,7 +21,7 @@ algorithm a { step  weight = mean(weight, compress = 2bit, feedback = both, rout
 relax with a
 """
 SPECS = {"gradients": (GRADIENTS, "residual/{}/rank"), "program": (PROGRAM, "loss/0/{}/rank")}
-"""With the key of a worker's losses."""
+"""Each spec with the key of a worker's residual in its state."""
 State = dict[str, Any]
 
 

@@ -110,7 +110,7 @@ def resumed(rank: int, workers: int, spec: str, stop: int) -> None:
         if plan_first:
             taken_up.load_state_dict(saved["relaxed"])
         other.load_state_dict(saved["model"])
-        again.load_state_dict(copy.deepcopy(saved["optimizer"]))  # it would train in the saved tensors
+        again.load_state_dict(copy.deepcopy(saved["optimizer"]))  # or training would change the saved tensors
         if not plan_first:
             taken_up.load_state_dict(saved["relaxed"])
         for t in range(stop, 9):
@@ -126,7 +126,7 @@ def resumed(rank: int, workers: int, spec: str, stop: int) -> None:
 
 
 @pytest.mark.parametrize(("name", "stop"), pairs(SPECS, (4, 5, 0)))
-def test_the_same_bits_as_not_stopping(pool: Pool, name: str, stop: int) -> None:
+def test_resuming_gives_the_same_bits(pool: Pool, name: str, stop: int) -> None:
     pool.run(resumed, 3 if name.startswith("relay") else 2, SPECS[name], stop)
 
 

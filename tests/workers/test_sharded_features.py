@@ -1,4 +1,4 @@
-"""Everything else that an attached plan offers, on sharded models."""
+"""Further features of an attached plan, such as join() and hierarchies, on sharded models."""
 
 from __future__ import annotations
 

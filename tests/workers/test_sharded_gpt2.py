@@ -15,7 +15,7 @@ pytest.importorskip("transformers", reason="no package `transformers`")
 
 
 def train(mesh: DeviceMesh, spec: str | None, backend: str) -> list[torch.Tensor]:
-    """With the plan of `spec`, or with PyTorch's HSDP."""
+    """Train with the plan of `spec`, or with PyTorch's HSDP."""
     from transformers import GPT2Config, GPT2LMHeadModel
 
     torch.manual_seed(0)

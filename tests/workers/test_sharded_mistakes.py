@@ -99,6 +99,6 @@ def refusal(_rank: int, _workers: int, case: str) -> str:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_refused_with_what_to_do(pool: Pool, case: str) -> None:
+def test_a_refusal_names_a_remedy(pool: Pool, case: str) -> None:
     for sentence in pool.run(refusal, 4, case):
         assert CASES[case][2] in sentence

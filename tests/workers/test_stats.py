@@ -84,7 +84,7 @@ def left_alone(rank: int, workers: int) -> None:
     import relaxc
 
     spec = "relax gradients { compress = minmax(4, rounding = stochastic), feedback = both }"
-    relaxc.compile(spec)  # a first build says that it builds
+    relaxc.compile(spec)  # the first build prints a message
     random.seed(1)
     np.random.seed(2)  # noqa: NPY002 - the user's generator is the global one
     torch.manual_seed(3)

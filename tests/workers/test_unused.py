@@ -81,7 +81,7 @@ def test_unused_everywhere_stays_as_it_was(pool: Pool, spec: str, workers: int) 
 
 
 def losses_wait(rank: int, workers: int, spec: str) -> None:
-    """While no worker uses `left`, the residuals of its encoders keep their bits, and those of owners nearly."""
+    """While no worker uses `left`, the workers' residuals keep their bits, and the owners' residuals barely change."""
     model = Branches()
     relaxed = loops.attach(spec, model)
     for t in range(3):
@@ -102,7 +102,7 @@ def losses_wait(rank: int, workers: int, spec: str) -> None:
 
 
 @pytest.mark.parametrize("spec", [loops.CODED, SPECS[2], SPECS[4]])
-def test_residuals_of_the_unused_are_kept(pool: Pool, spec: str) -> None:
+def test_residuals_of_unused_parameters_are_preserved(pool: Pool, spec: str) -> None:
     pool.run(losses_wait, 2, spec)
 
 

@@ -1,4 +1,4 @@
-"""What a membership costs, and what changes of the members leave behind. The members stay the same here."""
+"""The overhead of a membership, and the effects of view changes. All views have the same members here."""
 
 from __future__ import annotations
 

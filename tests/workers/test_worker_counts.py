@@ -67,7 +67,7 @@ def test_the_mean_of_residuals_and_delayed_gradients_is_kept(pool: Pool, spec: s
             == sum(s.size for s in shares if s is not None)
             == theirs[0].size
         )
-        # the owners' vector is one, whoever holds which part of it
+        # The owners' residuals have the same values, however they are divided among the workers.
         np.testing.assert_allclose(
             np.sort(np.concatenate([s for s in dealt if s is not None])),
             np.sort(np.concatenate([s for s in shares if s is not None])),

@@ -14,7 +14,7 @@ from relaxc.runtime.exchange import transfers
 
 ZERO_COPY = "algorithm pair() { step weight += mix(weight, ring) - weight }\nrelax with pair\n"
 COPIED = (
-    "relax with dpsgd",  # leaves at the beginning: the optimiser steps meanwhile
+    "relax with dpsgd",  # the exchange starts before the step, which changes the weights
     "algorithm pair() { step weight += mix(2 * weight, ring) - weight }\nrelax with pair\n",
     "algorithm pair() { step weight += mix(weight, ring, compress = 8bit) - weight }\nrelax with pair\n",
     "algorithm pair() { step weight += delay(mix(weight, ring) - weight, 1) }\nrelax with pair\n",
@@ -56,7 +56,7 @@ def average(rank: int, workers: int) -> int:
         with torch.no_grad():
             for name, weight in model.items():
                 if t == 2:
-                    weight.data = start(rank, name, t)  # memory of its own
+                    weight.data = start(rank, name, t)  # moves the weight to new memory
                 else:
                     weight.copy_(start(rank, name, t))
         sum(weight.sum() for weight in model.values()).backward()

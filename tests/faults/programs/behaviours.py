@@ -168,7 +168,7 @@ def arrange(job, log, model, relaxed):
 
     def act(_grad=None):
         while job.get("inside") and relaxed.stats()["bytes_sent"] == before:
-            time.sleep(0.001)  # until something of this iteration has left: before that it could be taken back
+            time.sleep(0.001)  # wait until an exchange has sent data, so that the iteration cannot be undone
         log("act")
         ACTS[job["act"]](job)
 
@@ -183,7 +183,7 @@ def die(_job):
 
 
 def die_with_child(job):
-    """A child process keeps the connections of the killed one open."""
+    """Kill this worker, and leave a child process that keeps its connections open."""
     if os.fork() == 0:
         time.sleep(30)
         os._exit(0)
@@ -192,7 +192,7 @@ def die_with_child(job):
 
 def stop(_job):
     os.kill(os.getpid(), signal.SIGSTOP)
-    time.sleep(0.5)  # another thread may be the one that takes the signal: until it does, this one would run on
+    time.sleep(0.5)  # another thread may receive the signal, and this one must not continue meanwhile
 
 
 def fault(_job):

@@ -64,7 +64,7 @@ def refused(call: Any) -> RelaxError:
     return caught.value
 
 
-# --- which kernels
+# --- choice of kernels
 
 
 @pytest.mark.parametrize(
@@ -171,10 +171,10 @@ def test_a_driver_older_than_the_cubin(monkeypatch: pytest.MonkeyPatch, runtime:
     assert error.help == "update the driver, or install the NVRTC that matches it: pip install nvidia-cuda-nvrtc-cu12"
     monkeypatch.setattr(nvrtc, "_candidates", lambda: iter(()))
     without = refused(lambda: devices._load(runtime, found, CUDA0, [], plan.folder, plan.manifest))
-    assert (without.code, without.message) == (error.code, error.message), "what the driver says, not that NVRTC lacks"
+    assert (without.code, without.message) == (error.code, error.message), "the driver's error must be reported"
 
 
-def test_no_room_for_the_kernels(monkeypatch: pytest.MonkeyPatch, runtime: Any, driver: str) -> None:
+def test_no_memory_for_the_kernels(monkeypatch: pytest.MonkeyPatch, runtime: Any, driver: str) -> None:
     plan = compiled(Targets(False, ("sm_80",)))
     assert plan.folder is not None
     with_driver(monkeypatch, driver, REFUSES="cuModuleLoadData", ERROR=2, CAPABILITY=80)
@@ -231,7 +231,7 @@ def test_the_runtime_and_the_protocol_have_the_same_message_layout(runtime: Any)
     assert len(seen) > 5
 
 
-# --- room
+# --- memory
 
 
 def test_the_message_about_memory() -> None:
@@ -322,7 +322,7 @@ def test_memory_is_measured_without_allocating_it() -> None:
     (bucket,) = program_buckets(plan.manifest, parameters, (0,), [0])
     nowhere = make_memory(body, bucket, parameters, 4, 0, memory_check.META)
     here = make_memory(body, bucket, parameters, 4, 0)
-    assert memory_check.state_bytes(nowhere) == memory_check.state_bytes(here) >= 2 * 40_000  # seen, around
+    assert memory_check.state_bytes(nowhere) == memory_check.state_bytes(here) >= 2 * 40_000  # `seen` and `around`
     assert all(flat.tensor.is_meta for flat in nowhere.states.values())
 
 

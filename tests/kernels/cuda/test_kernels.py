@@ -47,7 +47,7 @@ def test_both_targets_give_the_same_bytes(number: int, both: tuple[dict[str, Any
 
 
 QUICK = [n for n, kernel in enumerate(OF_ROUTES) if all_cases() or kernel.block != 1]
-"""Blocks of one element take as long as all others together."""
+"""`make test` leaves out blocks of one element, which take as long as all others together."""
 STARTS = (LaunchConfig(2, FORWARD, 0), LaunchConfig(3, BACKWARD, 1), LaunchConfig(5, SHUFFLED, 3, 11))
 
 

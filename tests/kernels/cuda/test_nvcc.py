@@ -38,7 +38,7 @@ def _ptx(where: Path) -> str:
 
 
 def test_no_kernel_spills_or_has_local_memory(compiled: tuple[str, str]) -> None:
-    """Except kernels whose sparse values have a codec of their own: its arguments are in memory, once for a block."""
+    """Only kernels that encode sparse values with a second codec have a stack frame, for that codec's arguments."""
     said, _ = compiled
     assert set(re.findall(r"Compiling entry function '(\w+)'", said)) == {kernel.symbol for kernel in SAMPLE}
     functions = re.findall(r"properties for (\w+)\n\s*(\d+) bytes stack frame, (\d+) bytes spill stores", said)

@@ -125,7 +125,7 @@ def test_nvcc_compiles_the_same_source(sources: dict[str, str], tmp_path: Path) 
     assert not [u for u in cuda_kernels.resources_in(done.stderr) if u.spills or u.local]
 
 
-# --- the cache, and what goes wrong
+# --- the cache and errors
 
 PLAIN = 'extern "C" __global__ void f(float* a) { a[threadIdx.x] += 1; }\n'
 

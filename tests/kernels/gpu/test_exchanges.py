@@ -110,7 +110,8 @@ def over_nccl(rank: int, workers: int, spec: str, store: str) -> list[bytes]:
 
 @pytest.mark.parametrize("name", ["bytegrad", "choco", "dense"])
 def test_over_nccl(name: str, pool: Pool, tmp_path: os.PathLike[str]) -> None:
-    """With as many ranks as there are GPUs, also only one. The order of a sum of more than two floats is not fixed."""
+    """The test uses one rank for each GPU, even if there is only one. Sums of more than two floats have no fixed
+    order."""
     workers = min(torch.cuda.device_count(), 2 if name == "dense" else 4)
     wanted = pool.run(train, workers, SPECS[name], "cpu", SHAPES, timeout=200)
     assert pool.run(over_nccl, workers, SPECS[name], f"{tmp_path}/store", timeout=200) == wanted
@@ -167,7 +168,7 @@ def test_memory_is_checked_before_the_model_is_changed() -> None:
 
 
 def train_in_two_views(_rank: int, _workers: int, port: int) -> int:
-    dist.destroy_process_group()  # that of the pool
+    dist.destroy_process_group()  # the pool's group
     store = dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
     membership = relaxc.membership(f"127.0.0.1:{store.port}", backend="cpu:gloo,cuda:nccl")
     model = torch.nn.Linear(20, 1, device="cuda")

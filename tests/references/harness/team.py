@@ -1,8 +1,8 @@
 """The problem that specs and their references both train, the simulated workers, and what a reference is given.
 
 Nothing here or in the references comes from relaxc: they are plain torch in float64, written from the papers' update
-rules. What a run draws or is configured with (mixing matrices, random bits, schedules that are shared by seed, who sums
-what) is injected by the test as `Given`.
+rules. The test passes the random numbers and configuration of a run as `Given`: mixing matrices, random bits, seeded
+schedules, and the elements that each worker sums.
 
 A reference is a module named after its spec, with
 
@@ -84,11 +84,16 @@ Team = list[Worker]
 
 @dataclass(frozen=True)
 class Given:
-    """For one parameter. `matrix(round)` are the mixing weights; `uniforms(iteration, rank)` numbers in [0, 1), one for
-    each element, of a worker's encoder, with rank None of the encoder of the sum; `chosen(iteration, block)` the
-    elements that all workers draw, one of each block; `drawn(count, mean)` whether a random period ends when it is
-    asked for the count-th time; `head_start(period)` how far a staggered period is at the start; `shares` the ranges of
-    elements that the workers sum; `normal(count)` what a factor of low rank begins as."""
+    """The inputs that a reference gets from relaxc for one parameter.
+
+    - `matrix(round)`: the mixing matrix.
+    - `uniforms(iteration, rank)`: an encoder's number in [0, 1) for each element. Rank None is the encoder of the sum.
+    - `chosen(iteration, block)`: the elements that all workers draw, one of each block.
+    - `drawn(count, mean)`: whether a random period ends at its count-th evaluation.
+    - `head_start(period)`: the initial offset of a staggered period.
+    - `shares`: the ranges of elements that the workers sum.
+    - `normal(count)`: the initial values of a low-rank factor.
+    """
 
     matrix: Callable[[int], Tensor]
     uniforms: Callable[[int, int | None], Tensor]
@@ -120,7 +125,7 @@ def simulate(
     return made
 
 
-# --- what most rules do with all workers' values
+# --- common operations on the values of all workers
 
 
 def average(values: list[Tensor]) -> Tensor:

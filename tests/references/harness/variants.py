@@ -56,7 +56,7 @@ SELECTING = {
     ),
 }
 
-# --- links that go one way, and unevenly
+# --- directed graphs with unequal degrees
 
 UNEVEN = {
     2: "0 1\n1 0",
@@ -87,7 +87,7 @@ GRAPHS = {
     "osgp late": Variant("relax with osgp { late = 3, topology = exponential }", "osgp", {"late": 3}, (2, 5)),
 }
 
-# --- machines, as torchrun tells of them
+# --- nodes with the local size of torchrun
 
 MACHINES = {
     f"{inner} on each": Variant("hierarchical", "hierarchical", {"inner": inner}, workers, inner=inner)

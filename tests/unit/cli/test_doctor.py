@@ -23,8 +23,8 @@ def test_this_machine(own_cache: Path) -> None:
     assert found["runtime"].state is State.WARN
 
 
-def test_what_is_missing_comes_with_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No compiler, no torch, no home, a cache that cannot be written, all at once."""
+def test_every_problem_comes_with_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The compiler, torch and the home directory are missing, and the cache is not writable."""
     (tmp_path / "torch.py").write_text("raise ModuleNotFoundError(name='torch')")
     (tmp_path / "cache").write_text("")
     for name in ("HOME", "CXX", "XDG_CACHE_HOME"):

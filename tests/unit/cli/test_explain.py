@@ -1,5 +1,4 @@
-"""What `relaxc explain` says of each kind of program: who agrees, what it costs, when what is sent, topologies
-drawn."""
+"""The output of `relaxc explain`: replication, costs, the timing of exchanges, and drawings of topologies."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ def test_each_shipped_spec(name: str) -> None:
     assert shown.startswith("statement 1: relax ") and "times encoded\n" in shown and "nan" not in shown
 
 
-def test_what_is_said_of_replicas() -> None:
+def test_replication_is_explained() -> None:
     assert "replicas: identical on all workers" in explained("relax gradients")
     local = explained("relax weights")
     assert "replicas: differ between workers\n" in local and "relaxed.consensus()" in local
@@ -38,15 +37,15 @@ def test_what_is_said_of_replicas() -> None:
     assert "by phase: one identical, two different" in explained(phased + "\nrelax with a")
 
 
-def test_what_is_said_of_lateness() -> None:
+def test_staleness_is_explained() -> None:
     assert "staleness: 2, gradients are applied 2 iterations late; the first 2 iterations have none" in explained(
         "relax gradients { delay = 2 }"
     )
     assert "staleness: 3, results are applied 3 iterations after" in explained("relax weights { every = 4, delay = 3 }")
 
 
-def test_how_far_apart_neighbours_may_be() -> None:
-    """127 units at 8 bits, 7 at 4; a bound on what moves them, by the gap; a codec that finds its unit has none."""
+def test_the_range_of_a_modulo_codec_is_explained() -> None:
+    """The range is 127 units at 8 bits and 7 units at 4 bits. With `unit = auto` there is no note."""
     text = "relax weights {{ compress = modulo({}), topology = {} }}"
     told = explained(text.format("8bit, unit = 0.01", "complete"), drawn=(4,))
     assert (
@@ -87,20 +86,21 @@ def test_a_topology_is_drawn_when_asked() -> None:
         ("complete", 5, "    exact mean after 1 round"),
     ],
 )
-def test_what_a_period_of_rounds_comes_to(topology: str, workers: int, line: str) -> None:
-    """Of 6 workers, |(1 + w)(1 + w^2)(1 + w^4)| / 8 is sqrt(3) / 8 for the sixth root of 1."""
+def test_the_disagreement_after_a_period_is_explained(topology: str, workers: int, line: str) -> None:
+    """With 6 workers, w is the sixth root of unity and |(1 + w)(1 + w^2)(1 + w^4)| / 8 is sqrt(3) / 8."""
     assert line in explained(f"relax weights {{ topology = {topology} }}", drawn=(workers,)).splitlines()
 
 
-def test_the_stability_of_a_late_mix() -> None:
+def test_the_stability_of_a_delayed_mix() -> None:
     """A ring of four has the eigenvalues 1, 1/3, 1/3, -1/3; one round late is stable below 2 sin(pi / 6) = 1."""
     every = "algorithm a(n = 1) { step every n { weight += delay(mix(weight, ring) - weight, 1) } }\nrelax with a"
     assert "1 - lambda_min(W) 1.333; a mix that is 1 round late is stable below 1.000" in explained(every, drawn=(4,))
     assert "lambda_min" not in explained(f"{every} {{ n = 2 }}", drawn=(4,))
 
 
-def test_the_bound_of_corrections() -> None:
-    """D2's is -1/3; a lazy ring of four comes down to 1/3, a star to 0. A plain mix has none."""
+def test_the_eigenvalue_bound_of_d2_is_explained() -> None:
+    """D2 needs eigenvalues above -1/3. The smallest is 1/3 for a lazy ring of four and 0 for a star. A plain mix has no
+    bound."""
     d2 = (
         "algorithm d2(topology = lazy(ring)) { state fix = 0 let before = weight step let update = weight - before "
         "weight = mix(weight + fix, topology) fix = weight - before - update }\nrelax with d2"
@@ -111,13 +111,13 @@ def test_the_bound_of_corrections() -> None:
     assert "die out" not in explained("relax with dpsgd", drawn=(4,))
 
 
-def test_states_and_moments_are_named() -> None:
+def test_states_and_the_timing_of_exchanges_are_listed() -> None:
     shown = explained("relax with choco")
     assert "states: seen (a tensor), around (a tensor)" in shown
     assert "the mix over ring" in shown and " starts: " in shown and " completes: " in shown
 
 
-def test_numpy_only_where_a_worker_count_is_asked_about() -> None:
+def test_explain_without_drawings_imports_neither_numpy_nor_torch() -> None:
     program = (
         "import sys\nfrom relaxc import pipeline\nfrom relaxc.cli.explain import explain\n"
         "from relaxc.compiler.syntax.source import Source\n"
@@ -129,8 +129,8 @@ def test_numpy_only_where_a_worker_count_is_asked_about() -> None:
     assert done.stdout == "set()\n"
 
 
-def test_what_is_said_of_machines() -> None:
-    """A share of the code across and back; 4 MB of numbers less one's own share, and codes, within."""
+def test_traffic_of_a_hierarchical_route() -> None:
+    """Messages between nodes are encoded. Within a node a worker sends 2 MB uncompressed, and encoded results."""
     shown = explained("relax gradients { route = hierarchy(inner = 2), compress = 8bit }", workers=(3, 4))
     assert "a node has 2 workers" in shown
     assert "4   on nodes of 2 workers an exchange sends 0.51 MB between nodes and 2.51 MB within a node" in shown
@@ -141,8 +141,8 @@ def test_what_is_said_of_machines() -> None:
     )
 
 
-def test_what_a_mix_of_machines_sends_across() -> None:
-    """Of two machines of two each sends 4 MB to its own other worker and to both of the other machine."""
+def test_traffic_of_a_hierarchical_mix() -> None:
+    """On two nodes with two workers each, a worker sends 4 MB to its local peer and to both remote workers."""
     for text in ("hierarchy(ring, inner = 2)", "hierarchy(ring)"):
         shown = explained(f"relax weights {{ topology = {text} }}", drawn=(4,))
         assert "4   on nodes of 2 workers an exchange sends 8.00 MB between nodes and 4.00 MB within a node" in shown

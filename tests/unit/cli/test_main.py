@@ -1,4 +1,4 @@
-"""The command line: what is printed where, exit statuses, and what is not imported."""
+"""The command line: stdout and stderr, exit statuses, and imports."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_json_is_all_that_is_printed(good: Path, bad: Path, capsys: pytest.Captu
 TYPED = "algorithm a() {{ step every {period} {{ weight = mean(weight) }} }}\nrelax with a\n"
 
 
-def test_check_is_the_whole_front_end(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_runs_the_whole_front_end(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "t.relax"
     path.write_text(TYPED.format(period="rank"))
     assert main.status(["check", str(path)]) == 1
@@ -108,7 +108,9 @@ def test_color(bad: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("command", ["check", "format"])
-def test_what_cant_be_read_is_one_sentence(command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unreadable_file_gives_a_one_line_error(
+    command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     for name in (str(tmp_path / "absent"), str(tmp_path), "a\0b"):
         assert main.status([command, name]) == 2
         out, err = capsys.readouterr()
@@ -118,7 +120,7 @@ def test_what_cant_be_read_is_one_sentence(command: str, tmp_path: Path, capsys:
 def test_specs_of_the_library_go_by_their_names(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A file of that name counts first. `format` writes, so it takes files only."""
+    """A file of the same name has priority. `format` writes, so it accepts only files."""
     monkeypatch.chdir(tmp_path)
     assert main.status(["check", "bytegrad"]) == 0
     assert capsys.readouterr().out.endswith("specs/bytegrad.relax: ok\n")
@@ -181,7 +183,7 @@ def test_a_bug_is_status_70_with_a_dump(
     dump.unlink()
 
 
-def test_what_is_missing_is_status_1(
+def test_a_build_error_is_status_1(
     good: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def absent(*_: object) -> None:
@@ -214,7 +216,7 @@ def test_a_closed_pipe_is_no_traceback() -> None:
 @pytest.mark.parametrize("text", [GOOD, "relax with choco { topology = torus, gamma = 0.1 }\n"])
 @pytest.mark.parametrize("command", ["check", "format"])
 def test_imports(command: str, text: str, good: Path) -> None:
-    """What would make a save of a file slow is not imported."""
+    """Editors run these commands on every save, so they must not import slow packages."""
     good.write_text(text)
     program = (
         f"import sys; from relaxc.cli import main as cli; assert cli.status([{command!r}, {str(good)!r}]) == 0;"
@@ -242,7 +244,7 @@ def test_a_check_imports_little(good: Path) -> None:
     assert len([name for name in modules if name.startswith("relaxc")]) <= MAX_MODULES
 
 
-def test_a_cluster_says_how_many_workers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_cluster_sets_the_number_of_workers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "t.relax"
     path.write_text(
         "cluster { workers = 6, per_machine = 2, bandwidth = 10Gbps }\nrelax weights { topology = hypercube }\n"

@@ -1,4 +1,4 @@
-"""explain, report and tune on a model: what they print and write, and what they refuse."""
+"""`relaxc explain`, `report` and `tune` with a model: their output, files and errors."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_explain_of_a_spec_alone_predicts_nothing(folder: Path, capsys: pytest.C
     assert "predicted" not in capsys.readouterr().out
 
 
-def test_a_cluster_in_the_spec_is_network_enough(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_cluster_in_the_spec_replaces_the_network_option(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = "cluster { workers = 4, bandwidth = 10Gbps, latency = 50us }\nrelax gradients\n"
     (folder / "c.relax").write_text(text)
     assert status("explain", "c.relax", *ON) == 0
@@ -87,7 +87,7 @@ def test_a_cluster_in_the_spec_is_network_enough(folder: Path, capsys: pytest.Ca
         (["tune", "s.relax", *ON, *NETWORK, "--workers", "2", "--grid", "compress=7bit"], "no variant is possible"),
     ],
 )
-def test_what_is_missing_is_asked_for(
+def test_missing_options_are_named(
     folder: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], said: str
 ) -> None:
     assert status(*arguments) == 2
@@ -125,18 +125,18 @@ def test_what_is_missing_is_asked_for(
         ),
     ],
 )
-def test_what_is_wrong_is_refused_before_anything_is_printed_or_written(
+def test_invalid_input_is_refused_before_any_output(
     folder: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], code: int, said: str
 ) -> None:
     before = sorted(folder.iterdir())
     assert status(*arguments) == code
-    heard = capsys.readouterr()
-    assert said in " ".join(heard.err.split())
-    assert "predicted" not in heard.out
+    captured = capsys.readouterr()
+    assert said in " ".join(captured.err.split())
+    assert "predicted" not in captured.out
     assert [path for path in sorted(folder.iterdir()) if path.name != "__pycache__"] == before
 
 
-def test_neither_a_page_nor_a_trace_is_written_where_one_cant_be(
+def test_neither_page_nor_trace_is_written_if_one_is_not_writable(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plan(folder)
@@ -218,7 +218,7 @@ def test_compile_names_statements_without_parameters(folder: Path, capsys: pytes
 
 
 @pytest.mark.parametrize("changes", [{"hash": "other"}, {"workers": 3}])
-def test_what_was_measured_with_something_else_is_refused(
+def test_a_measurement_of_another_configuration_is_refused(
     folder: Path, capsys: pytest.CaptureFixture[str], changes: dict[str, object]
 ) -> None:
     measured(folder, **changes)
@@ -244,7 +244,7 @@ def test_tune_ranks_and_draws(folder: Path, capsys: pytest.CaptureFixture[str]) 
 
 
 def test_compile_says_which_route_it_chose_and_writes_it(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Few bytes, and messages that take long: so everyone tells everyone at once."""
+    """With small messages and a high latency, `gather` is the fastest route."""
     far = ["--network", "1Gbps, 5ms", "--workers", "4", "-o", "plan"]
     (folder / "s.relax").write_text("relax gradients\n")
     assert status("compile", "s.relax", *ON, *far) == 0
@@ -260,7 +260,7 @@ def test_compile_says_which_route_it_chose_and_writes_it(folder: Path, capsys: p
     assert "route" not in capsys.readouterr().out
 
 
-def test_compile_refuses_what_so_many_workers_cannot_do(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compile_refuses_an_unsupported_number_of_workers(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "s.relax").write_text("relax gradients { route = hierarchy(inner = 3) }\n")
     assert status("compile", "s.relax", *ON, *NETWORK, "--workers", "4", "-o", "plan") == 1
     err = capsys.readouterr().err
@@ -294,10 +294,10 @@ def test_tune_shows_the_mistakes_of_a_spec(folder: Path, capsys: pytest.CaptureF
 
 
 @pytest.mark.parametrize("command", [["explain"], ["tune", "--quick"], ["compile", "-o", "made"]])
-def test_what_so_many_workers_cannot_do_is_refused(
+def test_an_unsupported_number_of_workers_is_refused(
     folder: Path, capsys: pytest.CaptureFixture[str], command: list[str]
 ) -> None:
-    """Also where other statements leave something to be chosen."""
+    """This also holds if another statement leaves its route to the planner."""
     (folder / "s.relax").write_text('relax weights for "0.*" { topology = hypercube }\nrelax gradients\n')
     assert status(*command, "s.relax", *ON, *NETWORK, "--workers", "6") in (1, 2)
     told = capsys.readouterr()
@@ -320,8 +320,8 @@ def test_cores_are_at_least_one(folder: Path, capsys: pytest.CaptureFixture[str]
     assert "--cores takes one or more" in capsys.readouterr().err
 
 
-def test_what_was_set_stands_in_the_plans_text(folder: Path) -> None:
-    """So that the text alone means what was compiled."""
+def test_settings_are_written_into_the_spec_of_the_plan(folder: Path) -> None:
+    """Compiling that spec without `--set` then gives the same program."""
     (folder / "p.relax").write_text(
         "param n = 5  # steps\nparam rate = 0.5\nrelax updates { every = n, rate = rate }\n"
     )

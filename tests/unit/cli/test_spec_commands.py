@@ -49,7 +49,7 @@ def test_a_copy_passes_check_under_its_new_name(
     assert status(["new", "mine"]) == 2, "an existing file stays"
 
 
-def test_what_is_refused() -> None:
+def test_invalid_arguments_are_refused() -> None:
     with pytest.raises(RelaxError, match="no spec `chocco`") as error:
         copy_of("chocco", "mine")
     assert error.value.help == "did you mean `choco`?"

@@ -1,4 +1,4 @@
-"""Seconds to a loss, by hand."""
+"""The time that a run needs to reach a loss, compared with values computed by hand."""
 
 import pytest
 
@@ -10,19 +10,19 @@ from relaxc.demo.report import Outcome, record, seconds_to, shares
     ("loss", "seconds"),
     [(5.0, 0.0), (4.0, 0.0), (3.5, 1.0), (3.0, 2.0), (2.5, 6.5), (2.0, 8.0), (1.9, None)],
 )
-def test_the_first_crossing_on_straight_lines(loss: float, seconds: float | None) -> None:
+def test_the_first_crossing_is_interpolated_linearly(loss: float, seconds: float | None) -> None:
     curve = [(0.0, 4.0), (2.0, 3.0), (5.0, 3.5), (6.5, 2.5), (8.0, 2.0), (9.0, 2.6)]
     assert seconds_to(curve, loss) == seconds
 
 
-def test_shares_of_the_first_runs_seconds() -> None:
+def test_times_are_relative_to_the_first_run() -> None:
     slow = Outcome("ddp", curve=[(0.0, 4.0), (10.0, 2.0)])
     fast = Outcome("quickstart", curve=[(0.0, 4.0), (2.0, 3.0), (4.0, 1.0)])
     never = Outcome("fp16", curve=[(0.0, 4.0), (2.0, 3.0)])
     assert shares({"ddp": slow, "fp16": never, "quickstart": fast}) == {"ddp": 1.0, "fp16": None, "quickstart": 0.3}
 
 
-def test_events_survive_the_line_between_processes() -> None:
+def test_events_round_trip_through_text_lines() -> None:
     sent = [
         Preparing("x"),
         Began("a", 3),
@@ -39,5 +39,5 @@ def test_events_survive_the_line_between_processes() -> None:
 
 
 @pytest.mark.parametrize("line", ["", "a warning", "[1]", "{}", '{"event": "Nonsense"}', '{"event": "Began"}', "3"])
-def test_what_is_no_event_is_passed_over(line: str) -> None:
+def test_lines_that_are_not_events_are_ignored(line: str) -> None:
     assert from_line(line) is None

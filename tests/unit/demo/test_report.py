@@ -11,7 +11,7 @@ def drawn(series: list[Series], width: int, height: int) -> list[str]:
 
 
 def test_a_falling_line() -> None:
-    """Its rows are 0, 0.5, 1, 1.5 and 2: a half goes to the even row."""
+    """The exact rows are 0, 0.5, 1, 1.5 and 2. Halves are rounded to the even row."""
     assert drawn([Series("a", [(0, 2), (4, 0)])], width=5, height=3) == ["00...", "..0..", "...00"]
 
 
@@ -30,7 +30,7 @@ def test_one_point_and_a_flat_line_do_not_divide_by_zero() -> None:
     assert drawn([Series("a", [(0, 3), (1, 3)])], width=3, height=2)[1] == "000"
 
 
-def test_it_says_what_the_axes_are_and_which_mark_is_which() -> None:
+def test_a_chart_has_axis_labels_and_a_legend() -> None:
     lines = draw(
         [Series("first", [(0, 2), (40, 0)]), Series("second", [(0, 2), (20, 0)])], x="seconds", y="loss", width=41
     )

@@ -67,7 +67,7 @@ def two() -> Iterator[Hosts]:
 
 
 def send(hosts: Hosts, count: int) -> float:
-    """Bytes from host 1 to host 0; the seconds it took."""
+    """Send bytes from host 1 to host 0, and return the duration in seconds."""
     server = hosts.spawn(0, [sys.executable, "-c", SERVER, hosts.address(0)], stdout=subprocess.PIPE)
     assert server.stdout is not None
     with server.stdout:
@@ -191,7 +191,7 @@ def test_nothing_outlives_the_parent(number: signal.Signals) -> None:
     assert gone(pids, namespace if has_links == "True" else "none")
 
 
-def test_closing_ends_what_was_spawned_and_what_it_spawned() -> None:
+def test_closing_ends_child_processes_and_their_children() -> None:
     with hosts_or_loopback(1, Link(MEGABITS)) as hosts:
         worker = hosts.spawn(0, ["sh", "-c", "sleep 600 & echo $!; wait"], stdout=subprocess.PIPE)
         assert worker.stdout is not None

@@ -1,4 +1,4 @@
-"""Lines through times: exact ones are found, and none goes below 0."""
+"""Fitting a linear cost to measured times: exact data is recovered, and no coefficient is negative."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_times_on_a_line_give_that_line() -> None:
     assert found.error == pytest.approx(0, abs=1e-9)
 
 
-def test_each_time_counts_by_its_own_size() -> None:
+def test_errors_are_relative_to_each_time() -> None:
     """One long message that took twice as long doesn't change what short ones cost."""
     times = {size: LINE.at(size) for size in SIZES}
     times[SIZES[-1]] *= 2
@@ -30,7 +30,7 @@ def test_each_time_counts_by_its_own_size() -> None:
 
 
 def test_the_least_squares_of_relative_errors() -> None:
-    """Minimised by brute force over a grid around what is found."""
+    """The fit is compared with a brute-force search on a grid around it."""
     times = {1: 1.1, 10: 1.8, 100: 11.5, 1000: 99.0}
     found = fit(times)
     for fixed in (-1e-3, 0.0, 1e-3):
@@ -39,7 +39,7 @@ def test_the_least_squares_of_relative_errors() -> None:
             assert sum((other.at(n) / t - 1) ** 2 for n, t in times.items()) >= 4 * found.error**2 - 1e-15
 
 
-def test_neither_part_is_below_0() -> None:
+def test_no_coefficient_is_negative() -> None:
     assert fit({1000: 1.0, 2000: 3.0, 4000: 8.0}).line.fixed == 0.0
     falling = fit({1000: 4.0, 2000: 2.0, 4000: 1.0}).line
     assert falling.each == 0.0 and falling.fixed > 0
@@ -49,11 +49,11 @@ def test_one_size_alone() -> None:
     assert fit({1024: 1e-3}).line == LinearCost(0.0, pytest.approx(1e-3 / 1024))
 
 
-# --- the sizes and repetitions of a measurement, by a clock of our own
+# --- the sizes and repetitions of a measurement, with a simulated clock
 
 
 class Wire:
-    """Takes what its line says, by its own clock."""
+    """A simulated link. Each message advances its clock by the linear cost `line`."""
 
     def __init__(self, line: LinearCost) -> None:
         self.line, self.asked, self.now = line, [], 0.0
@@ -68,7 +68,7 @@ class Wire:
 
 
 class Shaped(Wire):
-    """An idle one passes a burst at once, a token bucket's; its message before this one has just ended."""
+    """A link with a token bucket: the first BURST bytes are free, unless the previous message emptied the bucket."""
 
     BURST = 80_000
 
@@ -85,7 +85,7 @@ def test_a_quick_link_is_measured_in_full() -> None:
     assert wire.asked[: len(SIZES)] == list(SIZES) == wire.asked[len(SIZES) : 2 * len(SIZES)]
 
 
-def test_a_slow_link_is_measured_in_its_time() -> None:
+def test_a_slow_link_is_measured_with_fewer_sizes() -> None:
     wire = Wire(LinearCost(0.0, 8e-6))
     times = measured(2.0, wire, wire.clock)
     assert list(times) == list(SIZES[:3])
@@ -98,14 +98,14 @@ def test_a_disturbance_of_one_repetition_is_not_in_the_median() -> None:
     assert times == {size: wire.line.at(size) for size in SIZES}
 
 
-def test_a_link_is_measured_busy() -> None:
+def test_background_traffic_removes_the_effect_of_bursts() -> None:
     wire = Shaped(LinearCost(1e-4, 8e-8))
     times = measured(2.0, with_background_traffic(wire, 2.0))
     assert times == {size: wire.line.at(size) for size in SIZES}
     assert fit(times).line.each == pytest.approx(8e-8)
 
 
-def test_on_a_slow_link_less_goes_before() -> None:
+def test_a_slow_link_gets_less_background_traffic() -> None:
     wire = Wire(LinearCost(0.0, 8e-7))
     once = with_background_traffic(wire, 2.0)
     once(1024)

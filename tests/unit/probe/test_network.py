@@ -41,7 +41,7 @@ def test_links_within_machines() -> None:
     assert near(network.link, USUAL) and near(network.inner, FAST) and not network.pairs
 
 
-def test_one_machine_has_the_link_within_it() -> None:
+def test_a_single_node_uses_its_inner_link_for_both_kinds() -> None:
     network = assemble(measured(3, 3, lambda s, r: FAST)).network
     assert near(network.link, FAST) and near(network.inner, FAST)
 
@@ -59,7 +59,7 @@ def test_codecs_are_the_medians_of_workers() -> None:
     assert near(network.codec_costs["bf16"].encode, FAST) and near(network.codec_costs["bf16"].decode, USUAL)
 
 
-def test_medians_are_of_sizes_that_all_have() -> None:
+def test_medians_cover_only_sizes_common_to_all_measurements() -> None:
     assert medians([{1: 1.0, 2: 5.0}, {1: 3.0, 2: 6.0, 3: 9.0}, {1: 2.0, 2: 1.0}]) == {1: 2.0, 2: 5.0}
 
 
@@ -71,13 +71,13 @@ def network(workers: int, line_of) -> Network:
     return Network(USUAL, workers, pairs=pairs)
 
 
-def test_links_alike_propose_nothing() -> None:
+def test_similar_links_give_no_proposal() -> None:
     assert propose(network(4, lambda s, r: USUAL), 4) == []
     assert propose(network(4, lambda s, r: LinearCost(0, 8e-9 * (1.9 if s == 0 else 1))), 4) == []
     assert propose(network(2, lambda s, r: USUAL), 2) == []
 
 
-def test_fast_runs_propose_a_hierarchy() -> None:
+def test_groups_with_fast_links_suggest_a_hierarchy() -> None:
     said = propose(network(6, lambda s, r: FAST if s // 3 == r // 3 else SLOW), 6)
     assert "route = hierarchy(inner = 3)" in said[-1] and "within groups of 3 successive workers" in said[-2]
 
@@ -91,13 +91,13 @@ def test_a_ring_along_fast_links() -> None:
     assert "takes 21.2 ms a message" in said[1] and "36.2 us" in said[1]
 
 
-def test_where_no_ring_helps_that_is_said() -> None:
+def test_the_proposal_says_if_no_ring_helps() -> None:
     """One worker's links are all slow."""
     said = propose(network(4, lambda s, r: SLOW if 0 in (s, r) else FAST), 4)
     assert "no ring avoids the slow links" in said[1]
 
 
-def test_the_best_ring_is_the_best() -> None:
+def test_the_best_ring_equals_exhaustive_search() -> None:
     draw = np.random.default_rng(3)
     for _ in range(5):
         cost = draw.uniform(1, 10, (6, 6))
@@ -106,8 +106,8 @@ def test_the_best_ring_is_the_best() -> None:
         assert slowest(best_ring(cost), cost) == best
 
 
-def test_a_ring_of_many_is_found() -> None:
-    """Twelve workers round a circle in an order of their own: the links of neighbours are fast."""
+def test_a_ring_of_many_workers_is_found() -> None:
+    """Twelve workers form a ring that is not in rank order. Links between its neighbours are fast."""
     order = [0, 7, 3, 11, 5, 9, 1, 10, 4, 8, 2, 6]
     place = {worker: at for at, worker in enumerate(order)}
     apart = [[min((place[i] - place[j]) % 12, (place[j] - place[i]) % 12) for j in range(12)] for i in range(12)]

@@ -1,4 +1,4 @@
-"""What a worker knows of a parameter of which it has a part."""
+"""Shapes and element positions of sharded parameters."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def model(shards: int) -> list[Parameter]:
     return [largest_part(n, f"p{n}", shape, "f32", shards) for n, shape in enumerate(SHAPES)]
 
 
-def test_what_does_not_depend_on_the_number_of_shards() -> None:
-    """Staggered offsets, selectors and buckets. Ranks with smaller parts would otherwise come to other results."""
+def test_offsets_selectors_and_buckets_do_not_depend_on_the_number_of_shards() -> None:
+    """Ranks with smaller shards would otherwise compute other results."""
     whole, part = model(1), model(4)
     assert [p.shape for p in part] == [(17, 8), (17,), (2, 65), (2,)]
     assert elements_before(part) == elements_before(whole)
@@ -49,10 +49,10 @@ def rank(request: pytest.FixtureRequest) -> Iterator[int]:
         ((2, 2), [Shard(0), Shard(1)], 4),
     ],
 )
-def test_parts_have_positions_of_their_own(
+def test_shards_have_distinct_element_positions(
     rank: int, mesh_shape: tuple[int, ...], placements: Sequence[Placement], parts: int
 ) -> None:
-    """Random numbers depend on them. For parts of rows they are the positions in the whole parameter."""
+    """Random numbers depend on the positions. For shards of rows they are the positions in the whole parameter."""
     weights = torch.arange(8.0 * 12).view(8, 12)
     part = distribute_tensor(weights, init_device_mesh("cpu", mesh_shape), placements, src_data_rank=None)
     number, count = part_of(part)

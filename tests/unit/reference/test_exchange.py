@@ -1,4 +1,4 @@
-"""One exchange: by definition and as messages to the same bits, and against arithmetic written out by hand."""
+"""A single exchange: its definition and its messages give the same bits, and match arithmetic written by hand."""
 
 from __future__ import annotations
 
@@ -66,8 +66,8 @@ CODECS = {
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 5])
 @pytest.mark.parametrize("name", ["chain", "star"])
-def test_a_relay_adds_up_everyone_as_old_as_the_path_is_long(name: str, workers: int) -> None:
-    """As messages, by definition, and by the sum over all workers that both stand for."""
+def test_a_relay_sums_all_values_delayed_by_their_distance(name: str, workers: int) -> None:
+    """The messages and the definition are compared with each other and with an explicit sum over all workers."""
     e = Exchange("relay", Read("x"), EXACT, "none", "", Topology(name), encoding_id=4)
     p = parameter(30)
     held: list[list[dict[int, Array]]] = [[{} for _ in range(workers)] for _ in range(2)]
@@ -133,9 +133,9 @@ def test_messages_and_definition_give_the_same_bits(
 
 @pytest.mark.parametrize("feedback", ["none", "worker"])
 @pytest.mark.parametrize(("name", "workers"), pairs(["ring", "exponential", "star"], (3, 5, 2, 1)))
-def test_what_trips_is_sent_again(name: str, feedback: str, workers: int) -> None:
-    """One worker is far away in some blocks, another in one element: as messages and by definition the same bits, and
-    to a unit the mix of the values themselves."""
+def test_blocks_that_fail_the_decode_check_are_sent_again(name: str, feedback: str, workers: int) -> None:
+    """One worker is out of range in some blocks, another in one element. Messages and definition give the same bits,
+    within two units of the exact mix."""
     unit, e = 0.05, exchange("mix", codecs.guarded(8, 0.05, 64), feedback, topology=Topology(name))
     for elements, dtype in ((1, "f32"), (500, "f32"), (333, "f64")):
         p = parameter(elements, dtype)
@@ -154,9 +154,9 @@ def test_what_trips_is_sent_again(name: str, feedback: str, workers: int) -> Non
 
 
 @pytest.mark.parametrize("workers", one_in(2, [2, 3]))
-def test_the_sum_of_the_workers_stays_to_rounding(workers: int) -> None:
-    """Many rounds in which all move by the difference of two quantised values, one of them far away at
-    times."""
+def test_the_sum_over_workers_is_preserved_up_to_rounding(workers: int) -> None:
+    """In each round a worker adds the mix and subtracts its own decoded message. Every 50 rounds two workers are moved
+    out of the codec's range."""
     p, topology, draw = parameter(130), Topology("ring"), np.random.default_rng(5)
     x = drawn(130, workers)
     total, resent, rounds = sum(x), 0, short_or_full(100, 300)
@@ -167,11 +167,11 @@ def test_the_sum_of_the_workers_stays_to_rounding(workers: int) -> None:
             x[0], x[1] = x[0] + thrown, x[1] - thrown
         codes = coded(codec, x, p, iteration)
         resent += sum((~passes_check(codec, c.message, y)).sum() for c in codes for y in x)
-        heard = run_exchange(instance(exchange("mix", topology=topology), codes, p, iteration))
-        x = [mine + (h - c.decoded()) for mine, h, c in zip(x, heard, codes, strict=True)]
+        mixed = run_exchange(instance(exchange("mix", topology=topology), codes, p, iteration))
+        x = [mine + (m - c.decoded()) for mine, m, c in zip(x, mixed, codes, strict=True)]
     assert resent > rounds / 10
     np.testing.assert_allclose(sum(x), total, rtol=0, atol=1e-10)
-    assert max(np.abs(mine - total / workers).max() for mine in x) < 1, "they came together"
+    assert max(np.abs(mine - total / workers).max() for mine in x) < 1, "the workers must approach their mean"
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 4])
@@ -179,7 +179,7 @@ def test_the_sum_of_the_workers_stays_to_rounding(workers: int) -> None:
 @pytest.mark.parametrize(
     "codec", [codecs.onebit(64), codecs.modulo(8, 0.05), codecs.minmax(4, 16, stochastic=True)], ids=str
 )
-def test_a_code_is_exchanged_as_it_is(codec: Codec, kind: str, workers: int) -> None:
+def test_an_encoded_message_is_exchanged_unchanged(codec: Codec, kind: str, workers: int) -> None:
     p = parameter(300)
     values = drawn(300, workers)
     topology = Topology("ring") if kind == "mix" else None
@@ -189,9 +189,9 @@ def test_a_code_is_exchanged_as_it_is(codec: Codec, kind: str, workers: int) -> 
     other = run_messages(instance(e, codes, p))
     assert [x.tobytes() for x in one] == [x.tobytes() for x in other]
     for rank, found in enumerate(one):
-        heard = [decode(codec, c.message, 300, np.float64, values[rank]) for c in codes]
+        decoded = [decode(codec, c.message, 300, np.float64, values[rank]) for c in codes]
         row = dict(weights(topology, workers, 0, 9, rank)) if topology else dict.fromkeys(range(workers), 1.0)
-        wanted = sum(weight * heard[peer] for peer, weight in row.items()) / (workers if kind == "mean" else 1)
+        wanted = sum(weight * decoded[peer] for peer, weight in row.items()) / (workers if kind == "mean" else 1)
         np.testing.assert_allclose(found, wanted, rtol=1e-14, atol=1e-15)
 
 
@@ -216,8 +216,8 @@ def test_weights_are_rounded_once_and_terms_added_in_rank_order() -> None:
         assert x.tobytes() == ((a * third + b * third) + c * third).tobytes()
 
 
-def test_a_mean_of_a_code_is_rounded_once() -> None:
-    """onebit of onebit is another value, so a second rounding would show."""
+def test_a_mean_of_encoded_messages_is_rounded_once() -> None:
+    """Encoding the mean with onebit again would change it, so a second rounding would show."""
     p, codec = parameter(64, "f32"), codecs.onebit(64)
     values = drawn(64, 3, np.float32)
     codes = coded(codec, values, p)
@@ -230,15 +230,15 @@ def test_a_mean_of_a_code_is_rounded_once() -> None:
 
 
 @pytest.mark.parametrize(("kind", "factor"), [("mean", 1 / 4), ("sum", 1.0)])
-def test_without_a_codec_it_is_plain_arithmetic(kind: str, factor: float) -> None:
+def test_an_exchange_without_a_codec_is_plain_arithmetic(kind: str, factor: float) -> None:
     values = drawn(10, 4)
     found = run_exchange(instance(exchange(kind), values, parameter(10)))
     wanted = (((values[0] + values[1]) + values[2]) + values[3]) * factor
     assert all(x.tobytes() == wanted.tobytes() for x in found)
 
 
-def test_residuals_of_a_mix_make_up_for_what_was_lost() -> None:
-    """Sent + residual = put in, over many rounds, for each worker."""
+def test_residuals_of_a_mix_compensate_the_compression_error() -> None:
+    """For each worker, the values sent in all rounds plus the residual equal the sum of its inputs."""
     p, codec = parameter(64), codecs.onebit(64)
     e = exchange("mix", codec, "worker", topology=Topology("complete"))
     residuals = Residuals.zeros(p, 2)
@@ -252,7 +252,7 @@ def test_residuals_of_a_mix_make_up_for_what_was_lost() -> None:
     assert not residuals.owner.any()
 
 
-def test_what_is_not_finite_leaves_no_residual() -> None:
+def test_non_finite_values_leave_no_residual() -> None:
     p, codec = parameter(64), codecs.minmax(8, 32)
     values = drawn(64, 2)
     values[1][5] = np.nan
@@ -263,8 +263,8 @@ def test_what_is_not_finite_leaves_no_residual() -> None:
     assert residuals.worker[0][:32].any() and not residuals.worker[1][:32].any()
 
 
-def test_near_needs_no_large_numbers() -> None:
-    """Two workers near 1000 with a unit of 0.01 and 8 bits: within half a unit, and their sum stays."""
+def test_modulo_mixes_large_values_that_are_close_together() -> None:
+    """Two workers have values near 1000. The result is within a unit of their mean, and their sum is preserved."""
     p, codec = parameter(200), codecs.modulo(8, 0.01)
     values = [1000 + 0.1 * x for x in drawn(200, 2)]
     codes = coded(codec, values, p)
@@ -276,8 +276,7 @@ def test_near_needs_no_large_numbers() -> None:
 
 @pytest.mark.parametrize("unit", ["tensor", "chunk"])
 def test_a_tensor_or_a_share_is_one_block(unit: str) -> None:
-    """1500 elements among 2: `per tensor` one worker owns all; `per chunk` the border is at 1024 (3 blocks of 512: 1,
-    2)."""
+    """Two workers exchange 1500 elements. `per tensor` makes one block, and `per chunk` one for each owner."""
     codec = per(codecs.minmax(8), unit)
     x = drawn(1500, 1)[0]
     found = run_exchange(instance(exchange("mean", codec), [x, x], parameter(1500)))[0]
@@ -289,7 +288,7 @@ def test_a_tensor_or_a_share_is_one_block(unit: str) -> None:
         assert found[start:end].max() == pytest.approx(part.max(), rel=1e-6)
 
 
-# --- machines
+# --- nodes
 
 
 def hierarchical(codec: Codec, feedback: str, inner: int) -> Exchange:
@@ -297,8 +296,7 @@ def hierarchical(codec: Codec, feedback: str, inner: int) -> Exchange:
 
 
 @pytest.mark.parametrize("name", ["minmax", "dithered", "onebit"])
-def test_a_machine_with_one_worker_is_that_worker(name: str) -> None:
-    """Then a hierarchy is the route `all`, bit for bit."""
+def test_a_hierarchy_with_one_worker_per_node_equals_the_route_all(name: str) -> None:
     p = parameter(1100, "f32", number=3)
     by = [Residuals.zeros(p, 4) for _ in range(2)]
     for iteration in range(3):
@@ -308,7 +306,7 @@ def test_a_machine_with_one_worker_is_that_worker(name: str) -> None:
         assert one[0].tobytes() == other[0].tobytes()
 
 
-def test_on_one_machine_nothing_is_lost() -> None:
+def test_a_single_node_has_no_compression_error() -> None:
     p, values = parameter(300), drawn(300, 4)
     residuals = Residuals.zeros(p, 4)
     found = run_exchange(instance(hierarchical(codecs.onebit(64), "both", 4), values, p, 0, residuals))
@@ -317,9 +315,9 @@ def test_on_one_machine_nothing_is_lost() -> None:
     assert not residuals.owner.any() and not any(r.any() for r in residuals.worker)
 
 
-def test_only_leaders_lose_and_only_of_what_they_lead() -> None:
-    """4 workers on 2 machines, 4 blocks: worker w owns block w - 3 of parameter 3, and leads those of both owners with
-    its number on a machine."""
+def test_only_the_leaders_of_a_block_have_its_residual() -> None:
+    """There are 4 workers on 2 nodes, and 4 blocks. Worker w owns block (w - 3) mod 4 of parameter 3. It is the leader
+    for the blocks of both owners that have its local rank."""
     p, codec = parameter(256, number=3), codecs.onebit(64)
     values, residuals = drawn(256, 4), Residuals.zeros(p, 4)
     run_exchange(instance(hierarchical(codec, "worker", 2), values, p, 0, residuals))
@@ -332,8 +330,8 @@ def test_only_leaders_lose_and_only_of_what_they_lead() -> None:
 
 
 @pytest.mark.parametrize("feedback", ["worker", "both"])
-def test_what_leaders_lose_they_add_next_time(feedback: str) -> None:
-    """Received + kept = contributed, over many rounds, but for what owners lose with `worker`."""
+def test_leaders_add_their_residual_to_the_next_message(feedback: str) -> None:
+    """Results plus residuals equal the contributions. With `feedback = worker` the owners' errors are missing."""
     p, codec = parameter(256, number=3), codecs.onebit(64)
     residuals = Residuals.zeros(p, 6)
     received, contributed = np.zeros(256), np.zeros(256)

@@ -68,7 +68,7 @@ def drawn(t: int, worker: int, elements: int = SIZE) -> Array:
 def trained(
     text: Program, workers: int, iterations: int, rule: Momentum | None = None, messages: bool = False
 ) -> Iterator[Interpreter]:
-    """The interpreter after each iteration; gradients are drawn, plus a tenth of the weight that they are taken at."""
+    """Yield the interpreter after each iteration. A gradient is random noise plus a tenth of the weight."""
     rule = rule or Momentum()
     interpreter = Interpreter(text, one(), workers, SEED, [start()], rule, messages)
     for t in range(iterations):
@@ -142,7 +142,7 @@ CHOCO = """
 
 
 def choco(workers: int) -> Iterator[Array]:
-    """With replicas of all neighbours, as in the paper."""
+    """CHOCO-SGD with replicas of all neighbours, as in the paper."""
     w = matrix(Topology("ring"), workers, 0, 0)
     x, replicas = np.stack([start()] * workers), np.zeros((workers, SIZE))
     t = 0
@@ -368,7 +368,7 @@ STREAMING = """
 
 
 class Streaming:
-    """One parameter of the three: `head` is where its count starts."""
+    """Streaming DiLoCo for one parameter. `head` is the initial value of its iteration counter."""
 
     def __init__(self, workers: int, head: int) -> None:
         self.x = np.stack([start()] * workers)
@@ -389,7 +389,7 @@ class Streaming:
 
 
 @WORKERS
-def test_streaming_diloco_lands_late_and_staggered(workers: int) -> None:
+def test_streaming_diloco_is_delayed_and_staggered(workers: int) -> None:
     parameters = [Parameter(n, f"p{n}", (SIZE,), "f64") for n in range(3)]
     interpreter = Interpreter(algorithm(STREAMING), parameters, workers, SEED, [start()] * 3, Momentum())
     wanted = [Streaming(workers, head) for head in (0, 2, 4)]
@@ -411,8 +411,8 @@ SWARM = "step  every geometric(3) { weight = mix(weight, random_pairs) }"
 
 
 @pytest.mark.parametrize("workers", [2, 4])
-def test_random_pairs_at_random_moments(workers: int) -> None:
-    """Pairs and moments are draws of the seed; the round counts runs of the block."""
+def test_random_pairs_in_random_iterations(workers: int) -> None:
+    """The seed determines the pairs and the iterations. The round counts the runs of the block."""
 
     def swarm(workers: int) -> Iterator[Array]:
         x = np.stack([start()] * workers)
@@ -437,7 +437,7 @@ def run(text: Program, iterations: int, workers: int) -> Interpreter:
 
 
 def ones(interpreter: Interpreter, grads: list[Any]) -> list[list[Array | None]]:
-    """An iteration with these gradients, a number for each worker, None for none."""
+    """Run an iteration. Each worker's gradient is given as one number, or as None if it is absent."""
     p = interpreter.parameters[0]
     return interpreter.iterate([[None if g is None else np.full(p.elements, float(g))] for g in grads])
 
@@ -468,7 +468,7 @@ def test_a_state_never_becomes_non_finite_and_a_weight_may() -> None:
 
 
 def test_every_counts_and_its_period_is_evaluated_each_time() -> None:
-    """Due in iterations 0, 1 (period 1), then after 3."""
+    """The block runs in iterations 0 and 1, and then in every third iteration."""
     i = simple(algorithm("state n = 0  every where(t < 2, 1, 3) { n += 1 }  weight = n"), 1)
     seen = []
     for _ in range(9):
@@ -489,7 +489,7 @@ def test_phases_follow_one_another_and_count_the_runs_of_their_block() -> None:
     assert seen == [0, 1, 1, 2, 2, 12, 12, 112]
 
 
-def test_an_after_lands_with_its_lets_whether_or_not_its_block_runs() -> None:
+def test_an_after_is_applied_with_its_lets_whether_or_not_its_block_runs() -> None:
     text = "state s = 0  every 3 { let a = t  after 2 { s = 100 * a + t } }  weight = s"
     i = simple(algorithm(text), 1)
     seen = []
@@ -522,14 +522,14 @@ def test_a_round_counts_the_runs_of_the_nearest_block(period: int) -> None:
         np.testing.assert_allclose(np.stack([w[0] for w in i.weights]), x)
 
 
-def test_own_is_this_rounds_weight_of_oneself() -> None:
+def test_own_is_the_self_weight_of_this_round() -> None:
     i = simple(algorithm("weight = own(chain) + 0 * weight"), 3)
     ones(i, [0] * 3)
     wanted = [dict(weights(Topology("chain"), 3, 0, SEED, rank))[rank] for rank in range(3)]
     assert [w[0][0] for w in i.weights] == pytest.approx(wanted)
 
 
-def test_an_absent_gradient_reads_as_zeros_and_is_not_stepped_with() -> None:
+def test_an_absent_gradient_reads_as_zeros_and_skips_the_step() -> None:
     rule = Momentum()
     i = simple(algorithm("state s = 0  s = s + mean(grad)  step"), 2, rule=rule)
     assert [r[0] is None for r in ones(i, [4, None])] == [False, True]
@@ -538,7 +538,7 @@ def test_an_absent_gradient_reads_as_zeros_and_is_not_stepped_with() -> None:
     assert i.weights[1][0].tolist() == [1, 2]
 
 
-def test_a_mean_of_gradients_keeps_what_none_means() -> None:
+def test_a_mean_of_gradients_is_none_only_if_all_are_none() -> None:
     rule = Momentum()
     i = simple(program("relax gradients"), 2, rule=rule)
     assert [r[0].tolist() for r in ones(i, [4, None])] == [[2, 2], [2, 2]]
@@ -546,7 +546,7 @@ def test_a_mean_of_gradients_keeps_what_none_means() -> None:
     assert rule.steps == [(0, 0), (1, 0)]
 
 
-def test_nothing_is_stepped_with_until_a_late_gradient_lands() -> None:
+def test_the_step_is_skipped_until_a_delayed_gradient_is_applied() -> None:
     rule = Momentum()
     i = simple(program("relax gradients { delay = 2 }"), 2, rule=rule)
     assert ones(i, [1, 3]) == [[None], [None]] and ones(i, [5, 5]) == [[None], [None]]
@@ -556,14 +556,14 @@ def test_nothing_is_stepped_with_until_a_late_gradient_lands() -> None:
     assert ones(i, [None, None])[0][0].tolist() == [5, 5]
 
 
-def test_the_same_where_more_than_the_gradient_is_late() -> None:
+def test_the_step_is_skipped_until_an_after_assigns_the_gradient() -> None:
     rule = Momentum()
     i = simple(algorithm("let a = mean(2 * grad)  after 1 { grad = a }  step"), 2, rule=rule)
     assert ones(i, [1, 3]) == [[None], [None]] and rule.steps == []
     assert ones(i, [5, 5])[1][0].tolist() == [4, 4] and len(rule.steps) == 2
 
 
-def test_a_gradient_that_lands_in_one_phase_only_is_a_plain_one_in_the_other() -> None:
+def test_a_gradient_can_be_delayed_in_one_phase_only() -> None:
     rule = Momentum()
     text = "phase now for 2 { grad = mean(grad) }  phase late { let a = mean(grad)  after 1 { grad = a } }  step"
     i = simple(algorithm(text), 2, rule=rule)
@@ -572,7 +572,7 @@ def test_a_gradient_that_lands_in_one_phase_only_is_a_plain_one_in_the_other() -
     np.testing.assert_allclose(i.weights[0][0], np.array([1, 2]) - RATE * (1 + 2 + 3))
 
 
-def test_parameters_that_no_statement_governs_are_the_users() -> None:
+def test_parameters_without_a_statement_step_with_their_local_gradient() -> None:
     parameters = [Parameter(0, "a", (2,), "f64"), Parameter(1, "b", (2,), "f64")]
     i = Interpreter(program('relax gradients for "a"'), parameters, 2, SEED, [np.ones(2)] * 2, Momentum())
     found = i.iterate([[np.full(2, 1.0)] * 2, [np.full(2, 3.0)] * 2])
@@ -589,7 +589,7 @@ def test_weights_and_gradients_are_kept_in_their_own_type_and_states_are_not() -
     assert i.weights[0][0].tolist() == [third[0], round_to(np.array([2 / 3], np.float32), "bf16")[0]]
 
 
-def test_a_norm_makes_a_cell() -> None:
+def test_a_norm_is_a_parameter_scalar() -> None:
     i = simple(algorithm("state size = 0  size = 0.5 * size + norm(grad)  weight -= grad / size"), 1)
     for _ in range(2):
         i.iterate([[np.array([3.0, 4.0])]])
@@ -597,7 +597,7 @@ def test_a_norm_makes_a_cell() -> None:
     np.testing.assert_allclose(i.weights[0][0], [1 - 0.6 - 0.4, 2 - 0.8 - 4 / 7.5], atol=1e-15)
 
 
-def test_what_is_the_optimisers_can_be_read() -> None:
+def test_settings_and_states_of_the_optimizer_can_be_read() -> None:
     rule = Momentum(0.5)
     i = simple(
         algorithm("step  weight -= optimizer.weight_decay * weight + lr * optimizer.momentum_buffer"), 1, rule=rule
@@ -607,7 +607,7 @@ def test_what_is_the_optimisers_can_be_read() -> None:
     np.testing.assert_allclose(i.weights[0][0], x - 0.25 * x - RATE)
 
 
-def test_without_an_optimiser_what_reads_it_is_refused() -> None:
+def test_reading_the_optimizer_is_refused_without_one() -> None:
     i = Interpreter(algorithm("weight -= lr * grad"), one("f64", 2), 1, SEED)
     with pytest.raises(ValueError, match="optimizer"):
         ones(i, [1])
@@ -622,7 +622,7 @@ def test_numbers_are_computed_on_the_host_and_rounded_once() -> None:
         assert i.weights[0][0].tolist() == [factor, factor * np.float32(3)]
 
 
-def test_a_modulo_code_is_mixed_next_to_ones_own_weight() -> None:
+def test_a_modulo_message_is_decoded_with_the_own_weight_as_reference() -> None:
     """Both partners move by half their distance, within a unit, and their sum stays."""
     text = "let code = encode(weight, modulo(8, unit = 0.01))  weight += mix(code, complete) - decode(code)  step"
     i = Interpreter(algorithm(text), one("f64", 50), 2, SEED, [np.full(50, 1000.0)], Momentum())
@@ -635,7 +635,7 @@ def test_a_modulo_code_is_mixed_next_to_ones_own_weight() -> None:
         assert np.abs(after[0] - sum(before) / 2).max() <= 0.01
 
 
-def test_feedback_of_a_mix_keeps_what_its_encoder_lost() -> None:
+def test_feedback_of_a_mix_stores_the_compression_error() -> None:
     """mix(x, T, compress = c, feedback = worker): v = x + r, q = encode(v), r = v - q, the result is W q."""
 
     text = "state last = 0  step  last = mix(weight, ring, compress = 1bit, feedback = worker)"

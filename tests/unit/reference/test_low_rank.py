@@ -1,4 +1,4 @@
-"""What an exchange of low rank means: what is applied and what is remembered are together what was contributed."""
+"""Low-rank exchanges in the interpreter: results, residuals and convergence."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_shapes() -> None:
     assert factors_of((0, 5), 4) == factors_of((5, 0), 4) == Factors(0, 0, 0)
 
 
-def test_the_first_q_is_normal_and_drawn_alike() -> None:
+def test_the_first_q_is_normal_and_reproducible() -> None:
     q = first_q(1, 2, 3, 20000)
     assert abs(q.mean()) < 0.03 and abs(q.std() - 1) < 0.03 and abs((q**4).mean() - 3) < 0.2
     assert np.array_equal(q, first_q(1, 2, 3, 20000)) and np.array_equal(q[:5], first_q(1, 2, 3, 5))
@@ -48,7 +48,7 @@ def test_the_first_q_is_normal_and_drawn_alike() -> None:
 
 
 @pytest.mark.parametrize("rank", [1, 2, 4])
-def test_what_is_applied_and_what_is_left_is_what_was_contributed(rank: int) -> None:
+def test_results_and_residuals_add_up_to_the_contributions(rank: int) -> None:
     running = Interpreter(program(f"relax gradients {{ compress = lowrank({rank}) }}"), PARAMETERS, WORKERS)
     total = [np.zeros(p.elements) for p in PARAMETERS]
     for t in range(6):
@@ -64,8 +64,8 @@ def test_what_is_applied_and_what_is_left_is_what_was_contributed(rank: int) -> 
             assert matrix.size == 0 or np.linalg.matrix_rank(matrix, tol=1e-6) <= rank
 
 
-def test_a_rank_that_is_enough_loses_nothing() -> None:
-    """Vectors are of rank 1; what is projected on all of a column space stays."""
+def test_a_sufficient_rank_is_exact() -> None:
+    """Vectors have rank 1, and projecting a matrix on its whole column space does not change it."""
     running = Interpreter(program("relax gradients { compress = lowrank(9), feedback = none }"), PARAMETERS, WORKERS)
     for t in range(3):
         grads = drawn(t)
@@ -75,8 +75,8 @@ def test_a_rank_that_is_enough_loses_nothing() -> None:
             np.testing.assert_allclose(results[0][number], mean(grads, number), atol=close)
 
 
-def test_a_constant_matrix_of_low_rank_is_found_and_one_that_stays_is_approached() -> None:
-    """The power method: what is left of a matrix that comes again falls by the ratio of its singular values."""
+def test_a_constant_matrix_converges_to_its_best_low_rank_approximation() -> None:
+    """Repeated exchanges are the power method, which converges by the ratio of the singular values."""
     parameter = [Parameter(0, "a", (30, 20), "f64")]
     draw = np.random.default_rng(0)
     u, v = np.linalg.qr(draw.normal(size=(30, 20)))[0], np.linalg.qr(draw.normal(size=(20, 20)))[0]
@@ -91,7 +91,7 @@ def test_a_constant_matrix_of_low_rank_is_found_and_one_that_stays_is_approached
     assert np.linalg.norm(result - matrix.ravel()) == pytest.approx(best, rel=1e-6)
 
 
-def test_a_sum_is_as_many_means() -> None:
+def test_a_sum_is_the_mean_times_the_number_of_workers() -> None:
     def run(kind: str) -> list[np.ndarray]:
         text = f"algorithm a {{ grad = {kind}(grad, compress = lowrank(2)) step }}\nrelax with a"
         running = Interpreter(program(text), PARAMETERS, WORKERS)
@@ -101,7 +101,7 @@ def test_a_sum_is_as_many_means() -> None:
         np.testing.assert_allclose(WORKERS * one, all_of_them, rtol=1e-6)
 
 
-def test_what_is_not_finite_in_one_iteration_is_gone_in_the_next() -> None:
+def test_non_finite_values_do_not_reach_the_next_iteration() -> None:
     running = Interpreter(program("relax gradients { compress = lowrank(2) }"), PARAMETERS, WORKERS)
     for t, bad in enumerate((None, np.nan, np.inf, None, None)):
         grads = drawn(t)
@@ -115,7 +115,7 @@ def test_what_is_not_finite_in_one_iteration_is_gone_in_the_next() -> None:
             assert kept.factor is None or np.isfinite(kept.factor).all()
 
 
-def test_after_zeros_it_goes_on() -> None:
+def test_the_exchange_recovers_after_zero_gradients() -> None:
     running = Interpreter(program("relax gradients { compress = lowrank(2) }"), PARAMETERS, WORKERS)
     nothing = [[np.zeros(p.elements) for p in PARAMETERS] for _ in range(WORKERS)]
     for _ in range(3):
@@ -138,7 +138,7 @@ def test_after_zeros_it_goes_on() -> None:
         "algorithm a { step let d = weight - mean(weight, compress = lowrank(2)) weight -= d }\nrelax with a",
     ],
 )
-def test_paths_do_the_same(text: str) -> None:
+def test_paths_give_the_results_of_the_interpreter(text: str) -> None:
     class Rule:
         def step(self, worker: int, parameter: Parameter, weight: np.ndarray, grad: np.ndarray) -> np.ndarray:
             return weight - 0.1 * grad

@@ -1,4 +1,4 @@
-"""Workers at their own pace: what is meant, against independent simulations, and what a record replays."""
+"""Asynchronous workers in the interpreter: comparisons with independent simulations, and replays of records."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ class Descent:
         raise KeyError(name)
 
 
-class Kept(FixedDelay):
-    """Lands after a number of iterations that depends on the launch, and writes down what happens."""
+class Recorder(FixedDelay):
+    """Applies each exchange after a delay that depends on its worker and round, and records the events."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,9 +61,9 @@ class Kept(FixedDelay):
         return APPLY
 
 
-def write(kept: Kept, path: Path) -> None:
-    """As relaxed.record() does."""
-    for w, lines in kept.lines.items():
+def write(recorder: Recorder, path: Path) -> None:
+    """Write the events in the format of relaxed.record()."""
+    for w, lines in recorder.lines.items():
         first = {**lines[0], "t": 0, "event": "group", "parameters": [0]}
         text = "".join(json.dumps(line) + "\n" for line in [first, *lines])
         (path / f"rank{w}.jsonl").write_text(text)
@@ -74,7 +74,7 @@ def program(name: str) -> Program:
 
 
 def schedule(workers: int, steps: int) -> list[int]:
-    """Who advances, one after the other: worker 0 is five times slower than the others."""
+    """Return the order in which the workers iterate. Worker 0 is five times slower than the others."""
     return [w for n in range(steps) for w in range(workers) if w or n % 5 == 0]
 
 
@@ -94,39 +94,39 @@ ALL = ("async_average", "async_bytegrad", "adpsgd", "swarm", "swarm_8bit")
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_a_record_is_gone_the_same_way_again(name: str, tmp_path: Path) -> None:
-    kept, turns = Kept(), schedule(4, 50)
-    first = run(name, 4, turns, kept)
-    write(kept, tmp_path)
+def test_a_replay_gives_the_same_bits(name: str, tmp_path: Path) -> None:
+    recorder, turns = Recorder(), schedule(4, 50)
+    first = run(name, 4, turns, recorder)
+    write(recorder, tmp_path)
     again = run(name, 4, turns, read_record(tmp_path, 4))
     for w in range(4):
         assert first.weights(w)[0].tobytes() == again.weights(w)[0].tobytes()
-    assert sum(line["event"] == "land" for line in kept.lines[1]) >= 1
+    assert sum(line["event"] == "land" for line in recorder.lines[1]) >= 1
 
 
-def test_a_record_of_something_else_is_noticed(tmp_path: Path) -> None:
-    kept, turns = Kept(), schedule(2, 20)
-    run("async_average", 2, turns, kept)
-    kept.lines[1][0]["t"] += 1
-    write(kept, tmp_path)
+def test_a_record_of_another_run_is_refused(tmp_path: Path) -> None:
+    recorder, turns = Recorder(), schedule(2, 20)
+    run("async_average", 2, turns, recorder)
+    recorder.lines[1][0]["t"] += 1
+    write(recorder, tmp_path)
     with pytest.raises(ValueError, match="worker 1 started round 0 in another iteration"):
         run("async_average", 2, turns, read_record(tmp_path, 2))
 
 
-def test_a_slow_worker_holds_nobody_up_where_pairs_find_each_other() -> None:
-    kept = Kept()
-    run("adpsgd", 4, schedule(4, 50), kept)
-    applied = [sum(line["event"] == "land" for line in kept.lines[w]) for w in range(4)]
+def test_a_slow_worker_does_not_block_the_others_with_ready_pairs() -> None:
+    recorder = Recorder()
+    run("adpsgd", 4, schedule(4, 50), recorder)
+    applied = [sum(line["event"] == "land" for line in recorder.lines[w]) for w in range(4)]
     assert applied[0] < min(applied[1:])
 
 
-def test_nothing_synchronous_at_ones_own_pace() -> None:
+def test_asynchronous_workers_refuse_a_synchronous_exchange() -> None:
     with pytest.raises(ValueError, match="no synchronous exchange"):
         run("dpsgd", 2, [0], FixedDelay())
 
 
-def test_pairs_keep_the_sum_of_what_all_have() -> None:
-    """Without gradients; when all have applied and nobody is in between, the sum is what it was."""
+def test_pairs_preserve_the_sum_over_workers() -> None:
+    """Without gradients, the sum is unchanged whenever both peers of each pair have applied their exchange."""
     for name in ("adpsgd", "swarm_8bit"):
         interpreter = Interpreter(program(name), PARAMETERS, 4, 3, [np.zeros(SIZE)], Descent())
         for store in interpreter._stores:
@@ -147,10 +147,10 @@ SIMULATIONS = {
 }  # fmt: skip
 
 
-def moments(kept: Kept, workers: int, drawn: bool) -> dict[tuple[int, int], reference.Moment]:
-    """The schedule that was gone; with `drawn` partners are those of random_pairs, which are drawn from the seed."""
+def moments(recorder: Recorder, workers: int, drawn: bool) -> dict[tuple[int, int], reference.Moment]:
+    """Return the recorded events by (worker, iteration). With `drawn`, the peers are those of random_pairs."""
     found: dict[tuple[int, int], reference.Moment] = {}
-    for w, lines in kept.lines.items():
+    for w, lines in recorder.lines.items():
         for line in lines:
             if line["event"] == "launch":
                 found[w, line["t"]] = reference.Moment(launches=line["round"])
@@ -177,19 +177,19 @@ def noise(worker: int, round: int) -> Any:
 @pytest.mark.parametrize("workers", [2, 3, 4])
 @pytest.mark.parametrize("name", ALL)
 def test_fifty_steps_are_those_of_plain_numpy(name: str, workers: int) -> None:
-    kept, turns = Kept(), schedule(workers, 50)
-    found = run(name, workers, turns, kept)
+    recorder, turns = Recorder(), schedule(workers, 50)
+    found = run(name, workers, turns, recorder)
     start = [np.arange(SIZE) / 10.0 for _ in range(workers)]
     made = SIMULATIONS[name](start, RATE, lambda w, x: x - pulls(workers)[w])
     made.noise = noise
-    wanted = made.run(turns, moments(kept, workers, name == "swarm_8bit"))
-    assert sum(line["event"] == "land" for lines in kept.lines.values() for line in lines) >= 1
+    wanted = made.run(turns, moments(recorder, workers, name == "swarm_8bit"))
+    assert sum(line["event"] == "land" for lines in recorder.lines.values() for line in lines) >= 1
     for w in range(workers):
         np.testing.assert_allclose(found.weights(w)[0], wanted[w], rtol=1e-9, atol=1e-12)
 
 
-def test_updates_of_one_worker_are_its_own() -> None:
-    """With a rate of 1 and no momentum what comes back is what it has done already."""
+def test_relaxed_updates_of_a_single_worker_equal_plain_sgd() -> None:
+    """With a rate of 1 and no momentum, the exchange returns the update that the worker has already made."""
     text = "relax updates { delay = async, every = 3, rate = 1, momentum = 0 }"
     made = pipeline.to_program(pipeline.to_spec(Source("spec", text), {}))
     interpreter = Interpreter(made, PARAMETERS, 1, 3, [np.arange(SIZE) / 10.0], Descent())

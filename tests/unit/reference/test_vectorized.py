@@ -1,4 +1,4 @@
-"""Many workers at once give the interpreter's bits, for every spec."""
+"""The vectorized interpreter gives the same bits as the interpreter, for every spec."""
 
 from __future__ import annotations
 
@@ -82,14 +82,14 @@ UNEVEN = {
 
 @pytest.mark.parametrize("workers", [1, 5])
 @pytest.mark.parametrize("which", UNEVEN)
-def test_what_differs_between_workers(which: str, workers: int) -> None:
+def test_programs_whose_workers_differ(which: str, workers: int) -> None:
     same(program_of(UNEVEN[which]), workers, 5)
 
 
-def test_machines() -> None:
+def test_nodes() -> None:
     same(program_of("relax gradients { compress = 8bit, route = hierarchy, feedback = both }"), 4, inner=2)
     same(program_of("relax weights { topology = hierarchy(ring) }"), 6, inner=2)
 
 
-def test_no_gradient_to_step_with_while_nothing_has_landed() -> None:
+def test_there_is_no_gradient_until_a_delayed_one_is_applied() -> None:
     same(program_of("algorithm a() { let g = grad * 2  after 2 { grad = mean(g) } step } relax with a"), 3)

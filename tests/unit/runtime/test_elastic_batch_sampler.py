@@ -44,7 +44,7 @@ def test_more_workers_than_samples_of_a_batch_are_refused() -> None:
         next(iter(ElasticBatchSampler(range(SAMPLES), 2, member)))
 
 
-def test_a_worker_that_was_excluded_goes_on_where_the_run_is() -> None:
+def test_an_excluded_worker_resumes_at_the_position_of_the_run() -> None:
     member = SimpleNamespace(left_out_count=0, iteration=0, rank=1, workers=3)
     sampler = ElasticBatchSampler(range(SAMPLES), BATCH, member)
     batches = iter(sampler)

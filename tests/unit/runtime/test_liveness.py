@@ -27,7 +27,7 @@ time.sleep(60)
 
 @pytest.fixture
 def other():
-    """Another process with a liveness socket and a child, and how it is known."""
+    """Start a process with a liveness socket and a child. Yield its `Popen` and its `Process`."""
     program = subprocess.Popen(
         [sys.executable, "-c", PROGRAM], stdout=subprocess.PIPE, text=True, start_new_session=True
     )

@@ -23,7 +23,7 @@ A, B, C, D = map(member, "ABCD")
 
 @dataclass
 class Worker:
-    """A process that knows of the run what it has last read. `steps` of its iterations are done."""
+    """A simulated worker. It knows only the records that it has last read from the log."""
 
     member: Member
     view: View = field(default_factory=lambda: View(0))
@@ -53,7 +53,7 @@ class Run:
         worker.records = list(self.logs[worker.view.number])
 
     def act(self, worker: Worker, wrongly_silent: str | None = None) -> bool:
-        """One step of a worker with what it has read before. Returns whether it has changed anything."""
+        """Run one protocol step of a worker on the records that it last read. Return whether anything changed."""
         view = next_view(worker.view, worker.records, self.min_workers)
         if view is not None:
             assert self.views.setdefault(view.number, view) == view  # one view for each number
@@ -71,7 +71,7 @@ class Run:
             lost[wrongly_silent] = "silent"
         is_member = worker.view.rank(id) is not None and id not in tally.reports
         if not worker.leaves and is_member and tally.obstacle(self.min_workers) is None:
-            worker.trains, worker.iteration = True, worker.view.iteration  # those that lack the state receive it
+            worker.trains, worker.iteration = True, worker.view.iteration  # workers without the state receive it
             return True
         record = next_record(
             worker.member, worker.iteration, tally, lost, leaves=worker.leaves, run_iteration=self.run_iteration
@@ -136,7 +136,7 @@ def test_all_workers_that_live_end_in_one_view(data: st.DataObject, min_workers:
         assert {m.id for m in last.members} == run.alive
         assert all(run.workers[id].trains and run.workers[id].view == last for id in run.alive)
     else:
-        assert not any(run.workers[id].trains for id in run.alive)  # no random weights as those of the run
+        assert not any(run.workers[id].trains for id in run.alive)  # the state is lost, so no worker may train
 
 
 @given(st.permutations([Report("A", 5), Report("B", 4), Join(C, 9), Lost("B", "A", "ended"), Join(D)]))

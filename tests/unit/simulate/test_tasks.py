@@ -1,4 +1,4 @@
-"""Tasks: those that come with relaxc, and what is said of a user's that can't be one."""
+"""The built-in tasks, tasks of users, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from relaxc.simulate.tasks import load_task
 
 
 @pytest.mark.parametrize("name", ["digits", "quadratic"])
-def test_all_gradients_are_each_workers(name: str) -> None:
+def test_batched_gradients_equal_those_of_each_worker(name: str) -> None:
     task = load_task(name, 3, 5)
     draw = np.random.default_rng(0)
     weights = [draw.normal(size=(3, p.elements)).astype(np.float32) for p in task.parameters]
@@ -26,7 +26,7 @@ def test_all_gradients_are_each_workers(name: str) -> None:
 
 
 def test_gradients_of_digits_are_those_of_the_loss() -> None:
-    """By differences in f64 on one batch, whose loss is written out here."""
+    """The gradients are compared with finite differences in f64 on one batch, whose loss is written out here."""
     from relaxc.simulate.digits import samples
 
     task = Digits(2, 1)
@@ -48,7 +48,7 @@ def test_gradients_of_digits_are_those_of_the_loss() -> None:
     assert (loss(ahead) - loss(back)) / 2e-5 == pytest.approx(slope, rel=1e-4)
 
 
-def test_the_quadratic_has_its_minimum_where_it_says() -> None:
+def test_the_quadratic_has_its_declared_minimum() -> None:
     task = Quadratic(4, 3)
     x = {"x": np.tile(task.minimum.astype(np.float32), (4, 1))}
     assert np.abs(task.gradients(0, x)["x"].mean(axis=0)).max() < 1e-6
@@ -112,7 +112,7 @@ def test_a_task_of_a_user(module: str) -> None:
         ("Whole", "RX0452", "w of .* is of int64"),
     ],
 )
-def test_what_is_no_task(module: str, name: str, code: str, said: str) -> None:
+def test_invalid_tasks(module: str, name: str, code: str, said: str) -> None:
     with pytest.raises(ModelError, match=said) as caught:
         load_task(f"{module}:{name}", 2, 0)
     assert caught.value.code == code and caught.value.help
@@ -126,7 +126,7 @@ def test_what_is_no_task(module: str, name: str, code: str, said: str) -> None:
         ("Fails", "RX0451", r"KeyError: 'v' \(.*tasks_of_a_user.py:25\)"),
     ],
 )
-def test_gradients_that_are_none(module: str, name: str, code: str, said: str) -> None:
+def test_invalid_gradients(module: str, name: str, code: str, said: str) -> None:
     task = load_task(f"{module}:{name}", 2, 0)
     with pytest.raises(ModelError, match=said) as caught:
         task.gradients(0, [np.zeros((2, 3), np.float32)])
@@ -137,12 +137,12 @@ def test_gradients_that_are_none(module: str, name: str, code: str, said: str) -
     ("name", "code", "said"),
     [("Wordy", "RX0452", "gave a str, not a number"), ("Leaves", "RX0451", "loss of .* failed: SystemExit")],
 )
-def test_losses_that_are_none(module: str, name: str, code: str, said: str) -> None:
+def test_invalid_losses(module: str, name: str, code: str, said: str) -> None:
     with pytest.raises(ModelError, match=said) as caught:
         load_task(f"{module}:{name}", 2, 0).loss([np.zeros(3, np.float32)])
     assert caught.value.code == code
 
 
-def test_what_names_no_task() -> None:
+def test_invalid_task_names() -> None:
     with pytest.raises(UsageError, match="digits, quadratic"):
         load_task("digit", 2, 0)

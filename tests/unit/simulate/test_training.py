@@ -1,4 +1,4 @@
-"""Trainings: against closed forms, with a specification of every kind, and what is said of them."""
+"""Simulated training: results against closed forms, specs of every kind, and the printed conclusions."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def trained(text: str, workers: int = 4, iterations: int = 40, **given: Any) -> 
     return train(typed(text).program, task, workers, iterations, 0, MomentumSGD(0.5), **given)
 
 
-def test_exact_averaging_leaves_what_it_must() -> None:
+def test_exact_averaging_follows_the_closed_form() -> None:
     task, rate = Quadratic(4, 0), 0.5
     for look in trained(EXACT).points:
         left = (1 - rate * task.curvatures.astype(np.float64)) ** look.iterations * task.minimum
@@ -60,13 +60,13 @@ def test_workers_of_a_ring_are_as_far_apart_as_the_fixed_point_says() -> None:
 
 @pytest.mark.parametrize("text", [EXACT, "relax gradients { compress = 4bit }", RING])
 def test_a_thousand_workers(text: str) -> None:
-    """All at once: those on a ring end as near to the mean as the ring lets them."""
+    """The loss falls with every spec, and only the workers of a ring end with different weights."""
     looks = trained(text, workers=1024, iterations=12).points
     assert looks[-1].loss < looks[0].loss / 4
     assert (looks[-1].spread == 0) == (text != RING)
 
 
-def test_progress_is_told() -> None:
+def test_progress_is_reported() -> None:
     told: list[int] = []
     trained(EXACT, iterations=7, progress=told.append)
     assert told == [1, 2, 3, 4, 5, 6, 7]
@@ -80,7 +80,7 @@ def test_a_rate_too_large_ends_early() -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 4])
-def test_workers_at_their_own_pace(workers: int) -> None:
+def test_asynchronous_workers(workers: int) -> None:
     first, last = (trained(ASYNC, workers).points[i] for i in (0, -1))
     assert last.iterations == 40 and last.loss < 0.2 * first.loss
 
@@ -93,30 +93,30 @@ def test_workers_at_their_own_pace(workers: int) -> None:
     "algorithm a { step  every 2 { weight += delay(mean(weight) - weight, async(max = 3)) } } relax with a",
 ])  # fmt: skip
 @pytest.mark.parametrize("workers", [2, 3])
-def test_workers_that_may_be_so_late_at_most(text: str, workers: int) -> None:
-    """Who is ahead lands no launch that the others have yet to make."""
+def test_bounded_staleness(text: str, workers: int) -> None:
+    """A worker that is ahead does not apply an exchange that the others have not started yet."""
     first, last = (trained(text, workers).points[i] for i in (0, -1))
     assert last.iterations == 40 and last.loss < 0.3 * first.loss
 
 
-def test_what_is_launched_beside_a_mean() -> None:
+def test_an_asynchronous_exchange_together_with_a_synchronous_mean() -> None:
     text = ASYNC.replace("step", "grad = mean(grad) step")
     assert trained(text).points[-1].loss == pytest.approx(trained(EXACT).points[-1].loss, rel=1e-3)
 
 
-def test_turns_are_as_many_for_all() -> None:
+def test_all_workers_run_the_same_number_of_iterations() -> None:
     found = order_of_iterations(5, 20, 1)
     assert sorted(found) == sorted(list(range(5)) * 20) and found != sorted(found)
     assert found.index(0) < found.index(4)
 
 
-def test_an_optimiser_that_is_not_there() -> None:
+def test_an_unknown_optimizer() -> None:
     text = "algorithm a() { step  weight -= 0.1 * optimizer.exp_avg } relax with a"
     with pytest.raises(ModelError, match=r"RX0450.*no `optimizer\.exp_avg`"):
         trained(text)
 
 
-def test_momentum_is_torchs() -> None:
+def test_momentum_equals_that_of_torch() -> None:
     import torch
 
     rule, weight = MomentumSGD(0.1, 0.9), np.ones((1, 3), np.float32)
@@ -169,7 +169,7 @@ def test_where_a_loss_is_first_reached() -> None:
     assert curve("a", [8, 4]).reached(9.0) == 0.0
 
 
-def test_who_is_faster() -> None:
+def test_conclusions_name_the_faster_run() -> None:
     quick, exact = curve("q", [8, 5, 3, 2], 0.1), curve("e", [8, 4, 2, 1], 0.5)
     said = conclusions([quick, exact])
     assert said[0] == "q: the loss goes from 8 to 2; workers end 0.25 apart"
@@ -178,7 +178,7 @@ def test_who_is_faster() -> None:
     assert conclusions([curve("q", [8, 2], 1.0), curve("e", [8, 2], 1.0)])[2].endswith("no difference")
 
 
-def test_what_does_not_converge() -> None:
+def test_conclusions_report_a_loss_that_does_not_converge() -> None:
     assert conclusions([curve("a", [1, 2])])[0].startswith("a: the loss does not converge: it goes from 1 to 2;")
     assert "from 3 to 2, up from 1;" in conclusions([curve("a", [3, 1, 2])])[0]
     assert "up" not in conclusions([curve("a", [3, 1.9, 2])])[0]
@@ -205,7 +205,7 @@ def test_pictures(kind: str, start: bytes) -> None:
         assert made == plot.encode(kind, curves, [], "t & u")
 
 
-def test_numbers() -> None:
+def test_json_output() -> None:
     made = json.loads(plot.encode(".json", [curve("a", [8, float("inf")], 0.1)], ["said"], "t"))
     assert made["curves"] == [
         {"name": "a", "seconds_of_an_iteration": 0.1, "seeds": [[[0, 8.0, 0.25], [10, None, 0.25]]]}
@@ -239,7 +239,7 @@ def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
     assert made["curves"][1]["seconds_of_an_iteration"] > made["curves"][0]["seconds_of_an_iteration"]
 
 
-def test_a_cluster_says_the_workers_and_the_network(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_cluster_sets_the_workers_and_the_network(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     spec = tmp_path / "s.relax"
     spec.write_text("cluster { workers = 4, bandwidth = 1Gbps }\nrelax gradients\n")
     assert status(spec, "--task", "quadratic", "--iterations", 3) == 0
@@ -260,12 +260,14 @@ def test_a_cluster_says_the_workers_and_the_network(tmp_path: Path, capsys: pyte
         (("--workers", 4, "--against", "nothing"), 2, "there is no file 'nothing'"),
     ],
 )
-def test_what_is_refused(arguments: tuple[Any, ...], code: int, said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_are_refused(
+    arguments: tuple[Any, ...], code: int, said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert status("allreduce", "--task", "quadratic", *arguments) == code
     assert said in capsys.readouterr().err
 
 
-def test_a_topology_that_so_many_workers_cant_have(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_topology_with_an_unsupported_number_of_workers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     spec = tmp_path / "s.relax"
     spec.write_text("relax weights { topology = hypercube }\n")
     assert status(spec, "--task", "quadratic", "--workers", 6) == 1

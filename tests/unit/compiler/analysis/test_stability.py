@@ -65,8 +65,11 @@ def body(text: str) -> Body:
     ],
 )
 def test_smallest_stable_eigenvalue(text: str, above: float | None) -> None:
-    """A pull by gamma: |1 - gamma (1 - lambda)| < 1. D2: the roots of m^2 - 2 lambda m + lambda. A ball of memory b,
-    pulled by k = 1 - lambda: m^2 - (1 + b - k) m + b, so k < 2 (1 + b)."""
+    """The bounds have closed forms.
+
+    A mix with step size gamma needs |1 - gamma (1 - lambda)| < 1. D2 has the characteristic polynomial m^2 - 2 lambda m
+    + lambda. Heavy-ball momentum b with k = 1 - lambda has m^2 - (1 + b - k) m + b, so k < 2 (1 + b).
+    """
     found = min_stable_eigenvalue(body(text))
     if above is None or above < -1:
         assert found == (max(above, BELOW_ALL) if above is not None else None)
@@ -103,7 +106,7 @@ def run(w: np.ndarray, rounds: int, gamma: float) -> float:
 
 @pytest.mark.parametrize("gamma", [-0.1, 0.0, 0.3, 1.0, 1.4, 1.6, 2.5])
 def test_choco_converges_as_predicted(gamma: float) -> None:
-    """On a ring of 8, whose smallest eigenvalue is -1/3."""
+    """The topology is a ring of 8, whose smallest eigenvalue is -1/3."""
     left = run(matrix(Topology("ring"), 8, 0, 0), 400, gamma)
     found = [stability(body(f"relax with choco {{ gamma = {gamma} }}"), v) for v in (-1 / 3, 0.8)]
     worst = max((f for f in found if f is not None), key=lambda f: f.value)
@@ -126,13 +129,14 @@ def codes(made: Body) -> list[Encode]:
     ],
 )
 def test_compression_errors_that_stay_in_weights(text: str, lost: bool) -> None:
-    """Without its memory DeepSqueeze keeps the sum over workers still: its mix and its decoded code lose the same."""
+    """DeepSqueeze preserves the sum over workers even without its residual: the compression errors of the mix and of
+    the worker's own decoded message cancel."""
     made = body(text)
     assert [accumulated_error(made, code) > 0 for code in codes(made)] == [lost]
 
 
 @pytest.mark.parametrize(("decay", "share"), [(1, 0), (0.95, 0), (0.8, 0.2), (0, 1)])
-def test_a_memory_of_errors_that_decays_leaves_a_share_of_them(decay: float, share: float) -> None:
+def test_a_decaying_residual_leaves_a_share_of_the_compression_error(decay: float, share: float) -> None:
     made = body(f"relax with sparseloco {{ decay = {decay} }}")
     assert [accumulated_error(made, code) for code in codes(made)] == [pytest.approx(share)]
 

@@ -211,7 +211,7 @@ def test_no_worker_count_has_a_smaller_eigenvalue_than_declared(name: str) -> No
     ]
     assert max(spreads) <= max_laplacian_eigenvalue(topology) + 1e-9
     assert name == "arrows" or max_laplacian_eigenvalue(topology) - max(spreads) < 0.35, (
-        "it says more than any number of workers has"
+        "the declared bound is too loose"
     )
     assert max_laplacian_eigenvalue(Topology("lazy", (topology,))) == max_laplacian_eigenvalue(topology) / 2
     assert max_laplacian_eigenvalue(Topology("shuffled", (topology,))) == max_laplacian_eigenvalue(topology)

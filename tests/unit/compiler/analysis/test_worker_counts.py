@@ -1,4 +1,4 @@
-"""Warnings and errors for given numbers of workers, as of `relaxc check --workers`."""
+"""Warnings and errors for given numbers of workers, as `relaxc check --workers` reports them."""
 
 from __future__ import annotations
 
@@ -138,10 +138,10 @@ def test_a_gamma_that_is_too_large_for_the_codec_is_reported() -> None:
     assert said("relax with choco { compress = qsgd(8) }") == []
     assert said("relax with choco { compress = qsgd(2), gamma = 0.01 }") == [
         "warning RX0371"
-    ]  # its error is larger than the value
+    ]  # the compression error of qsgd(2) is larger than the value
     assert said("relax weights { compress = 2bit, gamma = 1.2 }") == []
     assert "another codec" in str(diagnostics("relax with choco { compress = qsgd(2), gamma = 0.01 }")[0].help), (
-        "no auto"
+        "the help must suggest another codec, not `gamma = auto`"
     )
 
 

@@ -115,7 +115,7 @@ def test_kernels_without_shared_data_have_no_barrier():
     assert "__syncthreads" in source(kernel(codecs.minmax(8), KEEP))
 
 
-# --- how it is launched
+# --- kernel launch configuration
 
 
 @pytest.mark.parametrize(
@@ -154,7 +154,7 @@ def test_scratch_is_in_shared_memory_unless_it_is_too_large():
     assert launch(kernel(codecs.minmax(8, 4096))).scratch_per_element == 0
     assert launch(kernel(codecs.minmax(8, 4096), KEEP, "f64")).scratch_per_element == 2 * 8
     whole = launch(kernel(replace(codecs.minmax(4), layout=Layout(0, codecs.minmax(4).layout.fields, "tensor"))))
-    assert whole.scratch_per_element == 3 * 4  # what is encoded, the residual, the levels
+    assert whole.scratch_per_element == 3 * 4  # the value to encode, the residual, the levels
     assert whole.scratch_bytes(17) == 12 * 2 * SCRATCH_ROUNDED
     assert whole.scratch_bytes(0) == 0
     assert launch(kernel(codecs.minmax(8), SPREAD)).scratch_bytes(512) == 0

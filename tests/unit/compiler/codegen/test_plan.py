@@ -102,8 +102,8 @@ def test_gradient_kernels_work_in_the_dtype_of_the_parameter():
 
 
 def test_buffer_kernels_work_in_the_arithmetic_type():
-    slots = replace(transfer("mix", codecs.minmax(8)), sends_from="buffer", receives_into="buffer")
-    made = replace(body(FusedKernel((), ()), transfer=slots), paths=(line(),))
+    buffered = replace(transfer("mix", codecs.minmax(8)), sends_from="buffer", receives_into="buffer")
+    made = replace(body(FusedKernel((), ()), transfer=buffered), paths=(line(),))
     (plan,) = emitted(made, [Parameter(0, "a", (2,), "bf16")]).manifest.bodies[0].program.transfers
     assert [(k.kernel, k.dtype, k.symbol[-3:]) for k in plan.exchange.kernels] == [
         ("contribute", "bf16", "f32"), ("gather", "bf16", "f32"),
@@ -223,7 +223,7 @@ def test_the_hash_covers_all_that_decides_results():
     told = [
         replace(base, paths=(line(("pre_step", (Operation("compute", 0, reason=why),))),)) for why in ("here", "there")
     ]
-    assert hash_of(told[0]) == hash_of(told[1]), "only why it stands there differs"
+    assert hash_of(told[0]) == hash_of(told[1]), "the reason of an operation must not change the hash"
 
 
 def test_kernels_are_emitted_for_the_dtypes_of_the_model():

@@ -1,4 +1,4 @@
-"""Which paths a body has, what is native, and that the published algorithms mean the same as paths."""
+"""The paths of a body, native gradient exchanges, and the results of paths compared with the interpreter."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_the_mean_of_gradients_is_native_and_leaves_no_paths(delay: int) -> None
     assert (made.paths, made.fused_kernels, made.transfers) == ((), (), ())
 
 
-def test_what_stands_behind_a_native_mean_is_paths() -> None:
+def test_statements_after_a_native_mean_become_paths() -> None:
     made = body(algorithm("grad = mean(grad)  m = 0.9 * m + grad  weight -= lr * m", "state m = 0"))
     assert made.gradient is not None
     assert [(name, len(operations)) for name, operations in made.paths[0].stages] == [("post_step", 1)]
@@ -59,7 +59,7 @@ def test_any_other_exchange_of_gradients_is_generic(first: str) -> None:
     assert [name for name, _ in made.paths[0].stages] == ["backward"]
 
 
-# --- guards
+# --- predicates
 
 
 def test_phases_exclude_one_another() -> None:
@@ -72,16 +72,16 @@ def test_phases_exclude_one_another() -> None:
     }
 
 
-def test_a_landing_is_free_and_the_blocks_inside_of_one_that_does_not_run_do_not() -> None:
+def test_an_after_applies_independently_of_its_parent_and_gates_its_inner_blocks() -> None:
     made = body(algorithm("step  every 3 { let d = mean(weight)  after 2 { every 2 { weight += d - weight } } }"))
     assert [(g.kind, g.parent) for g in made.control] == [("every", -1), ("land", 0), ("every", 1)]  # type: ignore[union-attr]
     every, applies, inner = zip(*(path.predicate_values for path in made.paths), strict=True)
     assert len(made.paths) == 6
-    assert not any(i and not land for i, land in zip(inner, applies, strict=True))
-    assert any(land and not e for e, land in zip(every, applies, strict=True))
+    assert not any(i and not applied for i, applied in zip(inner, applies, strict=True))
+    assert any(applied and not e for e, applied in zip(every, applies, strict=True))
 
 
-def test_numbers_that_guards_depend_on_are_part_of_control() -> None:
+def test_scalars_that_predicates_depend_on_are_part_of_control() -> None:
     text = "step  let next = 2 * gap  n += 1  idle += 1  every gap { gap = next + n  weight = mean(weight) }"
     made = body(algorithm(text, "state gap = 1  state n = 0  state idle = 0"))
     assert [(s.name, s.predicate) for s in made.control if isinstance(s, ScalarUpdate)] == [
@@ -115,7 +115,7 @@ def test_the_count_of_combinations_is_the_number_of_paths() -> None:
 @pytest.mark.parametrize(
     ("every", "late", "copies"), [("every 5", 5, 2), ("every 5", 4, 1), ("every 2", 5, 3), ("every geometric(9)", 2, 3)]
 )
-def test_copies_are_as_many_as_launches_can_be_under_way(every: str, late: int, copies: int) -> None:
+def test_there_is_a_copy_for_each_exchange_that_can_be_in_flight(every: str, late: int, copies: int) -> None:
     made = body(
         algorithm(
             f"step  {every} {{ let own = 2 * weight  let d = mean(weight)  after {late} {{ weight = d + own }} }}"
@@ -223,7 +223,7 @@ def test_further_algorithms(name: str, workers: int, dtype: str) -> None:
     check_agreement(program(algorithm(*ALGORITHMS[name])), workers, 3, dtype)
 
 
-def test_captured_numbers_are_handed_over() -> None:
+def test_a_path_lists_its_captured_host_scalars() -> None:
     path = body(algorithm(*ALGORITHMS["a captured number"])).paths[0]
     assert path.captures == ((1, "late.rate", Read("rate")),)
 
@@ -231,7 +231,7 @@ def test_captured_numbers_are_handed_over() -> None:
 # --- refusals and verification
 
 
-def test_a_code_is_exchanged_where_it_is_decoded() -> None:
+def test_a_message_must_be_exchanged_on_each_path_that_decodes_it() -> None:
     text = algorithm("step let q = encode(weight, 8bit) weight = decode(q) every 2 { weight += mix(q, ring) }")
     with pytest.raises(SpecError) as error:
         body(text)
@@ -239,8 +239,8 @@ def test_a_code_is_exchanged_where_it_is_decoded() -> None:
     assert error.value.diagnostics[0].labels
 
 
-def test_a_codec_with_states_has_one_exchange_under_way() -> None:
-    """What several bring would change the state in an order that depends on the wire."""
+def test_a_codec_with_states_allows_one_exchange_in_flight() -> None:
+    """Several exchanges would update the state in an order that depends on the network."""
     text = (
         "step every {} {{ let q = encode(weight, modulo(8bit, unit = auto)) let own = decode(q) let m = mix(q, ring)"
         " after 2 {{ weight += (m - own) / 8 }} }}"
@@ -286,7 +286,7 @@ def test_verification_finds_what_a_pass_could_break() -> None:
 
 
 def test_a_mix_on_two_workers_is_their_mean() -> None:
-    """With one half of each, whatever the ring: 1 and 3 meet at 2, and stay there."""
+    """Both mixing weights are 1/2, so the values 1 and 3 both become 2."""
 
     class Still:
         def step(self, worker: int, parameter: Parameter, weight: object, grad: object) -> object:

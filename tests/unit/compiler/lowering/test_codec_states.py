@@ -47,7 +47,7 @@ def test_a_codec_state_is_one_number_for_each_block() -> None:
     second = encode(codec, x, states=states)
     scales = [np.frombuffer(second[at : at + 4], np.float32)[0] for at in (0, 8, 16)]
     assert scales == [3, 2, 7]
-    assert encode(codec, x) == first, "without states, as they begin"
+    assert encode(codec, x) == first, "without `states`, the initial values are used"
 
 
 def test_a_codec_state_ignores_values_that_are_not_finite() -> None:
@@ -87,13 +87,13 @@ def test_an_automatic_unit_follows_the_distance_of_workers(apart: float) -> None
     resent = []
     for k in range(short_or_full(40, 120)):
         y = (x + apart * draw.uniform(-1, 1, x.size)).astype(np.float32)
-        sent, heard = encode(codec, x, (1, k), states=here), encode(codec, y, (2, k), states=there)
+        sent, received = encode(codec, x, (1, k), states=here), encode(codec, y, (2, k), states=there)
         resent.append(int((~passes_check(codec, sent, y)).sum()))
         error = np.abs(decode(codec, sent, x.size, x.dtype, decode_reference(codec, sent, y, x)) - x).max()
         update_states(codec, sent, y, there)
-        update_states(codec, heard, x, here)
+        update_states(codec, received, x, here)
     assert sum(resent[8:]) == 0
-    assert (resent[0] > 0) == (apart > 1e-4), "a first unit is a millionth of the largest"
+    assert (resent[0] > 0) == (apart > 1e-4), "the initial unit is a millionth of the largest value"
     assert error < 1.1 * 2 * apart / 127 + 1e-6
 
 
@@ -109,7 +109,7 @@ def test_the_unit_of_equal_workers_stays_representable() -> None:
 
 @pytest.mark.parametrize("c", [0.01, 1.0, 3.7, 1e6, 1e-20])
 def test_values_that_differ_in_sign_only_are_told_apart(c: float) -> None:
-    """Before any distance is known c and -c are turns that are the same modulo 2^10, with the same residue."""
+    """With the initial unit, c and -c have the same residue, and their quotients are equal modulo 2^10."""
     x = np.full(700, c, np.float32)
     x[::3] *= -1
     for own in (x, -x):

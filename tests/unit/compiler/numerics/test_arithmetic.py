@@ -19,7 +19,7 @@ def value(e, real=np.float32, numbers=None, **tensors):
 
 
 def test_host_scalars_are_computed_in_f64_and_rounded_once():
-    """(1 / 7 / 5) * m: in f32 step by step the quotient would be another."""
+    """In (1 / 7 / 5) * m, rounding each division to f32 would give another quotient."""
     e = apply("*", apply("/", apply("/", Read("a"), 7), 5), M)
     wanted = np.float32(1 / 7 / 5)
     assert wanted != np.float32(np.float32(np.float32(1) / np.float32(7)) / np.float32(5))
@@ -59,10 +59,10 @@ def test_other_powers_are_rounded_once():
 
 
 def test_a_norm_is_a_scalar_array_with_ordered_sums():
-    m = np.zeros(64, np.float32)
-    m[0], m[1], m[32] = 2.0**12, 1, 1  # lane 0 has 2^24 + 1, which f32 has not
+    m = np.zeros(32 * 17, np.float32)
+    m[0], m[32::32] = 2.0**12, 1  # lane 0 begins with 2^24, so each 1 that it adds is lost in f32
     found = value(Reduce("norm", M), m=m)
-    assert found.shape == () and found == np.sqrt(np.float32(2.0**24 + 1))
+    assert found.shape == () and found == 2.0**12 < np.sqrt(np.float32(2.0**24 + 16))
     assert value(Reduce("norm", M), np.float64, m=[3.0, 4.0]) == 5
     assert value(Reduce("norm", M), m=[]) == 0
 

@@ -190,7 +190,7 @@ def test_natural_sends_powers_of_two_exactly():
 
 
 def test_natural_by_hand():
-    """Exponents 127 + 0 and 127 + 1 behind two sign bits."""
+    """The message has two sign bits, followed by the exponents 127 + 0 and 127 + 1."""
     assert encode(codecs.natural(), np.array([-1, 2], np.float32)) == bytes([0b01, 127, 128])
 
 
@@ -281,7 +281,7 @@ FUNCTIONS = [
 
 @pytest.mark.parametrize(("function", "cases"), FUNCTIONS, ids=[f for f, _ in FUNCTIONS])
 def test_functions_by_hand(function, cases):
-    """Each on the encoder's side, of one element and constants."""
+    """The encoder applies each function to one element. Further arguments are constants."""
     layout = Layout(4, (Field("out", WireType("f32"), True),))
     for *given, wanted in cases:
         value = codecs.apply(function, Read("x"), *map(float, given[1:]))

@@ -31,7 +31,7 @@ KEEP_NOTHING = {"signs": "no scale", "qsgd": "random, of few levels", "ternary":
 """Codecs whose error can be larger than the value. They must not be used with error feedback."""
 
 
-@pytest.mark.parametrize("name", sorted(set(library.codecs()) - {"modulo"}))  # which decodes near the receiver's value
+@pytest.mark.parametrize("name", sorted(set(library.codecs()) - {"modulo"}))  # modulo needs a decode reference
 def test_library_codecs_have_an_error_smaller_than_the_value(name: str) -> None:
     assert may_amplify_error(codec(name)) == (name in KEEP_NOTHING)
 
@@ -42,7 +42,7 @@ def test_signs_with_their_mean_magnitude_keep_two_over_pi() -> None:
 
 
 @pytest.mark.parametrize("bits", [2, 4, 8])
-def test_levels_lose_a_twelfth_of_their_square(bits: int) -> None:
+def test_the_quantization_error_is_a_twelfth_of_the_squared_unit(bits: int) -> None:
     """A block of 512 normal values reaches about 3.04 to each side."""
     unit = 2 * 3.04 / (2**bits - 1)
     tolerance = 0.1 * unit**2 / 12 + 6e-4
@@ -52,7 +52,7 @@ def test_levels_lose_a_twelfth_of_their_square(bits: int) -> None:
 def test_exact_codecs_keep_everything_and_near_codecs_have_no_contraction() -> None:
     assert contraction(EXACT) == 1
     assert contraction(codec("bf16")) == 1
-    assert contraction(codec("signs")) == 0  # levels of a size of their own
+    assert contraction(codec("signs")) == 0  # its levels do not scale with the values
     near = pipeline.to_program(pipeline.to_spec(Source("s", "relax weights { compress = modulo(8) }"), {}))
     code = next(s.value for s in flattened(near.bodies[0].statements) if isinstance(s, Let))
     assert isinstance(code, Encode) and contraction(code.codec) is None
@@ -84,13 +84,13 @@ SPARSE = """codec sparse(part = 0.3) {
 
 
 def left_of_a_disagreement(compress: str, gamma: float) -> float:
-    """Of eight workers on a ring, after 150 rounds of CHOCO-SGD without gradients."""
+    """Return the share of disagreement left on a ring of 8 after 150 rounds of CHOCO-SGD without gradients."""
     text = f"{SPARSE}relax with choco {{ compress = {compress}, gamma = {gamma} }}"
     parameter = Parameter(0, "a", (256,), "f64")
     apart = [np.random.default_rng(rank).normal(size=256) for rank in range(8)]
 
     class Pushed:
-        """Sends each worker elsewhere in the first step, and nowhere afterwards."""
+        """Adds the gradient to the weight. Only the first gradient is not zero, and it moves the workers apart."""
 
         def step(self, worker: int, of: Parameter, weight: np.ndarray, grad: np.ndarray) -> np.ndarray:
             return weight + grad

@@ -1,5 +1,7 @@
-"""A codec's guard: what a receiver decodes wrongly does not pass, what it decodes rightly does, and what does not pass
-is decoded next to what its sender put in."""
+"""The decode check: correctly decoded blocks pass, and wrongly decoded blocks fail.
+
+A block that fails is decoded with the sender's value as the decode reference.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ def drawn(seed: int, elements: int = 3 * BLOCK + 77, dtype: Any = np.float32) ->
 
 
 def wrong(codec: Codec, message: bytes, x: Array, y: Array) -> Array:
-    """By block."""
+    """Return for each block whether an element is decoded more than two units off."""
     off = np.abs(decode(codec, message, x.size, x.dtype, y) - x) > 2 * UNIT
     return np.logical_or.reduceat(off, np.arange(0, x.size, codec.layout.block_of(x.size)))
 
@@ -52,7 +54,7 @@ def test_blocks_near_the_reference_pass_the_check(bits: int, dtype: Any) -> None
     apart=st.sampled_from([0.13, 0.256, 0.3, 1.0, 7.7, 65.536, 1e3, 1e9, 1e30]), same=st.booleans(),
 )  # fmt: skip
 def test_wrongly_decoded_blocks_fail_the_check(seed: int, size: int, far: int, apart: float, same: bool) -> None:
-    """One element or many, a little too far or beyond all bounds, all the same way or either."""
+    """One or many elements of the reference are out of range, slightly or by far, in one direction or in both."""
     draw = np.random.default_rng(seed)
     x, y = (v[:size].copy() for v in drawn(seed))
     at = draw.choice(size, min(far, size), replace=False)
@@ -67,8 +69,8 @@ def test_wrongly_decoded_blocks_fail_the_check(seed: int, size: int, far: int, a
 @pytest.mark.parametrize("errors", [1, 2, 3, 6, 50])
 @pytest.mark.parametrize("still", [False, True])
 def test_one_in_about_32768_wrong_blocks_passes_the_check(errors: int, still: bool) -> None:
-    """Turns of -1 and 0, as small weights have, one turn wrong in a few elements; `still`: all weights are equal, so
-    that their residues are."""
+    """The weights are small, so their quotients by the modulus are -1 or 0. In each block, `errors` elements of the
+    reference are off by one modulus. With `still`, all weights are equal, and so are their residues."""
     draw, rounds, block = np.random.default_rng(errors), 20000, 16 if errors < 16 else 64
     codec = codecs.guarded(8, UNIT, block)
     x = np.full(rounds * block, 0.01, np.float32)

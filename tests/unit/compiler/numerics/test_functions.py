@@ -53,7 +53,7 @@ def of(function: str, *names: str) -> Apply:
 
 
 def values(real: Any) -> dict[str, Any]:
-    """All pairs of special values, and then some; the third is never below the second."""
+    """Return operands: `a` and `b` hold all pairs of special values and random ones; `c` is never below `b`."""
     a, b = (grid.ravel() for grid in np.meshgrid(SPECIAL, SPECIAL))
     drawn = np.random.default_rng(0).standard_normal((2, 600)) * 4
     a, b = np.concatenate([a, drawn[0]]).astype(real), np.concatenate([b, drawn[1]]).astype(real)

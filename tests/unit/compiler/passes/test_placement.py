@@ -71,7 +71,7 @@ def test_exchanges_that_depend_on_the_iteration_do_not_start_early(statements: s
 
 
 def test_the_first_stage_changes_no_state() -> None:
-    """So a checkpoint between two iterations has the states with which the second one begins."""
+    """A checkpoint between two iterations then has the states with which the second one begins."""
     text = (
         "let q = encode(weight - seen, 4bit)  seen += decode(q)  around += mix(q, ring)  weight += around - seen  step"
     )
@@ -90,7 +90,7 @@ def test_available_exchanges_start_before_any_wait() -> None:
 
 
 def test_the_deferred_stage_does_not_read_gradients() -> None:
-    """The user may call zero_grad() before."""
+    """The user may call zero_grad() before this stage runs."""
     made = algorithm("let g = grad  weight -= lr * g  weight = mix(weight, ring) - g")
     keeping, using = (made.fused_kernels[o.number] for _, s in made.paths[0].stages for o in s if o.kind == "compute")
     assert [s.target for s in keeping.stores] == ["saved.0"]

@@ -1,4 +1,4 @@
-"""A network as text: what is read, and what is said of what is none."""
+"""Parsing the description of a network, and the errors for invalid ones."""
 
 from __future__ import annotations
 

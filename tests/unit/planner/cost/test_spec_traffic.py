@@ -43,7 +43,9 @@ def test_a_delayed_encoded_gradient() -> None:
     assert sent_bytes(sent, 4) == 1.5 * CODE and sent_bytes(sent, 1) == 0
     assert roundings(sent, 4) == 2 and sent.exchange is native_gradient(body)
     found = memory(body)
-    assert found.messages == round((3 * 4 - 1) / 4 * CODE)  # 4 made, 3 arrived, 1 result made, 3 arrived
+    assert found.messages == round(
+        (3 * 4 - 1) / 4 * CODE
+    )  # chunks: 4 encoded, 3 received; results: 1 encoded, 3 received
     assert (found.states, found.residuals, found.waiting) == (0, 4_000_000 + 1_000_000, 8_000_000)
     assert found.total == found.messages + 13_000_000
 

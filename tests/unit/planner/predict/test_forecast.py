@@ -25,7 +25,7 @@ EACH = 1e-7
 
 
 def near(seconds: float) -> object:
-    """The exchange of which parameters had a gradient takes a little time, too."""
+    """The tolerance covers the short exchange that tells which parameters had a gradient."""
     return pytest.approx(seconds, abs=1e-4)
 
 
@@ -207,7 +207,7 @@ def test_workers_of_a_node_share_its_link() -> None:
 
 
 def test_on_a_ring_only_one_worker_of_a_node_sends_to_another_node() -> None:
-    """So it does not share the link, and the ring takes as long as with one worker per node."""
+    """That worker does not share the link, so the ring takes as long as with one worker per node."""
     ring = manifest_of("relax gradients { route = ring }")
     apart = predict(ring, profile_of([MILLION], 0.0, 0.0), free_network(EACH), 8)
     machines = replace(free_network(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
@@ -276,7 +276,7 @@ def test_two_all_reduces_wait_for_their_round_trips_together() -> None:
     assert exposed == [near(1.0), near(1.0), near(2.0)]
 
 
-def test_the_pieces_of_a_pipeline_wait_for_a_long_link_together() -> None:
+def test_the_latencies_of_pipelined_pieces_overlap() -> None:
     manifest = manifest_of("relax gradients { compress = 8bit }")
     network = replace(free_network(0.0), link=LinearCost(1.0, 0.0))
-    assert predict(manifest, profile_of([2 * MILLION], ready=[2.0]), network, 2).exposed < 2.1  # of 8 pieces
+    assert predict(manifest, profile_of([2 * MILLION], ready=[2.0]), network, 2).exposed < 2.1  # with 8 pieces

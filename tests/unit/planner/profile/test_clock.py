@@ -1,4 +1,4 @@
-"""The device's clock asks only when the device is done; a stand-in for events of CUDA keeps the order."""
+"""The device clock reads times only after synchronizing. The tests use fake CUDA events."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ DEVICE = torch.device("cuda", 0)
 
 
 class Event:
-    """Marks its place in the stream; its time is there once the device has been waited for."""
+    """A fake CUDA event that records its position in the stream. Its time can be read only after synchronizing."""
 
     done: ClassVar[list[str]] = []
     count = 0

@@ -35,7 +35,8 @@ def test_products_cost_their_multiplications(device: str) -> None:
 
 
 def test_an_operation_that_is_bound_by_memory_costs_its_bytes() -> None:
-    """Of 4 bytes each, read and written: input, weight and output of each layer, and of a step three of each weight."""
+    """A layer reads its input and weight and writes its output. The step accesses each weight three times. An element
+    has 4 bytes."""
     profile = trace(two().to("meta"), (torch.ones(2, 3),), rates=MEMORY, loss=lambda output: output.view(-1)[0])
     assert times(profile)["1.weight"][1] == 6 + 15 + 10
     assert profile.forward == (6 + 15 + 10) + (10 + 35 + 14)

@@ -83,7 +83,7 @@ def test_a_plan_with_a_sample_holds_its_profile(folder: Path, capsys: pytest.Cap
 
 
 def test_a_plan_without_a_sample_has_no_profile(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert compiled("made", None) == 0  # a model itself, which could be called
+    assert compiled("made", None) == 0  # a model instance, which is callable like a factory
     assert not (folder / "plan" / PROFILE).exists() and "profile on" not in capsys.readouterr().out
     assert main.status(["compile", "s.relax", "--sample", "f32[4,8]", "-o", "other"]) == 2
     assert "--model" in capsys.readouterr().err and not (folder / "other").exists()

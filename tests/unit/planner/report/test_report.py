@@ -43,7 +43,7 @@ def test_a_column_is_as_dark_as_its_lane_is_busy() -> None:
     quarter = Timeline((Span("link", 0.0, 0.25, ""), Span("encode", 0.0, 0.001, "")), 1.0, 1.0, "link")
     lines = chart(quarter, width=1).splitlines()
     assert lines[2] == "  link    │░│"
-    assert lines[1] == "  encode  │░│", "what is busy at all is not blank"
+    assert lines[1] == "  encode  │░│", "a column with any busy time must not be blank"
 
 
 def test_a_summary_lists_the_times_of_an_iteration() -> None:
@@ -117,8 +117,8 @@ def told_of(text: str, network: Network, elements: int = 100_000) -> str:
 
 def test_a_bucket_is_compared_with_other_codecs_and_routes() -> None:
     told = told_of("relax gradients { compress = 8bit }", free_network(1e-6))
-    # 2 * 3/4 of 4 bytes against 1 and 2/512 of 4 for each of 100,000 elements, at 1 us a byte; and a little rounding.
-    # By gather 3 codes leave in place of 2 * 3/4 of one.
+    # A worker sends 2 * 3/4 of 100,000 elements at 1 us per byte: 4 bytes each, or about 1 + 8/512 when encoded.
+    # With `gather` it sends the encoded tensor 3 times instead of 2 * 3/4 times.
     assert re.fullmatch(r"8bit: none would cost 448 ms of link; route gather would cost 15\d ms of link", told), told
 
 

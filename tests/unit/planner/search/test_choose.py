@@ -76,7 +76,7 @@ def test_codecs_may_differ_between_buckets() -> None:
         'relax gradients for "layer.0.*" { compress = 4bit, feedback = none }'
     ]
     names = [each.name for each in found.candidates]
-    assert names.index("mixed") < names.index("4bit")  # it loses less
+    assert names.index("mixed") < names.index("4bit")  # its compression error is smaller
     assert "auto" not in mixed.source.text
 
 

@@ -167,7 +167,7 @@ def test_the_first_of_equal_options_is_chosen() -> None:
 
 
 def test_a_thousand_parameters_need_few_states() -> None:
-    """So the time of a search is about linear in their number, and the search is exact."""
+    """The search is then exact, and its time is about linear in the number of parameters."""
     count = 1000
     ready = [n * 1e-4 for n in range(count)]
     sizes = [(n * 7919 % 1000 + 1) * 50 for n in range(count)]

@@ -145,9 +145,11 @@ COSTLY = Network(LinearCost(0.0, 0.0), codec_costs={
 
 
 def test_the_border_between_a_codec_and_no_compression() -> None:
-    """Among two workers, 1 M elements are encoded 1.5 times at 10 ns: 15 ms. It saves 3/4 of 4 MB: 3 MB, which a link
-    of 200 MB/s = 1.6 Gbit/s carries in 15 ms; overlap of the pieces moves that a little up. The backward takes no
-    time, so that nothing hides."""
+    """The codec pays off below about 1.6 Gbit/s.
+
+    With two workers, encoding 1 M elements 1.5 times at 10 ns takes 15 ms. It saves 3 of 4 MB, which take 15 ms at 1.6
+    Gbit/s. Overlapping pieces raise the border a little. Backward takes no time, so it hides no communication.
+    """
     found = found_for("relax gradients", compress=("none", "8bit"), route=("all",), delay=("0",))
     profile = profile_of([1_000_000], forward=1e-3, backward=0.0, ready=[0.0])
     made_map = network_map(found.valid, profile, COSTLY, 2, 2, bandwidths=[1e8, 1e9, 1e10], latencies=[0.0])
@@ -189,7 +191,7 @@ def test_svg_map() -> None:
     inside = [e.text for e in drawn.iter() if e.text]
     assert inside.count("B 3x") == 2 and "a < b" in inside
     colours = {e.get("fill") for e in drawn.iter() if e.tag.endswith("rect")}
-    assert len(colours) == 3, "two answers and the ground"
+    assert len(colours) == 3, "one colour for each of two variants, and the background"
 
 
 @pytest.mark.parametrize(

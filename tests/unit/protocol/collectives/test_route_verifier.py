@@ -40,7 +40,7 @@ GRAPHS = [
 
 @pytest.mark.parametrize("workers", range(1, 10))
 @pytest.mark.parametrize("topology", GRAPHS, ids=str)
-def test_every_neighbour_is_heard_once(topology: Topology, workers: int) -> None:
+def test_a_mix_receives_from_every_neighbour_once(topology: Topology, workers: int) -> None:
     verify_gather(topology, workers)
 
 
@@ -89,7 +89,7 @@ def test_a_route_that_loses_or_mixes_up_messages_is_rejected(route: Route, chang
 
 
 def fixed_owner(rank: int, move: RouteOperation) -> RouteOperation | None:
-    """Worker 0's own combine claims to be of chunk 1."""
+    """Mislabel the combine of worker 0 as that of chunk 1."""
     return replace(move, chunk=1) if isinstance(move, Run) and move.kernel == "combine" and rank == 0 else move
 
 
@@ -115,7 +115,7 @@ def regrouped(route: Route, group: Callable[[int, tuple[Phase, ...]], tuple[Phas
     return replace(route, phases=lambda rank, workers: group(rank, route.phases(rank, workers)))
 
 
-def test_phases_that_could_wait_in_a_circle_are_rejected() -> None:
+def test_phases_that_could_deadlock_are_rejected() -> None:
     route, kernels = ROUTES["all"], ROUTES["all"].kernels("none")
     with pytest.raises(VerifyError, match="phase of its sending"):
         verify_route(regrouped(route, lambda _, phases: (sum(phases, ()),)), "none", kernels)
@@ -124,7 +124,7 @@ def test_phases_that_could_wait_in_a_circle_are_rejected() -> None:
 
 
 def everyone_sums(rank: int, workers: int) -> tuple[Phase, ...]:
-    """Every worker sends its contribution to all and each sums for itself: the same numbers, in bits of its own."""
+    """Every worker receives all contributions and sums them itself, so the bits may differ between workers."""
     peers = [(rank + d) % workers for d in range(1, workers)]
     scatter: list[RouteOperation] = []
     gather: list[RouteOperation] = []

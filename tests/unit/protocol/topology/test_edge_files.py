@@ -44,7 +44,7 @@ def test_a_line_is_sender_receiver_weight() -> None:
 
 
 def test_the_matrix_is_column_stochastic() -> None:
-    """By hand: 0 sends to 1 and 2, 1 to 2, 2 to 0; with weights a sender keeps what they leave."""
+    """Worker 0 sends to 1 and 2, 1 to 2, and 2 to 0. With given weights, the self weight is the remainder to 1."""
     third, half = 1 / 3, 1 / 2
     np.testing.assert_array_equal(matrix(UNEVEN, 3, 0, 0), [[third, 0, half], [third, half, 0], [third, half, half]])
     np.testing.assert_array_equal(

@@ -188,16 +188,16 @@ def test_shuffled_draws_a_permutation_for_each_period():
     inner, shuffled = Topology("one_peer_exponential"), Topology("shuffled", (Topology("one_peer_exponential"),))
     numberings = []
     for first in (0, 3, 6):
-        hears = [in_neighbours(shuffled, 8, first, 2, rank)[0] for rank in range(8)]  # round 0: who plays the next part
+        sources = [in_neighbours(shuffled, 8, first, 2, rank)[0] for rank in range(8)]  # successors in the permutation
         for start in range(8):
-            players = [start]
-            while len(players) < 8:
-                players.append(hears[players[-1]])
+            order = [start]
+            while len(order) < 8:
+                order.append(sources[order[-1]])
             if all(
-                np.array_equal(matrix(shuffled, 8, first + r, 2)[np.ix_(players, players)], matrix(inner, 8, r, 0))
+                np.array_equal(matrix(shuffled, 8, first + r, 2)[np.ix_(order, order)], matrix(inner, 8, r, 0))
                 for r in range(3)
             ):
-                numberings.append(tuple(hears))
+                numberings.append(tuple(sources))
                 break
     assert len(set(numberings)) == 3
 
@@ -213,7 +213,7 @@ def test_periods():
 
 @pytest.mark.parametrize("topology", EVERY, ids=str)
 def test_changes(topology):
-    if topology.name == "ready_pairs":  # whose pairs change, in a graph that need not
+    if topology.name == "ready_pairs":  # its pairs change even if its graph does not
         assert changes(topology)
         return
     differs = any(
