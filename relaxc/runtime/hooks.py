@@ -15,6 +15,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from relaxc.errors import ModelError
 from relaxc.runtime.context import AttachContext
 from relaxc.runtime.execution.iteration import Iteration
+from relaxc.runtime.scaler_hooks import ScalerHooks
 
 Step = tuple[tuple[Any, ...], dict[str, Any]]
 """The arguments of a step. The first is the optimizer."""
@@ -110,6 +111,8 @@ def register_hooks(context: AttachContext, iteration: Iteration) -> list[Any]:
     for hooks, optimizer in zip(step_hooks, context.optimizers, strict=True):
         handles.append(optimizer.register_step_pre_hook(hooks.before))
         handles.append(optimizer.register_step_post_hook(hooks.after))
+    if context.scaler is not None and (context.programs is not None or context.membership is not None):
+        handles += ScalerHooks(context.scaler, context.optimizers, weak_call(iteration.skipped_step)).handles
     if context.programs is not None or any(
         b.gradient is not None and b.gradient.delay for b in context.manifest.bodies
     ):

@@ -239,14 +239,15 @@ class AttachedPlan:
     def iterations(self) -> int:
         """How many iterations the run has finished, including those from before this worker joined.
 
+        An iteration counts even if a GradScaler has skipped its step.
+
         Raise ExchangeError (RX0617) in a run without a membership.
         """
-        if not isinstance(self._iteration, ElasticIteration):
+        if self._context.membership is None:
             raise ExchangeError(
                 "RX0617", "relaxed.iterations and relaxed.every() need a membership",
                 "count the iterations in your loop, or pass `membership` to attach",
             )  # fmt: skip
-        self._iteration.run_skipped_steps()
         return self._context.progress.iterations
 
     def every(self, period: int) -> bool:

@@ -265,6 +265,32 @@ def overflow_on_rank_1(rank: int, workers: int, spec: str, calls_every: bool) ->
 
 
 @pytest.mark.parametrize("calls_every", [False, True])
-@pytest.mark.parametrize("spec", ["relax updates { every = 2 }", "dpsgd"])
+@pytest.mark.parametrize("spec", ["relax updates { every = 2 }", "dpsgd", "relax gradients"])
 def test_a_step_that_one_worker_skips_counts_as_an_iteration(pool: Pool, spec: str, calls_every: bool) -> None:
     assert pool.run(overflow_on_rank_1, 2, spec, calls_every) == [(6, [2, 4, 6] if calls_every else [])] * 2
+
+
+def first_optimizer_overflows(rank: int, workers: int, updates_between: bool) -> tuple[int, int]:
+    """Return the counted and the left-out iterations. With `updates_between`, the loop is like that of a GAN."""
+    model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Linear(3, 2))
+    first, second = optimizers = [torch.optim.SGD(layer.parameters(), 0.1) for layer in model]
+    scaler, membership = torch.amp.GradScaler("cpu", init_scale=8.0), SameMembers(workers)
+    relaxed = plan("dpsgd").attach(model, optimizers, timeout=30, membership=membership, scaler=scaler)
+    for iteration in range(4):
+        model.zero_grad()
+        scaler.scale(model(torch.ones(4, 3)).mean()).backward()
+        if rank == 1 and iteration == 1:
+            model[0].weight.grad.fill_(torch.inf)
+        scaler.step(first)
+        if updates_between:
+            scaler.update()
+            scaler.scale(model[1](torch.ones(4, 3)).mean()).backward()
+        scaler.step(second)
+        scaler.update()
+    relaxed.detach()
+    return relaxed.iterations, membership.left_out_count
+
+
+@pytest.mark.parametrize("updates_between", [False, True])
+def test_one_worker_skips_the_step_of_one_of_two_optimizers(pool: Pool, updates_between: bool) -> None:
+    assert pool.run(first_optimizer_overflows, 2, updates_between) == [(4, 0)] * 2

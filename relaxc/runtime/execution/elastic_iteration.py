@@ -42,11 +42,6 @@ class ElasticIteration(Iteration):
         """In a left-out iteration, the settings from before the loop steps its scheduler."""
         super().__init__(context, in_consensus)
 
-    def connect(self, context: AttachContext) -> None:
-        super().connect(context)
-        if self._programs is not None:
-            self._programs.on_skipped_step = self._count_step
-
     @property
     def left_out(self) -> bool:
         return self._context.failures.view_ended
@@ -74,12 +69,9 @@ class ElasticIteration(Iteration):
             self._run(super().pre_module_forward, module)
 
     def _start_iteration(self) -> None:
-        if self.paused or not torch.is_grad_enabled():
+        if not self._between_iterations or self.paused or not torch.is_grad_enabled():
             return
-        self.run_skipped_steps()
-        if not self._between_iterations:
-            return
-        if self._stepped and self._context.scaler is None:  # a GradScaler may skip any step
+        if self._stepped:
             self._check_steps()
         if self._earlier_settings is not None:
             set_settings(self._context, self._earlier_settings)
@@ -142,11 +134,11 @@ class ElasticIteration(Iteration):
         self._run(super().post_step, number)
         self._count_step(number)
 
-    def run_skipped_steps(self) -> None:
-        """Run the programs of steps that a GradScaler has skipped. Such steps count, since other workers made them."""
-        if self._programs is not None and self._context.scaler is not None:
-            with torch.no_grad():
-                self._run(self._programs.run_skipped_steps)
+    def skipped_step(self, number: int) -> None:
+        """Count the step, because other workers may have made it."""
+        self._run(super().skipped_step, number)
+        if not self._between_iterations:
+            self._count_step(number)
 
     def _count_step(self, number: int) -> None:
         self._stepped.append(number)

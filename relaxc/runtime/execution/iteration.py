@@ -134,6 +134,12 @@ class Iteration:
         if number == len(self._step_checks) - 1 and not self.join.active:
             self._replica_check.post_step(self.complete_deferred)
 
+    def skipped_step(self, number: int) -> None:
+        """Called instead of `pre_step` and `post_step` if a GradScaler skips the step."""
+        if self._programs is not None:
+            with torch.no_grad():
+                self._programs.skipped_step(number)
+
     def undo_pre_step(self, number: int) -> None:
         """The step has raised an exception. It may be tried again with the same gradients."""
         self._step_checks[number].undo_pre_step()

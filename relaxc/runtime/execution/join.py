@@ -62,8 +62,6 @@ class Join:
                 self._programs.quiesce()
                 self._programs.resume_async()
             return
-        if self._programs is not None:
-            self._programs.run_skipped_steps()
         if self._announced_backward:
             self._shadow_backward()
         while (event := self._announce(DONE)) != DONE:

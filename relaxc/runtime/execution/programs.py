@@ -35,7 +35,7 @@ class ProgramRuntime:
         self.by_optimizer = tuple(by_optimizer)
         self.iteration_states = [state for state in by_optimizer if state is not None]
         self.lockstep_groups = [group for state in self.iteration_states for group in state.lockstep_groups]
-        self._scaler, self._scale = scaler, 1.0
+        self._scaler = scaler
         self._trained_since_load = True
         self._warned_of_load = False
         self.shadowing = False
@@ -44,8 +44,6 @@ class ProgramRuntime:
         """Set if a forward waits for each bucket in the module that reads it, and not for all weights at its start."""
         self.announce_step: Callable[[int], None] = lambda _optimizer: None
         """Tells the other workers of a step of this optimizer, within join()."""
-        self.on_skipped_step: Callable[[int], None] = lambda _optimizer: None
-        """Called after the programs of this optimizer have run without its step."""
 
     @property
     def results(self) -> int:
@@ -86,7 +84,6 @@ class ProgramRuntime:
                 state.complete()
             return
         for state in self.iteration_states:
-            self._run_skipped_step(state)
             self._refuse_dropped_gradients(state)
         if self.waits is None or not (whole and self.waits.forward_started()):
             self.start()
@@ -101,7 +98,6 @@ class ProgramRuntime:
                 state.start()
                 if self.shadowing or any(used[p.number] for p in state.parameters):
                     state.count_backward()
-                    self._scale = self._loss_scale()
                     self._exchange_gradients(state)
 
     def pre_step(self, optimizer: int) -> None:
@@ -134,7 +130,6 @@ class ProgramRuntime:
         """Complete the weights: do what the last iteration has deferred."""
         with torch.no_grad():
             for state in self.iteration_states:
-                self._run_skipped_step(state)
                 state.complete()
 
     # --- gradients
@@ -148,9 +143,10 @@ class ProgramRuntime:
                 "RX0615", "a second backward() before optimizer.step(), and this program exchanges gradients in each",
                 "accumulate within relaxed.no_sync(), all micro-batches but the last",
             )  # fmt: skip
-        self._multiply_gradients(state, 1 / self._scale)
+        scale = float(self._scaler.get_scale()) if self._scaler is not None else 1.0
+        self._multiply_gradients(state, 1 / scale)
         state.backward()
-        self._multiply_gradients(state, self._scale)
+        self._multiply_gradients(state, scale)
 
     def _multiply_gradients(self, state: IterationState, factor: float) -> None:
         for source in state.sources if factor != 1 else ():
@@ -159,25 +155,13 @@ class ProgramRuntime:
 
     # --- steps that the optimizer doesn't make
 
-    def run_skipped_steps(self) -> None:
-        for state in self.iteration_states:
-            self._run_skipped_step(state)
-
-    def _run_skipped_step(self, state: IterationState) -> None:
-        """If a GradScaler has skipped optimizer.step(), run the program without it: the other workers wait for it."""
-        if state.backwards and self._was_skipped():
-            optimizer = self.by_optimizer.index(state)
+    def skipped_step(self, optimizer: int) -> None:
+        """Run the programs of a step that a GradScaler has skipped, because the other workers wait for them."""
+        state = self.by_optimizer[optimizer]
+        if state is not None and state.backwards:
             self.announce_step(optimizer)
             state.skip()
             self.complete_step(state)
-            self.on_skipped_step(optimizer)
-
-    def _was_skipped(self) -> bool:
-        """Return whether the GradScaler skipped the step, which is the case if it has lowered the loss scale."""
-        return self._scaler is not None and self._loss_scale() < self._scale
-
-    def _loss_scale(self) -> float:
-        return float(self._scaler.get_scale()) if self._scaler is not None else 1.0
 
     def _refuse_dropped_gradients(self, state: IterationState) -> None:
         """Raise ExchangeError (RX0621) if the gradients were set to None after backward() without a step.
