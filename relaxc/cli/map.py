@@ -28,7 +28,7 @@ DDP = 0
 COMPARED = 4
 """How many plans are measured on each network besides DistributedDataParallel: those that should be the fastest."""
 MIN_TIMED_ITERATIONS = 4
-"""The least number of iterations that are timed at once."""
+"""The smallest number of iterations in one measurement."""
 
 
 class Measured(NamedTuple):

@@ -90,7 +90,7 @@ class AttachContext:
 
     # Set by `connect`: belongs to one set of connected workers.
     pipeline_depth: int = field(init=False)
-    """The same on all workers."""
+    """How many pieces a worker sends ahead over Gloo. The number is the same on all workers."""
     sources: tuple[GradientSource, ...] = field(init=False)
     """By parameter."""
     failures: FailureMonitor = field(init=False)

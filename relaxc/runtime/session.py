@@ -328,8 +328,8 @@ class AttachedPlan:
         - `resent_blocks`: blocks that failed their decode check and were sent to this worker again, uncompressed.
         - `staleness`: the largest number of iterations between the start of an exchange and its result.
 
-        With asynchronous exchanges: `started`, `applied` and `dropped` count them. `matching_seconds` is how long they
-        waited for their peers, and `lost_workers` is the number of dead workers.
+        A plan with asynchronous exchanges counts them in `started`, `applied` and `dropped`. `matching_seconds` is how
+        long they waited for their peers, and `lost_workers` is the number of dead workers.
         """
         stats = stats_of(self._context)
         return Stats({name: value + self._earlier_stats.get(name, 0) for name, value in stats.items()})

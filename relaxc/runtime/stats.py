@@ -19,7 +19,7 @@ RENAMED = {"trips": "resent_blocks", "jobs": "program_exchanges", "launched": "s
 
 
 class Stats(dict[str, float | int]):
-    """A dictionary that also accepts the deprecated keys, with a DeprecationWarning."""
+    """A dictionary in which `[]`, `get` and `in` also find the deprecated keys, with a DeprecationWarning."""
 
     def __missing__(self, key: str) -> float | int:
         if key not in RENAMED:
@@ -33,7 +33,7 @@ class Stats(dict[str, float | int]):
         return super().get(_current_key(key), default)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return OrderedDict, (list(self.items()),)  # torch.load would refuse a checkpoint that names this class
+        return OrderedDict, (list(self.items()),)  # torch.load accepts an OrderedDict, but not this class
 
 
 def _current_key(key: str) -> str:

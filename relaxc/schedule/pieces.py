@@ -18,7 +18,7 @@ from relaxc.protocol.ownership import shares
 from relaxc.protocol.parameters import Parameter
 
 PIECE_SECONDS = 0.001
-"""The approximate time to send one piece to one peer at 1 Gbit/s."""
+"""The approximate time to send a message of the usual size at 1 Gbit/s."""
 MAX_PIPELINE_DEPTH = 8
 
 
@@ -36,10 +36,10 @@ Chunk = tuple[Range, ...]
 
 
 def pipeline_depth(latency: float) -> int:
-    """Return how many further pieces a worker sends before it waits for a message of a piece.
+    """Return how many more pieces a worker sends before it waits for the answer to the first.
 
-    `latency` is the one-way delay of the link in seconds. A deep pipeline keeps a long link busy, but is about 10 %
-    slower on a short one (docs/explanation/decisions.md). The depth never changes a result.
+    `latency` is the one-way delay of the link in seconds. A deep pipeline is faster if the latency is high, and
+    slower if it is low (docs/explanation/decisions.md). The depth never changes a result.
     """
     return min(max(int(latency / PIECE_SECONDS), 1), MAX_PIPELINE_DEPTH)
 

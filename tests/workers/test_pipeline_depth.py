@@ -23,7 +23,7 @@ def test_the_depth_grows_with_the_latency() -> None:
 
 
 def train(rank: int, workers: int, spec: str, latency: float) -> tuple[int, list[bytes]]:
-    """Return the depth and the trained weights. Only the last rank has the latency, and its gradients are late."""
+    """Return the depth and the trained weights. Only the last rank reports `latency`; its backward is slow."""
     is_last = rank == workers - 1
     model, plan = model_of(SHAPES), loops.plan(spec)
     for parameter in model.values():
@@ -42,7 +42,7 @@ def train(rank: int, workers: int, spec: str, latency: float) -> tuple[int, list
 
 
 @pytest.mark.parametrize("spec", [loops.CODED, "relax gradients { compress = 8bit, route = ring }", "moniqua"])
-def test_all_workers_use_the_depth_of_the_longest_link(pool: Pool, spec: str) -> None:
+def test_the_highest_latency_sets_the_depth_and_the_weights_stay_the_same(pool: Pool, spec: str) -> None:
     weights = [weights for _, weights in pool.run(train, 3, spec, 0.0)]
     for latency, depth in ((0.0035, 3), (0.025, 8)):
         assert pool.run(train, 3, spec, latency) == [(depth, of_rank) for of_rank in weights]

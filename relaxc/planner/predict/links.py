@@ -30,7 +30,7 @@ class Links:
     def __init__(self, simulator: Simulator, network: Network, workers: int, rank: int) -> None:
         self._simulator, self._network, self._workers, self._rank = simulator, network, workers, rank
         self.latency = max((network.between(0, peer).fixed for peer in range(1, workers)), default=0.0)
-        """The longest one-way delay from rank 0, in seconds. attach measures it to the store, which rank 0 holds."""
+        """The highest latency from rank 0, in seconds. It estimates the latency to the store that attach measures."""
         self._shared: dict[int, SharedLinks] = {}
         self._messages: dict[Hashable, _Messages] = defaultdict(_Messages)
         self._out_free: dict[bool, float] = defaultdict(float)

@@ -108,7 +108,7 @@ class AsyncExchange:
         self.stats = AsyncStats()
         self.on_event: OnEvent = lambda event, exchange, work, t: None
         self.has_sync_exchanges = False
-        """Whether all workers are in the same iteration, because other exchanges of the plan are synchronous."""
+        """Whether the plan also has synchronous exchanges, which keep all workers in the same iteration."""
         self._program, self._peer_schedules = program, peer_schedules
         self._cache, self._monitor = cache, monitor
         self._rank = peer_schedules[0].rank

@@ -187,7 +187,7 @@ def make_groups(
 
 
 def _measure_latency(store: Store) -> float:
-    """Return half of a round trip to the store, in seconds. The faster of two counts, since the store may be busy."""
+    """Return half of a round trip to the store, in seconds. Measure twice, since the store may be busy."""
     return min(timeit.repeat(lambda: store.check([ABSENT]), number=1, repeat=2)) / 2
 
 

@@ -27,7 +27,7 @@ from relaxc.schedule.pieces import Range
 from relaxc.schedule.transfers import MessageCall, TransferSchedule, schedule_transfer
 
 MAX_CACHED_JOBS = 256
-"""How many jobs are kept. Random peers among many workers would otherwise fill the memory."""
+"""The capacity of each cache. Random peers among many workers would otherwise fill the memory."""
 Key = tuple[int, int, int]
 """The numbers of a bucket, a transfer, and a version of its exchange buffer."""
 

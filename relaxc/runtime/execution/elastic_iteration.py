@@ -14,7 +14,7 @@ from relaxc.runtime.context import AttachContext
 from relaxc.runtime.execution.iteration import Closure, Iteration
 from relaxc.runtime.state.state_transfer import copy_settings, set_settings
 
-MAX_STEPS = 100
+MAX_STEPS_PER_ITERATION = 100
 """How often the other optimizers may step before the last one does. The view can't change in that time."""
 
 
@@ -132,21 +132,21 @@ class ElasticIteration(Iteration):
         if self._exchanges_gradients and not self.left_out:
             self._context.progress.add_results(self._membership.view.number, 1)
         self._run(super().post_step, number)
-        self._count_step(number)
+        self._finish_step(number)
 
     def skipped_step(self, number: int) -> None:
-        """Count the step, because other workers may have made it."""
+        """Count a skipped step too, so that all workers have the same number of iterations."""
         self._run(super().skipped_step, number)
         if not self._between_iterations:
-            self._count_step(number)
+            self._finish_step(number)
 
-    def _count_step(self, number: int) -> None:
+    def _finish_step(self, number: int) -> None:
         self._stepped.append(number)
         if self.left_out and self._earlier_settings is None:
             self._earlier_settings = copy_settings(self._context)
         if number == len(self._context.optimizers) - 1:
             self._end_iteration()
-        elif len(self._stepped) > MAX_STEPS:
+        elif len(self._stepped) > MAX_STEPS_PER_ITERATION:
             self._check_steps()
 
     def _end_iteration(self) -> None:

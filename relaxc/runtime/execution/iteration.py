@@ -72,7 +72,7 @@ class Iteration:
         does. In a compiled model only the forward of the whole model counts: each hook would break its graph."""
         if torch.compiler.is_compiling():
             return
-        if self.join.active or (self._programs is not None and not self._programs.weights_ready):
+        if self.join.active or (self._programs is not None and not self._programs.reads_are_safe):
             self._start(whole=False)
 
     @_disable_dynamo  # torch.compiler.disable would import the compiler now
@@ -81,7 +81,7 @@ class Iteration:
         if training and self._engine.enabled:
             self.join.pre_forward()
         if self._programs is not None:
-            if not self._programs.weights_ready:  # weights may change here
+            if not self._programs.reads_are_safe:  # weights may change here
                 drop_gathered_weights(self._model)
             if not self.paused:
                 with torch.no_grad():

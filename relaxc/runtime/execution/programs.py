@@ -60,9 +60,8 @@ class ProgramRuntime:
         return any(not t.asynchronous for group in self.lockstep_groups for t in group.program.transfers)
 
     @property
-    def weights_ready(self) -> bool:
-        """Whether a read of weights has nothing to wait for: the forward of the whole model has waited, or each module
-        does."""
+    def reads_are_safe(self) -> bool:
+        """Whether weights may be read: the model's forward has waited for them, or each module will wait."""
         if self.waits is not None and self.waits.active:
             return True
         return all(state.reached is Stage.STARTED and not state.backwards for state in self.iteration_states)

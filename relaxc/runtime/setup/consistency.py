@@ -34,7 +34,7 @@ class Comparison(NamedTuple):
     """The result of `compare_workers`, which is the same on all workers."""
 
     models_are_equal: bool
-    """Whether the parameters and buffers have the same values on all workers."""
+    """Whether parameters and buffers are equal on all workers. Always true with a membership, which skips the check."""
     max_latency: float
     """The longest one-way delay between a worker and the store, in seconds."""
 

@@ -41,7 +41,7 @@ class Handover:
     """The handover of one view. All members create it together."""
 
     def __init__(self, context: AttachContext, carried: CarriedState | None) -> None:
-        """`carried` is this worker's part of the plan's state, or None if it lacks the state of the run."""
+        """`carried` is this worker's state from the previous view, or None if the worker has just joined."""
         groups, membership = context.groups, context.membership
         assert membership is not None
         has_lost_a_round = carried is not None and carried.has_lost_a_round
