@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import re
 import signal
 import sys
 import time
@@ -87,7 +88,9 @@ def test_a_run_survives_a_killed_worker_and_a_lost_link(tmp_path: Path) -> None:
             assert run.last(last)[3] == process
 
             end(run.agents[0])  # host 0 is lost, and the store with it
-            run.until(lambda: all("RX0604" in (tmp_path / f"{h}.log").read_text() for h in (1, 2, 3)), "one error")
+            run.until(lambda: all(agent.poll() for agent in run.agents[1:]), "all hosts fail")
+            for host in range(1, HOSTS):  # if torchrun notices the loss first, it ends the worker with SIGTERM
+                assert re.search("RX0604|closing signal SIGTERM", (tmp_path / f"{host}.log").read_text())
     except Unavailable as error:
         pytest.skip(f"hosts cannot be made here: {error}")
 

@@ -5,13 +5,12 @@ A block that fails is decoded with the sender's value as the decode reference.
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import manual_codecs as codecs
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics.codecs import decode, decode_reference, encode, passes_check
@@ -48,13 +47,24 @@ def test_blocks_near_the_reference_pass_the_check(bits: int, dtype: Any) -> None
         assert np.abs(decode(codec, message, x.size, dtype, y) - x).max() <= UNIT * 1.01
 
 
-@settings(max_examples=300, deadline=None, derandomize=True)
-@given(
-    seed=st.integers(0, 2**32), size=st.integers(1, 3 * BLOCK), far=st.integers(1, 600),
-    apart=st.sampled_from([0.13, 0.256, 0.3, 1.0, 7.7, 65.536, 1e3, 1e9, 1e30]), same=st.booleans(),
-)  # fmt: skip
-def test_wrongly_decoded_blocks_fail_the_check(seed: int, size: int, far: int, apart: float, same: bool) -> None:
-    """One or many elements of the reference are out of range, slightly or by far, in one direction or in both."""
+@pytest.mark.parametrize("apart", [0.13, 0.256, 0.3, 1.0, 7.7, 65.536, 1e3, 1e9, 1e30])
+def test_wrongly_decoded_blocks_fail_the_check(apart: float) -> None:
+    """The seeds are fixed, because a search would sooner or later find a collision of the 2-byte checksum."""
+    for seed, case in enumerate(itertools.product([1, 7, BLOCK + 1, 3 * BLOCK], [1, 2, 30, 600], [False, True])):
+        assert_errors_are_found(seed, apart, *case)
+
+
+@pytest.mark.parametrize("shift", [-256 * UNIT, 256 * UNIT])
+def test_a_wrong_first_element_fails_the_check_with_every_residue(shift: float) -> None:
+    codec, x = codecs.guarded(8, UNIT, 8), np.zeros(8 * 4000, np.float32)
+    x[::8] = np.arange(-2000, 2000) * UNIT
+    y = x.copy()
+    y[::8] += shift
+    assert not passes_check(codec, encode(codec, x, (1, 2)), y).any()
+
+
+def assert_errors_are_found(seed: int, apart: float, size: int, far: int, same: bool) -> None:
+    """Move `far` of the `size` elements of the reference out of range, in one direction if `same`, else in both."""
     draw = np.random.default_rng(seed)
     x, y = (v[:size].copy() for v in drawn(seed))
     at = draw.choice(size, min(far, size), replace=False)
