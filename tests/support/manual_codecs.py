@@ -148,7 +148,7 @@ def guarded(bits: int = 8, unit: float = 0.001, block: int = 512) -> Codec:
         CodecLet("turn", apply("floor", apply("/", Read("level"), 2**bits))),
         Send(1, "residue", apply("-", Read("level"), apply("*", 2**bits, turn))),
         CodecLet("place", apply("mod", where, 1)),
-        CodecLet("share", apply("+", 1, apply("*", 2, apply("floor", apply("*", 2**13, drawn))))),
+        CodecLet("share", apply("+", 3, apply("*", 2, apply("floor", apply("*", 8190, drawn))))),
         CodecLet("total", _total(turn)),
         Send(2, "low", apply("mod", total, 256)),
         Send(3, "high", apply("where", apply("<", total, 2**24), high, 255)),

@@ -49,15 +49,11 @@ def test_blocks_near_the_reference_pass_the_check(bits: int, dtype: Any) -> None
 
 @pytest.mark.parametrize("apart", [0.13, 0.256, 0.3, 1.0, 7.7, 65.536, 1e3, 1e9, 1e30])
 def test_wrongly_decoded_blocks_fail_the_check(apart: float) -> None:
-    """The seeds are fixed, because a search would sooner or later find a collision of the 2-byte checksum.
-
-    These seeds avoid the known misses: that of the next test, and seed 26 with two errors in three blocks.
-    """
-    for seed, case in enumerate(itertools.product([7, 100, BLOCK + 77, 3 * BLOCK], [1, 2, 30, 600], [False, True])):
-        assert_errors_are_found(100 + seed, apart, *case)
+    """The seeds are fixed, because a search would sooner or later find a collision of the 2-byte checksum."""
+    for seed, case in enumerate(itertools.product([1, 7, BLOCK + 1, 3 * BLOCK], [1, 2, 30, 600], [False, True])):
+        assert_errors_are_found(seed, apart, *case)
 
 
-@pytest.mark.xfail(strict=True, reason="the checksum misses a negative first element with the residue 0")
 @pytest.mark.parametrize("shift", [-256 * UNIT, 256 * UNIT])
 def test_a_wrong_first_element_fails_the_check_with_every_residue(shift: float) -> None:
     codec, x = codecs.guarded(8, UNIT, 8), np.zeros(8 * 4000, np.float32)
