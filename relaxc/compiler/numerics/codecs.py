@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 
 import numpy as np
@@ -32,9 +32,17 @@ from relaxc.compiler.ir.program import (
     Transform,
 )
 from relaxc.compiler.numerics.arithmetic import keep_where_nonfinite
+from relaxc.compiler.numerics.fields import (
+    as_received,
+    field_from_bytes,
+    field_to_bytes,
+    positions_from_bytes,
+    positions_to_bytes,
+    round_float,
+)
 from relaxc.compiler.numerics.functions import CODEC, REDUCE, Array, power
 from relaxc.protocol.dct import coefficients, matrices
-from relaxc.protocol.message_layout import WireType, low_bits, parts, position_bytes
+from relaxc.protocol.message_layout import WireType, position_bytes
 
 GOLDEN = np.uint32(0x9E3779B9)
 
@@ -217,7 +225,7 @@ def _blocks_of_message(
 def round_to(value: Array, dtype: str) -> Array:
     """Return `value` (f32 or f64) rounded to the values that a tensor of `dtype` (f32, f16, bf16, f64) can hold."""
     with np.errstate(all="ignore"):
-        return value.copy() if dtype == "f64" else _rounded(value, dtype)
+        return value.copy() if dtype == "f64" else round_float(value, dtype)
 
 
 def cut_blocks(value: Array, block: int) -> list[tuple[Array, int]]:
@@ -226,6 +234,12 @@ def cut_blocks(value: Array, block: int) -> list[tuple[Array, int]]:
     whole = value.size // block * block
     parts = [(value[:whole].reshape(-1, block), 0), (value[whole:].reshape(1, -1), whole)]
     return [(rows, start) for rows, start in parts if rows.size]
+
+
+@lru_cache(maxsize=64)
+def _index_in_block(shape: tuple[int, ...], real: np.dtype[Any]) -> Array:
+    """Return the value of `index` in a codec: a read-only array with 0, 1, 2, ... in each row."""
+    return np.broadcast_to(np.arange(shape[1]).astype(real), shape)
 
 
 @dataclass
@@ -248,7 +262,7 @@ class Blocks:
 
     def encode(self, rows: Array, states: States) -> Array:
         """The bytes of the messages, one in each row."""
-        self.names: dict[str, Array] = {"x": rows, "index": self.index(), **states}
+        self.names: dict[str, Array] = {"x": rows, "index": _index_in_block(self.shape, self.real), **states}
         fields: list[Array] = []
         for step in self.codec.steps:
             value = self.value(step.value)
@@ -259,7 +273,7 @@ class Blocks:
                 value = (
                     self.from_bytes(fields[-1], field.wire, self.shape[1])
                     if field.wire.kind == "top"
-                    else _as_received(value, field.wire)
+                    else as_received(value, field.wire)
                 )
             self.names[step.name] = value
         return np.concatenate(fields, axis=1)
@@ -286,7 +300,7 @@ class Blocks:
 
     def bind_received(self, messages: Array, near: Array | None) -> None:
         """Bind the names that a receiver can compute from the messages."""
-        self.names = {"index": self.index()}
+        self.names = {"index": _index_in_block(self.shape, self.real)}
         begin = 0
         for step in self.codec.steps:
             if isinstance(step, Send):
@@ -319,23 +333,23 @@ class Blocks:
     def to_bytes(self, value: Array, wire: WireType) -> Array:
         """The bytes of a field with these items, one block in each row."""
         if wire.kind != "top":
-            return _to_bytes(value, wire)
+            return field_to_bytes(value, wire)
         indices = largest(value, wire.kept(value.shape[1]))
         values = np.take_along_axis(value, indices, axis=1)
         encoded = [blocks.encode(part, {}) for part, blocks in self.blocks_of_values(values, wire)]
-        return np.concatenate([_positions_to_bytes(indices, value.shape[1]), *encoded], axis=1)
+        return np.concatenate([positions_to_bytes(indices, value.shape[1]), *encoded], axis=1)
 
     def from_bytes(self, message: Array, wire: WireType, items: int) -> Array:
         message = np.ascontiguousarray(message)
         if wire.kind != "top":
-            return _from_bytes(message, wire, items, self.real)
+            return field_from_bytes(message, wire, items, self.real)
         count = wire.kept(items)
         values, begin = np.empty((len(message), count), self.real), sum(position_bytes(count, items))
         for part, blocks in self.blocks_of_values(values, wire):
             end = begin + blocks.codec.layout.block_bytes(part.shape[1], self.real.itemsize)
             part[:] = blocks.decode(message[:, begin:end], None)
             begin = end
-        return scatter(_positions_from_bytes(message, count, items), values, items)
+        return scatter(positions_from_bytes(message, count, items), values, items)
 
     def blocks_of_values(self, values: Array, wire: WireType) -> Iterator[tuple[Array, Blocks]]:
         """Views of the values of a `top` field, one for each block of their codec."""
@@ -349,11 +363,9 @@ class Blocks:
                 self.distance or self.shape[1],
             )  # fmt: skip
 
-    def index(self) -> Array:
-        return np.broadcast_to(np.arange(self.shape[1]).astype(self.real), self.shape)
-
     def broadcast(self, value: Array, per_element: bool) -> Array:
-        return np.broadcast_to(value, (self.shape[0], self.shape[1] if per_element else 1))
+        shape = (self.shape[0], self.shape[1] if per_element else 1)
+        return value if value.shape == shape else np.broadcast_to(value, shape)
 
     def value(self, e: Expression) -> Array:
         match e:
@@ -392,103 +404,3 @@ class Blocks:
         key0, key1 = (np.repeat(np.asarray(key, np.uint32), count).reshape(-1, 1) for key in self.keys)
         bits = random_bits(index, key0, key1)
         return np.asarray((bits >> np.uint32(8)).astype(self.real) * self.real.type(2.0**-24))
-
-
-# --- fields as bytes
-
-
-def _rounded(value: Array, kind: str) -> Array:
-    """`value` rounded to the nearest float of `kind`, ties to even, in its old dtype."""
-    if kind == "bf16":
-        return _rounded_bf16(value)
-    return value.astype({"f16": np.float16, "f32": np.float32}[kind]).astype(value.dtype)
-
-
-def _rounded_bf16(value: Array) -> Array:
-    """bf16 has 8 significant bits down to the exponent -126, and multiples of 2^-133 below that."""
-    exact = value.astype(np.float64)
-    _, exponent = np.frexp(np.where(np.isfinite(exact), exact, 1.0))
-    exponent = np.maximum(exponent - 8, -133)
-    rounded = np.ldexp(np.rint(np.ldexp(exact, -exponent)), exponent)
-    rounded = np.where(np.abs(rounded) >= 2.0**128, np.copysign(np.inf, exact), rounded)
-    return np.where(np.isfinite(exact), rounded, exact).astype(value.dtype)
-
-
-def _as_received(value: Array, wire: WireType) -> Array:
-    """The value that a receiver reads from the field."""
-    if wire.bits:
-        return _levels(value, wire).astype(value.dtype)
-    return value if wire.kind == "real" else _rounded(value, wire.kind)
-
-
-def _levels(value: Array, wire: WireType) -> Array:
-    """`value` as integers in the range of a uint or int."""
-    low, high = (0, 2**wire.bits - 1) if wire.kind == "uint" else (-(2 ** (wire.bits - 1)), 2 ** (wire.bits - 1) - 1)
-    return np.where(np.isnan(value), 0, np.clip(np.trunc(value), low, high)).astype(np.int64)
-
-
-def _to_bytes(value: Array, wire: WireType) -> Array:
-    if wire.bits:
-        return _pack(_levels(value, wire) & (2**wire.bits - 1), wire.bits)
-    received = np.where(np.isnan(value), value.dtype.type(np.nan), _as_received(value, wire))
-    if wire.kind == "bf16":
-        return (received.astype("<f4").view("<u4") >> 16).astype("<u2").view(np.uint8)
-    kind = {"f32": "<f4", "f16": "<f2", "real": f"<f{value.itemsize}"}[wire.kind]
-    return np.ascontiguousarray(received.astype(kind)).view(np.uint8)
-
-
-def _from_bytes(message: Array, wire: WireType, items: int, real: np.dtype[Any]) -> Array:
-    if wire.bits:
-        levels = _unpack(message, wire.bits, items)
-        negative = (wire.kind == "int") & (levels >= 2 ** (wire.bits - 1))
-        return np.where(negative, levels - 2**wire.bits, levels).astype(real)
-    if wire.kind == "bf16":
-        return (message.view("<u2").astype("<u4") << 16).view("<f4").astype(real)
-    return message.view({"f32": "<f4", "f16": "<f2", "real": f"<f{real.itemsize}"}[wire.kind]).astype(real)
-
-
-def _positions_to_bytes(indices: Array, items: int) -> Array:
-    """The two strings of bits that protocol/message_layout.py defines, for ascending indices below `items`."""
-    blocks, count = indices.shape
-    bits = low_bits(count, items)
-    low = indices[:, :, None] >> np.arange(bits) & 1
-    high = np.zeros((blocks, count + (items - 1 >> bits)), np.uint8)
-    np.put_along_axis(high, (indices >> bits) + np.arange(count), 1, axis=1)
-    strings = [low.reshape(blocks, -1).astype(np.uint8), high]
-    return np.concatenate([np.packbits(string, axis=1, bitorder="little") for string in strings], axis=1)
-
-
-def _positions_from_bytes(message: Array, count: int, items: int) -> Array:
-    bits, (low_bytes, high_bytes) = low_bits(count, items), position_bytes(count, items)
-    low = np.unpackbits(message[:, :low_bytes], axis=1, count=count * bits, bitorder="little")
-    high = np.unpackbits(message[:, low_bytes : low_bytes + high_bytes], axis=1, bitorder="little")
-    upper = np.nonzero(high)[1].reshape(-1, count) - np.arange(count)
-    lower = (low.reshape(len(message), count, bits).astype(np.int64) << np.arange(bits)).sum(axis=2)
-    return np.asarray((upper << bits) + lower)
-
-
-def _pack(levels: Array, bits: int) -> Array:
-    """Pack levels as protocol/message_layout.py defines it: element i + k * stride of a part of p bits is in bits k * p
-    and up of byte i."""
-    blocks, items = levels.shape
-    out, shift = [], 0
-    for part in parts(bits):
-        stride = -(-items * part // 8)
-        padded = np.zeros((blocks, 8 // part * stride), np.int64)
-        padded[:, :items] = levels >> shift & (2**part - 1)
-        planes = padded.reshape(blocks, 8 // part, stride)
-        out.append((planes << (part * np.arange(8 // part))[:, None]).sum(axis=1).astype(np.uint8))
-        shift += part
-    return np.concatenate(out, axis=1)
-
-
-def _unpack(message: Array, bits: int, items: int) -> Array:
-    levels = np.zeros((message.shape[0], items), np.int64)
-    begin = shift = 0
-    for part in parts(bits):
-        stride = -(-items * part // 8)
-        plane = message[:, begin : begin + stride].astype(np.int64)
-        values = np.concatenate([plane >> k * part & (2**part - 1) for k in range(8 // part)], axis=1)
-        levels |= values[:, :items] << shift
-        begin, shift = begin + stride, shift + part
-    return levels

@@ -12,6 +12,7 @@ In a mix, worker i computes the sum of W[i, j] * value_j. All matrices are colum
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable
 from functools import lru_cache
@@ -71,10 +72,9 @@ def metropolis(edges: Edges, workers: int) -> Rows:
 
 def _metropolis_row(rank: int, divisors: dict[int, int]) -> Row:
     """The weight of each peer is 1 / divisor. The self weight is computed exactly and rounded once."""
-    from fractions import Fraction  # takes 5 ms to import, and most specs have no such topology
-
-    self_weight = 1 - sum((Fraction(count, d) for d, count in Counter(divisors.values()).items()), Fraction(0))
-    return tuple(sorted([*((peer, 1 / d) for peer, d in divisors.items()), (rank, float(self_weight))]))
+    denominator = math.lcm(*divisors.values())
+    self_weight = (denominator - sum(denominator // d for d in divisors.values())) / denominator
+    return tuple(sorted([*((peer, 1 / d) for peer, d in divisors.items()), (rank, self_weight)]))
 
 
 def uniform(arrows: Edges, workers: int) -> Rows:
