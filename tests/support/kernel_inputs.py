@@ -12,6 +12,7 @@ from typing import Any
 
 import kernel_calls
 import numpy as np
+from cases import short_or_full
 from cuda_emulation import Emulated, LaunchConfig, at_skew, call
 from kernel_calls import Array, Part, to_bits
 from launch_sizes import blocks_of, message_bytes
@@ -135,13 +136,18 @@ def _size(kernel: BlockKernel, launch: LaunchPlan, parts: list[Part]) -> int | N
 def _message(
     kernel: BlockKernel, launch: LaunchPlan, elements: int, kind: str | None, rng: np.random.Generator
 ) -> bytes:
+    """Draw a message. Drawing a block is slow, so later blocks of a long message are random picks of the first ones."""
     block = kernel.block or max(elements, 1)
     real = kernel_calls.real_of(kernel.dtype)
-    made = []
+    distinct = short_or_full(32, elements)
+    blocks: list[bytes] = []
     for start in range(0, elements, block):
         n = min(block, elements - start)
-        made += [_field(f, n if f.per_element else 1, real, kind, rng) for f in kernel.fields]
-    return b"".join(made)
+        if n == block and len(blocks) >= distinct:
+            blocks.append(blocks[rng.integers(distinct)])
+        else:
+            blocks.append(b"".join(_field(f, n if f.per_element else 1, real, kind, rng) for f in kernel.fields))
+    return b"".join(blocks)
 
 
 def _field(field: Field, n: int, real: Any, holds: str | None, rng: np.random.Generator) -> bytes:

@@ -105,7 +105,10 @@ def serve(connection: Any, folder: Path) -> None:
             task = connection.recv()
         except (EOFError, OSError):
             os._exit(0)
+        modules = len(sys.modules)
         connection.send(_answer(*task))
+        if len(sys.modules) > modules:
+            gc.freeze()  # otherwise the collection after each later task visits the objects of the new modules
 
 
 def _answer(

@@ -6,11 +6,12 @@ import importlib
 import quick_kernels
 
 from relaxc.build.fingerprint import fingerprint
+from relaxc.compiler.syntax.source import Source
+from relaxc.pipeline import manifest_of
 
 MODULES = (
     "loops",
     "numpy.testing",
-    "relaxc.compiler.codegen.plan",
     "relaxc.reference.interpreter",
     "torch._dynamo",  # for torch.optim
     "torch.distributed.checkpoint",
@@ -20,5 +21,7 @@ MODULES = (
 for module in MODULES:
     importlib.import_module(module)
 fingerprint()
+# The first compilation loads the grammar, the library and the templates.
+manifest_of(Source("warm-up", "relax with choco"), {}, "warm-up")
 quick_kernels.use(quick_kernels.QUICK)
 gc.freeze()  # a collection in a worker then visits only what tests have made

@@ -11,7 +11,6 @@ import pytest
 import torch
 from pool import Pool, WorkerError
 from torch import nn
-from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import relaxc
 from relaxc.errors import ExchangeError, ModelError
@@ -126,6 +125,8 @@ def test_buffers_of_different_lengths_stay_as_they_are(pool: Pool) -> None:
 
 
 def sharded_optimizer(rank: int, _workers: int) -> None:
+    from torch.distributed.optim import ZeroRedundancyOptimizer  # a slow import, which only this test needs
+
     model = loops.mlp()
     optimizer = ZeroRedundancyOptimizer(model.parameters(), optimizer_class=torch.optim.SGD, lr=0.1)
     with pytest.raises(ModelError, match="RX0419: ZeroRedundancyOptimizer exchanges weights itself"):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from importlib.util import find_spec
+
 import loops
 import pytest
 import sharded
@@ -11,7 +13,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 
-pytest.importorskip("transformers", reason="no package `transformers`")
+pytestmark = pytest.mark.skipif(find_spec("transformers") is None, reason="no package `transformers`")
 
 
 def train(mesh: DeviceMesh, spec: str | None, backend: str) -> list[torch.Tensor]:

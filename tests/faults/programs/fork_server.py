@@ -13,6 +13,7 @@ import os
 import select
 import signal
 import sys
+import weakref
 
 import behaviours
 
@@ -30,9 +31,17 @@ def become(job):
     behaviours.run(job)
 
 
+def skip_operator_cleanup():
+    """Keep torch from unregistering its operators at exit, which takes longer than the training of most workers."""
+    for finalizer, entry in list(weakref.finalize._registry.items()):
+        if getattr(entry.func, "__module__", None) == "torch.library":
+            finalizer.atexit = False
+
+
 def main():
     atexit.unregister(gc.freeze)  # see sitecustomize.py: these workers must free their objects at exit
     behaviours.warm_up()
+    skip_operator_cleanup()
     gc.freeze()  # or each worker would copy the memory of all modules in its first collection
     alive, rest = {}, b""
     while True:

@@ -192,7 +192,7 @@ def test_a_plan_for_gpus_and_one_for_a_cpu_have_the_same_hash(
 ) -> None:
     from relaxc.build.plan_directory import read_plan
 
-    (tmp_path / "spec.relax").write_text(SPEC)
+    (tmp_path / "spec.relax").write_text("relax gradients { compress = bf16 }\n")  # its kernels compile quickly
     made = {}
     for target in ("cpu", "cuda", "cpu,cuda"):
         more = ["--arch", "sm_80,sm_90"] if "cuda" in target else []
