@@ -105,11 +105,11 @@ class Encoded:
     def decoded(self, near: Array | None = None) -> Array:
         """The value that a receiver decodes whose own value is `near` (default: that of the sender)."""
         if near is None or self.codec.near is None:
-            return self._decoded_by_sender.copy()
+            return self._default_decoded.copy()
         return self._decode(decode_reference(self.codec, self.message, near, self.input))
 
     @functools.cached_property
-    def _decoded_by_sender(self) -> Array:
+    def _default_decoded(self) -> Array:
         return self._decode(self.input)
 
     def _decode(self, near: Array) -> Array:

@@ -33,12 +33,12 @@ class MethodWrapper:
 
 
 class ScalerHooks:
-    """Calls `on_skip` with the number of an optimizer, at the point of the loop where its step would have been."""
+    """Calls `on_skip(index)` when the scaler skips the step of `optimizers[index]`."""
 
     def __init__(self, scaler: Any, optimizers: Sequence[Optimizer], on_skip: Callable[[int], None]) -> None:
         self._scaler, self._on_skip = scaler, on_skip
-        self._first_parameters = [_first_parameter(optimizer) for optimizer in optimizers]
-        self._optimizer_stepped = self._step_called = False
+        self._first_parameter_ids = [_first_parameter_id(optimizer) for optimizer in optimizers]
+        self._optimizer_stepped = self._scaler_step_called = False
         self.handles = [
             MethodWrapper(scaler, "step", self._step),
             MethodWrapper(scaler, "update", self._update),
@@ -50,22 +50,22 @@ class ScalerHooks:
         self._optimizer_stepped = True
 
     def _step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-        self._optimizer_stepped, self._step_called = False, True
+        self._optimizer_stepped, self._scaler_step_called = False, True
         result = step(optimizer, *args, **kwargs)
-        if not self._optimizer_stepped and (first := _first_parameter(optimizer)) in self._first_parameters:
-            self._on_skip(self._first_parameters.index(first))
+        if not self._optimizer_stepped and (first := _first_parameter_id(optimizer)) in self._first_parameter_ids:
+            self._on_skip(self._first_parameter_ids.index(first))
         return result
 
     def _update(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """A loop that finds an overflow itself may call update() without step(). All steps are skipped then."""
-        step_called, self._step_called = self._step_called, False
+        """Report all steps as skipped if update() lowers the scale without a preceding step()."""
+        step_called, self._scaler_step_called = self._scaler_step_called, False
         scale = None if step_called else self._scaler.get_scale()  # get_scale() waits for the GPU
         update(*args, **kwargs)
         if scale is not None and self._scaler.get_scale() < scale:
-            for number in range(len(self._first_parameters)):
+            for number in range(len(self._first_parameter_ids)):
                 self._on_skip(number)
 
 
-def _first_parameter(optimizer: Optimizer) -> int | None:
+def _first_parameter_id(optimizer: Optimizer) -> int | None:
     """Return the id of the first parameter. It identifies the optimizer even if a library has wrapped the optimizer."""
     return next((id(p) for group in optimizer.param_groups for p in group["params"]), None)

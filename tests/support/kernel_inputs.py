@@ -136,7 +136,7 @@ def _size(kernel: BlockKernel, launch: LaunchPlan, parts: list[Part]) -> int | N
 def _message(
     kernel: BlockKernel, launch: LaunchPlan, elements: int, kind: str | None, rng: np.random.Generator
 ) -> bytes:
-    """Draw a message. Drawing a block is slow, so later blocks of a long message are random picks of the first ones."""
+    """Return a random message. To save time, `make test` generates 32 blocks and then samples from them."""
     block = kernel.block or max(elements, 1)
     real = kernel_calls.real_of(kernel.dtype)
     distinct = short_or_full(32, elements)

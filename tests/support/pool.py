@@ -108,7 +108,7 @@ def serve(connection: Any, folder: Path) -> None:
         modules = len(sys.modules)
         connection.send(_answer(*task))
         if len(sys.modules) > modules:
-            gc.freeze()  # otherwise the collection after each later task visits the objects of the new modules
+            gc.freeze()  # excludes newly imported modules from later garbage collections
 
 
 def _answer(

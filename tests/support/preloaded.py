@@ -21,7 +21,7 @@ MODULES = (
 for module in MODULES:
     importlib.import_module(module)
 fingerprint()
-# The first compilation loads the grammar, the library and the templates.
+# The first compilation loads the grammar, the built-in specs and the templates.
 manifest_of(Source("warm-up", "relax with choco"), {}, "warm-up")
 quick_kernels.use(quick_kernels.QUICK)
 gc.freeze()  # a collection in a worker then visits only what tests have made

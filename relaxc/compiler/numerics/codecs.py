@@ -1,11 +1,11 @@
-"""Encode and decode in numpy. This is the definition of a codec, to which generated kernels are compared.
+"""Encode and decode in numpy. Generated kernels are tested against this reference implementation.
 
 It shares no code with codegen/ except for the message layout and the keys of random numbers. functions.py defines the
 functions, with x / 0 = 0. Fields are written in this way:
 
-- uint and int: the value without its fraction, clamped to the range of the field, 0 for NaN;
-- top: the elements of largest magnitude of a block, the others are 0; NaN counts as largest, and of equal elements the
-  first ones are taken;
+- uint and int: truncated toward zero, clamped to the range of the field, 0 for NaN;
+- top: the elements of largest magnitude of a block, the others are 0; NaN counts as largest, and ties go to the
+  lowest index;
 - floats: rounded to nearest even; each NaN is written as the same quiet NaN, without sign and payload.
 """
 
@@ -44,12 +44,12 @@ from relaxc.compiler.numerics.functions import CODEC, REDUCE, Array, power
 from relaxc.protocol.dct import coefficients, matrices
 from relaxc.protocol.message_layout import WireType, position_bytes
 
-GOLDEN = np.uint32(0x9E3779B9)
+GOLDEN_RATIO_32 = np.uint32(0x9E3779B9)
 
 Keys = tuple[int, int]
 NO_KEYS: Keys = (0, 0)
 EXACT_VALUES = replace(EXACT, layout=replace(EXACT.layout, unit="tensor"))
-"""The codec for the values of a `top` field that names none."""
+"""The default codec for the values of a `top` field."""
 States = dict[str, Array]
 """The states of a codec, for one encoder and parameter: a number for each block."""
 
@@ -60,11 +60,11 @@ States = dict[str, Array]
 def random_bits(index: Array, key0: Array, key1: Array) -> Array:
     """32 random bits (u32) for each number in `index` (u64). The keys (u32) are broadcast."""
     low, high = index.astype(np.uint32), (index >> np.uint64(32)).astype(np.uint32)
-    return _lowbias32(_lowbias32(low ^ key0) + key1 + high * GOLDEN)
+    return _lowbias32(_lowbias32(low ^ key0) + key1 + high * GOLDEN_RATIO_32)
 
 
 def chosen(blocks: Array, keys: Keys, block: int) -> Array:
-    """The element that the shared random mask selects in each block. `blocks` (u64) are numbers of blocks of a
+    """The element that the shared random mask selects in each block. `blocks` (u64) are block indices in a
     parameter, `block` is the block size, `keys` are parameter_keys(shared_key(...), ...)."""
     bits = random_bits(blocks, *(np.asarray(key, np.uint32) for key in keys))
     return np.asarray(bits * np.uint64(block) >> np.uint64(32))
@@ -107,14 +107,14 @@ def transform(function: str, rows: Array, side: int) -> Array:
 def _transform_matrix(function: str, matrix: Array) -> Array:
     rows_factor, columns_factor = (_coefficients(n, matrix.dtype.str) for n in (matrix.shape[2], matrix.shape[1]))
     if function == "dct":
-        rows = _product(matrix, rows_factor.T)
-        return _product(rows.swapaxes(1, 2), columns_factor.T).swapaxes(1, 2)
-    columns = _product(matrix.swapaxes(1, 2), columns_factor).swapaxes(1, 2)
-    return _product(columns, rows_factor)
+        rows = _matmul(matrix, rows_factor.T)
+        return _matmul(rows.swapaxes(1, 2), columns_factor.T).swapaxes(1, 2)
+    columns = _matmul(matrix.swapaxes(1, 2), columns_factor).swapaxes(1, 2)
+    return _matmul(columns, rows_factor)
 
 
-def _product(left: Array, right: Array) -> Array:
-    """left @ right. Each element is a sum in ascending order, which starts with +0."""
+def _matmul(left: Array, right: Array) -> Array:
+    """left @ right. Accumulates in index order, starting from +0."""
     total = np.zeros((*left.shape[:2], right.shape[1]), left.dtype)
     for j in range(right.shape[0]):
         total = total + left[:, :, j, None] * right[j]
@@ -135,9 +135,9 @@ def encode(
 ) -> bytes:  # fmt: skip
     """Return the message of `value`, an array of f32 or f64 with one dimension.
 
-    `value` is the part of a parameter that begins with element `first`, which is the first one of a block. For codecs
-    with `per tensor` or `per chunk` it is one block. `keys` are protocol/random_numbers.parameter_keys of the message
-    key; `shared` the same of the shared key. `states` are those of the encoder, by default their initial values.
+    `value` is the part of a parameter that starts at offset `first`, which must be a block boundary. For codecs
+    with `per tensor` or `per chunk` it is one block. `keys` seed stochastic rounding, and `shared` the shared random
+    mask (see protocol/random_numbers.parameter_keys). `states` are the encoder's, by default their initial values.
     """
     message, block = b"", codec.layout.block_of(value.size)
     with np.errstate(all="ignore"):
@@ -176,8 +176,10 @@ def passes_check(codec: Codec, message: bytes, near: Array) -> Array:
 
 
 def decode_reference(codec: Codec, message: bytes, near: Array, sent: Array) -> Array:
-    """Return the value near which `message` is decoded: the receiver's own value `near`, but for each block that fails
-    the decode check the value `sent` that the sender has encoded."""
+    """Return the reference values for decoding `message`.
+
+    Blocks that pass the decode check use `near`, the receiver's values. Other blocks use `sent`, the sender's values.
+    """
     if codec.guard is None:
         return near
     block = codec.layout.block_of(near.size)
@@ -198,7 +200,7 @@ def update_states(codec: Codec, message: bytes, near: Array, states: States) -> 
 
 
 def _states_of_blocks(codec: Codec, states: States | None, first: int, rows: Array) -> States:
-    """Views of the states of the blocks `rows`, of which the first one has the number `first`. New blocks are added
+    """Views of the states of the blocks `rows`, starting at block index `first`. New blocks are added
     with their initial values."""
     states, count = {} if states is None else states, rows.shape[0]
     for name, initial in codec.states:
@@ -257,8 +259,8 @@ class Blocks:
     shared: Keys
     encoders: int = 1
     """The blocks of several encoders can be stacked. Each has the same number of rows."""
-    distance: int = 0
-    """The elements from the start of a block to that of the next one; 0 if they follow one another."""
+    stride: int = 0
+    """The stride between blocks, in elements. 0 means contiguous."""
 
     def encode(self, rows: Array, states: States) -> Array:
         """The bytes of the messages, one in each row."""
@@ -318,7 +320,7 @@ class Blocks:
             self.names[self.codec.near] = near
 
     def is_receivable(self, e: Expression) -> bool:
-        """Whether a let depends only on constants and on names that the receiver has."""
+        """Return whether an expression depends only on constants and on names that the receiver has."""
         match e:
             case Constant() | SharedRandomMask():
                 return True
@@ -360,7 +362,7 @@ class Blocks:
             part = values[:, start : start + block]
             yield part, Blocks(
                 codec, part.shape, self.real, self.keys, self.first + start, self.shared, self.encoders,
-                self.distance or self.shape[1],
+                self.stride or self.shape[1],
             )  # fmt: skip
 
     def broadcast(self, value: Array, per_element: bool) -> Array:
@@ -398,7 +400,7 @@ class Blocks:
     def uniform(self) -> Array:
         """Random numbers in [0, 1) with 24 bits, one for each element."""
         count, items = self.shape[0] // self.encoders, self.shape[1]
-        starts = np.arange(count, dtype=np.uint64) * np.uint64(self.distance or items) + np.uint64(self.first)
+        starts = np.arange(count, dtype=np.uint64) * np.uint64(self.stride or items) + np.uint64(self.first)
         index = starts[:, None] + np.arange(items, dtype=np.uint64)
         index = np.tile(index, (self.encoders, 1))
         key0, key1 = (np.repeat(np.asarray(key, np.uint32), count).reshape(-1, 1) for key in self.keys)

@@ -14,14 +14,14 @@ from relaxc.protocol.message_layout import WireType, low_bits, parts, position_b
 
 
 def round_float(value: Array, kind: str) -> Array:
-    """`value` rounded to the nearest float of `kind`, ties to even, in its old dtype."""
+    """Round `value` to the precision of `kind`, with ties to even. The dtype is unchanged."""
     if kind == "bf16":
-        return _rounded_bf16(value)
+        return _round_bf16(value)
     return value.astype({"f16": np.float16, "f32": np.float32}[kind]).astype(value.dtype)
 
 
-def _rounded_bf16(value: Array) -> Array:
-    """bf16 has 8 significant bits down to the exponent -126, and multiples of 2^-133 below that."""
+def _round_bf16(value: Array) -> Array:
+    """Round to bfloat16. Normal values have 8 significant bits, and subnormals are multiples of 2^-133."""
     exact = value.astype(np.float64)
     _, exponent = np.frexp(np.where(np.isfinite(exact), exact, 1.0))
     exponent = np.maximum(exponent - 8, -133)
@@ -33,11 +33,11 @@ def _rounded_bf16(value: Array) -> Array:
 def as_received(value: Array, wire: WireType) -> Array:
     """The value that a receiver reads from the field."""
     if wire.bits:
-        return _levels(value, wire).astype(value.dtype)
+        return _to_clamped_int(value, wire).astype(value.dtype)
     return value if wire.kind == "real" else round_float(value, wire.kind)
 
 
-def _levels(value: Array, wire: WireType) -> Array:
+def _to_clamped_int(value: Array, wire: WireType) -> Array:
     """`value` as integers in the range of a uint or int."""
     low, high = (0, 2**wire.bits - 1) if wire.kind == "uint" else (-(2 ** (wire.bits - 1)), 2 ** (wire.bits - 1) - 1)
     return np.where(np.isnan(value), 0, np.clip(np.trunc(value), low, high)).astype(np.int64)
@@ -46,7 +46,7 @@ def _levels(value: Array, wire: WireType) -> Array:
 def field_to_bytes(value: Array, wire: WireType) -> Array:
     """Return the bytes of a field of the type `wire` that holds `value`."""
     if wire.bits:
-        return _pack(_levels(value, wire) & (2**wire.bits - 1), wire.bits)
+        return _pack(_to_clamped_int(value, wire) & (2**wire.bits - 1), wire.bits)
     received = np.where(np.isnan(value), value.dtype.type(np.nan), as_received(value, wire))
     if wire.kind == "bf16":
         return (received.astype("<f4").view("<u4") >> 16).astype("<u2").view(np.uint8)
@@ -55,7 +55,7 @@ def field_to_bytes(value: Array, wire: WireType) -> Array:
 
 
 def field_from_bytes(message: Array, wire: WireType, items: int, real: np.dtype[Any]) -> Array:
-    """Return the values of a field, `items` for each block, in the dtype `real`."""
+    """Decode a field into an array of shape (blocks, items)."""
     if wire.bits:
         levels = _unpack(message, wire.bits, items)
         if wire.kind == "int":
@@ -67,7 +67,7 @@ def field_from_bytes(message: Array, wire: WireType, items: int, real: np.dtype[
 
 
 def positions_to_bytes(indices: Array, items: int) -> Array:
-    """The two strings of bits that protocol/message_layout.py defines, for ascending indices below `items`."""
+    """Encode sorted indices in [0, items) with Elias-Fano coding (see protocol/message_layout.py)."""
     blocks, count = indices.shape
     bits = low_bits(count, items)
     low = indices[:, :, None] >> np.arange(bits) & 1
@@ -88,8 +88,11 @@ def positions_from_bytes(message: Array, count: int, items: int) -> Array:
 
 
 def _pack(levels: Array, bits: int) -> Array:
-    """Pack levels as protocol/message_layout.py defines it: element i + k * stride of a part of p bits is in bits k * p
-    and up of byte i."""
+    """Pack levels as protocol/message_layout.py defines it.
+
+    Each integer is split into parts, which are packed separately. For a part of p bits, element `i + k * stride` is
+    stored in byte i at bit offset `k * p`.
+    """
     blocks, items = levels.shape
     out, shift = [], 0
     for part in parts(bits):
