@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
+from torch.amp.grad_scaler import OptState
 from torch.optim import Optimizer
+
+FUSED_UNSCALING = "_step_supports_amp_scaling"
+"""The attribute by which an optimizer tells a GradScaler that its step unscales gradients and handles overflows."""
 
 
 class MethodWrapper:
     """Replaces a method of one object by `hook(original method, *arguments)`, until `remove` is called.
 
-    Several plans may wrap the same method. Copies and pickles of the object have the original method.
+    Several plans may wrap the same method. Deep copies and pickles of the object have the original method.
     """
 
     def __init__(self, owner: Any, name: str, hook: Callable[..., Any]) -> None:
         self._owner, self._name = owner, name
         self.method = getattr(owner, name)
+        self.was_instance_attribute = name in vars(owner)
         self.hook: Callable[..., Any] | None = hook
         setattr(owner, name, self)
 
@@ -29,7 +35,10 @@ class MethodWrapper:
     def remove(self) -> None:
         self.hook = None
         while isinstance(outermost := getattr(self._owner, self._name), MethodWrapper) and outermost.hook is None:
-            setattr(self._owner, self._name, outermost.method)
+            if outermost.was_instance_attribute:
+                setattr(self._owner, self._name, outermost.method)
+            else:
+                delattr(self._owner, self._name)
 
 
 class ScalerHooks:
@@ -38,6 +47,7 @@ class ScalerHooks:
     def __init__(self, scaler: Any, optimizers: Sequence[Optimizer], on_skip: Callable[[int], None]) -> None:
         self._scaler, self._on_skip = scaler, on_skip
         self._first_parameter_ids = [_first_parameter_id(optimizer) for optimizer in optimizers]
+        self._optimizer_ids = [id(optimizer) for optimizer in optimizers]
         self._optimizer_stepped = self._scaler_step_called = False
         self.handles = [
             MethodWrapper(scaler, "step", self._step),
@@ -51,19 +61,49 @@ class ScalerHooks:
 
     def _step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
         self._optimizer_stepped, self._scaler_step_called = False, True
-        result = step(optimizer, *args, **kwargs)
-        if not self._optimizer_stepped and (first := _first_parameter_id(optimizer)) in self._first_parameter_ids:
+        first = _first_parameter_id(optimizer)
+        if first not in self._first_parameter_ids:
+            return step(optimizer, *args, **kwargs)
+        with _without_fused_unscaling(optimizer):
+            result = step(optimizer, *args, **kwargs)
+        if not self._optimizer_stepped:
             self._on_skip(self._first_parameter_ids.index(first))
         return result
 
     def _update(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Report all steps as skipped if update() lowers the scale without a preceding step()."""
+        """Report the steps that the loop itself left out after an overflow: all of them if it called no step()."""
         step_called, self._scaler_step_called = self._scaler_step_called, False
-        scale = None if step_called else self._scaler.get_scale()  # get_scale() waits for the GPU
+        overflowed = _overflowed_without_step(self._scaler)
         update(*args, **kwargs)
-        if scale is not None and self._scaler.get_scale() < scale:
-            for number in range(len(self._first_parameter_ids)):
-                self._on_skip(number)
+        for index, optimizer_id in enumerate(self._optimizer_ids):
+            if optimizer_id in overflowed or (overflowed and not step_called):
+                self._on_skip(index)
+
+
+@contextmanager
+def _without_fused_unscaling(optimizer: Any) -> Iterator[None]:
+    """Make the scaler unscale the gradients and skip the step itself.
+
+    A fused optimizer would do both inside of its kernel, after the plan's hooks have used the gradients.
+    """
+    is_fused = getattr(optimizer, FUSED_UNSCALING, False)
+    if is_fused:
+        setattr(optimizer, FUSED_UNSCALING, False)
+    try:
+        yield
+    finally:
+        if is_fused:
+            setattr(optimizer, FUSED_UNSCALING, True)
+
+
+def _overflowed_without_step(scaler: Any) -> set[int]:
+    """Return the ids of the optimizers for which unscale_() found an overflow, and scaler.step() was not called."""
+    states = getattr(scaler, "_per_optimizer_states", {})  # a disabled scaler has none
+    return {
+        optimizer_id
+        for optimizer_id, state in states.items()
+        if state["stage"] is OptState.UNSCALED and any(state["found_inf_per_device"].values())
+    }
 
 
 def _first_parameter_id(optimizer: Optimizer) -> int | None:

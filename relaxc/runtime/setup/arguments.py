@@ -22,7 +22,7 @@ def check_arguments(model: Any, optimizer: Any, scaler: Any, check_every: Any) -
     if not optimizers or not all(isinstance(o, torch.optim.Optimizer) for o in optimizers):
         raise ExchangeError("RX0607", "the optimizer is not a torch.optim.Optimizer", "pass one, or a list of them")
     optimizers = tuple(map(_unwrapped, optimizers))
-    if scaler is not None and not hasattr(scaler, "get_scale"):
+    if scaler is not None and not all(hasattr(scaler, name) for name in ("get_scale", "is_enabled", "step", "update")):
         raise ExchangeError("RX0607", "the scaler is not a GradScaler", "pass the GradScaler in use, or leave it out")
     if not isinstance(check_every, int) or check_every < 0:
         raise ExchangeError("RX0607", f"check_every = {check_every!r}", "give a number of iterations, or 0 for never")

@@ -12,19 +12,19 @@ from relaxc.runtime.scaler_hooks import ScalerHooks
 
 
 class Loop:
-    def __init__(self, scaler: torch.amp.GradScaler) -> None:
+    def __init__(self, scaler: torch.amp.GradScaler, fused: bool = False) -> None:
         self.scaler, self.weight = scaler, torch.nn.Parameter(torch.ones(()))
-        self.optimizer = torch.optim.SGD([self.weight], 0.1)
+        self.optimizer = torch.optim.SGD([self.weight], 0.1, fused=fused)
         self.skipped: list[int] = []
         self.handles = ScalerHooks(scaler, [self.optimizer], self.skipped.append).handles
 
-    def train(self, gradient: float, calls_step: bool = True) -> None:
+    def train(self, gradient: float, calls_step: bool = True, new_scale: float | None = None) -> None:
         self.optimizer.zero_grad()
         self.scaler.scale(self.weight * gradient).backward()
         self.scaler.unscale_(self.optimizer)
         if calls_step:
             self.scaler.step(self.optimizer)
-        self.scaler.update()
+        self.scaler.update(new_scale)
 
     def detach(self) -> None:
         for handle in self.handles:
@@ -32,10 +32,12 @@ class Loop:
 
 
 @pytest.mark.parametrize("calls_step", [True, False])
-def test_an_overflow_is_reported_once(calls_step: bool) -> None:
-    loop = Loop(torch.amp.GradScaler("cpu"))
+@pytest.mark.parametrize("fused", [False, True])
+@pytest.mark.parametrize("new_scale", [None, 65536.0])
+def test_an_overflow_is_reported_once(calls_step: bool, fused: bool, new_scale: float | None) -> None:
+    loop = Loop(torch.amp.GradScaler("cpu"), fused)
     loop.train(1.0)
-    loop.train(torch.inf, calls_step)
+    loop.train(torch.inf, calls_step, new_scale)
     loop.train(1.0)
     assert loop.skipped == [0]
 
@@ -56,3 +58,29 @@ def test_a_copy_of_the_scaler_has_its_own_methods() -> None:
     scaler = Loop(torch.amp.GradScaler("cpu")).scaler
     for other in (copy.deepcopy(scaler), pickle.loads(pickle.dumps(scaler))):
         assert other.step.__self__ is other
+
+
+def test_a_detached_scaler_has_its_original_attributes() -> None:
+    loop = Loop(torch.amp.GradScaler("cpu"))
+    loop.detach()
+    assert not {"step", "update"} & set(vars(loop.scaler))
+
+
+def test_the_loop_leaves_out_the_step_of_the_last_optimizer() -> None:
+    weights = [torch.nn.Parameter(torch.ones(())) for _ in range(2)]
+    first, second = (torch.optim.SGD([weight], 0.1) for weight in weights)
+    scaler, skipped = torch.amp.GradScaler("cpu"), []
+    ScalerHooks(scaler, [first, second], skipped.append)
+    scaler.scale(weights[0] + weights[1] * torch.inf).backward()
+    scaler.step(first)
+    scaler.unscale_(second)
+    scaler.update()
+    assert skipped == [1]
+
+
+def test_step_hooks_of_a_fused_optimizer_see_unscaled_gradients() -> None:
+    loop, gradients = Loop(torch.amp.GradScaler("cpu"), fused=True), []
+    loop.optimizer.register_step_pre_hook(lambda *_: gradients.append(loop.weight.grad.item()))
+    loop.scaler.scale(loop.weight * 3).backward()
+    loop.scaler.step(loop.optimizer)
+    assert gradients == [3.0]
