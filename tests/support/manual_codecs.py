@@ -135,41 +135,53 @@ def modulo(bits: int = 8, unit: float = 0.001) -> Codec:
 
 def guarded(bits: int = 8, unit: float = 0.001, block: int = 512) -> Codec:
     """The modulo codec of the library."""
-    size, scale, residue, place = map(Read, ("size", "scale", "residue", "place"))
-    turn, total, found, again = map(Read, ("turn", "total", "found", "again"))
+    size, scale, residue, seed = map(Read, ("size", "scale", "residue", "seed"))
+    wraps, checksum, decoded_checksum = map(Read, ("wraps", "checksum", "decoded_checksum"))
     where = apply("+", apply("*", 0.7548777, Read("index")), apply("*", 0.5698403, residue))
-    drawn = apply("mod", apply("*", 977, apply("^", place, 2)), 1)
-    turns = apply("round", apply("/", apply("-", apply("*", Read("y"), scale), residue), 2**bits))
-    high = apply("mod", apply("floor", apply("/", total, 256)), 255)
+    drawn = apply("mod", apply("*", 977, apply("^", seed, 2)), 1)
+    quotient = apply("round", apply("/", apply("-", apply("*", Read("y"), scale), residue), 2**bits))
+    high = apply("mod", apply("floor", apply("/", checksum, 256)), 255)
     steps = (
         Send(0, "size", Constant(unit)),
         CodecLet("scale", apply("/", 1, size)),
         CodecLet("level", StochasticRound(apply("*", X, scale))),
-        CodecLet("turn", apply("floor", apply("/", Read("level"), 2**bits))),
-        Send(1, "residue", apply("-", Read("level"), apply("*", 2**bits, turn))),
-        CodecLet("place", apply("mod", where, 1)),
-        CodecLet("share", apply("+", 3, apply("*", 2, apply("floor", apply("*", 8190, drawn))))),
-        CodecLet("total", _total(turn)),
-        Send(2, "low", apply("mod", total, 256)),
-        Send(3, "high", apply("where", apply("<", total, 2**24), high, 255)),
+        CodecLet("wraps", apply("floor", apply("/", Read("level"), 2**bits))),
+        Send(1, "residue", apply("-", Read("level"), apply("*", 2**bits, wraps))),
+        CodecLet("seed", apply("mod", where, 1)),
+        CodecLet("multiplier", apply("+", 2, apply("floor", apply("*", 16378, drawn)))),
+        CodecLet("sign_term", apply("floor", apply("/", Read("multiplier"), 4))),
+        *_checksum_lets(""),
+        Send(2, "low", apply("mod", checksum, 256)),
+        Send(3, "high", apply("where", apply("<", checksum, 2**24), high, 255)),
     )
     sent = apply("+", Read("low"), apply("*", 256, Read("high")))
-    right = apply("and", apply("<", again, 2**24), apply("==", apply("mod", again, 255 * 256), sent))
-    lets = (CodecLet("found", turns), CodecLet("again", _total(found)), CodecLet("right", right))
+    matches = apply(
+        "and", apply("<", decoded_checksum, 2**24), apply("==", apply("mod", decoded_checksum, 255 * 256), sent)
+    )
+    lets = (
+        CodecLet("decoded_wraps", quotient),
+        *_checksum_lets("decoded_"),
+        CodecLet("matches", matches),
+    )
     byte = WireType("uint", 8)
     fields = (
         Field("size", F32, False), Field("residue", WireType("uint", bits), True), Field("low", byte, False),
         Field("high", byte, False),
     )  # fmt: skip
-    receive = apply("*", size, apply("+", residue, apply("*", 2**bits, turns)))
+    receive = apply("*", size, apply("+", residue, apply("*", 2**bits, quotient)))
     text = f"modulo({bits}, {unit}, {block})"
-    return Codec(text, Layout(block, fields), steps, receive, True, "y", DecodeCheck(lets, Read("right")))
+    return Codec(text, Layout(block, fields), steps, receive, True, "y", DecodeCheck(lets, Read("matches")))
 
 
-def _total(turns: Expression) -> Expression:
-    checked = apply("mod", apply("*", apply("mod", turns, 2**10), Read("share")), 2**14)
-    signs = apply("where", apply("<", turns, 0), apply("floor", apply("/", Read("share"), 4)), 0)
-    return Reduce("sum", apply("+", apply("+", checked, apply("abs", turns)), signs))
+def _checksum_lets(prefix: str) -> tuple[CodecLet, ...]:
+    wraps, product, reduced = (Read(prefix + name) for name in ("wraps", "product", "reduced"))
+    multiple = apply("*", 16381, apply("floor", apply("/", product, 2**14)))
+    signs = apply("where", apply("<", wraps, 0), Read("sign_term"), 0)
+    return (
+        CodecLet(f"{prefix}product", apply("*", apply("mod", wraps, 2**10), Read("multiplier"))),
+        CodecLet(f"{prefix}reduced", apply("-", product, multiple)),
+        CodecLet(f"{prefix}checksum", Reduce("sum", apply("+", apply("+", reduced, apply("abs", wraps)), signs))),
+    )
 
 
 def topk(part: float = 0.01, block: int | None = None, values: Codec | None = None) -> Codec:

@@ -78,9 +78,10 @@ def assert_errors_are_found(seed: int, apart: float, size: int, far: int, same: 
 
 @pytest.mark.parametrize("errors", [1, 2, 3, 6, 50])
 @pytest.mark.parametrize("still", [False, True])
-def test_one_in_about_32768_wrong_blocks_passes_the_check(errors: int, still: bool) -> None:
+@pytest.mark.parametrize("wraps", [1, 256])
+def test_few_wrong_blocks_pass_the_check(errors: int, still: bool, wraps: int) -> None:
     """The weights are small, so their quotients by the modulus are -1 or 0. In each block, `errors` elements of the
-    reference are off by one modulus. With `still`, all weights are equal, and so are their residues."""
+    reference are off by `wraps` moduli. With `still`, all weights are equal, and so are their residues."""
     draw, rounds, block = np.random.default_rng(errors), 20000, 16 if errors < 16 else 64
     codec = codecs.guarded(8, UNIT, block)
     x = np.full(rounds * block, 0.01, np.float32)
@@ -88,7 +89,7 @@ def test_one_in_about_32768_wrong_blocks_passes_the_check(errors: int, still: bo
         x = draw.uniform(-0.2, 0.2, rounds * block).astype(np.float32)
     y = x.reshape(rounds, block).copy()
     at = np.argsort(draw.random((rounds, block)), axis=1)[:, :errors]
-    moved = np.take_along_axis(y, at, 1) + draw.choice([-1, 1], at.shape) * 256 * UNIT
+    moved = np.take_along_axis(y, at, 1) + draw.choice([-1, 1], at.shape) * wraps * 256 * UNIT
     np.put_along_axis(y, at, moved.astype(np.float32), 1)
     assert passes_check(codec, encode(codec, x, (1, 2)), y.ravel()).sum() <= 6
 
