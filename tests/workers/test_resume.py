@@ -83,26 +83,20 @@ def test_before_the_first_delayed_gradient(pool: Pool) -> None:
     pool.run(before_the_first_result, 2)
 
 
-class Scale:
-    """The interface of GradScaler that a plan uses. GradScaler itself refuses float16 parameters."""
-
-    def get_scale(self) -> float:
-        return 2.0**12
-
-
 def with_a_scale(rank: int, workers: int) -> None:
     """Delayed float16 gradients with a loss scale are saved in their own scale, bit for bit."""
     spec = "relax gradients { compress = 8bit, feedback = both, delay = 1 }"
+    scaler = torch.amp.GradScaler("cpu", init_scale=2.0**12)  # only its scale is used, since it can't unscale float16
     runs = []
     for stop in (False, True):
         model = loops.mlp().half()
-        relaxed = loops.attach(spec, model, scaler=Scale())
+        relaxed = loops.attach(spec, model, scaler=scaler)
         seen: loops.Gradients = []
         for t in range(6):
             if stop and t == 3:
                 saved = through_a_file(relaxed.state_dict())
                 relaxed.detach()
-                relaxed = loops.attach(spec, model, scaler=Scale())
+                relaxed = loops.attach(spec, model, scaler=scaler)
                 relaxed.load_state_dict(saved)
             model.zero_grad()
             inputs, _ = loops.batch(rank, t)
