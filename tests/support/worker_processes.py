@@ -64,6 +64,10 @@ class Worker:
         assert found, f"no {kind} in {self.log}; status {self.status}; stderr:\n{self.stderr}"
         return found[0]
 
+    def describe_hang(self) -> str:
+        last_events = self.log.read_text().splitlines()[-5:] if self.log.exists() else []
+        return "\n".join([f"{self.log} hangs after these events:", *last_events, self.stderr])
+
     def aborted(self) -> bool:
         return self.status in (-signal.SIGABRT, -signal.SIGSEGV) or "terminate called" in self.stderr
 
@@ -113,7 +117,7 @@ class WorkerProcesses:
         """Wait until all workers have ended, and fail after the time limit. A stopped worker does not end."""
         end = time.monotonic() + scaled_timeout(seconds)
         while any(w.status is None for w in workers):
-            assert time.monotonic() < end, "\n".join(f"{w.log} hangs:\n{w.stderr}" for w in workers if w.status is None)
+            assert time.monotonic() < end, "\n".join(w.describe_hang() for w in workers if w.status is None)
             self.look(0.1)
 
     def look(self, seconds: float) -> None:

@@ -169,8 +169,9 @@ def arrange(job, log, model, relaxed):
     def act(_grad=None):
         while job.get("inside") and relaxed.stats()["bytes_sent"] == before:
             time.sleep(0.001)  # wait until an exchange has sent data, so that the iteration cannot be undone
-        log("act")
-        ACTS[job["act"]](job)
+        if "act" in job:  # only once: with a delay, a resumed worker may reach the next backward and would stop again
+            log("act")
+            ACTS[job.pop("act")](job)
 
     if job.get("inside"):
         model[2].weight.register_hook(act)
