@@ -27,13 +27,14 @@ FLAGS = ("-O2", "-fPIC", "-pthread")
 OPENMP = "-fopenmp"
 """Enables at::parallel_for of torch's headers; without it kernels run on one thread. The library is not linked with
 OpenMP, so it uses the copy that torch has loaded, and the number of threads that torch.set_num_threads has set."""
-SECONDS_PER_FILE = 15
-"""Typical compile time on one core, for the estimate that is printed before a build. Most of it is torch's headers."""
+SECONDS_PER_FOLDER = 30
+"""Typical compile time on one core, for the estimate that is printed before a build."""
 
 
 def build_runtime(report: Report | None = None) -> Path:
-    """The path of the runtime library for the installed torch. It is built if it is not in the cache, which takes one
-    or two minutes.
+    """Return the path of the runtime library for the installed torch.
+
+    The library is built if it is not in the cache, which takes about a minute.
 
     Raises BuildError: RX0501 if there is no compiler, RX0502 no torch, RX0503 if compiling fails, RX0504 and RX0505
     from the cache, RX0506 if Python's headers are missing.
@@ -135,40 +136,47 @@ def _included_headers(files: Sequence[Path], root: Path) -> set[Path]:
 
 
 class _Build:
-    """A build of the runtime. Each object file has its own cache entry, so an interrupted build can continue."""
+    """A build of the runtime.
+
+    The files of a folder are compiled as one translation unit (a unity build), because most of the time goes into
+    torch's headers. Each object file has its own cache entry, so an interrupted build can continue.
+    """
 
     def __init__(self, compiler: Compiler, torch: TorchFlags, sources: Sources, python: str, report: Report) -> None:
         self.compiler, self.torch, self.sources, self.report = compiler, torch, sources, report
+        self.folders = sorted({file.parent for file in sources.files})
         self.flags = [*torch.defines, *FLAGS, *openmp_flags(compiler)]
         self.includes = [f"-I{sources.folder}", *torch.includes, python]
         self.settings = cache.key_of([torch.binary, compiler.version, *self.flags])
         self.key = f"{runtime_identity(torch, sources)}-{self.settings[:8]}"
 
     def make_library(self, folder: Path) -> None:
-        jobs = parallel_jobs(len(self.sources.files))
+        jobs = parallel_jobs(len(self.folders))
         self.report(f"building the runtime for torch {self.torch.version}, once; takes about {self.duration(jobs)}")
         with ThreadPoolExecutor(jobs) as pool:
             try:
-                objects = list(pool.map(self.compile, self.sources.files))
+                objects = list(pool.map(self.compile, self.folders))
             except BaseException:
-                pool.shutdown(cancel_futures=True)  # the other files would most likely fail too
+                pool.shutdown(cancel_futures=True)  # the other folders would most likely fail too
                 raise
         arguments = ["-shared", "-pthread", *map(str, objects), *self.torch.link, "-o", LIBRARY]
         compile_file(self.compiler, arguments, folder, cache.log_path(folder, self.key))
 
     def duration(self, jobs: int) -> str:
-        files_per_job = -(-len(self.sources.files) // jobs)
-        minutes = round(files_per_job * SECONDS_PER_FILE / 60)
+        folders_per_job = -(-len(self.folders) // jobs)
+        minutes = round(folders_per_job * SECONDS_PER_FOLDER / 60)
         return f"{minutes} minutes" if minutes > 1 else "a minute"
 
-    def compile(self, source: Path) -> Path:
-        key = cache.key_of([self.sources.digest_of([source]), self.settings])
+    def compile(self, source_folder: Path) -> Path:
+        files = [file for file in self.sources.files if file.parent == source_folder]
+        key = cache.key_of([self.sources.digest_of(files), self.settings])
 
         def build(folder: Path) -> None:
-            arguments = [*self.flags, *self.includes, "-c", str(source), "-o", "object.o"]
+            (folder / "unit.cpp").write_text("".join(f'#include "{file}"\n' for file in files))
+            arguments = [*self.flags, *self.includes, "-c", "unit.cpp", "-o", "object.o"]
             compile_file(self.compiler, arguments, folder, cache.log_path(folder, key))
 
-        return cache.get_or_build(OBJECTS, key, build, what=source.name, report=lambda line: None) / "object.o"
+        return cache.get_or_build(OBJECTS, key, build, what=source_folder.name, report=lambda _: None) / "object.o"
 
 
 def openmp_flags(compiler: Compiler) -> list[str]:
@@ -176,8 +184,8 @@ def openmp_flags(compiler: Compiler) -> list[str]:
     return [OPENMP] if compiler.version.startswith("gcc") else []
 
 
-def parallel_jobs(files: int) -> int:
+def parallel_jobs(units: int) -> int:
     """The number of compilers to run at once: one for each core, at most MAX_JOBS, as for torch's own extensions."""
     cores = len(os.sched_getaffinity(0))
     limit = os.environ.get("MAX_JOBS", "")
-    return max(1, min(files, cores, int(limit) if limit.isdigit() else cores))
+    return max(1, min(units, cores, int(limit) if limit.isdigit() else cores))

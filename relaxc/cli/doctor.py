@@ -164,7 +164,7 @@ def _runtime(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
         yield Finding("runtime", State.OK, str(torch["runtime"]))
     else:
         detail = f"not built for torch {torch['version']} yet"
-        yield Finding("runtime", State.WARN, detail, "nothing: the first attach builds it, which takes a minute or two")
+        yield Finding("runtime", State.WARN, detail, "nothing: the first attach builds it, which takes about a minute")
 
 
 # --- files, packages and the demo

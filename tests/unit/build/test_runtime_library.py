@@ -1,4 +1,4 @@
-"""Building the runtime, with two small source files instead of runtime/*.cpp, which take minutes."""
+"""Building the runtime, with two small source files instead of runtime/*.cpp, which take a minute."""
 
 from __future__ import annotations
 
@@ -66,7 +66,9 @@ def test_the_digest_covers_only_included_headers(sources: Path) -> None:
     assert len({before, included, runtime_library.Sources.read().digest}) == 3
 
 
-def test_only_changed_files_are_compiled_again(sources: Path, root: Path) -> None:
+def test_only_changed_folders_are_compiled_again(sources: Path, root: Path) -> None:
+    (sources / "other").mkdir()
+    (sources / "other" / "unchanged.cpp").write_text("int unchanged() { return 1; }\n")
     first = runtime_library.build_runtime(lambda line: None)
     (sources / "answer.cpp").write_text('#include "answer.h"\nint the_answer() { return 43; }\n')
     assert runtime_library.build_runtime(lambda line: None) != first
