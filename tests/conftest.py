@@ -12,6 +12,9 @@ import pytest
 import quick_kernels
 from pool import Pool
 
+MALLOC_SETTINGS = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=268435456:glibc.malloc.hugetlb=1"
+"""Subprocesses keep freed memory and use huge pages, which saves page faults."""
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
@@ -25,6 +28,9 @@ def pytest_configure(config: pytest.Config) -> None:
     paths = [str(config.rootpath), str(config.rootpath / "tests" / "support")]  # the latter has sitecustomize.py
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # several test files run at the same time on few cores
+    os.environ.setdefault("GLIBC_TUNABLES", MALLOC_SETTINGS)
+    # Without this policy, Gloo's thread preempts the thread that woke it, and spins until that thread frees a lock.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     if config.getoption("--all"):
         os.environ[cases.VARIABLE] = "1"
 
