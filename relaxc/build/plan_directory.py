@@ -58,9 +58,12 @@ def read_plan(folder: Path) -> Manifest:
     compile_again = f"compile it again with `relaxc compile SPEC -o {folder}`"
     if not folder.exists():
         raise BuildError("RX0510", f"there is no plan {folder}", compile_again)
+    if not folder.is_dir():
+        advice = f'if it is a spec, use relaxc.compile("{folder}") or `relaxc compile {folder} -o FOLDER`'
+        raise BuildError("RX0511", f"{folder} is a file, and a plan is a folder", advice)
     if not (folder / LISTING).is_file():
         message = f"{folder} is not a plan: it has no {LISTING}"
-        raise BuildError("RX0511", message, f"name a plan's directory, or {compile_again}")
+        raise BuildError("RX0511", message, "name the folder that `relaxc compile SPEC -o FOLDER` has written")
     listing = read_listing(folder, LISTING)
     if listing is None or MANIFEST not in listing.files:
         raise BuildError("RX0512", f"the plan {folder} is damaged: its {LISTING} is cut short", compile_again)

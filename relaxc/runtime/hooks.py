@@ -122,8 +122,11 @@ def register_hooks(context: AttachContext, iteration: Iteration) -> list[Any]:
 
 def register_gradient_hooks(iteration: Iteration) -> list[Any]:
     """Return the handles that remove the hooks. They belong to one view of the members."""
-    watched = [dropped for dropped in iteration.dropped_gradients if dropped.parameter is not None]
-    return [d.parameter.register_hook(weak_call(d.pre_accumulate)) for d in watched]  # type: ignore[union-attr]
+    return [
+        dropped.source.parameter.register_hook(weak_call(dropped.pre_accumulate))  # type: ignore[no-untyped-call]
+        for dropped in iteration.dropped_gradients
+        if dropped.source is not None
+    ]
 
 
 def _refuse_other_optimizers(context: AttachContext, step_hooks: Sequence[StepHooks]) -> Any:

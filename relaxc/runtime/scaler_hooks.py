@@ -6,8 +6,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch.amp.grad_scaler import OptState
 from torch.optim import Optimizer
+
+from relaxc.errors import ExchangeError
 
 FUSED_UNSCALING = "_step_supports_amp_scaling"
 """The attribute by which an optimizer tells a GradScaler that its step unscales gradients and handles overflows."""
@@ -62,7 +65,7 @@ class ScalerHooks:
     def _step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
         self._optimizer_stepped, self._scaler_step_called = False, True
         first = _first_parameter_id(optimizer)
-        if first not in self._first_parameter_ids:
+        if first not in self._first_parameter_ids or not self._scaler.is_enabled():
             return step(optimizer, *args, **kwargs)
         with _without_fused_unscaling(optimizer):
             result = step(optimizer, *args, **kwargs)
@@ -71,12 +74,18 @@ class ScalerHooks:
         return result
 
     def _update(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Report the steps that the loop itself left out after an overflow: all of them if it called no step()."""
+        """Report the steps that the loop itself left out after an overflow.
+
+        If the loop called no scaler.step(), it left out all steps. A loop that checks the gradients without unscale_()
+        leaves no record in the scaler, so a lower scale counts as an overflow, too.
+        """
         step_called, self._scaler_step_called = self._scaler_step_called, False
         overflowed = _overflowed_without_step(self._scaler)
+        old_scale = None if step_called else self._scaler.get_scale()  # get_scale() waits for the GPU
         update(*args, **kwargs)
+        all_left_out = not step_called and (bool(overflowed) or self._scaler.get_scale() < old_scale)
         for index, optimizer_id in enumerate(self._optimizer_ids):
-            if optimizer_id in overflowed or (overflowed and not step_called):
+            if all_left_out or optimizer_id in overflowed:
                 self._on_skip(index)
 
 
@@ -85,8 +94,15 @@ def _without_fused_unscaling(optimizer: Any) -> Iterator[None]:
     """Make the scaler unscale the gradients and skip the step itself.
 
     A fused optimizer would do both inside of its kernel, after the plan's hooks have used the gradients.
+
+    Raise ExchangeError (RX0614) for a fused optimizer with float16 gradients, which the scaler refuses to unscale.
     """
     is_fused = getattr(optimizer, FUSED_UNSCALING, False)
+    if is_fused and any(p.grad is not None and p.dtype == torch.float16 for p in _parameters(optimizer)):
+        raise ExchangeError(
+            "RX0614", "this plan needs unscaled gradients before the step, and a GradScaler can't unscale float16",
+            "keep the parameters in float32 and use torch.autocast, or use bfloat16 without a GradScaler",
+        )  # fmt: skip
     if is_fused:
         setattr(optimizer, FUSED_UNSCALING, False)
     try:
@@ -108,4 +124,8 @@ def _overflowed_without_step(scaler: Any) -> set[int]:
 
 def _first_parameter_id(optimizer: Optimizer) -> int | None:
     """Return the id of the first parameter. It identifies the optimizer even if a library has wrapped the optimizer."""
-    return next((id(p) for group in optimizer.param_groups for p in group["params"]), None)
+    return next(map(id, _parameters(optimizer)), None)
+
+
+def _parameters(optimizer: Optimizer) -> Iterator[torch.Tensor]:
+    return (p for group in optimizer.param_groups for p in group["params"])

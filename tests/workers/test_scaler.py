@@ -51,6 +51,19 @@ def test_inf_on_one_worker_skips_the_step_on_all(pool: Pool, spec: str, workers:
     pool.run(overflow, workers, spec)
 
 
+def with_scale_zero(rank: int, workers: int) -> None:
+    model = loops.mlp()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    scaler = torch.amp.GradScaler("cpu", init_scale=0.0)
+    relaxed = loops.plan("powersgd").attach(model, optimizer, scaler=scaler)
+    scaled_step(model, optimizer, scaler, rank, 0, float("inf"))
+    relaxed.detach()
+
+
+def test_a_program_runs_after_the_scale_has_fallen_to_zero(pool: Pool) -> None:
+    pool.run(with_scale_zero, 2)
+
+
 def late_overflow(rank: int, workers: int) -> None:
     """With a delay, the step that applies the overflowed gradient is skipped."""
     model = loops.mlp()
@@ -120,7 +133,7 @@ def autocast_without(rank: int, workers: int) -> None:
     relaxed.detach()
 
 
-def test_fp16_autocast_without_a_scaler_is_mentioned_once(pool: Pool) -> None:
+def test_fp16_autocast_with_scale_zeror_is_mentioned_once(pool: Pool) -> None:
     pool.run(autocast_without, 1)
 
 

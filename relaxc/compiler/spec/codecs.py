@@ -80,7 +80,8 @@ def with_defaults(definition: tree.Codec, names: FileNames, report: Report) -> C
 def _by_width(e: tree.Quantity, report: Report) -> CodecUse | None:
     if e.value not in CODECS_BY_WIDTH:
         text = formatter.expression(e)
-        report.error("RX0201", f"no {text} codec", e.span, "no codec has this width", "use 1bit, 2bit, 4bit or 8bit")
+        advice = "use 1bit, 2bit, 4bit or 8bit; minmax(n) for other widths up to 8; bf16 or fp16 for 16 bits"
+        report.error("RX0201", f"no {text} codec", e.span, "no shorthand has this width", advice)
         return None
     name, arguments = CODECS_BY_WIDTH[e.value]
     definition = library.codec(name)

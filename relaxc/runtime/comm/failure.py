@@ -10,6 +10,7 @@ delays nobody.
 
 from __future__ import annotations
 
+import textwrap
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -39,7 +40,8 @@ OTHER_FAILED = "another worker's exchange failed"
 INTERRUPTED = "an exception interrupted backward()"
 STORE_HOST = "the process that hosts the TCPStore (rank 0 or torchrun's agent)"
 RESTART = "restart the run from the last checkpoint"
-SAME_CALLS = "call it after the same iteration on all workers; if their loops differ in length, train within join()"
+UNEVEN_LOOPS = "if the workers' loops differ in length, train within join()"
+SAME_CALLS = f"call it after the same iteration on all workers; {UNEVEN_LOOPS}"
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -258,7 +260,7 @@ class FailureMonitor:
                 f"{_list(reports.keys() - calls.keys())} did not ({first_line(own.error)})"
             )
             return ExchangeError("RX0603", message, SAME_CALLS)
-        return ExchangeError("RX0603", self._describe(own, reports, missing), RESTART)
+        return ExchangeError("RX0603", self._describe(own, reports, missing), f"{RESTART}; {UNEVEN_LOOPS}")
 
     def _describe(self, own: Report, reports: Mapping[int, Report], missing: list[int]) -> str:
         """The message for a failure while all workers train."""
@@ -307,4 +309,4 @@ def _place(report: Report) -> str:
 
 def first_line(text: str) -> str:
     """The first line of an error's text, at most 200 characters."""
-    return text.strip().splitlines()[0][:200] if text.strip() else "no details"
+    return textwrap.shorten(text.strip().splitlines()[0], 200, placeholder=" ...") if text.strip() else "no details"

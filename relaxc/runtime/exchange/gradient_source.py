@@ -12,7 +12,7 @@ class GradientSource(Protocol):
     """The Python side of runtime/kernels/gradient_source.h.
 
     The C++ runtime has two implementations: `AutogradSource`, and `ShardedSource` for a parameter of which this worker
-    has a part only. Nothing but a GradientSource reads or writes `.grad`.
+    has a part only. The runtime reads and writes gradients only through a GradientSource.
     """
 
     @property

@@ -10,13 +10,12 @@ import warnings
 import torch
 
 from relaxc.runtime.context import AttachContext
-from relaxc.runtime.exchange.sharded_parameter import local_part
 
 
 class DroppedGradients:
     """Watches the gradient of one parameter, on behalf of all that an optimizer updates.
 
-    `parameter` is None if the plan remembers no gradients of this optimizer.
+    `source` is None if the plan remembers no gradients of this optimizer.
     """
 
     def __init__(self, context: AttachContext, number: int) -> None:
@@ -27,29 +26,29 @@ class DroppedGradients:
             if gradient is not None and gradient.is_remembered and numbers[p.number] == number
         ]  # fmt: skip
         self._name = watched[-1].name if watched else ""
-        self.parameter = context.parameters.tensors[watched[-1].number] if watched else None
+        self.source = context.sources[watched[-1].number] if watched else None
         self._engine, self._scaler = context.gradients.engine, context.scaler
         self._exchanged, self._scale = False, 1.0
         """Whether the gradient was exchanged since the last step, and with which loss scale."""
 
     def pre_accumulate(self, _gradient: torch.Tensor) -> None:
         """Before autograd adds a gradient to that of the parameter. Warn once if the last one was dropped."""
-        if self.parameter is None or not self._exchanged:
+        if self.source is None or not self._exchanged:
             return
-        gradient = self.parameter.grad
-        dropped = gradient is None or not bool(local_part(gradient).any())
+        gradient = self.source.grad
+        dropped = gradient is None or not bool(gradient.any())
         if dropped and (self._scaler is None or self._scaler.get_scale() >= self._scale):
             warnings.warn(
                 f"gradients were exchanged and then dropped without optimizer.step(), such as that of {self._name}, "
                 "but the plan adds their compression errors or delayed results to later ones: put a backward() that no "
-                "step follows into `with relaxed.no_sync():`",
+                "step follows into `with relaxed.no_sync():`; if you replaced the optimizer, detach and attach again",
                 stacklevel=6,  # the line that calls backward()
             )
-            self.parameter = None
+            self.source = None
 
     def backward_done(self) -> None:
-        if self.parameter is not None:
-            self._exchanged, self._scale = self.parameter.grad is not None, self._engine.scale
+        if self.source is not None:
+            self._exchanged, self._scale = self.source.grad is not None, self._engine.scale
 
     def pre_step(self) -> None:
         self._exchanged = False

@@ -135,7 +135,7 @@ class StepChecks:
         if self._has_program and getattr(optimizer, "grad_scale", None) is not None:
             raise ExchangeError(
                 "RX0614", "this optimizer unscales gradients inside its step, where a program can't see them",
-                "pass the GradScaler to attach(..., scaler=scaler), or create the optimizer with fused=False",
+                "pass the GradScaler to attach(..., scaler=scaler)",
             )  # fmt: skip
         self._previous_iterations, self._iterations = self._iterations, self._engine.iterations
 

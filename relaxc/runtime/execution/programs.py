@@ -143,6 +143,7 @@ class ProgramRuntime:
                 "accumulate within relaxed.no_sync(), all micro-batches but the last",
             )  # fmt: skip
         scale = float(self._scaler.get_scale()) if self._scaler is not None else 1.0
+        scale = scale or 1.0  # the scale of a diverged run falls to 0
         self._multiply_gradients(state, 1 / scale)
         state.backward()
         self._multiply_gradients(state, scale)

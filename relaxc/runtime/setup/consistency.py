@@ -153,7 +153,7 @@ def _compare_facts(all_facts: Sequence[Facts], specs: Sequence[str]) -> None:
                 raise ExchangeError(
                     "RX0601",
                     f"the workers differ in {what}: rank 0 has {difference[0]}, rank {rank} has {difference[1]}",
-                    PASS_REPLICAS if what == PART else "give every worker the same plan, model and versions",
+                    PASS_REPLICAS if what == PART else "give every worker the same plan, model, optimizer and versions",
                 )  # fmt: skip
 
 

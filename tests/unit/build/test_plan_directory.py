@@ -128,6 +128,13 @@ def test_a_folder_that_is_not_a_plan(tmp_path: Path) -> None:
     assert read_error(tmp_path).code == "RX0511"
 
 
+def test_a_spec_in_place_of_a_plan(tmp_path: Path) -> None:
+    spec = tmp_path / "slow.relax"
+    spec.write_text("relax gradients")
+    error = read_error(spec)
+    assert error.code == "RX0511" and f"`relaxc compile {spec} -o FOLDER`" in (error.help or "")
+
+
 @pytest.mark.parametrize("name", [MANIFEST, "kernels.so", LISTING])
 def test_a_truncated_file(folder: Path, name: str) -> None:
     raw = (folder / name).read_bytes()

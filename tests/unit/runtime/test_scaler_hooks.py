@@ -8,6 +8,7 @@ import pickle
 import pytest
 import torch
 
+from relaxc.errors import ExchangeError
 from relaxc.runtime.scaler_hooks import ScalerHooks
 
 
@@ -40,6 +41,23 @@ def test_an_overflow_is_reported_once(calls_step: bool, fused: bool, new_scale: 
     loop.train(torch.inf, calls_step, new_scale)
     loop.train(1.0)
     assert loop.skipped == [0]
+
+
+def test_the_loop_finds_the_overflow_itself_and_lowers_the_scale() -> None:
+    loop = Loop(torch.amp.GradScaler("cpu"))
+    loop.scaler.scale(loop.weight * torch.inf).backward()
+    loop.scaler.update(loop.scaler.get_scale() / 2)
+    assert loop.skipped == [0]
+
+
+def test_a_fused_optimizer_with_float16_parameters_is_refused_unless_the_scaler_is_disabled() -> None:
+    enabled, disabled = (Loop(torch.amp.GradScaler("cpu", enabled=on), fused=True) for on in (True, False))
+    for loop in (enabled, disabled):
+        loop.weight.data = loop.weight.data.half()
+        loop.scaler.scale(loop.weight.float() * 1e-3).backward()
+    disabled.scaler.step(disabled.optimizer)
+    with pytest.raises(ExchangeError, match="RX0614"):
+        enabled.scaler.step(enabled.optimizer)
 
 
 def test_two_plans_share_a_scaler() -> None:
