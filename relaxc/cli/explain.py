@@ -185,7 +185,8 @@ def _staleness(body: Body, summary: BodySummary) -> str:
         return "0, results are applied in the iteration in which the exchange starts"
     iterations = "iteration" if delay == 1 else "iterations"
     if spec_traffic.native_gradient(body) is not None:
-        return f"{delay}, gradients are applied {delay} {iterations} late; the first {delay} {iterations} have none"
+        first = "the first iteration has" if delay == 1 else f"the first {delay} iterations have"
+        return f"{delay}, gradients are applied {delay} {iterations} late; {first} none"
     return f"{delay}, results are applied {delay} {iterations} after the exchange starts"
 
 

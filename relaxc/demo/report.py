@@ -17,7 +17,7 @@ from rich.text import Text
 
 from relaxc.demo.events import Began, Ended, Evaluated, Event, Preparing, Stepped
 from relaxc.hosts.hosts import Hosts
-from relaxc.units import format_bytes
+from relaxc.units import format_bytes, format_seconds
 
 MARKS = "o+#*x@"
 Point = tuple[float, float]
@@ -216,7 +216,7 @@ def _row(outcome: Outcome, seconds: float | None, share: float | None) -> list[s
         outcome.title,
         "" if ended is None else format_bytes(ended.bytes_sent),
         "" if ended is None else format_bytes(ended.predicted_bytes),
-        "" if ended is None else f"{ended.step_seconds * 1000:.0f} ms",
+        "" if ended is None else format_seconds(ended.step_seconds),
         f"{outcome.held_out:.3f}",
         "never" if seconds is None else f"{seconds:.1f} s",
         "" if share is None else f"{share:.2f}",

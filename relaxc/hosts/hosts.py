@@ -24,6 +24,7 @@ from relaxc.build.compiler import compile_file, find
 from relaxc.build.progress import on_stderr
 from relaxc.errors import BuildError, UsageError
 from relaxc.planner.cost.network_text import parse_measures
+from relaxc.units import format_seconds
 
 
 @dataclass(frozen=True)
@@ -102,7 +103,7 @@ class Link:
 
     def __str__(self) -> str:
         rate = f"{self.megabits / 1000:g} Gbit/s" if self.megabits >= 1000 else f"{self.megabits:g} Mbit/s"
-        delay = f", {1000 * self.delay:g} ms delay" if self.delay else ""
+        delay = f", {format_seconds(self.delay)} delay" if self.delay else ""
         return rate + delay + (f", {100 * self.loss:g} % loss" if self.loss else "")
 
 
