@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-FORMAT = 6
+FORMAT = 7
 """The version of the plan's folder. relaxc refuses plans of other versions."""
 
 Number = Any
@@ -27,7 +27,7 @@ class FieldPlan(msgspec.Struct, frozen=True):
 class KernelPlan(msgspec.Struct, frozen=True):
     """A generated function for tensors of one dtype (f32, f16, bf16 or f64).
 
-    `kernel` is its name in protocol/collectives/routes.py, or `fragment` for a fused kernel. `operands` name what it
+    `kernel` is its name in protocol/collectives/routes.py, or `fused` for a fused kernel. `operands` name what it
     gets for each segment, in order: weight, grad, a state, saved.N, buffer.N, residual, `sum` (plain numbers in a
     message), or `value` (what the exchange sends: a gradient or its buffer).
     """
@@ -133,7 +133,7 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
     """A fused kernel of a program, with one generated function for each dtype.
 
     `numbers` are its host scalars, and `writes` the operands that it changes. It encodes the messages of one transfer,
-    or decodes those of another. `late_operands` belong to the delayed exchange that is applied. A profiler shows
+    or decodes those of another. `delayed_operands` belong to the delayed exchange that is applied. A profiler shows
     `label`. `sends_weight_in_place`: the message may be the memory of the weight itself, which doesn't change until it
     was sent.
     """
@@ -143,7 +143,7 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
     writes: tuple[str, ...]
     encodes: int | None
     decodes: int | None
-    late_operands: tuple[str, ...]
+    delayed_operands: tuple[str, ...]
     label: str
     sends_weight_in_place: bool = False
 
@@ -151,12 +151,12 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
 class OperationPlan(msgspec.Struct, frozen=True):
     """A step of a stage: `kind` is compute (fused kernel `number`), start or finish (transfer `number`).
 
-    `late`: it finishes a delayed exchange. `why` is the reason for its place, in words.
+    `delayed`: it finishes a delayed exchange. `why` is the reason for its place, in words.
     """
 
     kind: str
     number: int
-    late: bool
+    delayed: bool
     why: str
 
 

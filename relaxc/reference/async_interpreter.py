@@ -36,7 +36,7 @@ from relaxc.compiler.ir.program import (
 from relaxc.compiler.numerics.arithmetic import Evaluator
 from relaxc.compiler.numerics.functions import Array
 from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.mixing_weights import own_weight
+from relaxc.protocol.topology.mixing_weights import self_weight
 from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.async_schedule import (
     APPLY,
@@ -91,7 +91,7 @@ class AsyncInterpreter:
     def _exchanges(self, block: int, scope: Scope) -> list[Exchange]:
         """The exchanges that an `after async` waits for."""
         by_id = self.exchanges[self._body(scope)]
-        return [by_id[place] for place, b in self._blocks(scope).exchanges.items() if b == block]
+        return [by_id[encoding_id] for encoding_id, b in self._blocks(scope).exchanges.items() if b == block]
 
     # --- which workers start or apply
 
@@ -139,7 +139,7 @@ class AsyncInterpreter:
     def iteration_of(self, encoding: Encode, worker: int, scope: Scope) -> int:
         """The number that selects the random numbers of an encoding: the iteration, or the round of an `after
         async`."""
-        block = self._blocks(scope).codes.get(encoding.encoding_id)
+        block = self._blocks(scope).messages.get(encoding.encoding_id)
         return self.interpreter.iteration if block is None else self._round(block, worker, scope)
 
     def _round(self, block: int, worker: int, scope: Scope) -> int:
@@ -153,8 +153,8 @@ class AsyncInterpreter:
         blocks = self._blocks(scope)
         if let.name in blocks.awaited:
             self._postpone(let, self._starting_scope(blocks.awaited[let.name], scope))
-        elif let.name in blocks.coded:
-            starting = self._starting_scope(blocks.coded[let.name], scope)
+        elif let.name in blocks.encoded:
+            starting = self._starting_scope(blocks.encoded[let.name], scope)
             scope.lets[let.name] = self.interpreter._evaluate(let.value, starting)  # noqa: SLF001 - its other half
         else:
             return False
@@ -253,7 +253,7 @@ class AsyncInterpreter:
             elif not isinstance(value, Encoded):
                 tensors.setdefault(name, value)
 
-        def self_weight(topology: Topology) -> float:
-            return own_weight(topology, self.interpreter.workers, scope.round, self.interpreter.seed, worker)
+        def weight_in(topology: Topology) -> float:
+            return self_weight(topology, self.interpreter.workers, scope.round, self.interpreter.seed, worker)
 
-        return Evaluator(scope.real, numbers, tensors, self_weight).value(let.value)
+        return Evaluator(scope.real, numbers, tensors, weight_in).value(let.value)

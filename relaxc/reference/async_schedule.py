@@ -21,7 +21,7 @@ from relaxc.reference.exchange import Encoded, ExchangeInstance, Residuals, rece
 RESULT = "arrives."
 """`arrives.P` is the name of the result of the exchange with encoding id P."""
 
-APPLY, DROP, WAIT, BLOCK = "land", "drop", "", "stay"
+APPLY, DROP, WAIT, BLOCK = "apply", "drop", "", "block"
 """The status of an exchange in an iteration: its result is applied, it is cancelled, or it stays in flight. With
 BLOCK it stays in flight even if it has reached its staleness limit."""
 

@@ -149,10 +149,10 @@ class ExchangeInstance:
     @property
     def gathers(self) -> bool:
         """Whether each worker receives the messages of all that it needs, encoded once."""
-        return gathers(self.exchange.kind, self.coded, self.exchange.route)
+        return gathers(self.exchange.kind, self.encoded, self.exchange.route)
 
     @property
-    def coded(self) -> bool:
+    def encoded(self) -> bool:
         """Whether the program itself encodes the values."""
         return isinstance(self.values[0], Encoded)
 
@@ -199,10 +199,10 @@ class ExchangeInstance:
 
     def keys(self, worker: int) -> tuple[int, int]:
         """The keys of random numbers for a message of `worker`, or of an owner if it is ANY_RANK."""
-        place, rank = (
+        encoding_id, rank = (
             (self.exchange.encoding_id + 1, ALL_RANKS) if worker == ANY_RANK else (self.exchange.encoding_id, worker)
         )
-        return encoding_keys(self.seed, self.iteration, place, rank, self.parameter)
+        return encoding_keys(self.seed, self.iteration, encoding_id, rank, self.parameter)
 
     @property
     def shared(self) -> tuple[int, int]:
@@ -243,9 +243,9 @@ class ExchangeInstance:
         return decode(self.codec, message, at.stop - at.start, real, None, at.start, self.shared)
 
 
-def encoding_keys(seed: int, iteration: int, place: int, worker: int, parameter: Parameter) -> tuple[int, int]:
+def encoding_keys(seed: int, iteration: int, encoding_id: int, worker: int, parameter: Parameter) -> tuple[int, int]:
     """The keys of the random numbers with which `worker` encodes a parameter."""
-    return parameter_keys(message_key(seed, iteration, place, worker), parameter.number)
+    return parameter_keys(message_key(seed, iteration, encoding_id, worker), parameter.number)
 
 
 def shared_keys(seed: int, iteration: int, parameter: Parameter) -> tuple[int, int]:
@@ -319,7 +319,7 @@ def _reduce_to_owner(instance: ExchangeInstance, owner: int, at: slice) -> bytes
 
 def _reduce_by_nodes(instance: ExchangeInstance, owner: int, at: slice) -> bytes:
     """One worker of each node sends the sum of its node to the owner."""
-    feedback, local_size = instance.exchange.feedback, instance.route.inner
+    feedback, local_size = instance.exchange.feedback, instance.route.local_size
     messages = []
     for first in range(0, instance.workers, local_size):
         total = add([instance.tensor(w)[at] for w in range(first, first + local_size)])

@@ -73,11 +73,11 @@ from relaxc.compiler.ir.program import (
 from relaxc.compiler.numerics.arithmetic import Evaluator, host_number, name_of
 from relaxc.compiler.numerics.codecs import encode, round_to
 from relaxc.compiler.numerics.functions import Array
-from relaxc.protocol.collectives.routes import route_with_local_size as located_route
+from relaxc.protocol.collectives.routes import route_with_local_size
 from relaxc.protocol.parameters import Parameter, assign, elements_before
 from relaxc.protocol.random_numbers import geometric, stagger_offset
-from relaxc.protocol.topology.mixing_weights import own_weight, weights
-from relaxc.protocol.topology.registry import topology_with_local_size as located_topology
+from relaxc.protocol.topology.mixing_weights import self_weight, weights
+from relaxc.protocol.topology.registry import topology_with_local_size
 from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.async_interpreter import AsyncInterpreter
 from relaxc.reference.async_schedule import RESULT, ArrivalModel, FixedDelay, Mailbox
@@ -110,7 +110,7 @@ class Interpreter:
 
     All workers start with `weights`, an array for each parameter (default: zeros). `optimizer` stands for the user's
     optimizer in `step`, `lr` and `optimizer.NAME`; without one, `step` changes nothing. `seed` is that of random
-    codecs, topologies and periods. `inner` is the number of workers of a node, for hierarchies that leave it open.
+    codecs, topologies and periods. `local_size` is the number of workers of a node, for hierarchies that leave it open.
 
     With `messages`, exchanges run as the messages of their routes, which gives the same bits (messages.py).
 
@@ -131,7 +131,7 @@ class Interpreter:
         weights: Sequence[Array] | None = None,
         optimizer: OptimizerModel | None = None,
         messages: bool = False,
-        inner: int = 1,
+        local_size: int = 1,
         arrivals: ArrivalModel | None = None,
         members: Sequence[int] | None = None,
         mailbox: Mailbox | None = None,
@@ -140,7 +140,7 @@ class Interpreter:
         self._elements_before, self._elements = elements_before(parameters)
         self.optimizer = optimizer
         self.iteration = 0
-        self.inner = inner
+        self.local_size = local_size
         self.bodies = assign([body.selector for body in program.bodies], parameters)
         self.residuals: dict[tuple[int, int], Residuals] = {}
         self.relay_memory: dict[tuple[int, int], RelayMemory] = {}
@@ -342,10 +342,11 @@ class Interpreter:
         return [self._evaluator(e, scope, results, w).value(e) if w in scope.members else None for w in self.everyone]
 
     def _evaluator(self, e: Expression, scope: Scope, results: dict[str, Values], worker: int) -> Evaluator:
-        def self_weight(topology: Topology) -> float:
-            return own_weight(located_topology(topology, self.inner), self.workers, scope.round, self.seed, worker)
+        def weight_in(topology: Topology) -> float:
+            topology = topology_with_local_size(topology, self.local_size)
+            return self_weight(topology, self.workers, scope.round, self.seed, worker)
 
-        return Evaluator(scope.real, *self._operands(e, scope, results, worker), self_weight)
+        return Evaluator(scope.real, *self._operands(e, scope, results, worker), weight_in)
 
     def _replace_exchanges(self, e: Expression, scope: Scope, results: dict[str, Values]) -> Expression:
         """Run all exchanges, encodes and decodes in `e`, from the inside out.
@@ -410,7 +411,7 @@ class Interpreter:
         memory = self.relay_memory.setdefault(
             (exchange.encoding_id, scope.parameter.number), [{} for _ in range(self.workers)]
         )
-        exchange = replace(exchange, route=located_route(exchange.route, self.inner))
+        exchange = replace(exchange, route=route_with_local_size(exchange.route, self.local_size))
         instance = ExchangeInstance(
             exchange, operands, residuals, scope.parameter, self.seed, self.iteration, rows, has_gradient, memory
         )
@@ -420,7 +421,7 @@ class Interpreter:
         return self.residuals.setdefault((encoding_id, parameter.number), Residuals.zeros(parameter, self.workers))
 
     def _mixing_matrix(self, topology: Topology, round: int) -> list[Row]:
-        topology = located_topology(topology, self.inner)
+        topology = topology_with_local_size(topology, self.local_size)
         return [weights(topology, self.workers, round, self.seed, rank) for rank in range(self.workers)]
 
     # --- names

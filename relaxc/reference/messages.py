@@ -56,7 +56,7 @@ class _RouteWorker:
 
     def _kernels(self) -> tuple[Kernel, ...]:
         exchange = self.instance.exchange
-        return kernels_of(exchange.kind, exchange.route, exchange.feedback, self.instance.coded, self.has_check)
+        return kernels_of(exchange.kind, exchange.route, exchange.feedback, self.instance.encoded, self.has_check)
 
     @property
     def has_check(self) -> bool:

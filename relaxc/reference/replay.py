@@ -22,7 +22,7 @@ from relaxc.reference.environment import OptimizerModel
 from relaxc.reference.exchange import Residuals
 from relaxc.reference.interpreter import Interpreter
 
-SETTLE = "settle"
+FLUSH = "flush"
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -66,7 +66,7 @@ class Record:
         key = (worker, event.body, event.parameter, event.block, event.round)
         if event.event == "group":
             self._first_parameters |= {(event.body, event.block, p): event.parameter for p in event.parameters}
-        elif event.event == "launch":
+        elif event.event == "start":
             self._started[key] = event.t
         else:
             self._ended[key] = event
@@ -81,7 +81,7 @@ class Record:
         event = self._ended.get(self._key(exchange))
         if event is None or event.t != iteration:
             return BLOCK
-        return {"land": APPLY, "drop": DROP}[event.event]
+        return {"apply": APPLY, "drop": DROP}[event.event]
 
     def peers(self, exchange: AsyncRound) -> Peers | None:
         event = self._ended.get(self._key(exchange))
@@ -99,7 +99,7 @@ class Record:
         return all(
             done[peer] > self._started[peer, event.body, event.parameter, event.block, round]
             for event in self._ended_in.get((worker, iteration), [])
-            if event.event == "land"
+            if event.event == "apply"
             for peer, round in event.peers
         )
 
@@ -120,8 +120,8 @@ def read_record(path: str | Path, workers: int) -> Record:
         lines = (Path(path) / f"rank{rank}.jsonl").read_bytes().splitlines()
         logs.append([decoder.decode(line) for line in lines])
     for rank, events in enumerate(logs):
-        last = max((e.t for e in events if e.event != SETTLE), default=0)
-        if any(e.event == SETTLE and e.t < last for e in events):
+        last = max((e.t for e in events if e.event != FLUSH), default=0)
+        if any(e.event == FLUSH and e.t < last for e in events):
             raise ValueError(f"rank {rank} waited for its exchanges between two iterations")
     return Record(logs)
 

@@ -32,9 +32,9 @@ from relaxc.compiler.numerics.arithmetic import Evaluator, keep_where_nonfinite,
 from relaxc.compiler.numerics.codecs import round_to
 from relaxc.compiler.numerics.functions import Array, norm
 from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.mixing_weights import own_weight
+from relaxc.protocol.topology.mixing_weights import self_weight
 from relaxc.protocol.topology.registry import rows as rows_of
-from relaxc.protocol.topology.registry import topology_with_local_size as located_topology
+from relaxc.protocol.topology.registry import topology_with_local_size
 from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.environment import DelayedLets, OptimizerModel, ParameterState, Scope, Values, keep_if_nonfinite
 from relaxc.reference.exchange import Encoded, Residuals, encoding_keys, scalar_of, shared_keys
@@ -78,11 +78,11 @@ class VectorizedInterpreter(Interpreter):
 
     def __init__(
         self, program: Program, parameters: Sequence[Parameter], workers: int, seed: int = 0,
-        weights: Sequence[Array] | None = None, optimizer: VectorizedOptimizer | None = None, inner: int = 1,
+        weights: Sequence[Array] | None = None, optimizer: VectorizedOptimizer | None = None, local_size: int = 1,
     ) -> None:  # fmt: skip
         if not runs_in_lockstep(program):
             raise ValueError("a program with `after async` does not run in lockstep")
-        super().__init__(program, parameters, workers, seed, weights, optimizer, inner=inner)
+        super().__init__(program, parameters, workers, seed, weights, optimizer, local_size=local_size)
 
     def rows(self, parameter: int) -> Rows:
         """The weights of a parameter, a row for each worker."""
@@ -237,8 +237,8 @@ class VectorizedInterpreter(Interpreter):
         return [float({"t": self.iteration, "workers": self.workers}[read.name])] * self.workers
 
     def _self_weights(self, topology: Topology, scope: Scope) -> list[float]:
-        located = located_topology(topology, self.inner)
-        return [own_weight(located, self.workers, scope.round, self.seed, worker) for worker in self.everyone]
+        topology = topology_with_local_size(topology, self.local_size)
+        return [self_weight(topology, self.workers, scope.round, self.seed, worker) for worker in self.everyone]
 
     # --- messages and exchanges
 
@@ -290,4 +290,4 @@ class VectorizedInterpreter(Interpreter):
         return np.stack([np.atleast_1d(v) for v in super()._exchange(exchange, operands, scope)])
 
     def _matrix_rows(self, topology: Topology, round: int) -> Any:
-        return rows_of(located_topology(topology, self.inner), self.workers, round, self.seed)
+        return rows_of(topology_with_local_size(topology, self.local_size), self.workers, round, self.seed)

@@ -254,7 +254,7 @@ class AttachedPlan:
         """Whether the run has passed a multiple of `period` iterations since the last call with this period.
 
         All workers must call it after each step. They get the same answer, also where a worker has just joined or has
-        left out an iteration. So they can meet in consensus() or evaluate together.
+        left out an iteration. So they can call consensus() or evaluate together.
 
         Raise ExchangeError (RX0617) in a run without a membership.
         """

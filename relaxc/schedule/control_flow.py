@@ -147,13 +147,13 @@ class _Evaluation:
             return
         self.blocks.append(step.block)
         match step.kind:
-            case "land" | "launch" if step.delay == ASYNC and self._defers_async:
+            case "apply" | "start" if step.delay == ASYNC and self._defers_async:
                 self.values.append(False)
-            case "land" if step.delay == ASYNC:
+            case "apply" if step.delay == ASYNC:
                 self.values.append(self._applies_async(step))
-            case "land":
+            case "apply":
                 self.values.append(self._applies_delayed(step, starts=parent_runs))
-            case "launch":
+            case "start":
                 self.values.append(parent_runs and self._starts_async(step))
             case _:
                 self.values.append(parent_runs and self._runs(step))

@@ -60,9 +60,9 @@ def phases_of(
         return route.phases(rank, workers), route.tags(workers)
     if exchange.kind not in NEIGHBOURLY:
         targets = sources = other_ranks(rank, workers)
-    guarded = exchange.codec is not None and exchange.codec.has_decode_check
+    has_decode_check = exchange.codec is not None and exchange.codec.has_decode_check
     receives_from, sends_to = [p for p in sources if p != rank], [p for p in targets if p != rank]
-    return gather_phases(rank, receives_from, sends_to, guarded), gather_tags(guarded)
+    return gather_phases(rank, receives_from, sends_to, has_decode_check), gather_tags(has_decode_check)
 
 
 def encodings_of(exchange: ExchangePlan, workers: int) -> int:

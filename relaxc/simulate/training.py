@@ -149,7 +149,7 @@ def _run_in_lockstep(
 ) -> Iterator[list[Array]]:
     """Run programs with synchronous and asynchronous exchanges. The latter arrive in the next iteration."""
     world = Interpreter(
-        program, task.parameters, workers, seed, task.initial, optimizer, inner=local_size, arrivals=FixedDelay()
+        program, task.parameters, workers, seed, task.initial, optimizer, local_size=local_size, arrivals=FixedDelay()
     )
     while True:
         with np.errstate(all="ignore"):

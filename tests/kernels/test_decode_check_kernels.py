@@ -38,7 +38,7 @@ def library() -> Any:
     kernels = [
         build_kernel(f"{kernel.name}_{n}", CODECS[name], kernel, dtype)
         for n, (name, dtype) in enumerate(CASES)
-        for kernel in gather_kernels("mix", "none", guarded=True)
+        for kernel in gather_kernels("mix", "none", has_decode_check=True)
     ]
     return ctypes.CDLL(str(build_kernels(emit_kernels(kernels))))
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 Array = Any
-Partner = tuple[int, int]
+Peer = tuple[int, int]
 """(rank, its round)"""
 
 
@@ -18,9 +18,9 @@ Partner = tuple[int, int]
 class Moment:
     """One iteration of a worker: the round that it starts, the round that it applies, and its peers."""
 
-    launches: int | None = None
+    starts: int | None = None
     applies: int | None = None
-    partner: Partner | None = None
+    peer: Peer | None = None
 
 
 Schedule = Mapping[tuple[int, int], Moment]
@@ -54,18 +54,18 @@ class Simulation:
 
     def exchange(self, w: int, moment: Moment) -> None:
         if moment.applies is not None:
-            self.land(w, moment)
-        if moment.launches is not None:
-            self.snapshots[w, moment.launches] = self.weights[w].copy()
+            self.apply(w, moment)
+        if moment.starts is not None:
+            self.snapshots[w, moment.starts] = self.weights[w].copy()
 
-    def land(self, w: int, moment: Moment) -> None:
+    def apply(self, w: int, moment: Moment) -> None:
         raise NotImplementedError
 
 
 class AsyncAverage(Simulation):
     """x += average of the snapshots - own snapshot"""
 
-    def land(self, w: int, moment: Moment) -> None:
+    def apply(self, w: int, moment: Moment) -> None:
         round = moment.applies
         average = sum(self.snapshots[v, round] for v in range(len(self.weights))) / len(self.weights)
         self.weights[w] = self.weights[w] + average - self.snapshots[w, round]
@@ -74,9 +74,9 @@ class AsyncAverage(Simulation):
 class Swarm(Simulation):
     """x += (S_i + S_j) / 2 - S_i"""
 
-    def land(self, w: int, moment: Moment) -> None:
+    def apply(self, w: int, moment: Moment) -> None:
         own = self.snapshots[w, moment.applies]
-        other = own if moment.partner is None else self.snapshots[moment.partner]
+        other = own if moment.peer is None else self.snapshots[moment.peer]
         self.weights[w] = self.weights[w] + (own + other) / 2 - own
 
 
@@ -100,7 +100,7 @@ class Swarm8bit(Simulation):
     cell, levels = float(np.float32(0.001)), 256  # the quantization step is sent in f32
     noise: Callable[[int, int], Array]
 
-    def quantised(self, sent: Partner, near: Array) -> Array:
+    def quantised(self, sent: Peer, near: Array) -> Array:
         """Encode and decode. A block of up to 512 elements that would be decoded wrongly is decoded near `sent` itself."""
         x = self.snapshots[sent]
         level = np.floor(x / self.cell + self.noise(*sent))
@@ -112,11 +112,11 @@ class Swarm8bit(Simulation):
         wrong = np.abs(found(near) - self.cell * level) > self.cell / 2
         return found(x) if wrong.any() else found(near)
 
-    def land(self, w: int, moment: Moment) -> None:
+    def apply(self, w: int, moment: Moment) -> None:
         own = self.snapshots[w, moment.applies]
         assert moment.applies is not None
         mine = self.quantised((w, moment.applies), own)
-        theirs = mine if moment.partner is None else self.quantised(moment.partner, own)
+        theirs = mine if moment.peer is None else self.quantised(moment.peer, own)
         self.weights[w] = self.weights[w] + (theirs - mine) / 2
 
 
@@ -140,11 +140,11 @@ class AsyncByteGrad(Simulation):
             moved = self.mean(moment.applies)
             self.weights[w] = self.weights[w] + moved - self.snapshots[w, moment.applies]
             self.base[w] = self.base[w] + moved
-        if moment.launches is not None:
+        if moment.starts is not None:
             own = self.weights[w] - self.base[w]
-            self.snapshots[w, moment.launches] = own
-            self.codes[w, moment.launches] = self.coded(own + self.lost[w])
-            self.lost[w] = own + self.lost[w] - self.codes[w, moment.launches]
+            self.snapshots[w, moment.starts] = own
+            self.codes[w, moment.starts] = self.coded(own + self.lost[w])
+            self.lost[w] = own + self.lost[w] - self.codes[w, moment.starts]
 
     def mean(self, round: int) -> Array:
         if round not in self.means:

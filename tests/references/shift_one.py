@@ -15,7 +15,7 @@ def rule(team: Team, given: Given) -> Iterator[None]:
         for s in range(n):
             expected = torch.eye(n, dtype=torch.float64) / 2
             for r in range(n // 2):
-                partner = (s + r) % (n // 2) + n // 2
-                expected[r, partner] = expected[partner, r] = 0.5
+                peer = (s + r) % (n // 2) + n // 2
+                expected[r, peer] = expected[peer, r] = 0.5
             assert torch.equal(given.matrix(s), expected)
     return dpsgd.rule(team, given)

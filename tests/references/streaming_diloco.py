@@ -23,7 +23,7 @@ def rule(team: Team, given: Given, period: int, late: int, keep: float = 0.5) ->
     squeeze, in_flight = Squeeze(lambda x: minmax(4, x)), {}
     for t in range(1, 10**6):
         step_alone(team)
-        if (t + given.head_start(period)) % period == 0:
+        if (t + given.stagger_offset(period)) % period == 0:
             in_flight[t + late] = squeeze.mean([anchor.detach() - w.weight for w in team])
         if t in in_flight:
             anchor.grad = in_flight.pop(t)

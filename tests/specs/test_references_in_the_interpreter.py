@@ -41,7 +41,9 @@ class Sgd:
 def interpreted(spec: str, of: Setup, workers: int, inner: int, steps: int) -> Weights:
     parameters = [Parameter(number, str(number), shape, "f64") for number, shape in enumerate(of.shapes)]
     starts, sgd = [start(p.number, p.shape).numpy() for p in parameters], Sgd(of)
-    interpreter = Interpreter(program_of(spec), parameters, workers, SEED, starts, sgd, messages=True, inner=inner or 1)
+    interpreter = Interpreter(
+        program_of(spec), parameters, workers, SEED, starts, sgd, messages=True, local_size=inner or 1
+    )
     problems = [[problem(rank, p.number, p.shape) for p in parameters] for rank in range(workers)]
     made: Weights = [[] for _ in range(workers)]
     for step in range(steps):

@@ -71,7 +71,7 @@ def by_routes() -> list[BlockKernel]:
     made += [(codec, ROUTES[4], DTYPES[n % 4]) for n, codec in enumerate(SELECTING)]  # no residual breaks ties
     made += [(codec, MIX, DTYPES[n % 4]) for n, codec in enumerate(PLAIN[::4])]
     for number, codec in enumerate(GUARDED):
-        kernels = gather_kernels("mix", "none", guarded=True)
+        kernels = gather_kernels("mix", "none", has_decode_check=True)
         made += [(codec, kernel, ("f32", "f64")[number % 2]) for kernel in kernels]
     return [build_kernel(_symbol("route", n, codec, k.name, d), codec, k, d) for n, (codec, k, d) in enumerate(made)]
 

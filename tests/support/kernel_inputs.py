@@ -127,7 +127,7 @@ def _memory(kernel: BlockKernel, operand: Operand, kind: str, n: int, rng: np.ra
 
 
 def _size(kernel: BlockKernel, launch: LaunchPlan, parts: list[Part]) -> int | None:
-    if any(s.target == "trip" for s in kernel.main.stores):
+    if any(s.target == "failed_check" for s in kernel.main.stores):
         return sum(blocks_of(launch, p.elements) for p in parts)
     sends = any(s.target == "field" for s in kernel.main.stores)
     return sum(message_bytes(launch, p.elements) for p in parts) if sends else None

@@ -41,8 +41,8 @@ def _compute(*numbers: int) -> tuple[OperationPlan, ...]:
     return tuple(OperationPlan("compute", number, False, "") for number in numbers)
 
 
-LAUNCH = {"start": (*_compute(0, 1, 2, 3), OperationPlan("start", 0, False, ""))}
-LAND = {"post_step": (OperationPlan("finish", 0, True, ""), *_compute(4, 5))}
+START = {"start": (*_compute(0, 1, 2, 3), OperationPlan("start", 0, False, ""))}
+APPLY = {"post_step": (OperationPlan("finish", 0, True, ""), *_compute(4, 5))}
 
 
 def plan(kind: str = "mix", topology: Any = None, most: int = 0) -> Plan:
@@ -50,12 +50,12 @@ def plan(kind: str = "mix", topology: Any = None, most: int = 0) -> Plan:
     codec = by_hand.EXACT if kind == "mix" else None
     exchange = by_hand.exchange(kind, codec, topology=topology)
     control = (
-        ControlPlan("land", -1, BLOCK, delay=-1, max_staleness=most), ControlPlan("launch", -1, BLOCK, delay=-1)
+        ControlPlan("apply", -1, BLOCK, delay=-1, max_staleness=most), ControlPlan("start", -1, BLOCK, delay=-1)
     )  # fmt: skip
     paths = (
         PathPlan((False, False), (), (), {}, True),
-        PathPlan((False, True), (), (), LAUNCH, True),
-        PathPlan((True, False), (), (), LAND, True),
+        PathPlan((False, True), (), (), START, True),
+        PathPlan((True, False), (), (), APPLY, True),
     )
     program = ProgramPlan(
         (),
@@ -66,7 +66,7 @@ def plan(kind: str = "mix", topology: Any = None, most: int = 0) -> Plan:
         (),
         paths,
         (),
-        async_applies=(PathPlan((True, False), (), (), LAND, False),),
+        async_applies=(PathPlan((True, False), (), (), APPLY, False),),
     )
-    made: Manifest = by_hand.manifest(by_hand.body(of=program, agreement="local"))
+    made: Manifest = by_hand.manifest(by_hand.body(of=program, replication="local"))
     return Plan(made, by_hand.library())

@@ -147,10 +147,10 @@ def program(*transfers: TransferPlan) -> ProgramPlan:
 
 def body(
     selector: Any = None, gradient: ExchangePlan | None = None, of: ProgramPlan | None = None, delay: int = 0,
-    agreement: str = "replicated",
+    replication: str = "replicated",
 ) -> BodyPlan:  # fmt: skip
     native = GradientPlan(gradient, delay) if gradient else None
-    return BodyPlan(selector, "relax by hand", native, of, agreement, delay)
+    return BodyPlan(selector, "relax by hand", native, of, replication, delay)
 
 
 def manifest(*bodies: BodyPlan, **given: Any) -> Manifest:

@@ -48,7 +48,7 @@ from relaxc.compiler.numerics.functions import Array
 from relaxc.protocol.parameters import Parameter, assign, elements_before
 from relaxc.protocol.random_numbers import stagger_offset
 from relaxc.protocol.scalar_expressions import evaluate
-from relaxc.protocol.topology.mixing_weights import own_weight, weights
+from relaxc.protocol.topology.mixing_weights import self_weight, weights
 from relaxc.reference.async_schedule import ArrivalModel, AsyncRound, FixedDelay, Mailbox, Peers, possible_peers
 from relaxc.reference.environment import OptimizerModel
 from relaxc.reference.exchange import (
@@ -74,8 +74,7 @@ MAX_IDLE_PASSES = 1000
 class _Store:
     """The memory of one parameter.
 
-    Tensors and scalars are indexed by worker and name. Exchange buffers (`slots`) and saved values (`kept`) are indexed
-    by (number, copy).
+    Tensors and scalars are indexed by worker and name. Exchange buffers and saved values are indexed by (number, copy).
     """
 
     tensors: list[dict[str, Array]]
@@ -85,8 +84,8 @@ class _Store:
     """By worker: the asynchronous blocks, by number."""
     captured: list[dict[tuple[int, int], dict[str, float]]] = field(default_factory=list)
     """The scalars that a delayed block reads when it is applied, by worker and by (block, iteration of its start)."""
-    slots: dict[tuple[int, int], list[Array]] = field(default_factory=dict)
-    kept: dict[tuple[int, int], dict[int, Array]] = field(default_factory=dict)
+    buffers: dict[tuple[int, int], list[Array]] = field(default_factory=dict)
+    saved: dict[tuple[int, int], dict[int, Array]] = field(default_factory=dict)
     in_flight: dict[tuple[int, int], list[Array | None]] = field(default_factory=dict)
     contributions: dict[tuple[int, int], dict[int, Array | Encoded]] = field(default_factory=dict)
     """The inputs, by worker, of each exchange that only some workers have started so far."""
@@ -187,7 +186,7 @@ class PathRunner:
                 for t in _async_transfers(body, exchange.block)
             )
 
-        numbers = {p.block for p in plan if p.kind == "launch"}
+        numbers = {p.block for p in plan if p.kind == "start"}
         blocks = {number: AsyncBlock(self.arrivals, partial(start, number), is_sent) for number in numbers}
         control.async_blocks = blocks
         store.controls.append(control)
@@ -313,7 +312,7 @@ class _Run:
                 case "start":
                     self.start(operation.number, self.body.transfers[operation.number])
                 case "finish" if operation.delayed and self.body.transfers[operation.number].asynchronous:
-                    yield from self.land(operation.number, self.body.transfers[operation.number])
+                    yield from self.apply(operation.number, self.body.transfers[operation.number])
                 case "finish":
                     yield from self.finish(operation, self.body.transfers[operation.number])
 
@@ -366,7 +365,7 @@ class _Run:
     def start(self, number: int, transfer: Transfer) -> None:
         """Compute the exchange by its definition. Its result must not be read before it has completed."""
         key = (number, self.copy(transfer.block, transfer.copies))
-        value = self.store.slots[key][self.w] if transfer.sends_from == "buffer" else self.put_in[number]
+        value = self.store.buffers[key][self.w] if transfer.sends_from == "buffer" else self.put_in[number]
         if transfer.asynchronous:
             self.owner.post.put(self.instance(transfer, [value] * self.owner.workers, None), self.w)
             return
@@ -413,11 +412,11 @@ class _Run:
         if all(r is None for r in results):
             del self.store.in_flight[key]
         if transfer.receives_into == "buffer":
-            self.store.slots.setdefault(key, [result] * self.owner.workers)[self.w] = result
+            self.store.buffers.setdefault(key, [result] * self.owner.workers)[self.w] = result
         else:
             self.arrived[operation.number] = result
 
-    def land(self, number: int, transfer: Transfer) -> Iterator[None]:
+    def apply(self, number: int, transfer: Transfer) -> Iterator[None]:
         applying = self.store.blocks[self.w][transfer.after].applying
         assert applying is not None and transfer.receives_into == "buffer"
         work, exchange, parameter = applying.work, _summed(transfer), self.parameter.number
@@ -425,7 +424,7 @@ class _Run:
             yield
         peers, residuals = self.owner.peers(work), self.residuals(transfer)
         result = self.owner.post.receive(_summed(transfer), self.parameter, work, peers, residuals)
-        self.store.slots.setdefault((number, 0), [result] * self.owner.workers)[self.w] = result
+        self.store.buffers.setdefault((number, 0), [result] * self.owner.workers)[self.w] = result
 
     # --- memory
 
@@ -438,10 +437,10 @@ class _Run:
         if name.startswith("buffer."):
             transfer = self.body.transfers[number]
             return number, self.copy(transfer.after if late else transfer.block, transfer.copies)
-        kept = self.body.saved_values[number]
-        if kept.after < 0:
+        saved = self.body.saved_values[number]
+        if saved.after < 0:
             return number, 0
-        return number, self.copy(kept.after if late else _parent_block(self.body, kept.after), kept.copies)
+        return number, self.copy(saved.after if late else _parent_block(self.body, saved.after), saved.copies)
 
     def put(self, target: str, value: Array) -> None:
         w = self.w
@@ -453,10 +452,10 @@ class _Run:
         elif target.startswith("buffer."):
             cell = self.body.transfers[int(target.partition(".")[2])].shape == "cell"
             held = value.reshape(1) if cell else full  # a scalar is exchanged as an array of one element
-            self.store.slots.setdefault(self.key(target, False), [held] * self.owner.workers)[w] = held
+            self.store.buffers.setdefault(self.key(target, False), [held] * self.owner.workers)[w] = held
         elif target.startswith("saved."):
             shape = self.body.saved_values[int(target.partition(".")[2])].shape
-            self.store.kept.setdefault(self.key(target, False), {})[w] = value if shape == "cell" else full
+            self.store.saved.setdefault(self.key(target, False), {})[w] = value if shape == "cell" else full
         else:
             memory[target] = keep_where_nonfinite(memory[target], value)
 
@@ -466,8 +465,8 @@ class _Run:
         lets = {let.name for let in fused_kernel.lets}
         for name in _names(fused_kernel) - lets - {"coded"}:
             if name.startswith(("buffer.", "saved.")):
-                memory: Mapping[Any, Any] = self.store.slots if name.startswith("buffer.") else self.store.kept
-                held = memory[self.key(name, name in fused_kernel.late_operands)][w]
+                memory: Mapping[Any, Any] = self.store.buffers if name.startswith("buffer.") else self.store.saved
+                held = memory[self.key(name, name in fused_kernel.delayed_operands)][w]
                 cell = name.startswith("buffer.") and self.body.transfers[int(name.partition(".")[2])].shape == "cell"
                 tensors[name] = held.reshape(()) if cell else held
             elif name == "own_coded":
@@ -496,7 +495,7 @@ def _predicates(body: PathBody) -> list[Predicate]:
 
 def _parent_block(body: PathBody, after: int) -> int:
     predicates = _predicates(body)
-    parent = next(p.parent for p in predicates if p.kind == "land" and p.block == after)
+    parent = next(p.parent for p in predicates if p.kind == "apply" and p.block == after)
     return 0 if parent < 0 else predicates[parent].block
 
 
@@ -542,7 +541,7 @@ class _Numbers(dict[str, float]):
         elif name.startswith("self_weight."):
             topology, block = self.run.body.self_weights[int(name.removeprefix("self_weight."))]
             round, seed = self.run.flow.rounds[block], self.run.owner.seed
-            self[name] = own_weight(topology, self.run.owner.workers, round, seed, self.worker)
+            self[name] = self_weight(topology, self.run.owner.workers, round, seed, self.worker)
         else:
             assert self.run.owner.optimizer is not None, f"{name} is the optimizer's"
             asked = name.removeprefix("optimizer.")

@@ -46,7 +46,7 @@ from relaxc.reference.interpreter import Interpreter
 MINMAX, STOCHASTIC = codecs.minmax(4, 8), codecs.minmax(4, 8, stochastic=True)
 ONEBIT, MODULO = codecs.onebit(16), codecs.guarded(4, 0.25, 16)
 RING, PAIRS, TURNING = Topology("ring"), Topology("random_pairs"), Topology("one_peer_exponential")
-HEARD, TREE = Topology("exponential"), Topology("chain")
+DIRECTED, TREE = Topology("exponential"), Topology("chain")
 READY = Topology("ready_pairs", (RING,))
 STATES = (
     State("a", Constant(0.0), "tensor"),
@@ -116,7 +116,7 @@ class Writer:
             return Exchange("relay", self.tensor(names, max(depth, 0)), EXACT, "none", "", TREE, self.place())
         codes = [n for n, shape in names.items() if shape == "code"]
         kind = self.pick("mean", "sum", "mix", "push")
-        topology = self.pick(RING, PAIRS, TURNING, HEARD) if kind in ("mix", "push") else None
+        topology = self.pick(RING, PAIRS, TURNING, DIRECTED) if kind in ("mix", "push") else None
         route = "all" if topology is None else ""
         if codes and self.pick(True, False, True):
             value: Expression = Read(self.pick(*codes))
@@ -169,7 +169,7 @@ class Writer:
         kind = self.pick("push", "mix", "sum", "mean", "relay")
         value = self.pick(Read("c"), self.number(names, 1), Apply("+", (Read("c"), SelfWeight(RING))))
         near = kind in ("push", "mix", "relay")
-        topology = TREE if kind == "relay" else self.pick(RING, TURNING, HEARD) if near else None
+        topology = TREE if kind == "relay" else self.pick(RING, TURNING, DIRECTED) if near else None
         codec = EXACT if kind == "relay" else None
         sent = Exchange(kind, value, codec, "none", "" if near else "all", topology, self.place())
         if self.pick(True, False):
@@ -215,7 +215,7 @@ class Writer:
         """Return variables that hold exchanges, and the `after async` block that is their only reader."""
         made, inner = [], dict(names)
         for _ in range(self.pick(1, 1, 2)):
-            made += self.launched(names, inner)
+            made += self.started(names, inner)
         if self.pick(True, False):
             self.lets += 1
             made.append(Let(f"y{self.lets}", Apply("-", (Read(f"x{self.lets - 1}"), self.alone(names)))))
@@ -242,7 +242,7 @@ class Writer:
                 return [Phase(number, "q", 1, self.pick(6, None), tuple(inner))]
         return inner
 
-    def launched(self, names: dict[str, str], inner: dict[str, str]) -> list[Statement]:
+    def started(self, names: dict[str, str], inner: dict[str, str]) -> list[Statement]:
         """A variable with an exchange of a value or of an encoded message."""
         self.lets += 1
         name, other = f"x{self.lets}", self.alone(names)

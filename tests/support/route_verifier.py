@@ -81,14 +81,15 @@ def verify_gather(topology: Topology, workers: int, rounds: int = 4, seed: int =
     """
     if unsupported_size(topology, workers) is not None:
         return
-    for round, guarded in itertools.product(range(rounds), (False, True)):
-        kernels = {k.name: k for k in gather_kernels("mix", "none", guarded)}
+    for round, has_decode_check in itertools.product(range(rounds), (False, True)):
+        kernels = {k.name: k for k in gather_kernels("mix", "none", has_decode_check)}
         sources = [in_neighbours(topology, workers, round, seed, rank) for rank in range(workers)]
         destinations = [out_neighbours(topology, workers, round, seed, rank) for rank in range(workers)]
         world = [
-            _Worker(rank, gather_phases(rank, sources[rank], destinations[rank], guarded)) for rank in range(workers)
+            _Worker(rank, gather_phases(rank, sources[rank], destinations[rank], has_decode_check))
+            for rank in range(workers)
         ]
-        _verify_phases(str(topology), gather_tags(guarded), world)
+        _verify_phases(str(topology), gather_tags(has_decode_check), world)
         _run(world, kernels)
         for worker in world:
             wanted = tuple(sorted({worker.rank, *sources[worker.rank]}))

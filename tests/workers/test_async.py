@@ -228,7 +228,7 @@ def interrupted(rank: int, workers: int, spec: str, folder: str) -> Any:
         relaxed.complete()
     weights.load_state_dict({str(n): tensor for n, tensor in enumerate(held)})
     relaxed.load_state_dict(saved)
-    launched = {key: value for key, value in saved.items() if "/runs/" in key}
+    started = {key: value for key, value in saved.items() if "/runs/" in key}
     after_load = whole(weights)
     for _ in range(10):
         step(weights, optimizer, rank)
@@ -237,7 +237,7 @@ def interrupted(rank: int, workers: int, spec: str, folder: str) -> Any:
         mean = whole(weights)
     stats = relaxed.stats()
     relaxed.detach()
-    return at_save, after_load, mean, launched, stats
+    return at_save, after_load, mean, started, stats
 
 
 @pytest.mark.parametrize("spec", [READY, PAIRS, MEAN], ids=["ready", "pairs", "mean"])
@@ -245,10 +245,10 @@ def test_training_resumes_from_a_checkpoint(pool: Pool, spec: str, tmp_path: Pat
     found = pool.run(interrupted, 3, spec, str(tmp_path))
     added = sum((10 + 5 * rank) * (rank + 1.0) for rank in range(3)) / 3
     assert sum(one[0] for one in found) / 3 == pytest.approx(added, rel=1e-5)
-    for at_save, after_load, mean, launched, stats in found:
+    for at_save, after_load, mean, started, stats in found:
         assert after_load == pytest.approx(at_save)
         assert mean == pytest.approx(added + 10 * 2.0, rel=1e-5)
-        assert launched and all(value >= 0 for value in launched.values())
+        assert started and all(value >= 0 for value in started.values())
         assert stats["started"] >= 1
     if spec is MEAN:  # all have started equally many exchanges; with pairs, an unpaired worker may be ahead
         assert len({tuple(sorted((k.rpartition("/")[0], v) for k, v in one[3].items())) for one in found}) == 1
@@ -331,13 +331,13 @@ def recorded_twice(rank: int, workers: int, folder: str) -> tuple[list[str], int
     relaxed.detach()
     said.append(refused("RX0626", lambda: record(f"{folder}/late")))
     lines = (Path(folder) / "outer" / f"rank{rank}.jsonl").read_text().splitlines()
-    return said, sum('"launch"' in line for line in lines)
+    return said, sum('"start"' in line for line in lines)
 
 
 def test_only_one_record_at_a_time(pool: Pool, tmp_path: Path) -> None:
-    for (twice, nowhere, late), launches in pool.run(recorded_twice, 2, str(tmp_path)):
+    for (twice, nowhere, late), starts in pool.run(recorded_twice, 2, str(tmp_path)):
         assert "recorded already" in twice and "/dev/null/record" in nowhere and "detached" in late
-        assert launches > 0, "the refused recording has stopped the running one"
+        assert starts > 0, "the refused recording has stopped the running one"
 
 
 def waits_at_the_limit(rank: int, workers: int) -> float:

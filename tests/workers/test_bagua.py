@@ -220,15 +220,15 @@ def test_bytegrad_is_byte_grad_on_a_finer_grid(pool: Pool, workers: int) -> None
 # --- decentralised
 
 
-def decentralised(partners: Callable[[int, int], list[int]], workers: int) -> list[list[Any]]:
-    """Average x_t over `partners(step, rank)`, then step with the gradient taken at x_t."""
+def decentralised(peers: Callable[[int, int], list[int]], workers: int) -> list[list[Any]]:
+    """Average x_t over `peers(step, rank)`, then step with the gradient taken at x_t."""
     team = [Local(rank, 0.9) for rank in range(workers)]
     made: list[list[Any]] = [[] for _ in team]
     for step in range(STEPS):
         weights = [worker.weight for worker in team]
         for rank, worker in enumerate(team):
             worker.backward()
-            received = [weights[peer] for peer in partners(step, rank)]
+            received = [weights[peer] for peer in peers(step, rank)]
             worker.weight = sum(received) / len(received)
             worker.step()
             made[rank].append(worker.weight.numpy())
@@ -251,11 +251,11 @@ def test_decentralised_over_all(pool: Pool, workers: int) -> None:
 def test_decentralised_by_shift_one(pool: Pool, workers: int) -> None:
     half = workers // 2
 
-    def partner(step: int, rank: int) -> int:
+    def peer(step: int, rank: int) -> int:
         return (step + rank) % half + half if rank < half else (rank - half - step) % half
 
     found = pool.run(train, workers, "shift_one", 0.9)
-    same(found, decentralised(lambda step, rank: [rank, partner(step, rank)], workers))
+    same(found, decentralised(lambda step, rank: [rank, peer(step, rank)], workers))
 
 
 @pytest.mark.parametrize("workers", [3, 4])

@@ -392,7 +392,7 @@ def test_weights_are_those_of_the_interpreter(pool: Pool, name: str, workers: in
     exact = only_encoded(spec)
     resent = sum(resent for _seen, _state, (_sent, _predicted, resent) in answers)
     assert (resent > 0) == (name in RESENDING and workers > 1)
-    for rank, (seen, state, (sent, predicted, _trips)) in enumerate(answers):
+    for rank, (seen, state, (sent, predicted, _resent)) in enumerate(answers):
         assert sent == predicted or (resent and sent > predicted), "bytes on the wire are not the plan's"
         assert sent > 0 or workers == 1
         for iteration in range(ITERATIONS):

@@ -36,7 +36,7 @@ def phase(first: int, end: int | None, parent: int = -1, block: int = 1) -> Cont
 
 
 def after(delay: int, parent: int = -1, block: int = 1) -> ControlPlan:
-    return ControlPlan("land", parent, block, delay=delay)
+    return ControlPlan("apply", parent, block, delay=delay)
 
 
 def turns(
@@ -48,8 +48,8 @@ def turns(
     return [control.evaluate(t) for t in range(count)]
 
 
-def on(found: list[IterationControl], guard: int = 0) -> list[int]:
-    return [flow.t for flow in found if flow.predicate_values[guard]]
+def on(found: list[IterationControl], predicate: int = 0) -> list[int]:
+    return [flow.t for flow in found if flow.predicate_values[predicate]]
 
 
 def test_every_counts_the_iterations_that_reach_it() -> None:
@@ -142,9 +142,9 @@ def test_scalars_of_a_path_are_evaluated_at_their_first_use() -> None:
 # --- lockstep groups
 
 
-def path(guards: tuple[bool, ...], **fields: Any) -> PathPlan:
+def path(predicates: tuple[bool, ...], **fields: Any) -> PathPlan:
     return PathPlan(
-        guards, fields.pop("numbers", ()), fields.pop("states", ()), fields.pop("stages", {}), True, **fields
+        predicates, fields.pop("numbers", ()), fields.pop("states", ()), fields.pop("stages", {}), True, **fields
     )
 
 
@@ -194,12 +194,12 @@ def test_no_scalar_state_becomes_non_finite() -> None:
 
 def capturing() -> ProgramPlan:
     """`let a = t  after 2 { x = a }`"""
-    guards = (after(2, block=1),)
+    predicates = (after(2, block=1),)
     states = (("x", "late.a"),)
     captures = ((1, "late.a", "t"),)
     return program(
         states=(number("x", -1.0),),
-        control=guards,
+        control=predicates,
         paths=(path((False,), captures=captures), path((True,), states=states, captures=captures)),
     )
 

@@ -21,15 +21,15 @@ def nothing_then_late(rank: int, workers: int, kind: str, spec: str, delay: int)
     start = loops.weights(model)
     in_step: list[bool] = []
     optimizer.register_step_pre_hook(lambda *_: in_step.append(model[0].weight.grad is None))
-    launched = []
+    started = []
     for t in range(delay + 3):
         optimizer.zero_grad()
-        launched.append(loops.mean_alone(model, workers, lambda m, r, t=t: loops.backward(m, r, t)))
+        started.append(loops.mean_alone(model, workers, lambda m, r, t=t: loops.backward(m, r, t)))
         loops.backward(model, rank, t)
         if t < delay:
             assert all(g is not None and not g.any() for g in loops.gradients(model))
         else:
-            loops.close(loops.gradients(model), launched[t - delay], 1e-6 if "compress" not in spec else 0.05)
+            loops.close(loops.gradients(model), started[t - delay], 1e-6 if "compress" not in spec else 0.05)
         optimizer.step()
         assert model[0].weight.grad is not None
         if t < delay:
@@ -71,14 +71,14 @@ def different(rank: int, workers: int) -> None:
     optimizer = loops.sgd(model)
     relaxed = loops.plan(BODIES).attach(model, optimizer)
     assert relaxed.stats()["staleness"] == 2
-    launched: list[loops.Gradients] = []
+    started: list[loops.Gradients] = []
     for t in range(5):
         optimizer.zero_grad()
-        launched.append(loops.mean_alone(model, workers, lambda m, r, t=t: loops.backward(m, r, t)))
+        started.append(loops.mean_alone(model, workers, lambda m, r, t=t: loops.backward(m, r, t)))
         loops.backward(model, rank, t)
         before = loops.weights(model)
         for number, (found, delay) in enumerate(zip(loops.gradients(model), delays, strict=True)):
-            wanted = launched[t - delay][number] if t >= delay else torch.zeros_like(found)
+            wanted = started[t - delay][number] if t >= delay else torch.zeros_like(found)
             loops.close([found], [wanted], 0.05 if delay == 1 else 1e-6)
         optimizer.step()
         moved = [not torch.equal(a, b) for a, b in zip(before, loops.weights(model), strict=True)]

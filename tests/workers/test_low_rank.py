@@ -194,8 +194,8 @@ def test_a_residual_is_never_non_finite(worst: float) -> None:
     matrix = matrix_on("cpu")
     before = [matrix.residual.clone(), matrix.last_q.clone()]
     matrix.buffer[7] = worst
-    slot, *after = exchanged(matrix)
-    assert not slot.isfinite().all()
+    buffer, *after = exchanged(matrix)
+    assert not buffer.isfinite().all()
     for old, new in zip(before, after, strict=True):
         assert new.isfinite().all() and (old == new).any()
 

@@ -70,9 +70,9 @@ def test_the_sum_of_the_weights_is_preserved(
             torch.testing.assert_close(tensor, torch.full_like(tensor, added / workers))
     total = sum(weights[0][0].item() for _, weights, _ in found)
     assert total == pytest.approx(added)
-    launched = [stats["started"] for _, _, stats in found]
+    started = [stats["started"] for _, _, stats in found]
     applied = [stats["applied"] for _, _, stats in found]
-    assert all(0 <= a - b <= 1 for a, b in zip(launched, applied, strict=True))
+    assert all(0 <= a - b <= 1 for a, b in zip(started, applied, strict=True))
     assert max(applied) >= 1
     assert all(stats["dropped"] == 0 for _, _, stats in found)
 
@@ -85,13 +85,13 @@ def test_the_record_has_each_start_and_its_end(pool: Pool, tmp_path: Path) -> No
         group, *lines = [json.loads(line) for line in text.splitlines()]
         assert group["parameters"] == [0, 1]
         events = [line["event"] for line in lines]
-        assert set(events) <= {"launch", "land", "settle"}
+        assert set(events) <= {"start", "apply", "flush"}
         # starts and ends alternate
-        assert all((a == "launch") != (b == "launch") for a, b in itertools.pairwise(events))
-        rounds = [line["round"] for line in lines if line["event"] == "launch"]
+        assert all((a == "start") != (b == "start") for a, b in itertools.pairwise(events))
+        rounds = [line["round"] for line in lines if line["event"] == "start"]
         assert rounds == list(range(len(rounds)))
         for line in lines:
-            if line["event"] != "launch":
+            if line["event"] != "start":
                 peer_of[rank, line["round"]] = tuple(line["peers"][0])
     assert peer_of
     assert all(peer_of[peer] == key for key, peer in peer_of.items())  # both sides of each pair have applied

@@ -53,7 +53,7 @@ class Team:
         assert [maker.error for maker in self.makers] == [None] * len(self.makers)
 
 
-class Launched:
+class Started:
     """A request that tells when its exchange starts."""
 
     def __init__(self, maker: Matchmaker, number: int, **who: Any) -> None:
@@ -71,11 +71,11 @@ class Launched:
 
 def test_fixed_peers_start_when_all_have_requested_the_same_exchange(stores) -> None:
     with Team(stores(3)) as team:
-        first = [Launched(team.makers[r], 0, members=(0, 1, 2)) for r in (0, 1)]
+        first = [Started(team.makers[r], 0, members=(0, 1, 2)) for r in (0, 1)]
         time.sleep(0.2)
-        assert not any(launch.begun.is_set() for launch in first)
-        last = Launched(team.makers[2], 0, members=(0, 1, 2))
-        assert [launch.wait() for launch in (*first, last)] == [
+        assert not any(started.begun.is_set() for started in first)
+        last = Started(team.makers[2], 0, members=(0, 1, 2))
+        assert [started.wait() for started in (*first, last)] == [
             Match(tuple((r, 0) for r in range(3) if r != rank), 0) for rank in range(3)
         ]
 
@@ -94,10 +94,10 @@ class Counting:
         return getattr(self._store, name)
 
 
-def all_launch(team: Team, number: int) -> None:
+def all_start(team: Team, number: int) -> None:
     everyone = tuple(range(len(team.makers)))
-    for launch in [Launched(maker, number, members=everyone) for maker in team.makers]:
-        launch.wait()
+    for started in [Started(maker, number, members=everyone) for maker in team.makers]:
+        started.wait()
 
 
 def test_a_waiting_request_polls_less_often_and_only_missing_peers() -> None:
@@ -105,23 +105,23 @@ def test_a_waiting_request_polls_less_often_and_only_missing_peers() -> None:
     host."""
     counting = Counting(PrefixStore("a", (store := dist.HashStore())))
     with Team([counting, *(PrefixStore("a", store) for _ in range(2))]) as team:
-        all_launch(team, 0)
-        ahead = [Launched(team.makers[rank], 1, members=(0, 1, 2)) for rank in (0, 1)]
+        all_start(team, 0)
+        ahead = [Started(team.makers[rank], 1, members=(0, 1, 2)) for rank in (0, 1)]
         time.sleep(0.5)  # until worker 0 has seen that worker 1 is there too
         counting.asked.clear()
         time.sleep(2)
         assert set(counting.asked) == {"0/rounds/place/2"}
         assert len(counting.asked) < 100
-        assert not any(launch.begun.is_set() for launch in ahead)
+        assert not any(started.begun.is_set() for started in ahead)
 
 
 def test_poll_soon_polls_at_once(monkeypatch) -> None:
     counting = Counting(PrefixStore("a", (store := dist.HashStore())))
     with Team([counting, PrefixStore("a", store)]) as team:
-        all_launch(team, 0)
+        all_start(team, 0)
         monkeypatch.setattr(matchmaking, "POLL_BACKOFF", 1e6)  # only now: the first round may need several polls
         monkeypatch.setattr(matchmaking, "MAX_POLL_INTERVAL", 600.0)
-        Launched(team.makers[0], 1, members=(0, 1))
+        Started(team.makers[0], 1, members=(0, 1))
         time.sleep(0.2)
         for _ in range(3):
             counting.asked.clear()
@@ -135,27 +135,27 @@ def test_poll_soon_polls_at_once(monkeypatch) -> None:
 def test_peers_exchange_only_in_the_same_round(stores) -> None:
     with Team(stores(2)) as team:
         for number in range(3):
-            both = [Launched(team.makers[r], number, members=(0, 1)) for r in range(2)]
-            assert [launch.wait().tag for launch in both] == [number] * 2
-        ahead = Launched(team.makers[0], 3, members=(0, 1))
+            both = [Started(team.makers[r], number, members=(0, 1)) for r in range(2)]
+            assert [started.wait().tag for started in both] == [number] * 2
+        ahead = Started(team.makers[0], 3, members=(0, 1))
         time.sleep(0.1)
         assert not ahead.begun.is_set()
 
 
 def test_ready_workers_pair_up_and_both_sides_agree(stores) -> None:
     """Workers wait for random times between exchanges. Both peers must see each match, with the same tag."""
-    workers, launches = 4, 12
+    workers, starts = 4, 12
     seen: list[list[tuple[int, Match]]] = [[] for _ in range(workers)]
     left = threading.Event()
 
     def train(rank: int, maker: Matchmaker) -> None:
         draw = random.Random(rank)
-        for number in range(launches):
-            launch = Launched(maker, number, candidates=tuple(r for r in range(workers) if r != rank))
-            while not launch.begun.wait(0.05):
+        for number in range(starts):
+            started = Started(maker, number, candidates=tuple(r for r in range(workers) if r != rank))
+            while not started.begun.wait(0.05):
                 if left.is_set():  # the other workers have finished, so no peer is left
                     return
-            seen[rank].append((number, launch.match))
+            seen[rank].append((number, started.match))
             time.sleep(draw.random() * 0.01)
         left.set()
 
@@ -166,7 +166,7 @@ def test_ready_workers_pair_up_and_both_sides_agree(stores) -> None:
         for thread in threads:
             thread.join(60)
     matches = {(rank, number): match for rank, of in enumerate(seen) for number, match in of}
-    assert len(matches) >= launches
+    assert len(matches) >= starts
     tags: dict[tuple[int, int], list[int]] = {}
     for (rank, number), match in matches.items():
         ((peer, theirs),) = match.peers
@@ -182,10 +182,10 @@ def test_ready_workers_pair_up_and_both_sides_agree(stores) -> None:
 def test_only_neighbours_are_matched(stores) -> None:
     """On the chain 0 - 1 - 2 the ends are never matched."""
     with Team(stores(3)) as team:
-        ends = [Launched(team.makers[0], 0, candidates=(1,)), Launched(team.makers[2], 0, candidates=(1,))]
+        ends = [Started(team.makers[0], 0, candidates=(1,)), Started(team.makers[2], 0, candidates=(1,))]
         time.sleep(0.2)
         assert not any(end.begun.is_set() for end in ends)
-        middle = Launched(team.makers[1], 0, candidates=(0, 2)).wait()
+        middle = Started(team.makers[1], 0, candidates=(0, 2)).wait()
         peer = middle.peers[0][0]
         assert ends[peer // 2].wait() == Match(((1, 0),), 0)
         assert not ends[1 - peer // 2].begun.is_set()
@@ -193,10 +193,10 @@ def test_only_neighbours_are_matched(stores) -> None:
 
 def test_dead_workers_are_left_out(stores) -> None:
     with Team(stores(3)) as team:
-        known = [Launched(team.makers[r], 0, members=(0, 1, 2)) for r in (0, 1)]
+        known = [Started(team.makers[r], 0, members=(0, 1, 2)) for r in (0, 1)]
         team.makers[0].locked(lambda: team.makers[0].live_ranks.mark_dead(2))
-        assert [launch.wait().peers for launch in known] == [((1, 0),), ((0, 0),)]
-        alone = Launched(team.makers[0], 1, candidates=(2,))
+        assert [started.wait().peers for started in known] == [((1, 0),), ((0, 0),)]
+        alone = Started(team.makers[0], 1, candidates=(2,))
         assert alone.wait().peers == ()
 
 
@@ -206,8 +206,8 @@ def test_a_worker_without_heartbeats_is_dead_after_the_timeout(stores) -> None:
     makers = [Matchmaker(made[rank], rank, 3, 2.0) for rank in range(2)]
     for maker in makers:
         maker.start()
-    launches = [Launched(maker, 0, members=(0, 1, 2)) for maker in makers]
-    assert [launch.wait().peers for launch in launches] == [((1, 0),), ((0, 0),)]
+    starts = [Started(maker, 0, members=(0, 1, 2)) for maker in makers]
+    assert [started.wait().peers for started in starts] == [((1, 0),), ((0, 0),)]
     for maker in makers:
         maker.stop()
 
@@ -216,25 +216,25 @@ def test_paused_workers_start_only_exchanges_that_their_peers_wait_for(stores) -
     with Team(stores(2)) as team:
         for maker in team.makers:
             maker.pause()
-        ready = [Launched(maker, 0, candidates=(1 - r,)) for r, maker in enumerate(team.makers)]
+        ready = [Started(maker, 0, candidates=(1 - r,)) for r, maker in enumerate(team.makers)]
         time.sleep(0.1)
         for maker in team.makers:
             maker.flush()
-        assert not any(launch.begun.is_set() for launch in ready)
+        assert not any(started.begun.is_set() for started in ready)
         for maker in team.makers:
             maker.resume()
-        assert [launch.wait().peers for launch in ready] == [((1, 0),), ((0, 0),)]
-        known = [Launched(maker, 1, members=(0, 1)) for maker in team.makers]
+        assert [started.wait().peers for started in ready] == [((1, 0),), ((0, 0),)]
+        known = [Started(maker, 1, members=(0, 1)) for maker in team.makers]
         for maker in team.makers:
             maker.pause()
             # A round trip to the store, as in a barrier, ensures that earlier writes have arrived.
             maker.locked(maker.live_ranks.heartbeat_counts)
         for maker in team.makers:
             maker.flush()
-        assert all(launch.begun.is_set() for launch in known)
+        assert all(started.begun.is_set() for started in known)
 
 
-def test_a_barrier_returns_the_living_members(stores) -> None:
+def test_a_barrier_returns_the_members_that_are_alive(stores) -> None:
     with Team(stores(3)) as team:
         team.makers[1].locked(lambda: team.makers[1].live_ranks.mark_dead(2))
         found: list[Any] = [None, None]
@@ -296,7 +296,7 @@ def test_a_lost_store_ends_the_thread_with_an_error() -> None:
     client = dist.TCPStore("127.0.0.1", host.port, None, False, limit)
     maker = Matchmaker(PrefixStore("a", client), 1, 2, 20.0)
     maker.start()
-    Launched(maker, 0, members=(0, 1))
+    Started(maker, 0, members=(0, 1))
     time.sleep(0.1)
     assert maker.error is None
     del host

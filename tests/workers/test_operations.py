@@ -66,12 +66,12 @@ class Bucket:
     """One bucket of an exchange with its buffer, messages and pieces. The kernels are `contribute` and `gather`."""
 
     def __init__(
-        self, made: Any, runtime: ModuleType, transfer: TransferPlan, schedule: TransferSchedule, slot: torch.Tensor
+        self, made: Any, runtime: ModuleType, transfer: TransferPlan, schedule: TransferSchedule, buffer: torch.Tensor
     ) -> None:
-        self.made, self.runtime, self.slot, self.schedule = made, runtime, slot, schedule
+        self.made, self.runtime, self.buffer, self.schedule = made, runtime, buffer, schedule
         self.messages = [message_buffers(piece) for piece in schedule.pieces]
         if schedule.dense_bytes:
-            self.pieces = [runtime.Piece(0, sums=[slot])]
+            self.pieces = [runtime.Piece(0, sums=[buffer])]
         else:
             self.pieces = [
                 runtime_piece(runtime, piece, buffers, lambda a, b=buffers: self.call(a, b))
@@ -97,14 +97,14 @@ class Bucket:
         segments = [
             self.runtime.Segment(
                 r.parameter, r.first, r.elements,
-                [self.runtime.Operand("buffer", self.slot, OFFSETS[r.parameter] + r.first)] * count,
+                [self.runtime.Operand("buffer", self.buffer, OFFSETS[r.parameter] + r.first)] * count,
             )
             for r in ranges
         ]  # fmt: skip
         return self.made.call(symbol, f"relaxc::{symbol}/bucket0", segments, inputs, output)
 
 
-def slot_of(rank: int, iteration: int = 0) -> torch.Tensor:
+def buffer_of(rank: int, iteration: int = 0) -> torch.Tensor:
     return torch.arange(ELEMENTS, dtype=torch.float32) * (rank + 1) + iteration
 
 
@@ -112,18 +112,18 @@ def exchanged(rank: int, workers: int, exchange: ExchangePlan, kinds: tuple[str,
     made, runtime = operations()
     transfer = by_hand.transfer(exchange, *kinds)
     schedule = schedule_transfer(transfer, MEMBERS, 0, workers, rank, PIECE_BYTES)
-    slot = torch.zeros(ELEMENTS)
-    bucket = Bucket(made, runtime, transfer, schedule, slot)
+    buffer = torch.zeros(ELEMENTS)
+    bucket = Bucket(made, runtime, transfer, schedule, buffer)
     job = made.make_exchange(bucket.pieces)
     results = []
     for iteration in range(3):
         made.wait_reusable(job)
-        slot.copy_(slot_of(rank, iteration))
+        buffer.copy_(buffer_of(rank, iteration))
         made.run(bucket.encodes, iteration, [])
         made.start(job, iteration)
         made.wait(job)
         made.run(bucket.decodes, iteration, [])
-        results.append(slot.clone())
+        results.append(buffer.clone())
     made.drain()
     counters = made.counters()
     made.stop()
@@ -134,7 +134,7 @@ MEAN = by_hand.exchange(codec=by_hand.EXACT)
 CASES = {
     "all": (MEAN, ("buffer", "buffer")),
     "all by fused kernels": (MEAN, ("message", "message")),
-    "all, lands in a slot": (MEAN, ("message", "buffer")),
+    "all, received into a buffer": (MEAN, ("message", "buffer")),
     "ring": (by_hand.exchange(codec=by_hand.EXACT, route="ring"), ("buffer", "buffer")),
     "sum of codes": (by_hand.exchange("sum", by_hand.EXACT, encoded=True), ("buffer", "buffer")),
     "sum of codes by fused kernels": (by_hand.exchange("sum", by_hand.EXACT, encoded=True), ("message", "message")),
@@ -147,7 +147,7 @@ def test_exchanges(pool: Pool, case: str, workers: int) -> None:
     exchange, kinds = CASES[case]
     for answer in pool.run(exchanged, workers, exchange, kinds):
         for iteration, result in enumerate(answer["results"]):
-            total = sum((slot_of(rank, iteration).double() for rank in range(workers)), torch.zeros(()).double())
+            total = sum((buffer_of(rank, iteration).double() for rank in range(workers)), torch.zeros(()).double())
             expected = total / workers if exchange.kind == "mean" else total
             torch.testing.assert_close(result, expected.float(), rtol=1e-6, atol=0)
         assert answer["counters"]["bytes_sent"] == 3 * answer["sent"]
@@ -159,21 +159,21 @@ def mixed(rank: int, workers: int) -> list[torch.Tensor]:
     """The peers change: in even rounds each worker sends to the previous one, in odd rounds to the next one."""
     made, runtime = operations()
     transfer = by_hand.transfer(by_hand.exchange("mix", by_hand.EXACT))
-    slot = slot_of(rank)
+    buffer = buffer_of(rank)
     jobs = []
     for step in (1, -1):
         to, source = (rank + step) % workers, (rank - step) % workers
         schedule = schedule_transfer(
             transfer, MEMBERS, 0, workers, rank, PIECE_BYTES, targets=[to], sources=[source, rank]
         )
-        jobs.append((made.make_exchange(Bucket(made, runtime, transfer, schedule, slot).pieces), source))
+        jobs.append((made.make_exchange(Bucket(made, runtime, transfer, schedule, buffer).pieces), source))
     results = []
     for round_ in range(6):
         job, source = jobs[round_ % 2]
         weights = [0.25 if peer == rank else 0.75 for peer in sorted({rank, source})] if workers > 1 else [1.0]
         made.start(job, round_, weights=weights)
         made.wait(job)
-        results.append(slot.clone())
+        results.append(buffer.clone())
     made.drain()  # this worker may have its result while its sends are still in flight
     made.stop()
     return results
@@ -182,7 +182,7 @@ def mixed(rank: int, workers: int) -> list[torch.Tensor]:
 @pytest.mark.parametrize("workers", [1, 2, 3, 4])
 def test_a_mix_whose_peers_change(pool: Pool, workers: int) -> None:
     answers = pool.run(mixed, workers)
-    now = [slot_of(rank) for rank in range(workers)]
+    now = [buffer_of(rank) for rank in range(workers)]
     for round_ in range(6):
         step = 1 if round_ % 2 == 0 else -1
         if workers > 1:
@@ -194,8 +194,8 @@ def test_a_mix_whose_peers_change(pool: Pool, workers: int) -> None:
 def held(rank: int, workers: int) -> tuple[bool, bool, list[torch.Tensor]]:
     """Release buckets one by one. The second exchange waits for the first."""
     made, runtime = operations()
-    slots = [torch.full((5,), rank + 1.0 + 10 * b) for b in range(3)]
-    job = made.make_exchange([runtime.Piece(b, sums=[slot]) for b, slot in enumerate(slots)])
+    buffers = [torch.full((5,), rank + 1.0 + 10 * b) for b in range(3)]
+    job = made.make_exchange([runtime.Piece(b, sums=[buffer]) for b, buffer in enumerate(buffers)])
     other = torch.ones(2)
     second = made.make_exchange([runtime.Piece(0, sums=[other])])
     made.start(job, 4, deferred=True)
@@ -212,7 +212,7 @@ def held(rank: int, workers: int) -> tuple[bool, bool, list[torch.Tensor]]:
     made.wait(job)
     made.drain()
     made.stop()
-    return (*before, [*slots, other])
+    return (*before, [*buffers, other])
 
 
 def test_a_held_job_waits_for_each_bucket(pool: Pool) -> None:
@@ -224,8 +224,8 @@ def test_a_held_job_waits_for_each_bucket(pool: Pool) -> None:
 def with_gaps(rank: int, _workers: int) -> list[float]:
     """Of the buckets 0 to 5 only 1 and 4 have something to exchange."""
     made, runtime = operations()
-    slots = [torch.full((3,), rank + b * 10.0) for b in (1, 4)]
-    job = made.make_exchange([runtime.Piece(b, sums=[slot]) for b, slot in zip((1, 4), slots, strict=True)])
+    buffers = [torch.full((3,), rank + b * 10.0) for b in (1, 4)]
+    job = made.make_exchange([runtime.Piece(b, sums=[buffer]) for b, buffer in zip((1, 4), buffers, strict=True)])
     nothing = made.make_exchange([])
     for started in (job, nothing):
         made.start(started, 0, deferred=True)
@@ -235,7 +235,7 @@ def with_gaps(rank: int, _workers: int) -> list[float]:
             made.wait(started, bucket)
     made.drain()
     made.stop()
-    return [slot[0].item() for slot in slots]
+    return [buffer[0].item() for buffer in buffers]
 
 
 def test_buckets_without_pieces(pool: Pool) -> None:

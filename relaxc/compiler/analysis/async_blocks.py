@@ -20,9 +20,9 @@ class AsyncBlocks:
 
     exchanges: dict[int, int] = field(default_factory=dict)
     """By the encoding id of the exchange."""
-    codes: dict[int, int] = field(default_factory=dict)
+    messages: dict[int, int] = field(default_factory=dict)
     """Encoded messages that these exchanges send, by encoding id."""
-    coded: dict[str, int] = field(default_factory=dict)
+    encoded: dict[str, int] = field(default_factory=dict)
     """Lets that depend on such an encoded message."""
     awaited: dict[str, int] = field(default_factory=dict)
     """Lets that depend on the result of such an exchange, so that they are known only when it is applied."""
@@ -76,7 +76,7 @@ def _add_exchange(e: Exchange, block: int, lets: Mapping[str, Let], blocks: Asyn
     while isinstance(value, Read) and value.name in lets:
         value = lets[value.name].value
     if isinstance(value, Encode):
-        blocks.codes[value.encoding_id] = block
+        blocks.messages[value.encoding_id] = block
 
 
 def _add_lets(lets: Iterable[Let], blocks: AsyncBlocks) -> None:
@@ -86,10 +86,10 @@ def _add_lets(lets: Iterable[Let], blocks: AsyncBlocks) -> None:
             match e:
                 case Exchange(encoding_id=encoding_id) if encoding_id in blocks.exchanges:
                     blocks.awaited[let.name] = blocks.exchanges[encoding_id]
-                case Encode(encoding_id=encoding_id) if encoding_id in blocks.codes:
-                    blocks.coded[let.name] = blocks.codes[encoding_id]
+                case Encode(encoding_id=encoding_id) if encoding_id in blocks.messages:
+                    blocks.encoded[let.name] = blocks.messages[encoding_id]
                 case Read(name=name):
                     if name in blocks.awaited:
                         blocks.awaited[let.name] = blocks.awaited[name]
-                    if name in blocks.coded:
-                        blocks.coded[let.name] = blocks.coded[name]
+                    if name in blocks.encoded:
+                        blocks.encoded[let.name] = blocks.encoded[name]

@@ -96,7 +96,7 @@ def _check_captured(typed: TypedBody, after: After, async_blocks: AsyncBlocks, r
     siblings = next((s for s in _blocks(typed.body.statements) if after in s), ())
     above = {s.name for s in siblings[: siblings.index(after)] if isinstance(s, Let)} if siblings else set()
     for let in typed.lets.values():
-        block = async_blocks.awaited.get(let.name, async_blocks.coded.get(let.name))
+        block = async_blocks.awaited.get(let.name, async_blocks.encoded.get(let.name))
         if block == after.block and let.name not in above:
             report.error("RX0350", f"`{let.name}` is in another block than the `after async` that reads it",
                          span_of(let), "its exchange starts only if the previous one is applied", MOVE_LET)  # fmt: skip
@@ -172,11 +172,11 @@ def _check_other_reads(typed: TypedBody, async_blocks: AsyncBlocks, report: Repo
     for statement in typed.statements:
         own_block = block_of_statement.get(id(statement))
         if isinstance(statement, Let):
-            own_block = async_blocks.awaited.get(statement.name, async_blocks.coded.get(statement.name, own_block))
+            own_block = async_blocks.awaited.get(statement.name, async_blocks.encoded.get(statement.name, own_block))
         for name in sorted(
             {e.name for value in values(statement) for e in subexpressions(value) if isinstance(e, Read)}
         ):
-            block = async_blocks.awaited.get(name, async_blocks.coded.get(name))
+            block = async_blocks.awaited.get(name, async_blocks.encoded.get(name))
             if block is not None and block != own_block and name not in reported:
                 reported.add(name)
                 report.error("RX0350", f"`{name}` is only available inside of its `after async` block",

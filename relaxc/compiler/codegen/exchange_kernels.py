@@ -82,7 +82,7 @@ class _RouteKernelBuilder:
     def main(self) -> Section:
         if self.kernel.checks:
             failed = failed_check(self.builder, self.codec, lambda: self.reference(self.builder), self.operands)
-            self.builder.store("trip", failed, per_element=False)
+            self.builder.store("failed_check", failed, per_element=False)
             return self.builder.section()
         value = self.input()
         if self.kernel.decodes:

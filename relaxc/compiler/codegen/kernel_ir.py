@@ -78,7 +78,7 @@ class Value:
 @dataclass(frozen=True, slots=True)
 class Store:
     """Write `value` in stage `stage`. `target` is field (`number` of the encoded message), operand (`number`), total,
-    or trip, which is the result of the decode check, one byte per block."""
+    or failed_check, which is the result of the decode check, one byte per block."""
 
     target: str
     value: int
@@ -121,7 +121,7 @@ def _line(number: int, value: Value) -> str:
 
 
 def _target(store: Store) -> str:
-    name = store.target if store.target in ("total", "trip") else f"{store.target} {store.number}"
+    name = store.target if store.target in ("total", "failed_check") else f"{store.target} {store.number}"
     return name + ("[i]" if store.per_element else "")
 
 

@@ -129,7 +129,7 @@ def _fused_kernel(body: PathBody, number: int, kernels: Kernels) -> FusedKernelP
         plans.append(kernels.plan(FUSED, dtype, by_type[type]))
     return FusedKernelPlan(
         kernels=tuple(plans), numbers=code.numbers, writes=tuple(dict.fromkeys(s.target for s in fused.stores)),
-        encodes=fused.encodes, decodes=fused.decodes, late_operands=fused.late_operands, label=label(fused),
+        encodes=fused.encodes, decodes=fused.decodes, delayed_operands=fused.delayed_operands, label=label(fused),
         sends_weight_in_place=sends_weight_in_place(body, number),
     )  # fmt: skip
 

@@ -41,12 +41,12 @@ class Predicate:
     `kind` is
     - every: the block is due, by `how` and `period` (see Every in program.py);
     - phase: the phase is active, from run `first` to run `end` of the enclosing block;
-    - land: a result is applied whose exchange started `delay` iterations ago, or, with the delay ASYNC, has completed;
+    - apply: a result is applied whose exchange started `delay` iterations ago, or, with the delay ASYNC, has completed;
       if `max_staleness` is not 0, the worker waits for it after that many iterations;
-    - launch: an `after async` starts its exchanges, because none are in flight and no result is applied now.
+    - start: an `after async` starts its exchanges, because none are in flight and no result is applied now.
 
-    `parent` is the predicate of the enclosing block, -1 for the body. An every, phase or launch is true only if its
-    parent is true; a land does not depend on it.
+    `parent` is the predicate of the enclosing block, -1 for the body. A predicate of kind every, phase or start is
+    true only if its parent is true; one of kind apply does not depend on it.
     """
 
     kind: str
@@ -128,8 +128,8 @@ class FusedKernel:
 
     `encodes` is the transfer whose messages it encodes, with the value `value`; `decodes` is the transfer whose
     messages it decodes. Only one of them can be set. `near` is the decode reference, if the codec needs one.
-    `late_operands` are those of its saved.N and buffer.N that belong to the earlier iteration whose result is applied.
-    If `computes_norm`, the kernel reduces tensors to norms and stores parameter scalars only.
+    `delayed_operands` are those of its saved.N and buffer.N that belong to the earlier iteration whose result is
+    applied. If `computes_norm`, the kernel reduces tensors to norms and stores parameter scalars only.
     """
 
     lets: tuple[Let, ...]
@@ -137,7 +137,7 @@ class FusedKernel:
     encodes: int | None = None
     value: Expression | None = None
     decodes: int | None = None
-    late_operands: tuple[str, ...] = ()
+    delayed_operands: tuple[str, ...] = ()
     computes_norm: bool = False
     near: Expression | None = None
 

@@ -150,7 +150,7 @@ class Expressions:
         self.reader = ValueReader.for_use(use, report)
         self.names = LocalNames()
         """The current scope. Statements enters and leaves scopes."""
-        self.codes: set[str] = set()
+        self.messages: set[str] = set()
         """The lets that are encoded messages."""
         self.delayed: list[DelayedValue] = []
         """Delayed values of the current statement."""
@@ -270,7 +270,7 @@ class Expressions:
             if topology is None:
                 return INVALID
         knobs = {keyword.name: keyword.value for keyword in e.keywords}
-        if isinstance(value, Encode) or (isinstance(value, Read) and value.name in self.codes):
+        if isinstance(value, Encode) or (isinstance(value, Read) and value.name in self.messages):
             self.check_knobs_of_encoded(e, knobs)
             route = "" if e.function in NEIGHBOURLY else DEFAULT_ROUTE
             return Exchange(e.function, value, None, "none", route, topology, self.encoding_ids.next(), self.span_of(e))

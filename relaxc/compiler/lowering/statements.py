@@ -77,7 +77,7 @@ class Statements:
         value = self.expressions.expression(s.value)
         name = self.expressions.names.bind(s.name)
         if isinstance(value, Encode):
-            self.expressions.codes.add(name)
+            self.expressions.messages.add(name)
         return Let(name, value, self.expressions.span_of(s))
 
     def assign(self, s: tree.Assign) -> Iterator[Statement]:

@@ -79,7 +79,7 @@ def _transfer(use: ExchangeUse) -> Transfer:
         raise spec_error("RX0368", message, exchange.span, help)
     return Transfer(
         exchange,
-        pre_encoded=use.code is not None,
+        pre_encoded=use.message is not None,
         sends_from="buffer" if uses_buffers else "message",
         receives_into="buffer" if uses_buffers or use.delayed or reference_has_residual else "message",
         block=use.block,
@@ -148,7 +148,7 @@ class _BodyBuilder:
         scalars: set[str] = set()
         for stage, entry in assign_stages(line, entries):
             if isinstance(entry, ScheduleMark):
-                operation = Operation(entry.kind, entry.number, entry.late)
+                operation = Operation(entry.kind, entry.number, entry.delayed)
             else:
                 kernel = fused_kernel(line, entry, available.operands(entry), saved_names.__getitem__)
                 scalars.update(name for e in expressions(kernel) for name in scalar_reads(e))

@@ -50,20 +50,20 @@ class FusionGroup:
     """The transfer whose messages the kernel encodes."""
     value: str | None = None
     """The value that it encodes."""
-    code: str | None = None
+    message: str | None = None
     """The name of this encoded message in the spec."""
     decodes: int | None = None
     """The transfer whose messages the kernel decodes."""
     near: str | None = None
     """The decode reference, for a codec that has one."""
-    own_code: str | None = None
+    own_message: str | None = None
     """The message that this worker has sent, where the kernel decodes the messages of all workers, its own included."""
     norms: list[str] = field(default_factory=list)
     computes_norm: bool = False
     """Whether this is a group for norms and parameter scalars."""
     starts: list[int] = field(default_factory=list)
     """Transfers that start when the kernel has run."""
-    late_operands: set[str] = field(default_factory=set)
+    delayed_operands: set[str] = field(default_factory=set)
     """The buffers and saved values of an earlier iteration that it reads."""
 
     @property
@@ -79,11 +79,11 @@ class FusionGroup:
 @dataclass(eq=False)
 class ScheduleMark:
     """`kind` is start or finish, of transfer `number`; or a boundary between stages of the iteration, see
-    placement.py. A finish with `late` awaits a transfer that an earlier iteration started."""
+    placement.py. A finish with `delayed` awaits a transfer that an earlier iteration started."""
 
     kind: str
     number: int = -1
-    late: bool = False
+    delayed: bool = False
 
 
 Entry = FusionGroup | ScheduleMark
@@ -104,7 +104,7 @@ class _Fuser:
         self.current: FusionGroup | None = None
         self.started: set[int] = set()
         self.finished: set[int] = set()
-        self.finished_late: set[int] = set()
+        self.finished_delayed: set[int] = set()
         """Transfers of an earlier iteration that have been awaited."""
         self.computed_norms: set[str] = set()
         self.encoders: dict[str, FusionGroup] = {}
@@ -112,11 +112,11 @@ class _Fuser:
         self.events = list(_without_dead_stores(line.events))
         self.position = 0
         """The index of the current event."""
-        self.code_exchanges: dict[str, StartExchange] = {}
+        self.message_exchanges: dict[str, StartExchange] = {}
         """The first exchange of each encoded message."""
         for event in self.events:
-            if isinstance(event, StartExchange) and event.code is not None:
-                self.code_exchanges.setdefault(event.code, event)
+            if isinstance(event, StartExchange) and event.message is not None:
+                self.message_exchanges.setdefault(event.message, event)
         self.after_optimizer = not line.steps and not any(isinstance(e, BackwardReturned) for e in self.events)
         """Whether the remaining events follow the last turn of the user's loop and optimizer."""
         self.deferred = False
@@ -214,15 +214,15 @@ class _Fuser:
         both.
         """
         self.await_operands(value)
-        group, late_operands = self.open_group(), self.late_operands(value)
+        group, delayed_operands = self.open_group(), self.delayed_operands(value)
         targets = {t for t, _ in group.stores} | {target}
-        if targets & (late_operands | group.late_operands):
+        if targets & (delayed_operands | group.delayed_operands):
             self.close_group()
             group = self.open_group()
-        group.late_operands |= late_operands
+        group.delayed_operands |= delayed_operands
         return group
 
-    def late_operands(self, value: str) -> set[str]:
+    def delayed_operands(self, value: str) -> set[str]:
         """The buffers and saved values of an earlier iteration that `value` is computed from."""
         return {
             v.removeprefix("late.") for v in self.line.closure(value) if v.startswith(("late.saved.", "late.buffer."))
@@ -231,21 +231,21 @@ class _Fuser:
     def await_operands(self, value: str) -> None:
         """Schedule all that `value` needs: encoding the messages that it decodes, finishing exchanges, and norms."""
         operands = list(self.line.closure(value))
-        for code in sorted(v.removeprefix("coded.") for v in operands if v.startswith("coded.")):
-            self.start(self.exchange_of_code(code))
+        for message in sorted(v.removeprefix("coded.") for v in operands if v.startswith("coded.")):
+            self.start(self.exchange_of_message(message))
         for number in sorted(_numbers_of(operands, "exchange.")):
             self.finish(number)
         for number in sorted(_numbers_of(operands, "late.buffer.")):
-            self.finish_late(number)
+            self.finish_delayed(number)
         for norm in sorted(v for v in operands if v in self.line.norms):
             self.compute_norm(norm)
 
-    def exchange_of_code(self, code: str) -> StartExchange:
-        if code not in self.code_exchanges:
+    def exchange_of_message(self, name: str) -> StartExchange:
+        if name not in self.message_exchanges:
             message = "an encoded message is decoded in an iteration that doesn't exchange it"
             help = "decode it where it is exchanged, in the same block"
-            raise spec_error("RX0343", message, self.line.spans.get(code), help)
-        return self.code_exchanges[code]
+            raise spec_error("RX0343", message, self.line.spans.get(name), help)
+        return self.message_exchanges[name]
 
     def store(self, target: str, value: str) -> None:
         if self.line.shapes[value] == "cell":
@@ -271,9 +271,9 @@ class _Fuser:
             self.close_group()
             group = self.group_for(value, target)
         if encodes:
-            group.encodes, group.value, group.code = number, value, event.code
-            if event.code is not None:
-                self.encoders.setdefault(event.code, group)
+            group.encodes, group.value, group.message = number, value, event.message
+            if event.message is not None:
+                self.encoders.setdefault(event.message, group)
         if not encodes or needs_reference_buffer(transfer):
             group.stores.append((target, value))
         group.starts.append(number)
@@ -303,7 +303,7 @@ class _Fuser:
         if not isinstance(last, FusionGroup) or not last.computes_norm or self.conflicts(last, value, target):
             last = FusionGroup(computes_norm=True)
             self.schedule.append(last)
-        last.late_operands |= self.late_operands(value)
+        last.delayed_operands |= self.delayed_operands(value)
         return last
 
     def conflicts(self, group: FusionGroup, value: str, target: str) -> bool:
@@ -311,7 +311,7 @@ class _Fuser:
         this and for an earlier iteration."""
         nested = value in self.line.norms and set(self.line.closure(value)) & set(group.norms) - {value}
         targets = {t for t, _ in group.stores} | {target}
-        return bool(nested or targets & (group.late_operands | self.late_operands(value)))
+        return bool(nested or targets & (group.delayed_operands | self.delayed_operands(value)))
 
     # --- waiting
 
@@ -334,16 +334,16 @@ class _Fuser:
             self.current = FusionGroup(
                 decodes=number,
                 near=near if has_decode_reference(transfer.exchange) else None,
-                own_code=event.code if gathered else None,
+                own_message=event.message if gathered else None,
             )
 
-    def finish_late(self, number: int) -> None:
+    def finish_delayed(self, number: int) -> None:
         """Wait for an exchange that an earlier iteration started."""
-        if number not in self.finished_late and not self.exchanges[number].used_at_once:
+        if number not in self.finished_delayed and not self.exchanges[number].used_at_once:
             self.start_available()
             self.close_group()
-            self.wait(ScheduleMark("finish", number, late=True))
-            self.finished_late.add(number)
+            self.wait(ScheduleMark("finish", number, delayed=True))
+            self.finished_delayed.add(number)
 
     def start_available(self) -> None:
         """Before a wait, start all exchanges whose values are known, up to the next turn of the user's code."""
@@ -357,7 +357,7 @@ class _Fuser:
         """Whether `value` can be computed without a wait or a norm."""
         operands = list(self.line.closure(value))
         awaited = set(_numbers_of(operands, "exchange.")) - self.finished
-        awaited |= set(_numbers_of(operands, "late.buffer.")) - self.finished_late
+        awaited |= set(_numbers_of(operands, "late.buffer.")) - self.finished_delayed
         return not awaited and not any(v.startswith("coded.") or v in self.line.norms for v in operands)
 
     def wait(self, mark: ScheduleMark) -> None:
@@ -379,7 +379,7 @@ class _Fuser:
         """Wait also for the exchanges whose results nothing reads."""
         for event in self.events:
             for number in event.exchanges if isinstance(event, EnterDelayed) else ():
-                self.finish_late(number)
+                self.finish_delayed(number)
         for number in sorted(self.started - self.finished):
             if self.exchanges[number].used_at_once or not self.exchanges[number].delayed:
                 self.wait(ScheduleMark("finish", number))

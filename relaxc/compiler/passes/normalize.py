@@ -72,7 +72,7 @@ class NormalForm:
     items: tuple[Item, ...] = ()
     predicates: list[Predicate] = field(default_factory=list)
     exchanges: list[ExchangeUse] = field(default_factory=list)
-    codes: dict[str, EncodeStep] = field(default_factory=dict)
+    messages: dict[str, EncodeStep] = field(default_factory=dict)
     """Encoded messages."""
     self_weights: list[tuple[Topology, int]] = field(default_factory=list)
     """Topology, and the block whose runs count its rounds."""
@@ -164,7 +164,7 @@ class _Normalizer:
         match s:
             case Let(name=name, value=Encode() as value):
                 self.encode(name, value, scope)
-            case Let(name=name, value=Read(name=other)) if self.is_code(other):
+            case Let(name=name, value=Read(name=other)) if self.is_message(other):
                 self.aliases[name] = self.aliases.get(other, other)
             case Let():
                 self.let(s, scope)
@@ -218,7 +218,7 @@ class _Normalizer:
         number = len(self.normal.predicates)
         self.normal.predicates.append(self.predicate(s, scope))
         if isinstance(s, After) and s.asynchronous:
-            self.normal.predicates.append(Predicate("launch", scope.predicate, s.block, delay=s.delay))
+            self.normal.predicates.append(Predicate("start", scope.predicate, s.block, delay=s.delay))
         if isinstance(s, After):
             inner = _Scope(number, scope.interval, set(), scope.depth + 1)
         else:
@@ -235,17 +235,17 @@ class _Normalizer:
             case Phase(block=block, first=first, end=end):
                 return Predicate("phase", scope.predicate, block, first=first, end=end)
             case After(block=block, delay=delay, max_staleness=max_staleness):
-                return Predicate("land", scope.predicate, block, delay=delay, max_staleness=max_staleness)
+                return Predicate("apply", scope.predicate, block, delay=delay, max_staleness=max_staleness)
 
     # --- values that an `after` takes from the iteration that started it
 
     def captured_values(self, after: After, items: tuple[Item, ...], inside: set[str], scope: _Scope) -> CapturedValues:
         """`inside` are the names that the block itself defines, `scope` is that of the `after`."""
         for item in all_items(items):
-            if isinstance(item, ExchangeStep) and item.code is not None and item.code not in inside:
+            if isinstance(item, ExchangeStep) and item.message is not None and item.message not in inside:
                 message = "an encoded message is exchanged in a later iteration than the one that encodes it"
                 help = "encode inside of the `after`, or exchange before it"
-                raise spec_error("RX0341", message, self.normal.codes[item.code].span, help)
+                raise spec_error("RX0341", message, self.normal.messages[item.message].span, help)
         values = [value for item in all_items(items) if (value := value_of(item)) is not None]
         captured = CapturedValues()
         for name in sorted({n for value in values for n in reads(value)} - inside, key=_text_order(self.depths)):
@@ -295,8 +295,8 @@ class _Normalizer:
         match e:
             case Exchange():
                 return self.exchange(e, scope)
-            case Decode(message=code):
-                return Read(f"coded.{self.code_name(code, scope)}")
+            case Decode(message=message):
+                return Read(f"coded.{self.message_name(message, scope)}")
             case Reduce():
                 return self.norm(e, scope)
             case SelfWeight(topology=topology):
@@ -321,20 +321,20 @@ class _Normalizer:
             self.exchanged.add(name)
         return Read(name)
 
-    def is_code(self, name: str) -> bool:
-        return name in self.normal.codes or name in self.aliases
+    def is_message(self, name: str) -> bool:
+        return name in self.normal.messages or name in self.aliases
 
-    def code_name(self, e: Expression, scope: _Scope) -> str:
+    def message_name(self, e: Expression, scope: _Scope) -> str:
         """The name of an encoded message, which is encoded here if `e` is an `encode(...)`."""
         if isinstance(e, Encode):
-            return self.encode(f"code.{len(self.normal.codes)}", e, scope)
+            return self.encode(f"code.{len(self.normal.messages)}", e, scope)
         assert isinstance(e, Read), "an encoded message comes from encode() or has a name"
         return self.aliases.get(e.name, e.name)
 
     def encode(self, name: str, e: Encode, scope: _Scope) -> str:
         step = EncodeStep(name, self.flatten(e.value, scope), e.codec, e.encoding_id, e.span)
         self.items.append(step)
-        self.normal.codes[name] = step
+        self.normal.messages[name] = step
         scope.defined.add(name)
         self.bind(f"coded.{name}", "tensor", scope)
         if self.needs_exchange(step.value, scope):
@@ -344,19 +344,19 @@ class _Normalizer:
     def exchange(self, e: Exchange, scope: _Scope) -> Expression:
         async_block = self.async_blocks.exchanges.get(e.encoding_id)
         block = self.normal.block_of(scope.predicate) if async_block is None else async_block
-        code: str | None = None
+        message: str | None = None
         value: Expression | None = None
         shape = "tensor"
-        if isinstance(e.value, Encode) or (isinstance(e.value, Read) and self.is_code(e.value.name)):
-            code = self.code_name(e.value, scope)
-            step = self.normal.codes[code]
+        if isinstance(e.value, Encode) or (isinstance(e.value, Read) and self.is_message(e.value.name)):
+            message = self.message_name(e.value, scope)
+            step = self.normal.messages[message]
             e = replace(e, codec=step.codec, encoding_id=step.encoding_id, feedback="none")
         else:
             value = self.flatten(e.value, scope)
             shape = "tensor" if self.normal.shape(value) == "tensor" else "cell"
         number = len(self.normal.exchanges)
-        self.normal.exchanges.append(ExchangeUse(e, code, block, shape=shape, asynchronous=async_block is not None))
-        self.items.append(ExchangeStep(number, value, code))
+        self.normal.exchanges.append(ExchangeUse(e, message, block, shape=shape, asynchronous=async_block is not None))
+        self.items.append(ExchangeStep(number, value, message))
         self.bind(f"exchange.{number}", shape, scope)
         self.exchanged.add(f"exchange.{number}")
         result = Read(f"exchange.{number}")

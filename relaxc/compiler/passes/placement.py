@@ -41,7 +41,7 @@ def reason(stage: str, entry: Entry, line: StraightLine) -> str:
         if entry.computes_norm:
             return "norms need whole parameters"
         return _COMPUTE[stage] if line.steps or stage != "post_step" else "there is no optimizer step to wait for"
-    if entry.late:
+    if entry.delayed:
         return "it was started in an earlier iteration and is applied here"
     if entry.kind == "finish":
         return _FINISH[stage]

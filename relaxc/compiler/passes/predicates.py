@@ -82,9 +82,9 @@ def _extended(
     predicate: Predicate, predicates: list[Predicate], values: tuple[bool, ...], runs: dict[int, int]
 ) -> list[_Partial]:
     """The combinations that begin with `values` and continue with a value of `predicate`."""
-    if predicate.kind != "land" and predicate.parent >= 0 and not values[predicate.parent]:
+    if predicate.kind != "apply" and predicate.parent >= 0 and not values[predicate.parent]:
         return [((*values, False), runs)]
-    if predicate.kind == "launch" and values[-1]:
+    if predicate.kind == "start" and values[-1]:
         # The predicate before it says that the previous exchange of this block is applied now. The next one starts in
         # a later iteration.
         return [((*values, False), runs)]
@@ -124,7 +124,7 @@ def _count(predicates: list[Predicate], parent: int) -> int:
     count = prod(
         _count(predicates, n) + (_count_skipped(predicates, n) if len(_possible_values(predicates[n])) == 2 else 0)
         for n in children
-        if predicates[n].kind not in ("phase", "launch")
+        if predicates[n].kind not in ("phase", "start")
     )
     phases = [n for n in children if predicates[n].kind == "phase"]
     if not phases:
@@ -146,5 +146,5 @@ def _count_idle(predicates: list[Predicate], parent: int) -> int:
     earlier iterations."""
     children = [n for n, p in enumerate(predicates) if p.parent == parent]
     return prod(
-        _count_idle(predicates, n) + (_count(predicates, n) if predicates[n].kind == "land" else 0) for n in children
+        _count_idle(predicates, n) + (_count(predicates, n) if predicates[n].kind == "apply" else 0) for n in children
     )

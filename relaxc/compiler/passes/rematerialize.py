@@ -53,7 +53,7 @@ class AvailableValues:
         operands.update((value, name) for name, value in memory.items() if name not in unavailable)
         changed = unavailable | memory.keys()
         operands.update((n, n) for n in self.initial() if n not in changed and f"{n}{AFTER_STEP}" not in memory)
-        awaited = {f"late.buffer.{e.number}" for e in self.schedule if isinstance(e, ScheduleMark) and e.late}
+        awaited = {f"late.buffer.{e.number}" for e in self.schedule if isinstance(e, ScheduleMark) and e.delayed}
         late = (n for n in self.line.shapes if n.startswith(("late.saved.", "late.buffer.")) and n not in awaited)
         operands.update((n, n.removeprefix("late.")) for n in late)
         return operands
@@ -78,7 +78,7 @@ class AvailableValues:
                 memory["grad"] = f"grad{AFTER_BACKWARD}"
             case "deferred":
                 unavailable.add("grad")  # the user may call zero_grad() before the deferred stage
-            case "finish" if mark.late:
+            case "finish" if mark.delayed:
                 operands[f"late.buffer.{mark.number}"] = f"buffer.{mark.number}"
             case "finish" if self.transfers[mark.number].receives_into == "buffer":
                 operands[f"exchange.{mark.number}"] = f"buffer.{mark.number}"
@@ -94,16 +94,16 @@ class AvailableValues:
             value: operand
             for value, operand in operands.items()
             if not (value.startswith("late.") and operand in targets)
-            and not (value.startswith("exchange.") and operand in group.late_operands)
+            and not (value.startswith("exchange.") and operand in group.delayed_operands)
         }
         if group.decodes is not None:
             readable[f"exchange.{group.decodes}"] = "arrived"
         if group.near is not None and group.near.startswith("buffer."):
             readable[group.near] = group.near
-        if group.own_code is not None:
-            readable[f"coded.{group.own_code}"] = "own_coded"
-        if group.code is not None:
-            readable[f"coded.{group.code}"] = "coded"
+        if group.own_message is not None:
+            readable[f"coded.{group.own_message}"] = "own_coded"
+        if group.message is not None:
+            readable[f"coded.{group.message}"] = "coded"
         return readable
 
 

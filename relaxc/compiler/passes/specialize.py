@@ -53,11 +53,11 @@ class StoreEvent:
 
 @dataclass(frozen=True, slots=True)
 class StartExchange:
-    """Exchange `number` sends `value`. Where the spec encodes explicitly, `code` is the encoded message of `value`."""
+    """Exchange `number` sends `value`. Where the spec encodes explicitly, `message` is the encoded `value`."""
 
     number: int
     value: str
-    code: str | None
+    message: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +99,7 @@ class StraightLine:
     """A Reduce for each norm."""
     order: list[str] = field(default_factory=list)
     """The names in `defined` and `norms`, in text order."""
-    codes: dict[str, str] = field(default_factory=dict)
+    messages: dict[str, str] = field(default_factory=dict)
     """For each encoded message, the value that it encodes."""
     spans: dict[str, Span | None] = field(default_factory=dict)
     """Where each message is encoded."""
@@ -204,11 +204,11 @@ class Specializer:
                 line.order.append(name)
             case EncodeStep(name=name, value=value):
                 line.spans[name] = item.span
-                line.codes[name] = self.value(f"{name}@value", value)
+                line.messages[name] = self.value(f"{name}@value", value)
             case ExchangeStep(number=number) if not self.starts(number):
                 pass
-            case ExchangeStep(number=number, code=str(code)):
-                line.events.append(StartExchange(number, line.codes[code], code))
+            case ExchangeStep(number=number, message=str(message)):
+                line.events.append(StartExchange(number, line.messages[message], message))
             case ExchangeStep(number=number, value=value) if value is not None:
                 shape = self.normal.shapes[f"exchange.{number}"]
                 line.events.append(StartExchange(number, self.value(f"exchange.{number}@value", value, shape), None))
@@ -219,7 +219,7 @@ class Specializer:
         """Whether this path starts the exchange. An asynchronous one has a predicate for that."""
         use = self.normal.exchanges[number]
         return not use.asynchronous or any(
-            value and predicate.kind == "launch" and predicate.block == use.block
+            value and predicate.kind == "start" and predicate.block == use.block
             for predicate, value in zip(self.normal.predicates, self.predicate_values, strict=True)
         )
 

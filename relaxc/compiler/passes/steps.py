@@ -35,11 +35,11 @@ class EncodeStep:
 
 @dataclass(frozen=True, slots=True)
 class ExchangeStep:
-    """Start exchange `number` of `value`, or of the encoded message `code`; the other one is None."""
+    """Start exchange `number` of `value`, or of the encoded `message`; the other one is None."""
 
     number: int
     value: Expression | None
-    code: str | None
+    message: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class ExchangeUse:
     """An exchange of a body, and when its result is used."""
 
     exchange: Exchange
-    code: str | None
+    message: str | None
     """The encoded message that it sends, where the spec encodes explicitly."""
     block: int
     """The block that starts it. An asynchronous exchange belongs to its `after async`."""

@@ -61,7 +61,7 @@ def _verify_kernel(body: PathBody, kernel: FusedKernel) -> None:
         _require(not later & reads(let.value), f"let {let.name} reads a later let")
         seen.add(let.name)
     targets = [store.target for store in kernel.stores]
-    late = set(kernel.late_operands)
+    late = set(kernel.delayed_operands)
     _require(len(set(targets)) == len(targets), "a kernel stores to one target twice")
     _require(not late & set(targets), "a kernel uses one buffer for this and for an earlier iteration")
     _require(late <= operands(kernel), "a late operand is not read")
@@ -125,7 +125,7 @@ class _PathVerifier:
         self.scalars()
 
     def compute(self, stage: str, kernel: FusedKernel) -> None:
-        late = set(kernel.late_operands)
+        late = set(kernel.delayed_operands)
         for name in operands(kernel) - late:
             available = name in self.written if name.startswith("saved.") else _number(name) in self.finished
             _require(available, f"{name} is read before it is written")
@@ -149,7 +149,7 @@ class _PathVerifier:
         """Whether the `after` block runs in this path."""
         predicates = [step for step in self.body.control if isinstance(step, Predicate)]
         return any(
-            value and predicate.kind == "land" and predicate.block == block
+            value and predicate.kind == "apply" and predicate.block == block
             for predicate, value in zip(predicates, self.path.predicate_values, strict=True)
         )
 

@@ -76,7 +76,7 @@ def _sentences_without_route(sent: Sent) -> tuple[str, ...]:
 
 def _describe_nodes(route: str) -> Iterator[str]:
     if route and route_of(route).name == "hierarchy":
-        local_size = route_of(route).inner
+        local_size = route_of(route).local_size
         if route_with_local_size(route, local_size) == route:
             yield f"a node has {local_size} workers" if local_size > 1 else "each worker has a node of its own"
         else:

@@ -41,8 +41,7 @@ from relaxc.protocol.low_rank import factors_of
 from relaxc.protocol.message_layout import EXACT as PLAIN
 from relaxc.protocol.message_layout import Layout
 from relaxc.protocol.topology.mixing_weights import weights
-from relaxc.protocol.topology.registry import has_dynamic_pairs, local_size_of, period
-from relaxc.protocol.topology.registry import topology_with_local_size as located_topology
+from relaxc.protocol.topology.registry import has_dynamic_pairs, local_size_of, period, topology_with_local_size
 from relaxc.protocol.topology.topology import Topology
 
 MILLION = 1_000_000
@@ -154,7 +153,7 @@ def default_local_size(workers: int) -> int:
 
 
 def topology_among(topology: Topology, workers: int) -> Topology:
-    return located_topology(topology, default_local_size(workers))
+    return topology_with_local_size(topology, default_local_size(workers))
 
 
 def route_among(route: str, workers: int) -> Route:
@@ -182,7 +181,7 @@ def _local_size(exchange: Exchange, workers: int) -> int | None:
     if exchange.topology is not None:
         return local_size_of(topology_among(exchange.topology, workers))
     route = route_among(exchange.route, workers)
-    return route.inner if route.name == "hierarchy" else None
+    return route.local_size if route.name == "hierarchy" else None
 
 
 def _mixed_bytes(sent: Sent, workers: int, local_size: int) -> dict[bool, float]:

@@ -314,7 +314,7 @@ class Programs:
     def _wait(self, bucket: ProgramBucket, operation: OperationPlan) -> Thread:
         in_flight = self._in_flight[bucket.number, operation.number]
         if in_flight:
-            work = in_flight.popleft() if operation.late else in_flight.pop()
+            work = in_flight.popleft() if operation.delayed else in_flight.pop()
             if bucket.number in work.completed:
                 yield work.completed[bucket.number]
 

@@ -1,8 +1,8 @@
 """The route `hierarchy`: messages within a node are uncompressed, messages between nodes are encoded.
 
-Ranks are numbered node by node, with `inner` workers on each. Each chunk has a leader on each node: the worker with the
-same local rank as the owner of the chunk. So all workers of a node share the traffic to other nodes, and each of them
-talks to one worker of each other node.
+Ranks are numbered node by node, with `local_size` workers on each. Each chunk has a leader on each node: the worker
+with the same local rank as the owner of the chunk. So all workers of a node share the traffic to other nodes, and each
+of them talks to one worker of each other node.
 
 With a single node nothing is encoded. The leader of a chunk is then its owner, and all workers receive the exact mean.
 """
@@ -28,16 +28,16 @@ CONTRIBUTION, NODE_SUM, ENCODED_SUM, RESULT = range(4)
 """Stages of a message: a worker's values, the sum of a node, the encoded sum, the encoded result."""
 
 
-def hierarchy(inner: int) -> Route:
-    """The route for nodes with `inner` workers."""
+def hierarchy(local_size: int) -> Route:
+    """The route for nodes with `local_size` workers."""
     return Route(
         "hierarchy",
-        lambda rank, workers: _phases(_Position(rank, workers, inner)),
+        lambda rank, workers: _phases(_Position(rank, workers, local_size)),
         _kernels,
-        tags=lambda workers: max(2, 2 * workers // inner),
-        encodings=lambda workers: 2 if workers > inner else 0,
+        tags=lambda workers: max(2, 2 * workers // local_size),
+        encodings=lambda workers: 2 if workers > local_size else 0,
         sentences=_SENTENCES,
-        inner=inner,
+        local_size=local_size,
     )
 
 
@@ -52,14 +52,14 @@ _SENTENCES = (
 def _kernels(feedback: str) -> tuple[Kernel, ...]:
     worker, both = feedback in ("worker", "both"), feedback == "both"
     return (
-        _kernel("give", "none", tensor=True, makes_exact=True),
+        _kernel("copy", "none", tensor=True, makes_exact=True),
         _kernel("add", "many", takes_exact=True, makes_exact=True),
-        _kernel("lead", "one", residual=worker, contributes=True, takes_exact=True),
+        _kernel("encode_for_owner", "one", residual=worker, contributes=True, takes_exact=True),
         _kernel("combine", "many", averages=True, residual=both, owner=True),
         _kernel("spread", "one", decodes=True),
         # with a single node
-        _kernel("settle", "many", averages=True, takes_exact=True, makes_exact=True),
-        _kernel("hand_out", "one", decodes=True, takes_exact=True),
+        _kernel("average_in_node", "many", averages=True, takes_exact=True, makes_exact=True),
+        _kernel("copy_back", "one", decodes=True, takes_exact=True),
     )
 
 
@@ -77,39 +77,39 @@ class _Position:
 
     rank: int
     workers: int
-    inner: int
+    local_size: int
 
     @property
     def node(self) -> int:
-        return self.rank // self.inner
+        return self.rank // self.local_size
 
     @property
     def nodes(self) -> int:
-        return self.workers // self.inner
+        return self.workers // self.local_size
 
     def chunks_led_by(self, worker: int) -> list[int]:
         """The chunks that a worker leads on its node, by the node of their owner."""
-        return [node * self.inner + worker % self.inner for node in range(self.nodes)]
+        return [node * self.local_size + worker % self.local_size for node in range(self.nodes)]
 
     @property
     def node_ranks(self) -> range:
         """All workers of this node."""
-        return range(self.node * self.inner, (self.node + 1) * self.inner)
+        return range(self.node * self.local_size, (self.node + 1) * self.local_size)
 
     @property
     def local_peers(self) -> list[int]:
         """The other workers of this node."""
-        start = self.node * self.inner
-        return [start + (self.rank + d) % self.inner for d in range(1, self.inner)]
+        start = self.node * self.local_size
+        return [start + (self.rank + d) % self.local_size for d in range(1, self.local_size)]
 
     @property
     def remote_peers(self) -> list[int]:
         """The workers with this local rank on the other nodes. They lead the same chunks there."""
-        return [(self.rank + d * self.inner) % self.workers for d in range(1, self.nodes)]
+        return [(self.rank + d * self.local_size) % self.workers for d in range(1, self.nodes)]
 
     def local_tag(self, chunk: int, back: bool) -> int:
         """The tag of a chunk within the node: on the way to its leader, or back with the result."""
-        return chunk // self.inner + back * self.nodes
+        return chunk // self.local_size + back * self.nodes
 
 
 TO_OWNER, FROM_OWNER = 0, 1
@@ -127,7 +127,7 @@ def _send_to_leaders(at: _Position) -> Phase:
     for peer in [*at.local_peers, at.rank]:
         for chunk in at.chunks_led_by(peer):
             contribution = Message(CONTRIBUTION, chunk, NUMBERS)
-            operations.append(Run("give", chunk, output=contribution))
+            operations.append(Run("copy", chunk, output=contribution))
             if peer != at.rank:
                 operations.append(Send(contribution, at.rank, peer, at.local_tag(chunk, back=False)))
     return tuple(operations)
@@ -149,7 +149,7 @@ def _encode_for_owner(at: _Position) -> Phase:
     for owner in [*at.remote_peers, at.rank]:
         reduce, total = _reduce(at, "add", owner)
         encoded = Message(ENCODED_SUM, owner)
-        operations += [*reduce, Run("lead", owner, ((at.rank, total),), encoded)]
+        operations += [*reduce, Run("encode_for_owner", owner, ((at.rank, total),), encoded)]
         if owner != at.rank:
             operations.append(Send(encoded, at.rank, owner, TO_OWNER))
     return tuple(operations)
@@ -196,9 +196,9 @@ def _receive_from_leaders(at: _Position, kernel: str, result: Callable[[int], Me
 
 
 def _reduce_in_node(at: _Position) -> Phase:
-    reduce, mean = _reduce(at, "settle", at.rank)
-    return (*reduce, *_forward(at, mean, "hand_out"))
+    reduce, mean = _reduce(at, "average_in_node", at.rank)
+    return (*reduce, *_forward(at, mean, "copy_back"))
 
 
 def _receive_in_node(at: _Position) -> Phase:
-    return _receive_from_leaders(at, "hand_out", lambda chunk: Message(NODE_SUM, chunk, NUMBERS))
+    return _receive_from_leaders(at, "copy_back", lambda chunk: Message(NODE_SUM, chunk, NUMBERS))

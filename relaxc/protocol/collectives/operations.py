@@ -153,16 +153,16 @@ class Route:
     """Returns how often a value is encoded between a contribution and the result, by the number of workers."""
     sentences: tuple[str, ...]
     """Describe the route. {code} stands for the codec, {when} for when it starts and who does it."""
-    inner: int = 1
+    local_size: int = 1
     """The workers of a node, for a route that distinguishes nodes."""
     whole: bool = False
     """Whether a piece is a single chunk, which every worker receives from every other."""
 
     def unsupported_size(self, workers: int) -> str | None:
         """Why the route is not possible among `workers`; None where it is."""
-        if workers % self.inner == 0:
+        if workers % self.local_size == 0:
             return None
-        return f"{workers} workers don't fill nodes with {self.inner} workers each"
+        return f"{workers} workers don't fill nodes with {self.local_size} workers each"
 
     def describe(self, kind: str, when: str) -> tuple[str, ...]:
         """Describe a "mean" or "sum". `when` includes the subject, as in "at the end of backward each worker"."""
@@ -179,7 +179,7 @@ class Route:
     def sends(self, workers: int) -> Counter[SendCount]:
         """Count the chunks that all workers send."""
         return Counter(
-            SendCount(operation.message.exact, rank // self.inner != operation.peer // self.inner)
+            SendCount(operation.message.exact, rank // self.local_size != operation.peer // self.local_size)
             for rank in range(workers)
             for phase in self.phases(rank, workers)
             for operation in phase

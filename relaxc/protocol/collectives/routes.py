@@ -124,26 +124,26 @@ def route_of(name: str) -> Route:
     return ROUTES[name] if match is None else hierarchy(int(match[1]))
 
 
-def route_with_local_size(name: str, inner: int) -> str:
+def route_with_local_size(name: str, local_size: int) -> str:
     """Fill in the workers of a node for a hierarchy that leaves them open."""
-    return hierarchy_of(inner) if name == HIERARCHY else name
+    return hierarchy_of(local_size) if name == HIERARCHY else name
 
 
-def hierarchy_of(inner: int) -> str:
-    return f"hierarchy(inner = {inner})"
+def hierarchy_of(local_size: int) -> str:
+    return f"hierarchy(inner = {local_size})"
 
 
 # --- gather: each worker receives the encoded messages that it needs, and no sum is encoded again. Used for mixes, for
 # sums of encoded values, and for the route `gather`.
 
 
-def gather_kernels(kind: str, feedback: str, guarded: bool = False) -> tuple[Kernel, ...]:
-    """The kernels of a "mean", "sum", "mix" or "push". `guarded` tells if the codec has a decode check."""
+def gather_kernels(kind: str, feedback: str, has_decode_check: bool = False) -> tuple[Kernel, ...]:
+    """The kernels of a "mean", "sum", "mix" or "push", with that of the decode check if the codec has one."""
     residual = feedback in ("worker", "both")
     check = Kernel("check", "one", tensor=False, averages=False, residual=False, owner=False, checks=True)
     return (
         Kernel("contribute", "none", tensor=True, averages=False, residual=residual, owner=False, contributes=True),
-        *((check,) if guarded else ()),
+        *((check,) if has_decode_check else ()),
         Kernel(
             "gather", "many", tensor=False, averages=kind == "mean", residual=False, owner=False, decodes=True,
             weighted=kind in WEIGHTED,
@@ -155,13 +155,13 @@ CHECK_TAG, RESEND_TAG = 1, 2
 """The tags of the result of a decode check, and of the blocks that are sent again."""
 
 
-def gather_tags(guarded: bool) -> int:
+def gather_tags(has_decode_check: bool) -> int:
     """How many tags a piece uses."""
-    return 3 if guarded else 1
+    return 3 if has_decode_check else 1
 
 
 def gather_phases(
-    rank: int, receives_from: Sequence[int], sends_to: Sequence[int], guarded: bool = False
+    rank: int, receives_from: Sequence[int], sends_to: Sequence[int], has_decode_check: bool = False
 ) -> tuple[Phase, ...]:
     """The phases of a worker, whose piece is a single chunk. The neighbours don't include the worker itself.
 
@@ -177,7 +177,7 @@ def gather_phases(
     receive: list[RouteOperation] = [Receive(own, peer, peer, 0) for peer in receives_from]
     makers = sorted({rank, *receives_from})
     inputs = tuple((maker, own) for maker in makers)
-    if not guarded:
+    if not has_decode_check:
         return tuple(send), (*receive, Run("gather", 0, inputs))
     check: list[RouteOperation] = []
     for peer in receives_from:
@@ -271,17 +271,19 @@ ROUTES = {route.name: route for route in (_ALL, _RING, _GATHER, hierarchy(1))}
 # --- the route of an exchange
 
 
-def gathers(kind: str, coded: bool, route: str) -> bool:
-    """Whether an exchange uses `gather_phases`. `coded` tells if the program encodes the value itself."""
-    return coded or kind in WEIGHTED or route == GATHER
+def gathers(kind: str, encoded: bool, route: str) -> bool:
+    """Whether an exchange uses `gather_phases`. `encoded` tells if the program encodes the value itself."""
+    return encoded or kind in WEIGHTED or route == GATHER
 
 
-def kernels_of(kind: str, route: str, feedback: str, coded: bool, guarded: bool = False) -> tuple[Kernel, ...]:
-    """All kernels of an exchange. `guarded` tells if its codec has a decode check."""
+def kernels_of(
+    kind: str, route: str, feedback: str, encoded: bool, has_decode_check: bool = False
+) -> tuple[Kernel, ...]:
+    """All kernels of an exchange, with that of the decode check if its codec has one."""
     if kind == "relay":
         return relay_kernels()
-    if gathers(kind, coded, route):
-        return gather_kernels(kind, feedback, guarded)
+    if gathers(kind, encoded, route):
+        return gather_kernels(kind, feedback, has_decode_check)
     return route_of(route).kernels(feedback, kind)
 
 

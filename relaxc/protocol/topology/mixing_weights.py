@@ -20,7 +20,7 @@ def weights(topology: Topology, workers: int, round: int, seed: int, rank: int) 
     return rows(topology, workers, round, seed)[rank]
 
 
-def own_weight(topology: Topology, workers: int, round: int, seed: int, rank: int) -> float:
+def self_weight(topology: Topology, workers: int, round: int, seed: int, rank: int) -> float:
     """W[rank, rank]."""
     return dict(weights(topology, workers, round, seed, rank))[rank]
 

@@ -191,12 +191,12 @@ def _hierarchy(arguments: Arguments, workers: int, round: int, seed: int) -> Row
 
     It is the Kronecker product of the nodes' matrix and the mean within a node.
     """
-    outer, inner = _nodes(arguments)
+    outer, local_size = _nodes(arguments)
     node_rows = [
-        tuple((node * inner + local, weight / inner) for node, weight in row for local in range(inner))
-        for row in rows(outer, workers // inner, round, seed)
+        tuple((node * local_size + local, weight / local_size) for node, weight in row for local in range(local_size))
+        for row in rows(outer, workers // local_size, round, seed)
     ]
-    return tuple(node_rows[rank // inner] for rank in range(workers))
+    return tuple(node_rows[rank // local_size] for rank in range(workers))
 
 
 def _nodes(arguments: Arguments) -> tuple[Topology, int]:
@@ -205,16 +205,16 @@ def _nodes(arguments: Arguments) -> tuple[Topology, int]:
 
 
 def _hierarchy_base_period(arguments: Arguments, workers: int) -> int:
-    outer, inner = _nodes(arguments)
-    return base_period(outer, workers // inner)
+    outer, local_size = _nodes(arguments)
+    return base_period(outer, workers // local_size)
 
 
 def _hierarchy_unsupported_size(arguments: Arguments, workers: int) -> str | None:
-    outer, inner = _nodes(arguments)
-    if workers % inner:
-        return f"{workers} workers don't fill nodes with {inner} workers each"
-    reason = unsupported_size(outer, workers // inner)
-    return reason and f"for nodes with {inner} workers each: {reason}"
+    outer, local_size = _nodes(arguments)
+    if workers % local_size:
+        return f"{workers} workers don't fill nodes with {local_size} workers each"
+    reason = unsupported_size(outer, workers // local_size)
+    return reason and f"for nodes with {local_size} workers each: {reason}"
 
 
 def _ready_pairs(arguments: Arguments, workers: int, round: int, seed: int) -> Rows:
@@ -383,10 +383,10 @@ def max_laplacian_eigenvalue(topology: Topology) -> float:
     return max(kind.min_laplacian_eigenvalue_bound, prod(factors, start=kind.max_laplacian_eigenvalue))
 
 
-def topology_with_local_size(topology: Topology, inner: int) -> Topology:
+def topology_with_local_size(topology: Topology, local_size: int) -> Topology:
     """Fill in the workers of a node for a hierarchy that leaves them open."""
     open = topology.name == "hierarchy" and len(topology.arguments) == 1
-    return Topology(topology.name, (*topology.arguments, inner)) if open else topology
+    return Topology(topology.name, (*topology.arguments, local_size)) if open else topology
 
 
 def local_size_of(topology: Topology) -> int | None:
@@ -398,8 +398,8 @@ def between_replicas(topology: Topology, workers: int) -> tuple[Topology, int]:
     """The topology and the number of workers that can differ after a round. In a hierarchy these are the nodes."""
     if topology.name != "hierarchy":
         return topology, workers
-    outer, inner = _nodes(topology.arguments)
-    return outer, workers // inner
+    outer, local_size = _nodes(topology.arguments)
+    return outer, workers // local_size
 
 
 def period(topology: Topology, workers: int) -> int | None:

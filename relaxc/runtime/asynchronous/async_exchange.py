@@ -80,7 +80,7 @@ BARRIER_CHECK_INTERVAL = 0.05
 STAGES = ("start", "backward", "pre_step", "post_step", "deferred")
 """The stages of an iteration in their order (compiler/ir/paths.py)."""
 OnEvent = Callable[[str, "AsyncExchange", "AsyncWork", int], None]
-"""Receives an event (launch, land, settle or drop: see event_log.py), its exchange and round, and the iteration."""
+"""Receives an event (start, apply, flush or drop: see event_log.py), its exchange and round, and the iteration."""
 
 
 class AsyncExchange:
@@ -112,7 +112,7 @@ class AsyncExchange:
         self._program, self._peer_schedules = program, peer_schedules
         self._cache, self._monitor = cache, monitor
         self._rank = peer_schedules[0].rank
-        self._delayed_operands = {name for kernel in program.fused_kernels for name in kernel.late_operands}
+        self._delayed_operands = {name for kernel in program.fused_kernels for name in kernel.delayed_operands}
         self._last_stages: dict[tuple[bool, ...], str] = {}
         self._jobs: OrderedDict[Any, Any] = OrderedDict()
         self._blocked_by_barrier = (-1, -1)
@@ -147,7 +147,7 @@ class AsyncExchange:
         messages = {(transfer, bucket.number) for transfer in self.transfers for bucket in self.buckets}
         self.in_flight = AsyncWork(number, t, {**rounds, self.block: number}, not_encoded=messages)
         self.stats.started += 1
-        self.on_event("launch", self, self.in_flight, t)
+        self.on_event("start", self, self.in_flight, t)
         return number
 
     @property
@@ -293,7 +293,7 @@ class AsyncExchange:
             for bucket in self.buckets:
                 self._cache.use_async(bucket, transfer, job, work.peers_of[transfer])
 
-    def applied(self, t: int, event: str = "land") -> None:
+    def applied(self, t: int, event: str = "apply") -> None:
         """Called at the end of iteration `t`: the result that was applied in it, if any, is not needed any more."""
         work, self.applying = self.applying, None
         if work is not None:

@@ -104,7 +104,7 @@ class AsyncExchanges:
         for exchange in self.exchanges:
             event_log.write_group(exchange)
             if exchange.in_flight is not None:
-                event_log.write("launch", exchange, exchange.in_flight, exchange.in_flight.t)
+                event_log.write("start", exchange, exchange.in_flight, exchange.in_flight.t)
         self.event_log = event_log
 
     def _on_event(self, event: str, exchange: AsyncExchange, work: AsyncWork, t: int) -> None:

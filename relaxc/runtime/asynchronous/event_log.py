@@ -4,9 +4,9 @@ With these files the interpreter can repeat a run exactly (reference/replay.py):
 arrived is all that a program does not determine. The events are:
 
     group   the parameters of a lockstep group, whose other events name only the first
-    launch  a round was started in iteration `t`
-    land    the result of a round was applied in iteration `t`
-    settle  the result was applied between two iterations, before iteration `t`
+    start   a round was started in iteration `t`
+    apply   the result of a round was applied in iteration `t`
+    flush   the result was applied between two iterations, before iteration `t`
     drop    the round was dropped, since a peer has failed
 """
 

@@ -147,7 +147,7 @@ class Matchmaker:
             self.generation = self.live_ranks.barriers_reached
 
     def members_are_ready(self, request: MatchRequest) -> bool:
-        """Whether all living members have requested the round. False for a request to any ready peer."""
+        """Whether all members that are alive have requested the round. False for a request to any ready peer."""
         with self._lock:
             others = [r for r in request.members or () if r != self._rank and r not in self.live_ranks.dead]
             return request.members is not None and all(self._has_requested(r, request) for r in others)

@@ -9,7 +9,7 @@ from typing import Any
 
 from relaxc.manifest import ExchangePlan
 from relaxc.protocol.collectives.routes import WEIGHTED
-from relaxc.protocol.topology.mixing_weights import out_neighbours, own_weight, weights
+from relaxc.protocol.topology.mixing_weights import out_neighbours, self_weight, weights
 from relaxc.protocol.topology.registry import changes, has_dynamic_pairs, neighbours
 from relaxc.protocol.topology.topology import Topology, from_plain
 
@@ -118,4 +118,4 @@ class SelfWeights:
 
     def __call__(self, name: str, rounds: Mapping[int, int]) -> float:
         topology, block = self._definitions[int(name.removeprefix("self_weight."))]
-        return own_weight(topology, self._workers, rounds[block], self._seed, self._rank)
+        return self_weight(topology, self._workers, rounds[block], self._seed, self._rank)

@@ -72,7 +72,7 @@ class Executor:
             self._compute(group, bucket, operation.number)
             self.results += group.applies_collective(operation.number)
         elif operation.kind == "finish" and not group.program.transfers[operation.number].asynchronous:
-            version = group.buffer_version(f"buffer.{operation.number}", operation.late)
+            version = group.buffer_version(f"buffer.{operation.number}", operation.delayed)
             self._transfers.wait(bucket, operation.number, version)
 
     def _compute(self, group: LockstepGroup, bucket: BoundBucket, number: int) -> None:
@@ -84,7 +84,7 @@ class Executor:
         self, group: LockstepGroup, bucket: BoundBucket, number: int, fused_kernel: FusedKernelPlan
     ) -> tuple[list[Any], list[float] | None]:
         """The runtime's calls of a fused kernel, and the mixing weights of the messages that it decodes."""
-        versions = group.buffer_versions(bucket.typed_kernel(fused_kernel).operands, fused_kernel.late_operands)
+        versions = group.buffer_versions(bucket.typed_kernel(fused_kernel).operands, fused_kernel.delayed_operands)
         encoded, decoded = encoded_transfer(group.program, fused_kernel), decoded_transfer(group.program, fused_kernel)
         if encoded is not None:
             transfer = self._transfers.active(bucket, encoded, group.buffer_version(f"buffer.{encoded}", late=False))

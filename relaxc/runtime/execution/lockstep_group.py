@@ -204,7 +204,7 @@ class LockstepGroup:
     def commit_async_apply(self) -> None:
         self._store_states()
         for exchange in self.async_exchanges.values():
-            exchange.applied(self.t, "settle")
+            exchange.applied(self.t, "flush")
 
     # --- what the executor asks for
 

@@ -35,7 +35,7 @@ def applying_predicates(program: ProgramPlan) -> dict[str, int]:
     predicates = [c for c in program.control if c.kind != "set"]
     candidates: dict[str, set[int]] = {}
     for path in program.paths:
-        applying = {n for n, true in enumerate(path.predicate_values) if true and predicates[n].kind == "land"}
+        applying = {n for n, true in enumerate(path.predicate_values) if true and predicates[n].kind == "apply"}
         for name in _delayed_reads(program, path):
             candidates[name] = candidates.get(name, applying) & applying
     return {
@@ -49,8 +49,8 @@ def _delayed_reads(program: ProgramPlan, path: PathPlan) -> Iterator[str]:
     for operations in path.stages.values():
         for operation in operations:
             if operation.kind == "compute":
-                yield from program.fused_kernels[operation.number].late_operands
-            elif operation.late:
+                yield from program.fused_kernels[operation.number].delayed_operands
+            elif operation.delayed:
                 yield f"buffer.{operation.number}"
 
 

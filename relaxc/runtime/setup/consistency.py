@@ -65,7 +65,7 @@ def _gather(groups: ProcessGroups, answer: Mapping[str, Any]) -> list[Any]:
 
 
 def _model_facts(context: AttachContext) -> dict[str, Any]:
-    """What a worker knows before it meets the others."""
+    """What a worker knows before it communicates with the others."""
     parameters = context.parameters
     return {
         "version of relaxc": version.__version__,

@@ -46,7 +46,7 @@ def local_size_warnings(manifest: Manifest) -> list[str]:
 def local_sizes_of(manifest: Manifest) -> list[int]:
     """The local size in each hierarchical mean or sum."""
     routes = [route_of(e.route) for e in _exchanges(manifest) if e.route]
-    return [route.inner for route in routes if route.name == "hierarchy"]
+    return [route.local_size for route in routes if route.name == "hierarchy"]
 
 
 def _local_size(rank: int, workers: int, group: dist.ProcessGroup | None) -> int:

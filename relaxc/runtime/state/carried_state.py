@@ -94,7 +94,7 @@ def changes_states_at_start(program: ProgramPlan) -> bool:
     starting = (path for path in program.paths if starts_exchange(program, path))
     operations = (o for path in starting for stage in path.stages.values() for o in stage if o.kind == "compute")
     kernels = (program.fused_kernels[o.number] for o in operations)
-    return any(not kernel.late_operands and not states.isdisjoint(kernel.writes) for kernel in kernels)
+    return any(not kernel.delayed_operands and not states.isdisjoint(kernel.writes) for kernel in kernels)
 
 
 def _control(iteration: IterationState) -> Iterator[tuple[str, dict[str, float]]]:

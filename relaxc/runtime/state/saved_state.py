@@ -104,7 +104,7 @@ class SavedState:
         total = sum((self.of_rank(key, r, parameter.elements) for r in range(self.workers)), torch.zeros_like(residual))
         for share in shares:
             elements = slice(share.first, share.end)
-            residual[elements] = total[elements] * (self._new_workers / self.workers / share.keepers)
+            residual[elements] = total[elements] * (self._new_workers / self.workers / share.owners)
         return residual
 
     def owner_residual(

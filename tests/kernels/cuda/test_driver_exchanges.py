@@ -13,7 +13,7 @@ from fake_cuda import fake_driver, fake_nccl, image_of
 from fixed_gradients import ITERATIONS, LOW_RANK, SHAPES, SPECS, plan_of, train
 from pool import Pool
 
-FRAGMENT = "algorithm a { step  weight = weight / 2 + weight / 4 }\nrelax with a"
+FUSED = "algorithm a { step  weight = weight / 2 + weight / 4 }\nrelax with a"
 
 
 Shapes = dict[str, tuple[int, ...]]
@@ -103,5 +103,5 @@ def failing(rank: int, workers: int, spec: str, driver: str, image: bytes) -> st
 
 
 def test_a_kernel_that_fails_is_named(pool: Pool, driver: str, built: Path) -> None:
-    (text,) = pool.run(failing, 1, FRAGMENT, driver, image_of(plan_of(FRAGMENT, SHAPES), built), timeout=200)
+    (text,) = pool.run(failing, 1, FUSED, driver, image_of(plan_of(FUSED, SHAPES), built), timeout=200)
     assert re.search(r"kernel relaxc_\w+ was not launched: an illegal memory access was encountered", text), text

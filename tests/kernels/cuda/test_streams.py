@@ -34,7 +34,7 @@ class Watch:
 operations = runtime.ProgramEngine(runtime.Channel(), 0, 1, 0, None, Watch(), tolerates_failures=True, device=library)
 job = operations.make_exchange([])
 """
-LANDS = """
+APPLIES = """
 def matchmaker():
     operations.start(job, 0)
     while not operations.is_done(job):
@@ -45,7 +45,7 @@ thread.start()
 thread.join()
 print("arrived", file=sys.stderr, flush=True)
 operations.is_done(job)
-print("lands", file=sys.stderr, flush=True)
+print("applies", file=sys.stderr, flush=True)
 operations.stop()
 """
 IN_STEP = """
@@ -100,12 +100,12 @@ def ran(device: Path, program: str, **environment: str) -> subprocess.CompletedP
 def test_the_stream_of_the_caller_waits_for_received_messages(device: Path) -> None:
     """The stream of the matchmaker (0) waits for that of the queue when the exchange has completed. The training stream
     (7) waits when the result is applied."""
-    done = ran(device, LANDS)
+    done = ran(device, APPLIES)
     assert done.returncode == 0, done.stderr
     before, _, behind = done.stderr.partition("arrived")
     lines = before.split("\n")
     assert "record 1" in lines and lines.index("follow 0") > lines.index("record 1") and "follow 7" not in lines
-    assert "follow 7" in behind.partition("lands")[0]
+    assert "follow 7" in behind.partition("applies")[0]
     assert "the host waits" not in done.stderr
 
 

@@ -90,7 +90,7 @@ class Given:
     - `uniforms(iteration, rank)`: an encoder's number in [0, 1) for each element. Rank None is the encoder of the sum.
     - `chosen(iteration, block)`: the elements that all workers draw, one of each block.
     - `drawn(count, mean)`: whether a random period ends at its count-th evaluation.
-    - `head_start(period)`: the initial offset of a staggered period.
+    - `stagger_offset(period)`: the initial offset of a staggered period.
     - `shares`: the ranges of elements that the workers sum.
     - `normal(count)`: the initial values of a low-rank factor.
     """
@@ -99,7 +99,7 @@ class Given:
     uniforms: Callable[[int, int | None], Tensor]
     chosen: Callable[[int, int], list[int]]
     drawn: Callable[[int, float], bool]
-    head_start: Callable[[float], float]
+    stagger_offset: Callable[[float], float]
     shares: list[tuple[int, int]]
     normal: Callable[[int], Tensor]
 

@@ -623,7 +623,7 @@ def test_numbers_are_computed_on_the_host_and_rounded_once() -> None:
 
 
 def test_a_modulo_message_is_decoded_with_the_own_weight_as_reference() -> None:
-    """Both partners move by half their distance, within a unit, and their sum stays."""
+    """Both peers move by half their distance, within a unit, and their sum stays."""
     text = "let code = encode(weight, modulo(8, unit = 0.01))  weight += mix(code, complete) - decode(code)  step"
     i = Interpreter(algorithm(text), one("f64", 50), 2, SEED, [np.full(50, 1000.0)], Momentum())
     for t in range(5):

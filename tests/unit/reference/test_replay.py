@@ -51,13 +51,13 @@ class Recorder(FixedDelay):
 
     def started(self, exchange: AsyncRound) -> None:
         super().started(exchange)
-        self.note(exchange, "launch", exchange.since, ())
+        self.note(exchange, "start", exchange.since, ())
 
     def status(self, exchange: AsyncRound, iteration: int, complete: bool) -> str:
         least = 1 + (exchange.worker + 2 * exchange.round) % 3
         if not complete or iteration - exchange.since < least:
             return WAIT
-        self.note(exchange, "land", iteration, self.peers(exchange) if exchange.neighbours else ())
+        self.note(exchange, "apply", iteration, self.peers(exchange) if exchange.neighbours else ())
         return APPLY
 
 
@@ -101,7 +101,7 @@ def test_a_replay_gives_the_same_bits(name: str, tmp_path: Path) -> None:
     again = run(name, 4, turns, read_record(tmp_path, 4))
     for w in range(4):
         assert first.weights(w)[0].tobytes() == again.weights(w)[0].tobytes()
-    assert sum(line["event"] == "land" for line in recorder.lines[1]) >= 1
+    assert sum(line["event"] == "apply" for line in recorder.lines[1]) >= 1
 
 
 def test_a_record_of_another_run_is_refused(tmp_path: Path) -> None:
@@ -116,7 +116,7 @@ def test_a_record_of_another_run_is_refused(tmp_path: Path) -> None:
 def test_a_slow_worker_does_not_block_the_others_with_ready_pairs() -> None:
     recorder = Recorder()
     run("adpsgd", 4, schedule(4, 50), recorder)
-    applied = [sum(line["event"] == "land" for line in recorder.lines[w]) for w in range(4)]
+    applied = [sum(line["event"] == "apply" for line in recorder.lines[w]) for w in range(4)]
     assert applied[0] < min(applied[1:])
 
 
@@ -152,14 +152,14 @@ def moments(recorder: Recorder, workers: int, drawn: bool) -> dict[tuple[int, in
     found: dict[tuple[int, int], reference.Moment] = {}
     for w, lines in recorder.lines.items():
         for line in lines:
-            if line["event"] == "launch":
-                found[w, line["t"]] = reference.Moment(launches=line["round"])
+            if line["event"] == "start":
+                found[w, line["t"]] = reference.Moment(starts=line["round"])
                 continue
-            partner = tuple(line["peers"][0]) if line["peers"] else None
+            peer = tuple(line["peers"][0]) if line["peers"] else None
             if drawn:
                 row = weights(Topology("random_pairs"), workers, line["round"], 3, w)
-                partner = next(((peer, line["round"]) for peer, _ in row if peer != w), None)
-            found[w, line["t"]] = reference.Moment(applies=line["round"], partner=partner)
+                peer = next(((rank, line["round"]) for rank, _ in row if rank != w), None)
+            found[w, line["t"]] = reference.Moment(applies=line["round"], peer=peer)
     return found
 
 
@@ -183,7 +183,7 @@ def test_fifty_steps_are_those_of_plain_numpy(name: str, workers: int) -> None:
     made = SIMULATIONS[name](start, RATE, lambda w, x: x - pulls(workers)[w])
     made.noise = noise
     wanted = made.run(turns, moments(recorder, workers, name == "swarm_8bit"))
-    assert sum(line["event"] == "land" for lines in recorder.lines.values() for line in lines) >= 1
+    assert sum(line["event"] == "apply" for lines in recorder.lines.values() for line in lines) >= 1
     for w in range(workers):
         np.testing.assert_allclose(found.weights(w)[0], wanted[w], rtol=1e-9, atol=1e-12)
 

@@ -50,7 +50,7 @@ FORMS = {
     "q": ValueType(Shape.MESSAGE),
     "lr": ValueType(Shape.HOST_SCALAR, known_at_step=True),
 }
-AGREEMENTS = {"s": STATIC, "r": REPLICATED, "l": LOCAL, "optimizer": REPLICATED}
+REPLICATIONS = {"s": STATIC, "r": REPLICATED, "l": LOCAL, "optimizer": REPLICATED}
 
 
 def exchange(kind: str, value: str) -> Exchange:
@@ -76,7 +76,7 @@ def test_shapes_of_expressions(e: Expression, shape: str, late: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("e", "agreement"),
+    ("e", "replication"),
     [
         (Constant(1.0), STATIC),
         (Read("s"), STATIC),
@@ -95,8 +95,8 @@ def test_shapes_of_expressions(e: Expression, shape: str, late: bool) -> None:
         (Decode(Encode(Read("l"), codec(dithers=False), 0)), LOCAL),
     ],
 )
-def test_replication_of_expressions(e: Expression, agreement: Replication) -> None:
-    assert replication_of(e, AGREEMENTS) is agreement
+def test_replication_of_expressions(e: Expression, replication: Replication) -> None:
+    assert replication_of(e, REPLICATIONS) is replication
 
 
 def bodies(text: str) -> tuple[Body, ...]:

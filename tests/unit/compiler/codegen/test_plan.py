@@ -163,7 +163,7 @@ def test_the_manifest_of_a_body():
     number, cell = State("k", apply("+", 1, 2), "number"), State("size", Read("lr"), "cell")
     start = FusedKernel((), (Store("anchor", W),))
     update = FusedKernel(
-        (), (Store("weight", apply("*", W, Optimizer("momentum_buffer", True))),), late_operands=("saved.0",)
+        (), (Store("weight", apply("*", W, Optimizer("momentum_buffer", True))),), delayed_operands=("saved.0",)
     )
     path = Path(
         predicate_values=(True,),
@@ -198,7 +198,7 @@ def test_the_manifest_of_a_body():
     assert plan.self_weights == ((["lazy", [["ring", []]]], 1),)
     assert plan.start == (0,) and plan.saved_values == (manifest.SavedValuePlan("tensor", 2),)
     assert plan.fused_kernels[1].kernels[0].operands == ("weight", "optimizer.momentum_buffer")
-    assert (plan.fused_kernels[1].writes, plan.fused_kernels[1].late_operands, plan.fused_kernels[1].label) == (
+    assert (plan.fused_kernels[1].writes, plan.fused_kernels[1].delayed_operands, plan.fused_kernels[1].label) == (
         ("weight",), ("saved.0",), "update",
     )  # fmt: skip
 

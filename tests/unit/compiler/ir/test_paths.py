@@ -74,7 +74,7 @@ def test_phases_exclude_one_another() -> None:
 
 def test_an_after_applies_independently_of_its_parent_and_gates_its_inner_blocks() -> None:
     made = body(algorithm("step  every 3 { let d = mean(weight)  after 2 { every 2 { weight += d - weight } } }"))
-    assert [(g.kind, g.parent) for g in made.control] == [("every", -1), ("land", 0), ("every", 1)]  # type: ignore[union-attr]
+    assert [(g.kind, g.parent) for g in made.control] == [("every", -1), ("apply", 0), ("every", 1)]  # type: ignore[union-attr]
     every, applies, inner = zip(*(path.predicate_values for path in made.paths), strict=True)
     assert len(made.paths) == 6
     assert not any(i and not applied for i, applied in zip(inner, applies, strict=True))

@@ -72,9 +72,9 @@ def test_one_bit_adam_updates_in_the_kernel_that_decodes() -> None:
     step = Apply("/", (times(Read("lr"), Read("m@1")), plus(Apply("sqrt", (Read("v"),)), Constant(1.0))))
     assert receive.stores[1].value == minus(WEIGHT, step)
 
-    share, land, update = computed(made, dense)
+    share, apply, update = computed(made, dense)
     assert share.stores == (Store("buffer.0", GRAD),)
-    assert land.stores == (Store("grad", times(Read("buffer.0"), Read("number.0"))),)
+    assert apply.stores == (Store("grad", times(Read("buffer.0"), Read("number.0"))),)
     assert update.lets[0] == Let(
         "v@1", finite(plus(times(half, Read("v")), times(half, Apply("^", (GRAD, Constant(2.0))))), "v")
     )
@@ -168,25 +168,25 @@ def test_a_delayed_exchange_needs_the_reference_in_a_buffer() -> None:
     made = algorithm("step  let q = encode(weight, modulo(8bit))  let u = mix(q, ring)  after 2 { weight = u }")
     (transfer,) = made.transfers
     assert (transfer.sends_from, transfer.receives_into) == ("message", "buffer")
-    send, land = computed(made, next(p for p in made.paths if p.predicate_values == (True,)))
+    send, apply = computed(made, next(p for p in made.paths if p.predicate_values == (True,)))
     assert send.stores == (Store("buffer.0", WEIGHT),)
-    assert land.late_operands == ("buffer.0",)
+    assert apply.delayed_operands == ("buffer.0",)
 
 
 def test_an_after_saves_its_operands_when_it_starts() -> None:
     made = algorithm("step  every 3 { weight += delay(mix(weight, ring) - weight, 2) }")
     starting = next(p for p in made.paths if p.predicate_values == (True, False))
     applying = next(p for p in made.paths if p.predicate_values == (False, True))
-    (send,), (land,) = computed(made, starting), computed(made, applying)
+    (send,), (apply,) = computed(made, starting), computed(made, applying)
     assert send.stores == (Store("saved.0", WEIGHT),)
-    assert land.stores == (Store("weight", plus(WEIGHT, minus(Read("buffer.0"), Read("saved.0")))),)
-    assert land.late_operands == ("buffer.0", "saved.0")
+    assert apply.stores == (Store("weight", plus(WEIGHT, minus(Read("buffer.0"), Read("saved.0")))),)
+    assert apply.delayed_operands == ("buffer.0", "saved.0")
 
 
 def test_start_and_apply_in_one_iteration_are_two_kernels() -> None:
     made = algorithm("step  every 2 { let own = 2 * weight  after 2 { weight += own } }")
-    launch, land = computed(made, next(p for p in made.paths if p.predicate_values == (True, True)))
-    assert (launch.stores[0].target, land.late_operands) == ("saved.0", ("saved.0",))
+    start, apply = computed(made, next(p for p in made.paths if p.predicate_values == (True, True)))
+    assert (start.stores[0].target, apply.delayed_operands) == ("saved.0", ("saved.0",))
 
 
 def test_the_largest_host_scalar_gets_one_name() -> None:

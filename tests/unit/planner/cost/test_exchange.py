@@ -88,11 +88,11 @@ def test_bytes_are_those_of_the_schedule_of_all_workers(route: str, workers: int
 @pytest.mark.parametrize("topology", [["ring", []], ["star", []], ["exponential", []]])
 def test_a_mix_costs_what_its_busiest_worker_sends(topology: list[object]) -> None:
     workers, transfer = 5, by_hand.transfer(mix(topology))
-    hears = [{peer for peer, _ in row} for row in rows(from_plain(topology), workers, 0, 0)]
+    in_neighbours = [{peer for peer, _ in row} for row in rows(from_plain(topology), workers, 0, 0)]
     sent = [
         schedule_transfer(
-            transfer, ODD, 0, workers, rank, 1 << 12, sources=sorted(hears[rank]),
-            targets=[peer for peer in range(workers) if rank in hears[peer]],
+            transfer, ODD, 0, workers, rank, 1 << 12, sources=sorted(in_neighbours[rank]),
+            targets=[peer for peer in range(workers) if rank in in_neighbours[peer]],
         ).sent_bytes
         for rank in range(workers)
     ]  # fmt: skip

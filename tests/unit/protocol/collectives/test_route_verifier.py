@@ -21,7 +21,9 @@ Change = Callable[[int, RouteOperation], RouteOperation | None]
 
 @pytest.mark.parametrize("kind", ["mean", "sum"])
 @pytest.mark.parametrize("feedback", FEEDBACKS)
-@pytest.mark.parametrize("route", [*ROUTES.values(), *map(hierarchy, range(2, 9))], ids=lambda r: f"{r.name}-{r.inner}")
+@pytest.mark.parametrize(
+    "route", [*ROUTES.values(), *map(hierarchy, range(2, 9))], ids=lambda r: f"{r.name}-{r.local_size}"
+)
 def test_the_shipped_routes_hold(route: Route, feedback: str, kind: str) -> None:
     verify_route(route, feedback, route.kernels(feedback, kind), kind)
 
@@ -71,7 +73,7 @@ def drop_a_receive(rank: int, move: RouteOperation) -> RouteOperation | None:
     return None if rank == 1 and isinstance(move, Receive) else move
 
 
-def one_leg(_rank: int, move: RouteOperation) -> RouteOperation:
+def one_stage(_rank: int, move: RouteOperation) -> RouteOperation:
     return replace(move, tag=0) if isinstance(move, (Send, Receive)) else move
 
 
@@ -79,10 +81,10 @@ def never_decode(_rank: int, move: RouteOperation) -> RouteOperation | None:
     return None if isinstance(move, Run) and move.kernel in ("spread", "gather") and move.chunk == 0 else move
 
 
-CHANGES = [(r, c) for r in ROUTES.values() for c in (drop_a_send, drop_a_receive, one_leg, never_decode)]
+CHANGES = [(r, c) for r in ROUTES.values() for c in (drop_a_send, drop_a_receive, one_stage, never_decode)]
 
 
-@pytest.mark.parametrize(("route", "change"), [(r, c) for r, c in CHANGES if not (r.whole and c is one_leg)])
+@pytest.mark.parametrize(("route", "change"), [(r, c) for r, c in CHANGES if not (r.whole and c is one_stage)])
 def test_a_route_that_loses_or_mixes_up_messages_is_rejected(route: Route, change: Change) -> None:
     with pytest.raises((VerifyError, KeyError)):
         verify_route(altered(route, change), "both", route.kernels("both"))
@@ -175,13 +177,13 @@ def test_a_kernel_that_computes_something_else_is_rejected(
 @pytest.mark.parametrize(
     ("kernel", "changes", "what"),
     [
-        ("give", {"makes_exact": False}, "another layout"),
-        ("lead", {"takes_exact": False}, "another layout"),
+        ("copy", {"makes_exact": False}, "another layout"),
+        ("encode_for_owner", {"takes_exact": False}, "another layout"),
         ("add", {"averages": True}, "summed again"),
-        ("lead", {"residual": False}, "does not say"),
-        ("give", {"residual": True}, "does not say"),
+        ("encode_for_owner", {"residual": False}, "does not say"),
+        ("copy", {"residual": True}, "does not say"),
         ("combine", {"averages": False}, "not divided"),
-        ("settle", {"averages": False}, "not divided"),
+        ("average_in_node", {"averages": False}, "not divided"),
         ("add", {"tensor": True}, "added twice"),
     ],
 )

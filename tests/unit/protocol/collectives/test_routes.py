@@ -109,7 +109,7 @@ def test_a_relay_with_one_worker():
 
 def test_route_of():
     assert route_of("ring") is ROUTES["ring"]
-    assert (route_of("hierarchy").inner, route_of("hierarchy(inner = 12)").inner) == (1, 12)
+    assert (route_of("hierarchy").local_size, route_of("hierarchy(inner = 12)").local_size) == (1, 12)
     assert route_with_local_size("hierarchy", 4) == "hierarchy(inner = 4)"
     assert [route_with_local_size(name, 4) for name in ("all", "hierarchy(inner = 2)")] == [
         "all",

@@ -7,7 +7,7 @@ import pytest
 
 from relaxc.protocol.topology.drawing import draw
 from relaxc.protocol.topology.edge_files import EdgesError, arrows_of_text
-from relaxc.protocol.topology.mixing_weights import in_neighbours, matrix, out_neighbours, own_weight
+from relaxc.protocol.topology.mixing_weights import in_neighbours, matrix, out_neighbours, self_weight
 from relaxc.protocol.topology.registry import changes, directed, doubly_stochastic, period, unsupported_size
 from relaxc.protocol.topology.spectrum import connected, never_a_tree, not_a_tree, spectral_gap
 from relaxc.protocol.topology.topology import Topology, from_plain, to_plain
@@ -59,7 +59,7 @@ def test_the_matrix_is_column_stochastic() -> None:
 def test_in_and_out_neighbours() -> None:
     assert [in_neighbours(UNEVEN, 3, 0, 0, rank) for rank in range(3)] == [(2,), (0,), (0, 1)]
     assert [out_neighbours(UNEVEN, 3, 0, 0, rank) for rank in range(3)] == [(1, 2), (2,), (0,)]
-    assert [own_weight(GIVEN, 3, 0, 0, rank) for rank in range(3)] == [0.5, 0, 0.75]
+    assert [self_weight(GIVEN, 3, 0, 0, rank) for rank in range(3)] == [0.5, 0, 0.75]
     assert (directed(UNEVEN), changes(UNEVEN), period(UNEVEN, 3)) == (True, False, 1)
     assert from_plain(to_plain(GIVEN)) == GIVEN
 

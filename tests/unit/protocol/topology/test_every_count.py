@@ -72,9 +72,9 @@ def test_each_round_is_doubly_stochastic(topology):
 def test_in_and_out_neighbours_agree(topology):
     for n in those(topology):
         for round in range(min(base_period(topology, n), 4)):
-            hears = {(i, j) for i in range(n) for j in in_neighbours(topology, n, round, SEED, i)}
-            tells = {(j, i) for i in range(n) for j in out_neighbours(topology, n, round, SEED, i)}
-            assert hears == tells and all(i != j for i, j in hears)
+            incoming = {(i, j) for i in range(n) for j in in_neighbours(topology, n, round, SEED, i)}
+            outgoing = {(j, i) for i in range(n) for j in out_neighbours(topology, n, round, SEED, i)}
+            assert incoming == outgoing and all(i != j for i, j in incoming)
 
 
 @pytest.mark.parametrize("topology", EVERY, ids=str)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from relaxc.protocol.topology.mixing_weights import in_neighbours, matrix, own_weight, weights
+from relaxc.protocol.topology.mixing_weights import in_neighbours, matrix, self_weight, weights
 from relaxc.protocol.topology.registry import (
     TOPOLOGIES,
     base_period,
@@ -52,7 +52,7 @@ def test_rows(topology):
                 row = weights(topology, workers, round, 3, rank)
                 assert [peer for peer, _ in row] == sorted({rank, *in_neighbours(topology, workers, round, 3, rank)})
                 assert all(weight > 0 for peer, weight in row if peer != rank)
-                assert own_weight(topology, workers, round, 3, rank) == dict(row)[rank]
+                assert self_weight(topology, workers, round, 3, rank) == dict(row)[rank]
 
 
 def edges_by_hand(name, n):
@@ -91,9 +91,9 @@ def test_fixed_graphs_have_metropolis_weights(topology, workers):
 
 def test_self_weights_are_rounded_once():
     assert weights(Topology("ring"), 5, 0, 0, 0) == ((0, 1 / 3), (1, 1 / 3), (4, 1 / 3))
-    assert own_weight(Topology("star"), 5, 0, 0, 3) == 4 / 5
-    assert own_weight(Topology("torus"), 9, 0, 0, 0) == 1 / 5
-    assert own_weight(Topology("star"), 7, 0, 0, 0) == 1 / 7
+    assert self_weight(Topology("star"), 5, 0, 0, 3) == 4 / 5
+    assert self_weight(Topology("torus"), 9, 0, 0, 0) == 1 / 5
+    assert self_weight(Topology("star"), 7, 0, 0, 0) == 1 / 7
 
 
 @pytest.mark.parametrize("workers", range(1, 18))
@@ -144,7 +144,7 @@ def test_pairs_are_a_matching(topology, workers):
         )
         for rank, mine in enumerate(peers):
             assert all(peers[peer] == (rank,) for peer in mine)
-            assert own_weight(topology, workers, round, 5, rank) == (0.5 if mine else 1)
+            assert self_weight(topology, workers, round, 5, rank) == (0.5 if mine else 1)
 
 
 @pytest.mark.parametrize(("workers", "matchings"), [(4, 3), (5, 15), (6, 15)])
