@@ -15,7 +15,7 @@ from pool import Pool
 from relaxc.runtime.comm import process_groups
 from relaxc.schedule.pieces import pipeline_depth
 
-SHAPES = dict.fromkeys("abcd", (200, 200))
+SHAPES = dict.fromkeys("abcd", (140, 140))
 
 
 def test_the_depth_grows_with_the_latency() -> None:

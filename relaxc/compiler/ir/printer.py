@@ -33,7 +33,7 @@ from relaxc.protocol.topology.topology import FROM_FILE, Topology, argument_text
 PRECEDENCE = {
     "or": 1, "and": 2, "<": 4, "<=": 4, ">": 4, ">=": 4, "==": 4, "!=": 4, "+": 5, "-": 5, "*": 6, "/": 6, "^": 8,
 }  # fmt: skip
-NOT_PRECEDENCE, COMPARISON_PRECEDENCE, NEGATION_PRECEDENCE, POWER_PRECEDENCE, MAX_PRECEDENCE = 3, 4, 7, 8, 9
+NOT_PRECEDENCE, COMPARISON_PRECEDENCE, NEGATION_PRECEDENCE, MAX_PRECEDENCE = 3, 4, 7, 9
 UPDATES = ("+", "-", "*", "/")
 
 

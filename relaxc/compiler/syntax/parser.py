@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import io
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import cache
 from itertools import islice, pairwise
 from typing import Any
@@ -241,9 +241,6 @@ def _never_closed(opening: Span, last: Span, expected: str) -> Diagnostic:
     closing = {"{": "}", "(": ")"}[opening.text]
     labels = (Label(opening),) if last == opening else (Label(opening), Label(last, f"expected {expected} after this"))
     return Diagnostic("RX0004", f"`{opening.text}` is never closed", labels, help=f"add the `{closing}`")
-
-
-Explanation = Callable[[Piece, Token, set[str], Span], Diagnostic | None]
 
 
 def _keyword_as_name(piece: Piece, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:

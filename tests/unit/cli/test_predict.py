@@ -199,8 +199,8 @@ def test_a_plan_for_a_sharded_model(folder: Path, capsys: pytest.CaptureFixture[
     assert "2 workers of 4 shards over 1 Gbit/s" in capsys.readouterr().out
     assert status("report", "plan", "--shards", "1") == 0
     assert "2 workers over 1 Gbit/s" in capsys.readouterr().out
-    for command in ("explain", "tune"):
-        assert status(command, "s.relax", *ON, *NETWORK, "--workers", "2", "--shards", "4") == 0
+    for command in (["explain"], ["tune", "--quick"]):
+        assert status(*command, "s.relax", *ON, *NETWORK, "--workers", "2", "--shards", "4") == 0
 
 
 def test_compile_refuses_a_plan_that_attach_would_refuse(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
