@@ -104,7 +104,7 @@ def test_a_plans_runtime_is_used_only_with_its_torch(sources: Path, tmp_path: Pa
 
 
 def test_the_message_names_the_file_that_fails_and_a_log(sources: Path, root: Path) -> None:
-    (sources / "answer.cpp").write_text("int the_answer( {\n")
+    (sources / "answer.cpp").write_text("int the_answer() { return unknown; }\n")
     with pytest.raises(BuildError, match=r"answer\.cpp:1:\d+: error:") as caught:
         runtime_library.build_runtime(lambda line: None)
     assert Path((caught.value.help or "").removeprefix("the log is ")).is_file()
