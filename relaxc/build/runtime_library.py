@@ -41,31 +41,31 @@ def build_runtime(report: Report | None = None) -> Path:
     """
     report = report or on_stderr
     torch, sources = torch_flags(), Sources.read()
-    if library := built_runtime(torch, sources):
+    if library := find_cached_runtime(torch, sources):
         return library
     build = _Build(find(), torch, sources, python_include(), report)
     what = f"the runtime for torch {torch.version}"
     return cache.get_or_build(KIND, build.key, build.make_library, what=what, report=report) / LIBRARY
 
 
-def built_runtime(torch: TorchFlags | None = None, sources: Sources | None = None) -> Path | None:
-    """The runtime library for this torch if the cache has it, whichever compiler has built it. Needs no compiler."""
+def find_cached_runtime(torch: TorchFlags | None = None, sources: Sources | None = None) -> Path | None:
+    """Return the cached runtime library for this torch, whichever compiler built it, or None. Needs no compiler."""
     entry = cache.find_prefix(KIND, runtime_identity(torch, sources))
     return entry / LIBRARY if entry else None
 
 
 def runtime_identity(torch: TorchFlags | None = None, sources: Sources | None = None) -> str:
-    """A hash of what a runtime library has to fit: relaxc's sources, torch, Python and the architecture."""
+    """Return a hash of what a runtime library has to fit: relaxc's sources, torch, Python and the architecture."""
     return cache.key_of([(torch or torch_flags()).binary, (sources or Sources.read()).digest])
 
 
 def carried_name(identity: str) -> str:
-    """The file name of a runtime library in a plan's folder, for hosts without a compiler."""
+    """Return the file name of a runtime library in a plan's folder, for hosts without a compiler."""
     return f"{MODULE}-{identity}.so"
 
 
 def carried_runtime(folder: Path) -> Path | None:
-    """The runtime library in a plan's folder, or None if it has none for this torch."""
+    """Return the runtime library in a plan's folder, or None if it has none for this torch."""
     if not any(folder.glob(carried_name("*"))):
         return None  # computing the identity would read all sources of the runtime
     path = folder / carried_name(runtime_identity())
@@ -73,7 +73,7 @@ def carried_runtime(folder: Path) -> Path | None:
 
 
 def load_runtime(path: Path | None = None, report: Report | None = None) -> ModuleType:
-    """The runtime module, loaded from `path` or else built first. Later calls return the module that is loaded.
+    """Load the runtime module from `path`, or build it first. Later calls return the same module.
 
     Raises BuildError as `build_runtime`, and RX0507 if the library does not load.
     """
@@ -113,7 +113,7 @@ class Sources:
         return cls(resources.folder("runtime"))
 
     def digest_of(self, files: Sequence[Path]) -> str:
-        """A hash of some of the files and of all headers that they include."""
+        """Return a hash of some of the files and of all headers that they include."""
         paths = [*files, *sorted(_included_headers(files, self.folder))]
         return cache.key_of(part for p in paths for part in (p.relative_to(self.folder).as_posix(), p.read_bytes()))
 
@@ -122,7 +122,7 @@ _INCLUDE = re.compile(rb'^#include "([^"]+)"', re.MULTILINE)
 
 
 def _included_headers(files: Sequence[Path], root: Path) -> set[Path]:
-    """All headers below `root` that `files` include, directly or through other headers."""
+    """Return all headers below `root` that `files` include, directly or through other headers."""
     headers: set[Path] = set()
     unread = list(files)
     while unread:
@@ -155,7 +155,7 @@ class _Build:
         self.report(f"building the runtime for torch {self.torch.version}, once; takes about {self.duration(jobs)}")
         with ThreadPoolExecutor(jobs) as pool:
             try:
-                objects = list(pool.map(self.compile, self.folders))
+                objects = list(pool.map(self.compile_folder, self.folders))
             except BaseException:
                 pool.shutdown(cancel_futures=True)  # the other folders would most likely fail too
                 raise
@@ -167,25 +167,25 @@ class _Build:
         minutes = round(folders_per_job * SECONDS_PER_FOLDER / 60)
         return f"{minutes} minutes" if minutes > 1 else "a minute"
 
-    def compile(self, source_folder: Path) -> Path:
+    def compile_folder(self, source_folder: Path) -> Path:
         files = [file for file in self.sources.files if file.parent == source_folder]
         key = cache.key_of([self.sources.digest_of(files), self.settings])
 
-        def build(folder: Path) -> None:
-            (folder / "unit.cpp").write_text("".join(f'#include "{file}"\n' for file in files))
+        def build(output: Path) -> None:
+            (output / "unit.cpp").write_text("".join(f'#include "{file}"\n' for file in files))
             arguments = [*self.flags, *self.includes, "-c", "unit.cpp", "-o", "object.o"]
-            compile_file(self.compiler, arguments, folder, cache.log_path(folder, key))
+            compile_file(self.compiler, arguments, output, cache.log_path(output, key))
 
         return cache.get_or_build(OBJECTS, key, build, what=source_folder.name, report=lambda _: None) / "object.o"
 
 
 def openmp_flags(compiler: Compiler) -> list[str]:
-    """g++ always comes with OpenMP, clang++ does not."""
+    """Return the flags that enable OpenMP. g++ always comes with OpenMP, clang++ does not."""
     return [OPENMP] if compiler.version.startswith("gcc") else []
 
 
 def parallel_jobs(units: int) -> int:
-    """The number of compilers to run at once: one for each core, at most MAX_JOBS, as for torch's own extensions."""
+    """Return how many compilers to run at once: one for each core, at most MAX_JOBS, as for torch's extensions."""
     cores = len(os.sched_getaffinity(0))
     limit = os.environ.get("MAX_JOBS", "")
     return max(1, min(units, cores, int(limit) if limit.isdigit() else cores))

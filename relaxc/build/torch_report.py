@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 
-from relaxc.build.runtime_library import built_runtime
+from relaxc.build.runtime_library import find_cached_runtime
 from relaxc.build.torch_flags import import_torch
 
 
@@ -16,7 +16,7 @@ def torch_report() -> dict[str, str | bool | None]:
     torch = import_torch()
     distributed = torch.distributed
     usable = distributed.is_available()
-    runtime = built_runtime() if usable else None
+    runtime = find_cached_runtime() if usable else None
     return {
         "version": torch.__version__,
         "c10d": usable,

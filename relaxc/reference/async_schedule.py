@@ -19,11 +19,11 @@ from relaxc.protocol.topology.registry import has_dynamic_pairs, neighbours, pai
 from relaxc.reference.exchange import Encoded, ExchangeInstance, Residuals, receive, run_exchange
 
 RESULT = "arrives."
-"""`arrives.P` is the name of the result of the exchange with encoding id P."""
+"""`arrives.N` is the name of the result of the exchange with encoding id N."""
 
-APPLY, DROP, WAIT, BLOCK = "apply", "drop", "", "block"
+APPLY, DROP, WAIT, HOLD = "apply", "drop", "", "hold"
 """The status of an exchange in an iteration: its result is applied, it is cancelled, or it stays in flight. With
-BLOCK it stays in flight even if it has reached its staleness limit."""
+HOLD it stays in flight even if it has reached its staleness limit."""
 
 Peers = tuple[tuple[int, int], ...]
 """The (rank, round) of each peer of an exchange."""
@@ -53,7 +53,7 @@ class ArrivalModel(Protocol):
         """Called when a worker has started an exchange."""
 
     def status(self, exchange: AsyncRound, iteration: int, complete: bool) -> str:
-        """APPLY, DROP, WAIT or BLOCK. Called once in each iteration while the exchange is in flight.
+        """APPLY, DROP, WAIT or HOLD. Called once in each iteration while the exchange is in flight.
 
         `complete` tells if all peers have started it, too.
         """

@@ -17,7 +17,7 @@ import msgspec
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.numerics.functions import Array
 from relaxc.protocol.parameters import Parameter
-from relaxc.reference.async_schedule import APPLY, BLOCK, DROP, ArrivalModel, AsyncRound, Mailbox, Peers
+from relaxc.reference.async_schedule import APPLY, DROP, HOLD, ArrivalModel, AsyncRound, Mailbox, Peers
 from relaxc.reference.environment import OptimizerModel
 from relaxc.reference.exchange import Residuals
 from relaxc.reference.interpreter import Interpreter
@@ -80,7 +80,7 @@ class Record:
     def status(self, exchange: AsyncRound, iteration: int, complete: bool) -> str:
         event = self._ended.get(self._key(exchange))
         if event is None or event.t != iteration:
-            return BLOCK
+            return HOLD
         return {"apply": APPLY, "drop": DROP}[event.event]
 
     def peers(self, exchange: AsyncRound) -> Peers | None:

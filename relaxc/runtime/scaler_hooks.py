@@ -76,8 +76,8 @@ class ScalerHooks:
     def _update(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Report the steps that the loop itself left out after an overflow.
 
-        If the loop called no scaler.step(), it left out all steps. A loop that checks the gradients without unscale_()
-        leaves no record in the scaler, so a lower scale counts as an overflow, too.
+        After an overflow without any scaler.step(), all steps count as skipped. An overflow is one that unscale_()
+        found, or a decrease of the scale: a loop may check the gradients itself.
         """
         step_called, self._scaler_step_called = self._scaler_step_called, False
         overflowed = _overflowed_without_step(self._scaler)
@@ -91,16 +91,16 @@ class ScalerHooks:
 
 @contextmanager
 def _without_fused_unscaling(optimizer: Any) -> Iterator[None]:
-    """Make the scaler unscale the gradients and skip the step itself.
+    """Make the scaler, not the optimizer, unscale the gradients and skip the step.
 
     A fused optimizer would do both inside of its kernel, after the plan's hooks have used the gradients.
 
     Raise ExchangeError (RX0614) for a fused optimizer with float16 gradients, which the scaler refuses to unscale.
     """
     is_fused = getattr(optimizer, FUSED_UNSCALING, False)
-    if is_fused and any(p.grad is not None and p.dtype == torch.float16 for p in _parameters(optimizer)):
+    if is_fused and any(p.requires_grad and p.dtype == torch.float16 for p in _parameters(optimizer)):
         raise ExchangeError(
-            "RX0614", "this plan needs unscaled gradients before the step, and a GradScaler can't unscale float16",
+            "RX0614", "relaxc must know of an overflow before the step, and a GradScaler can't unscale float16",
             "keep the parameters in float32 and use torch.autocast, or use bfloat16 without a GradScaler",
         )  # fmt: skip
     if is_fused:

@@ -133,7 +133,7 @@ void GradientReducer::start_backward(int first) {
 void GradientReducer::rescale_residuals() {
   if (!loss_scale) return;
   double scale = loss_scale();
-  if (scale == scale_) return;
+  if (scale == scale_ || scale == 0) return;  // the scale of a diverged run falls to 0, and can't be divided by later
   drain();
   for (Residual& residual : error_feedback_->residuals)
     for (at::Tensor* tensor : {&residual.worker, &residual.owner})

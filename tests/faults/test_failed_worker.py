@@ -156,4 +156,4 @@ def test_a_worker_that_trains_fewer_steps(processes: WorkerProcesses, scenarios:
 def test_a_worker_that_calls_consensus_early(processes: WorkerProcesses, scenarios: Scenarios) -> None:
     for error in survivors(processes, scenarios["fewer, consensus"], 2, extra=5):
         assert "rank 2 called consensus(), and rank 0, 1 did not" in error["text"]
-        assert "train within join()" in error["text"]
+        assert "relaxed.join()" in error["text"]

@@ -242,9 +242,9 @@ def test_each_exchange_in_flight_has_its_own_saved_value() -> None:
     for _ in range(12):
         group.choose_path()
         if group.flow.predicate_values[0]:
-            written.append(group.buffer_version("saved.0", late=False))
+            written.append(group.buffer_version("saved.0", delayed=False))
         if group.flow.predicate_values[1]:
-            read.append(group.buffer_version("saved.0", late=True))
+            read.append(group.buffer_version("saved.0", delayed=True))
         group.commit()
     assert written == [0, 1, 0, 1, 0, 1] and read == [0, 1, 0, 1]
 

@@ -51,17 +51,21 @@ def test_inf_on_one_worker_skips_the_step_on_all(pool: Pool, spec: str, workers:
     pool.run(overflow, workers, spec)
 
 
-def with_scale_zero(rank: int, workers: int) -> None:
+def with_scale_zero(rank: int, workers: int, spec: str) -> None:
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     scaler = torch.amp.GradScaler("cpu", init_scale=0.0)
-    relaxed = loops.plan("powersgd").attach(model, optimizer, scaler=scaler)
+    relaxed = loops.plan(spec).attach(model, optimizer, scaler=scaler)
     scaled_step(model, optimizer, scaler, rank, 0, float("inf"))
+    scaler.update(128.0)
+    scaled_step(model, optimizer, scaler, rank, 1, 1.0)
+    assert scaler.get_scale() == 128.0, "the second step must not overflow"
     relaxed.detach()
 
 
-def test_a_program_runs_after_the_scale_has_fallen_to_zero(pool: Pool) -> None:
-    pool.run(with_scale_zero, 2)
+@pytest.mark.parametrize("spec", ["powersgd", loops.CODED])
+def test_training_continues_after_the_scale_has_fallen_to_zero(pool: Pool, spec: str) -> None:
+    pool.run(with_scale_zero, 2, spec)
 
 
 def late_overflow(rank: int, workers: int) -> None:
@@ -133,7 +137,7 @@ def autocast_without(rank: int, workers: int) -> None:
     relaxed.detach()
 
 
-def test_fp16_autocast_with_scale_zeror_is_mentioned_once(pool: Pool) -> None:
+def test_fp16_autocast_without_a_scaler_is_mentioned_once(pool: Pool) -> None:
     pool.run(autocast_without, 1)
 
 

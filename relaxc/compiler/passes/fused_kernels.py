@@ -47,7 +47,7 @@ class _KernelWriter:
     """For each computed value, the expression that stands where the value is read."""
     depths: dict[str, int] = field(default_factory=dict)
     """For each value that is not a let, how many definitions its expression contains."""
-    late: set[str] = field(default_factory=set)
+    delayed: set[str] = field(default_factory=set)
     versions: Counter[str] = field(default_factory=Counter)
 
     def run(self) -> FusedKernel:
@@ -60,7 +60,7 @@ class _KernelWriter:
         stores = [Store(target, self.stored_value(target, v)) for target, v in group.stores]
         stores += [Store(self.saved_name(v), self.value(v)) for v in group.saves]
         return FusedKernel(
-            tuple(self.lets), tuple(stores), group.encodes, encoded, group.decodes, tuple(sorted(self.late)),
+            tuple(self.lets), tuple(stores), group.encodes, encoded, group.decodes, tuple(sorted(self.delayed)),
             group.computes_norm, near,
         )  # fmt: skip
 
@@ -122,7 +122,7 @@ class _KernelWriter:
         if operand.startswith("optimizer."):
             return Optimizer(operand.removeprefix("optimizer.").removesuffix(AFTER_STEP), tensor=True)
         if value.startswith("late."):
-            self.late.add(operand)
+            self.delayed.add(operand)
         return Read(operand)
 
     def let_name(self, value: str) -> str:

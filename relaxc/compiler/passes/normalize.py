@@ -243,9 +243,9 @@ class _Normalizer:
         """`inside` are the names that the block itself defines, `scope` is that of the `after`."""
         for item in all_items(items):
             if isinstance(item, ExchangeStep) and item.message is not None and item.message not in inside:
-                message = "an encoded message is exchanged in a later iteration than the one that encodes it"
+                problem = "an encoded message is exchanged in a later iteration than the one that encodes it"
                 help = "encode inside of the `after`, or exchange before it"
-                raise spec_error("RX0341", message, self.normal.messages[item.message].span, help)
+                raise spec_error("RX0341", problem, self.normal.messages[item.message].span, help)
         values = [value for item in all_items(items) if (value := value_of(item)) is not None]
         captured = CapturedValues()
         for name in sorted({n for value in values for n in reads(value)} - inside, key=_text_order(self.depths)):

@@ -54,8 +54,8 @@ class AvailableValues:
         changed = unavailable | memory.keys()
         operands.update((n, n) for n in self.initial() if n not in changed and f"{n}{AFTER_STEP}" not in memory)
         awaited = {f"late.buffer.{e.number}" for e in self.schedule if isinstance(e, ScheduleMark) and e.delayed}
-        late = (n for n in self.line.shapes if n.startswith(("late.saved.", "late.buffer.")) and n not in awaited)
-        operands.update((n, n.removeprefix("late.")) for n in late)
+        delayed = (n for n in self.line.shapes if n.startswith(("late.saved.", "late.buffer.")) and n not in awaited)
+        operands.update((n, n.removeprefix("late.")) for n in delayed)
         return operands
 
     def initial(self) -> Iterator[str]:

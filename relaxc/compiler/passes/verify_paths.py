@@ -61,10 +61,10 @@ def _verify_kernel(body: PathBody, kernel: FusedKernel) -> None:
         _require(not later & reads(let.value), f"let {let.name} reads a later let")
         seen.add(let.name)
     targets = [store.target for store in kernel.stores]
-    late = set(kernel.delayed_operands)
+    delayed = set(kernel.delayed_operands)
     _require(len(set(targets)) == len(targets), "a kernel stores to one target twice")
-    _require(not late & set(targets), "a kernel uses one buffer for this and for an earlier iteration")
-    _require(late <= operands(kernel), "a late operand is not read")
+    _require(not delayed & set(targets), "a kernel uses one buffer for this and for an earlier iteration")
+    _require(delayed <= operands(kernel), "a delayed operand is not read")
     for target in targets:
         _require(_exists(body, target), f"a store to {target}, which doesn't exist")
         _require(
@@ -102,13 +102,13 @@ class _PathVerifier:
     path: Path
     started: set[int] = field(default_factory=set)
     finished: set[int] = field(default_factory=set)
-    finished_late: set[int] = field(default_factory=set)
+    finished_delayed: set[int] = field(default_factory=set)
     """Transfers of an earlier iteration."""
     encoded: set[int] = field(default_factory=set)
     written: set[str] = field(default_factory=set)
 
     def run(self) -> None:
-        self.awaited_late = {
+        self.awaited_delayed = {
             o.number for _, stage in self.path.stages for o in stage if o.kind == "finish" and o.delayed
         }
         for stage, operations in self.path.stages:
@@ -125,15 +125,15 @@ class _PathVerifier:
         self.scalars()
 
     def compute(self, stage: str, kernel: FusedKernel) -> None:
-        late = set(kernel.delayed_operands)
-        for name in operands(kernel) - late:
+        delayed = set(kernel.delayed_operands)
+        for name in operands(kernel) - delayed:
             available = name in self.written if name.startswith("saved.") else _number(name) in self.finished
             _require(available, f"{name} is read before it is written")
-        for name in late:
+        for name in delayed:
             number, saved = _number(name), name.startswith("saved.")
             after = self.body.saved_values[number].after if saved else self.body.transfers[number].after
             _require(self.runs_after(after), f"{name} is read where its `after` doesn't run")
-            available = saved or number in self.finished_late or number not in self.awaited_late
+            available = saved or number in self.finished_delayed or number not in self.awaited_delayed
             _require(available, f"{name} is read before its exchange is finished")
         if kernel.decodes is not None:
             _require(kernel.decodes in self.finished, "a kernel decodes messages that have not arrived")
@@ -161,7 +161,7 @@ class _PathVerifier:
         self.started.add(number)
 
     def finish(self, operation: Operation) -> None:
-        number, finished = operation.number, self.finished_late if operation.delayed else self.finished
+        number, finished = operation.number, self.finished_delayed if operation.delayed else self.finished
         _require(number not in finished, f"transfer {number} is finished twice")
         _require(operation.delayed or number in self.started, f"transfer {number} is finished before it starts")
         finished.add(number)

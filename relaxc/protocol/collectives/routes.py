@@ -138,7 +138,7 @@ def hierarchy_of(local_size: int) -> str:
 
 
 def gather_kernels(kind: str, feedback: str, has_decode_check: bool = False) -> tuple[Kernel, ...]:
-    """The kernels of a "mean", "sum", "mix" or "push", with that of the decode check if the codec has one."""
+    """The kernels of a "mean", "sum", "mix" or "push", including the decode check if the codec has one."""
     residual = feedback in ("worker", "both")
     check = Kernel("check", "one", tensor=False, averages=False, residual=False, owner=False, checks=True)
     return (
@@ -279,7 +279,7 @@ def gathers(kind: str, encoded: bool, route: str) -> bool:
 def kernels_of(
     kind: str, route: str, feedback: str, encoded: bool, has_decode_check: bool = False
 ) -> tuple[Kernel, ...]:
-    """All kernels of an exchange, with that of the decode check if its codec has one."""
+    """All kernels of an exchange, including the decode check if its codec has one."""
     if kind == "relay":
         return relay_kernels()
     if gathers(kind, encoded, route):

@@ -6,7 +6,7 @@ arrived is all that a program does not determine. The events are:
     group   the parameters of a lockstep group, whose other events name only the first
     start   a round was started in iteration `t`
     apply   the result of a round was applied in iteration `t`
-    flush   the result was applied between two iterations, before iteration `t`
+    flush   the result was applied by quiescing, between two iterations: before iteration `t`
     drop    the round was dropped, since a peer has failed
 """
 

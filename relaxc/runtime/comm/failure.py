@@ -40,7 +40,7 @@ OTHER_FAILED = "another worker's exchange failed"
 INTERRUPTED = "an exception interrupted backward()"
 STORE_HOST = "the process that hosts the TCPStore (rank 0 or torchrun's agent)"
 RESTART = "restart the run from the last checkpoint"
-UNEVEN_LOOPS = "if the workers' loops differ in length, train within join()"
+UNEVEN_LOOPS = "if the workers' loops differ in length, put them into `with relaxed.join():`"
 SAME_CALLS = f"call it after the same iteration on all workers; {UNEVEN_LOOPS}"
 
 
@@ -260,7 +260,9 @@ class FailureMonitor:
                 f"{_list(reports.keys() - calls.keys())} did not ({first_line(own.error)})"
             )
             return ExchangeError("RX0603", message, SAME_CALLS)
-        return ExchangeError("RX0603", self._describe(own, reports, missing), f"{RESTART}; {UNEVEN_LOOPS}")
+        interrupted = any(report.error == INTERRUPTED for report in reports.values())
+        advice = RESTART if interrupted else f"{RESTART}; {UNEVEN_LOOPS}"
+        return ExchangeError("RX0603", self._describe(own, reports, missing), advice)
 
     def _describe(self, own: Report, reports: Mapping[int, Report], missing: list[int]) -> str:
         """The message for a failure while all workers train."""

@@ -1,6 +1,6 @@
 """Warns of gradients that were exchanged and then dropped, as the loop of a GAN does with those of the discriminator.
 
-The plan remembers such gradients: their compression error is added to a later message, and delayed ones arrive later.
+Dropped gradients still affect later steps, through error feedback or a delay.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from relaxc.runtime.context import AttachContext
 
 
 class DroppedGradients:
-    """Watches the gradient of one parameter, on behalf of all that an optimizer updates.
+    """Checks the gradient of one parameter, as a sample of an optimizer's parameters.
 
-    `source` is None if the plan remembers no gradients of this optimizer.
+    `source` is None if no gradient of this optimizer has error feedback or a delay.
     """
 
-    def __init__(self, context: AttachContext, number: int) -> None:
+    def __init__(self, context: AttachContext, optimizer_index: int) -> None:
         gradients = [context.manifest.bodies[body].gradient for body in context.schedule.bodies]
-        numbers = [group.optimizer for group in context.program_schedule.groups]
+        optimizer_of = [group.optimizer for group in context.program_schedule.groups]
         watched = [
             p for p, gradient in zip(context.parameters.parameters, gradients, strict=True)
-            if gradient is not None and gradient.is_remembered and numbers[p.number] == number
+            if gradient is not None and gradient.is_remembered and optimizer_of[p.number] == optimizer_index
         ]  # fmt: skip
         self._name = watched[-1].name if watched else ""
         self.source = context.sources[watched[-1].number] if watched else None
@@ -32,16 +32,17 @@ class DroppedGradients:
         """Whether the gradient was exchanged since the last step, and with which loss scale."""
 
     def pre_accumulate(self, _gradient: torch.Tensor) -> None:
-        """Before autograd adds a gradient to that of the parameter. Warn once if the last one was dropped."""
+        """Warn once if the previous gradient was dropped. Called before autograd accumulates a gradient."""
         if self.source is None or not self._exchanged:
             return
         gradient = self.source.grad
         dropped = gradient is None or not bool(gradient.any())
+        # A lower scale means that the scaler has skipped the step.
         if dropped and (self._scaler is None or self._scaler.get_scale() >= self._scale):
             warnings.warn(
-                f"gradients were exchanged and then dropped without optimizer.step(), such as that of {self._name}, "
-                "but the plan adds their compression errors or delayed results to later ones: put a backward() that no "
-                "step follows into `with relaxed.no_sync():`; if you replaced the optimizer, detach and attach again",
+                f"gradients were exchanged and then dropped without optimizer.step(), such as that of {self._name}. "
+                "Error feedback or a delay still adds them to later gradients. Put a backward() that no step follows "
+                "into `with relaxed.no_sync():`. If you replaced the optimizer, detach and attach again.",
                 stacklevel=6,  # the line that calls backward()
             )
             self.source = None

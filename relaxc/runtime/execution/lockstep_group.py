@@ -223,20 +223,20 @@ class LockstepGroup:
         """The host scalars that a fused kernel takes."""
         return [evaluate(number, self.values) for number in fused_kernel.numbers]
 
-    def buffer_versions(self, names: Sequence[str], late: Sequence[str]) -> BufferVersions:
+    def buffer_versions(self, names: Sequence[str], delayed: Sequence[str]) -> BufferVersions:
         """For the buffers among `names` that exist several times, the one to use."""
-        return {name: self.buffer_version(name, name in late) for name in names if self._version_count(name) > 1}
+        return {name: self.buffer_version(name, name in delayed) for name in names if self._version_count(name) > 1}
 
-    def buffer_version(self, name: str, late: bool) -> int:
+    def buffer_version(self, name: str, delayed: bool) -> int:
         """A saved value or an exchange buffer exists several times if several exchanges may be in flight.
 
-        `late`: the buffer belongs to the exchange that is applied in this iteration, not to the one that starts.
+        `delayed`: the buffer belongs to the exchange that is applied in this iteration, not to the one that starts.
         """
         count = self._version_count(name)
         if count == 1:
             return 0
         predicate = self._applying.get(name, -1)
-        rounds = self.flow.applied_rounds[predicate] if late else self.flow.rounds
+        rounds = self.flow.applied_rounds[predicate] if delayed else self.flow.rounds
         return rounds.get(self._block_of(name, predicate), 0) % count
 
     def _block_of(self, name: str, predicate: int) -> int:

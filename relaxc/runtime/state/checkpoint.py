@@ -30,7 +30,7 @@ from relaxc.runtime.setup.nodes import local_sizes_of
 from relaxc.runtime.state.program_state import PROGRAM_KINDS, ProgramState
 from relaxc.runtime.state.saved_state import LOCAL_SIZES, STATE_DICT, SavedState, another_plan
 from relaxc.schedule.gradients import Schedule, residual_of
-from relaxc.schedule.residual_owners import residual_shares
+from relaxc.schedule.residual_holders import residual_shares
 
 State = dict[str, Any]
 INCOMPLETE = "incomplete"

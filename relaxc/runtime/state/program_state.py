@@ -35,7 +35,7 @@ from relaxc.runtime.execution.snapshot import flatten, restore, take_snapshot
 from relaxc.runtime.state.saved_state import SavedState, another_plan
 from relaxc.schedule.actions import Action, Piece
 from relaxc.schedule.gradients import residual_of
-from relaxc.schedule.residual_owners import residual_shares
+from relaxc.schedule.residual_holders import residual_shares
 
 RESIDUAL_KINDS = frozenset({"loss", "owned"})
 PROGRAM_KINDS = RESIDUAL_KINDS | {"state", "saved", "buffer", "codec", "factor", "relay", "control"}

@@ -9,7 +9,7 @@ import torch
 
 from relaxc.errors import ExchangeError
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.residual_owners import ResidualShare
+from relaxc.schedule.residual_holders import ResidualShare
 
 LOCAL_SIZES = "machines"
 """The key of the workers per node, for each hierarchical exchange."""
@@ -104,7 +104,7 @@ class SavedState:
         total = sum((self.of_rank(key, r, parameter.elements) for r in range(self.workers)), torch.zeros_like(residual))
         for share in shares:
             elements = slice(share.first, share.end)
-            residual[elements] = total[elements] * (self._new_workers / self.workers / share.owners)
+            residual[elements] = total[elements] * (self._new_workers / self.workers / share.holders)
         return residual
 
     def owner_residual(

@@ -14,11 +14,11 @@ from relaxc.schedule.routes import layout_of
 
 @dataclass(frozen=True, slots=True)
 class ResidualShare:
-    """A range of elements [first, end) whose residual is divided among `owners` workers."""
+    """A range of elements [first, end) whose residual is divided among `holders` workers."""
 
     first: int
     end: int
-    owners: int
+    holders: int
 
 
 def residual_shares(
@@ -30,25 +30,25 @@ def residual_shares(
     """
     if exchange is None or exchange.codec is None or gathers(exchange.kind, exchange.encoded, exchange.route):
         return None
-    owners = _residual_owners(exchange, workers)
-    if all(len(ranks) in (0, workers) for ranks in owners):
+    holders = _residual_holders(exchange, workers)
+    if all(len(ranks) in (0, workers) for ranks in holders):
         return None
     owned = shares(parameter.number, parameter.elements, layout_of(exchange.codec), workers)
     return [
         ResidualShare(first, end, len(ranks))
-        for (first, end), ranks in zip(owned, owners, strict=True)
+        for (first, end), ranks in zip(owned, holders, strict=True)
         if rank in ranks
     ]
 
 
-def _residual_owners(exchange: ExchangePlan, workers: int) -> list[set[int]]:
+def _residual_holders(exchange: ExchangePlan, workers: int) -> list[set[int]]:
     """For each chunk, the ranks that encode it as workers and so keep its residual."""
     route = route_of(exchange.route)
     kernels = {k.name for k in route.kernels(exchange.feedback, exchange.kind) if k.residual and not k.owner}
-    owners: list[set[int]] = [set() for _ in range(workers)]
+    holders: list[set[int]] = [set() for _ in range(workers)]
     for rank in range(workers):
         for phase in route.phases(rank, workers):
             for operation in phase:
                 if isinstance(operation, Run) and operation.kernel in kernels:
-                    owners[operation.chunk].add(rank)
-    return owners
+                    holders[operation.chunk].add(rank)
+    return holders
