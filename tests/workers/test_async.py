@@ -254,6 +254,23 @@ def test_training_resumes_from_a_checkpoint(pool: Pool, spec: str, tmp_path: Pat
         assert len({tuple(sorted((k.rpartition("/")[0], v) for k, v in one[3].items())) for one in found}) == 1
 
 
+def saves_slowly(rank: int, workers: int) -> list[float]:
+    """Return the saved numbers of rounds. Only rank 1 has requested a round, and it is slow to read its state."""
+    weights, optimizer, relaxed = start(rank, MEAN)
+    if rank == 1:
+        step(weights, optimizer, rank)
+        relaxed._programs.async_exchanges._connect = lambda _ranks: time.sleep(0.3)  # the last step of quiesce()
+    saved = relaxed.state_dict()
+    step(weights, optimizer, rank)
+    relaxed.detach()
+    return [value for key, value in saved.items() if "/runs/" in key]
+
+
+def test_a_round_that_starts_after_a_checkpoint_is_not_part_of_it(pool: Pool) -> None:
+    fast, slow = pool.run(saves_slowly, 2)
+    assert fast == slow
+
+
 def loads(rank: int, workers: int, spec: str) -> float:
     """Load other weights while exchanges are in flight. Nothing of the old weights may be applied."""
     import torch

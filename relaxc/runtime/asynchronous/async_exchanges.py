@@ -53,11 +53,11 @@ class AsyncExchanges:
         Workers may be in different iterations; this one waits for all that are alive.
         """
         self.matchmaker.pause()
-        self._barrier()
+        self.barrier()
         self.matchmaker.flush()
         for exchange in self.exchanges:
             exchange.wait_in_flight()
-        self._connect(self._barrier())
+        self._connect(self.barrier())
 
     def resume(self) -> None:
         self.matchmaker.resume()
@@ -70,7 +70,8 @@ class AsyncExchanges:
             exchange.cancel(reuse_number=never_sent)
         self.matchmaker.reset()
 
-    def _barrier(self) -> tuple[int, ...]:
+    def barrier(self) -> tuple[int, ...]:
+        """Wait for all workers that are alive, and return their ranks."""
         try:
             return barrier(self.matchmaker.live_ranks, self.matchmaker.locked, self._on_wait)
         except RuntimeError as error:

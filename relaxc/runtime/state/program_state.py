@@ -140,6 +140,9 @@ class ProgramState:
         self._programs.quiesce()
         self._programs.drain()
         state = self.current()
+        if self._programs.async_exchanges is not None:
+            # A worker that continued now could complete a round that a slower worker would still save as applied.
+            self._programs.async_exchanges.barrier()
         self._programs.resume_async()
         return state
 
