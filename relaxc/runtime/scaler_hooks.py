@@ -11,6 +11,7 @@ from torch.amp.grad_scaler import OptState
 from torch.optim import Optimizer
 
 from relaxc.errors import ExchangeError
+from relaxc.runtime.execution.misuse_checks import parameters_of
 
 FUSED_UNSCALING = "_step_supports_amp_scaling"
 """The attribute by which an optimizer tells a GradScaler that its step unscales gradients and handles overflows."""
@@ -98,7 +99,7 @@ def _without_fused_unscaling(optimizer: Any) -> Iterator[None]:
     Raise ExchangeError (RX0614) for a fused optimizer with float16 gradients, which the scaler refuses to unscale.
     """
     is_fused = getattr(optimizer, FUSED_UNSCALING, False)
-    if is_fused and any(p.requires_grad and p.dtype == torch.float16 for p in _parameters(optimizer)):
+    if is_fused and any(p.requires_grad and p.dtype == torch.float16 for p in parameters_of(optimizer)):
         raise ExchangeError(
             "RX0614", "relaxc must know of an overflow before the step, and a GradScaler can't unscale float16",
             "keep the parameters in float32 and use torch.autocast, or use bfloat16 without a GradScaler",
@@ -124,8 +125,4 @@ def _overflowed_without_step(scaler: Any) -> set[int]:
 
 def _first_parameter_id(optimizer: Optimizer) -> int | None:
     """Return the id of the first parameter. It identifies the optimizer even if a library has wrapped the optimizer."""
-    return next(map(id, _parameters(optimizer)), None)
-
-
-def _parameters(optimizer: Optimizer) -> Iterator[torch.Tensor]:
-    return (p for group in optimizer.param_groups for p in group["params"])
+    return next(map(id, parameters_of(optimizer)), None)

@@ -114,7 +114,11 @@ class StepChecks:
         optimizer = context.optimizers[number]
         self._engine, self._model, self._in_consensus = context.gradients.engine, context.model, in_consensus
         self._sources = {id(source.parameter): source for source in context.sources}
-        self._known = {*self._sources, *(id(t) for _, t in context.parameters.frozen), *map(id, _parameters(optimizer))}
+        self._known = {
+            *self._sources,
+            *(id(t) for _, t in context.parameters.frozen),
+            *map(id, parameters_of(optimizer)),
+        }
         self._alone = context.groups.workers == 1
         self._has_program = context.programs is not None and context.programs.by_optimizer[number] is not None
         self._group_sizes = _group_sizes(optimizer)
@@ -155,7 +159,7 @@ class StepChecks:
     def _refuse_changed_groups(self, optimizer: torch.optim.Optimizer) -> None:
         """Programs read the settings of the group that a parameter was in at attach."""
         names = {id(p): name for name, p in self._model.named_parameters()}
-        for parameter in _parameters(optimizer):
+        for parameter in parameters_of(optimizer):
             if id(parameter) not in self._known and id(parameter) in names:
                 raise ModelError(
                     "RX0413",
@@ -175,7 +179,7 @@ class StepChecks:
         """
         if self._alone or self._engine.iterations != self._iterations:
             return
-        sources = (self._sources[id(p)] for p in _parameters(optimizer) if id(p) in self._sources)
+        sources = (self._sources[id(p)] for p in parameters_of(optimizer) if id(p) in self._sources)
         if any(bool(gradient.any()) for source in sources if (gradient := source.grad) is not None):
             raise ExchangeError(
                 "RX0613",
@@ -185,7 +189,7 @@ class StepChecks:
             )
 
 
-def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
