@@ -103,9 +103,9 @@ def _write_plan(
         (folder / profile_file.PROFILE).write_bytes(profile_file.encode(profile))
     if profile is not None and cluster is not None:
         from relaxc.planner.cost.network_file import encode_network
-        from relaxc.planner.search.bucket_fit import fit, with_fit
+        from relaxc.planner.search.bucket_fit import fitted
 
-        sources = replace(sources, manifest=with_fit(sources.manifest, fit(sources.manifest, profile, *cluster)))
+        sources = replace(sources, manifest=fitted(sources.manifest, profile, *cluster).manifest)
         (folder / NETWORK).write_bytes(encode_network(cluster[0]))
     manifest = _compile(sources, targets, report, folder) if sources.kernels else sources.manifest
     (folder / MANIFEST).write_bytes(encode(manifest))

@@ -141,15 +141,13 @@ def explain(
     """
     from relaxc.planner.cost.network_text import describe_network
     from relaxc.planner.cost.tcp_advice import advice
-    from relaxc.planner.predict.forecast import slowest
-    from relaxc.planner.search.bucket_fit import fit, with_fit
+    from relaxc.planner.search.bucket_fit import fitted
     from relaxc.planner.search.choose import cores_of
 
     link = network_of(network, program.spec.cluster)
     manifest = pipeline.to_manifest(program, "explained")
     for count in workers or [workers_of(None, link)]:
-        optimized = with_fit(manifest, fit(manifest, profile, link, workers_of(count, link)))
-        timeline = slowest(optimized, profile, link, count, cores_of(link, cores))
+        timeline = fitted(manifest, profile, link, workers_of(count, link), cores_of(link, cores)).timeline
         show_timeline(timeline, f"{count} workers over {describe_network(link)}")
     for note in [*notes(profile), *advice(link)]:
         typer.echo(f"  note: {note}")
