@@ -10,12 +10,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from relaxc import pipeline
 from relaxc.cli import spec_commands
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.errors import UsageError
 
 if TYPE_CHECKING:
     from relaxc.planner.cost.network import Network
+    from relaxc.protocol.parameters import Parameter
     from relaxc.simulate.curves import Curve
     from relaxc.simulate.training import Progress, Training
 
@@ -109,7 +111,6 @@ def _curves(
     options: Options, programs: Sequence[CheckedProgram], names: Sequence[str], workers: int, network: Network | None
 ) -> list[Curve]:
     from relaxc.simulate.curves import Curve
-    from relaxc.simulate.iteration_time import iteration_time
     from relaxc.simulate.tasks import COMPUTATION, load_task
 
     curves = []
@@ -119,9 +120,21 @@ def _curves(
         computation = task.setting("computation", COMPUTATION) if options.computation is None else options.computation
         seconds = None
         if network is not None:
-            seconds = iteration_time(program, task.parameters, workers, network, computation)
+            seconds = _iteration_seconds(program, task.parameters, workers, network, computation)
         curves.append(Curve(name, runs, seconds))
     return curves
+
+
+def _iteration_seconds(
+    program: CheckedProgram, parameters: Sequence[Parameter], workers: int, network: Network, computation: float
+) -> float:
+    """Predict an iteration of the plan that `relaxc compile` would write for a model with the task's parameters."""
+    from relaxc.planner.search.bucket_fit import fitted
+    from relaxc.planner.search.choose import cores_of
+    from relaxc.simulate.task_profile import task_profile
+
+    manifest, profile = pipeline.to_manifest(program, "simulated"), task_profile(parameters, computation)
+    return fitted(manifest, profile, network, workers, cores_of(network)).timeline.iteration
 
 
 def _train(
@@ -156,7 +169,6 @@ def _progress(label: str, iterations: int) -> Iterator[Progress]:
 
 def _print(curves: Sequence[Curve], lines: Sequence[str], title: str, network: Network | None) -> None:
     from relaxc.planner.cost.network_text import describe_network
-    from relaxc.simulate.iteration_time import METHOD
 
     for line in _chart(curves, by_time=False):
         print(line)
@@ -165,7 +177,7 @@ def _print(curves: Sequence[Curve], lines: Sequence[str], title: str, network: N
         for line in _chart(curves, by_time=True):
             print(line)
         each = ", ".join(f"{c.name} {c.seconds:.3g} s" for c in curves)
-        print(f"\nan iteration over {describe_network(network)}: {each} ({METHOD})")
+        print(f"\nan iteration over {describe_network(network)}: {each}")
     print(f"\n{title}")
     for line in lines:
         print(f"- {line}")

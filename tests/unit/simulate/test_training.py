@@ -15,11 +15,9 @@ from relaxc.cli import main
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.syntax.source import Source
 from relaxc.errors import ModelError
-from relaxc.planner.cost.network_text import parse_network
 from relaxc.protocol.parameters import Parameter
 from relaxc.simulate import plot
 from relaxc.simulate.curves import Curve, conclusions
-from relaxc.simulate.iteration_time import iteration_time
 from relaxc.simulate.quadratic import Quadratic
 from relaxc.simulate.tasks import load_task
 from relaxc.simulate.training import LossPoint, MomentumSGD, Training, order_of_iterations, train
@@ -128,28 +126,6 @@ def test_momentum_equals_that_of_torch() -> None:
         theirs.step()
         weight = rule.step_rows(Parameter(0, "w", (3,), "f32"), weight, grad)
     np.testing.assert_allclose(weight[0], held.detach().numpy(), rtol=1e-6)
-
-
-# --- time
-
-MILLION = [Parameter(0, "w", (1_000_000,), "f32")]
-
-
-def pace(text: str, workers: int = 4, network: str = "1Gbps, 100us", computation: float = 0.01) -> float:
-    return iteration_time(typed(text), MILLION, workers, parse_network(network), computation)
-
-
-def test_seconds_of_an_iteration() -> None:
-    whole, link = 4e6, 8e-9
-    assert pace(EXACT) == pytest.approx(0.01 + 6 * 100e-6 + 1.5 * whole * link)
-    assert pace(EXACT, workers=1) == 0.01
-    assert pace(EXACT, network="1Gbps, 100us, per_machine=2") == pytest.approx(0.01 + 6e-4 + 3 * whole * link)
-    assert pace("relax gradients { delay = 1 }", computation=0.1) == 0.1
-    assert pace("relax gradients { delay = 1 }") == pytest.approx(6e-4 + 1.5 * whole * link)
-    assert pace(ASYNC) == 0.01
-    code = 1_000_000 + 8 * -(-1_000_000 // 512)
-    assert pace("relax gradients { compress = 8bit }") == pytest.approx(0.01 + 2e-4 + 1.5 * code * link, rel=1e-3)
-    assert pace("relax updates { every = 10 }") == pytest.approx(0.01 + (6e-4 + 1.5 * whole * link) / 10)
 
 
 # --- conclusions
