@@ -25,8 +25,8 @@ Argument = Value | CodecUse
 
 CODECS_BY_WIDTH: dict[float, tuple[str, tuple[tuple[str, Value], ...]]] = {
     1: ("onebit", (("block", 2048),)),
-    2: ("minmax", (("bits", 2), ("block", 512))),
-    4: ("minmax", (("bits", 4), ("block", 512))),
+    2: ("two_means", (("block", 64),)),
+    4: ("quadratic", (("bits", 4), ("block", 32))),
     8: ("minmax", (("bits", 8), ("block", 512))),
 }
 """The codecs that 1bit, 2bit, 4bit and 8bit stand for."""
