@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from math import inf, isclose, pi, sin
 
+from relaxc.compiler.analysis.dependence import Dependence
+from relaxc.compiler.analysis.shares import Shares, linear_result
 from relaxc.compiler.analysis.summary import captured_lets
 from relaxc.compiler.analysis.typed_body import TypedBody, span_of
 from relaxc.compiler.ir.program import (
@@ -129,17 +131,19 @@ def _current_names(typed: TypedBody, e: Expression, inside: set[str]) -> set[str
 
 # --- RX0330
 #
-# If a difference is sent again before its first correction is applied, the difference is corrected twice.
+# If a difference is sent again before its first correction is applied, the difference is corrected twice. The
+# progress of one worker, such as the change of its weights by `step`, contains no difference that is still pending.
 
 
 def _check_repeated_correction(typed: TypedBody, block: DelayedBlock, report: Report) -> None:
     after = block.after
     if block.interval > after.delay:
         return
-    assigned = {s.name for s in flattened(after.body) if isinstance(s, Assign)} - {"grad"}
+    dependence = Dependence(typed.body)
+    stale = {s.name for s in flattened(after.body) if isinstance(s, Assign)} & dependence.of_after(after)
     lets = [typed.lets[name] for name in captured_lets(after, typed.lets)]
     for let in lets:
-        changed = typed.names_behind(let.value) & assigned
+        changed = stale & dependence.of_let(let.name)
         if not changed or _sends_progress(typed, let, block.siblings):
             continue
         topology = _topology_of_mixed_weight(typed, let)
@@ -204,10 +208,9 @@ def _exchange_less_often(delay: int) -> str:
 
 
 # --- the factor f of a delayed update `weight += f * (mixed - old)`
-
-Shares = Mapping[str, float]
-"""A linear combination of `mixed` (the mix), `old` (weights when the exchange started), `now` (weights when it is
-applied) and `one` (a constant)."""
+#
+# The terms of the linear combinations are `mixed` (the mix), `old` (weights when the exchange started) and `now`
+# (weights when it is applied).
 
 
 def correction_factor(typed: TypedBody, after: After) -> float | None:
@@ -240,34 +243,5 @@ def _shares(typed: TypedBody, e: Expression, inside: frozenset[str], delayed: bo
         case Apply(function=function, arguments=arguments):
             parts = [_shares(typed, a, inside, delayed) for a in arguments]
             known = [part for part in parts if part is not None]
-            return _apply(function, known) if len(known) == len(parts) else None
+            return linear_result(function, known) if len(known) == len(parts) else None
     return None
-
-
-def _apply(function: str, arguments: list[Shares]) -> Shares | None:
-    match function, arguments:
-        case "neg", [a]:
-            return _scaled(a, -1)
-        case "+", [a, b]:
-            return _sum(a, b)
-        case "-", [a, b]:
-            return _sum(a, _scaled(b, -1))
-        case "*", [a, b] if _is_constant(a):
-            return _scaled(b, a.get("one", 0.0))
-        case "*", [a, b] if _is_constant(b):
-            return _scaled(a, b.get("one", 0.0))
-        case "/", [a, b] if _is_constant(b) and b.get("one", 0.0):
-            return _scaled(a, 1 / b["one"])
-    return None
-
-
-def _is_constant(shares: Shares) -> bool:
-    return set(shares) <= {"one"}
-
-
-def _scaled(shares: Shares, factor: float) -> Shares:
-    return {name: factor * share for name, share in shares.items()}
-
-
-def _sum(a: Shares, b: Shares) -> Shares:
-    return {name: a.get(name, 0.0) + b.get(name, 0.0) for name in {**a, **b}}
