@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from relaxc.manifest import ExchangePlan, Manifest
     from relaxc.planner.cost.network import Network
     from relaxc.planner.profile.profile import Profile
-    from relaxc.planner.search.bucket_fit import BucketSequence
     from relaxc.protocol.parameters import Parameter
 
 Choices = Mapping[int, Choice]
@@ -62,23 +61,12 @@ class CandidatePlans:
         """The exchanges of a statement. Raise SpecError."""
         return self.manifest(choices).bodies[number].exchanges
 
-    def is_gradient(self, choices: Choices, number: int) -> bool:
-        return self.manifest(choices).bodies[number].gradient is not None
-
     def choices_by_parameter(self, choices: Choices) -> list[tuple[Alternative, Parameter]]:
         """Each parameter that an open statement governs, with the alternative that was chosen for it."""
         parameters, bodies = self._parameters(choices)
         alternatives = list(_alternatives_by_body(choices, len(self.manifest(choices).bodies)))
         pairs = [(alternatives[body], p) for body, p in zip(bodies, parameters, strict=True)]
         return [(alternative, p) for alternative, p in pairs if alternative is not None]
-
-    def gradient_sequences(self, choices: Choices) -> list[BucketSequence]:
-        """The sequences of gradients that are exchanged while backward runs."""
-        from relaxc.planner.search.bucket_fit import gradient_sequences
-
-        target, (parameters, bodies) = self._target, self._parameters(choices)
-        manifest = self.manifest(choices)
-        return gradient_sequences(manifest, parameters, bodies, target.profile, target.network, target.workers)
 
     def _parameters(self, choices: Choices) -> tuple[Sequence[Parameter], Sequence[int]]:
         """The parameters and the body of each. Raise ModelError (RX0401) where a parameter has none."""

@@ -1,8 +1,8 @@
 """Chooses what a spec leaves open, for a model, a network and a number of workers.
 
 A spec leaves open the codec of each `compress = auto`, and the route where none is written. Every candidate is the text
-of a complete spec. It has one codec everywhere or, for gradients, the codec and route of each bucket that the dynamic
-program (partition.py) finds among all codecs and routes. The buckets of each candidate are optimized and its iteration
+of a complete spec. It has one codec and one route for each statement.
+The buckets of each candidate are optimized and its iteration
 is predicted.
 
 The fastest candidate is chosen, with two exceptions. A codec keeps its default route unless another one makes the
@@ -12,7 +12,6 @@ fast, the one with the smallest compression error is chosen.
 
 from __future__ import annotations
 
-import math
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -20,7 +19,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from relaxc.compiler.check.check import check
-from relaxc.compiler.check.rewrite import CODECS, Alternative, Choice, OpenChoice, open_statements, with_codec
+from relaxc.compiler.check.rewrite import CODECS, Alternative, OpenChoice, open_statements, with_codec
 from relaxc.compiler.syntax.diagnostics import SpecError
 from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
     from relaxc.compiler.syntax.tree import File
     from relaxc.planner.cost.network import Network
     from relaxc.planner.profile.profile import Profile
-    from relaxc.planner.search.bucket_fit import BucketSequence
 
 SAME_SPEED = 0.01
 """Iterations that are longer than the fastest by at most this share count as equally fast."""
@@ -44,7 +42,7 @@ class Candidate:
     """A complete spec with its predicted iteration."""
 
     name: str
-    """The codec, or "mixed"."""
+    """The codec."""
     source: Source
     seconds: float
     routes: tuple[tuple[str, int], ...] = ()
@@ -146,10 +144,6 @@ class _Search:
         uniform = self._uniform()
         alternatives = {number: list(dict.fromkeys(self._alternatives(number, uniform))) for number in self._open}
         candidates = [self._one_codec(codec, choices, alternatives) for codec, choices in uniform.items()]
-        mixed = self._mixed(alternatives, list(uniform))
-        if mixed is not None:
-            position, candidate = mixed
-            candidates.insert(sum(CODECS.index(codec) <= position for codec in uniform if codec is not None), candidate)
         fastest = min(candidate.seconds for candidate in candidates)
         best = next(candidate for candidate in candidates if candidate.seconds <= fastest * (1 + SAME_SPEED))
         return Selection(best, tuple(candidates))
@@ -205,36 +199,7 @@ class _Search:
     ) -> Candidate:
         """The best candidate with this codec: on default routes, or on others that save enough."""
         routes = {n: [a for a in of_statement if a.codec in (codec, None)] for n, of_statement in alternatives.items()}
-        gradients = {n: r for n, r in routes.items() if len(r) > 1 and self._plans.is_gradient(default, n)}
-
-        def neighbours(choices: Choices) -> Iterator[Choices]:
-            yield from _with_other_route(choices, routes)
-            yield from self._with_routes_by_bucket(choices, gradients, default)
-
-        return self._greedy_search(codec or "unchanged", default, neighbours)
-
-    def _mixed(
-        self, alternatives: Mapping[int, Sequence[Alternative]], codecs: Sequence[str | None]
-    ) -> tuple[float, Candidate] | None:
-        """The best candidate with a codec for each bucket of gradients, and its position in CODECS.
-
-        None where all buckets get the same codec, or where a codec is open for something else than gradients.
-        """
-        first: Choices = {number: {of_statement[0]: ()} for number, of_statement in alternatives.items()}
-        gradients = {n: a for n, a in alternatives.items() if self._plans.is_gradient(first, n)}
-        others = {n: a for n, a in alternatives.items() if n not in gradients}
-        if len(codecs) == 1 or any(self._open[number].codec for number in others):
-            return None
-        on_default_route = {n: [a for a in of_n if a.route is None] for n, of_n in gradients.items()}
-        default = {**first, **self._by_bucket(on_default_route, first)}
-        if len({a.codec for choice in default.values() for a in choice if a.codec is not None}) == 1:
-            return None
-
-        def neighbours(choices: Choices) -> Iterator[Choices]:
-            yield from _with_other_route(choices, others)
-            yield from self._with_routes_by_bucket(choices, gradients, first)
-
-        return self._codec_position(default), self._greedy_search("mixed", default, neighbours)
+        return self._greedy_search(codec or "unchanged", default, lambda choices: _with_other_route(choices, routes))
 
     def _greedy_search(
         self, name: str, default: Choices, neighbours: Callable[[Choices], Iterator[Choices]]
@@ -248,25 +213,6 @@ class _Search:
             current, best = (None, best) if position is None else candidates[position]
         return replace(best, default_route_seconds=start.seconds)
 
-    def _with_routes_by_bucket(
-        self, choices: Choices, gradients: Mapping[int, Sequence[Alternative]], first: Choices
-    ) -> Iterator[Choices]:
-        """Choose again for each bucket of gradients. `first` has one alternative for each of these statements."""
-        if gradients:
-            yield {**choices, **self._by_bucket(gradients, {**choices, **{n: first[n] for n in gradients}})}
-
-    def _codec_position(self, choices: Choices) -> float:
-        """The mean position in CODECS, weighted by elements.
-
-        It is rounded up to the next quarter, so that a few parameters with a more exact codec don't make the mixture
-        count as more exact than the codec of all others.
-        """
-        positions = [
-            (CODECS.index(a.codec), p.elements) for a, p in self._plans.choices_by_parameter(choices) if a.codec
-        ]
-        total = sum(position * elements for position, elements in positions)
-        return math.ceil(4 * total / max(sum(elements for _, elements in positions), 1)) / 4
-
     def _candidate(self, name: str, choices: Choices) -> Candidate:
         from relaxc.planner.predict.forecast import slowest
         from relaxc.planner.search.bucket_fit import fit, with_fit
@@ -276,38 +222,6 @@ class _Search:
         seconds = slowest(optimized, target.profile, target.network, target.workers, target.cores).iteration
         routes = Counter(a.route for a, _ in self._plans.choices_by_parameter(choices) if a.route is not None)
         return Candidate(name, self._plans.text(choices), seconds, tuple(sorted(routes.items())), seconds)
-
-    # --- an alternative for each bucket
-
-    def _by_bucket(self, alternatives: Mapping[int, Sequence[Alternative]], choices: Choices) -> dict[int, Choice]:
-        """Let the dynamic program choose an alternative for each bucket of gradients.
-
-        A choice maps alternatives to names of parameters. The alternative with most parameters comes last, because
-        the last statement needs no names.
-        """
-        from relaxc.planner.search.bucket_fit import fit_sequences
-
-        fitted = fit_sequences(self._sequences(alternatives, choices), self._plans.manifest(choices))
-        chosen: dict[int, Choice] = {}
-        for number, of_statement in alternatives.items():
-            names: dict[Alternative, list[str]] = {}
-            for sequence in fitted:
-                for _, members, option in sequence.buckets() if sequence.sequence.body == number else ():
-                    names.setdefault(of_statement[option], []).extend(p.name for p in members)
-            chosen[number] = dict(sorted(names.items(), key=lambda item: len(item[1]))) or choices[number]
-        return chosen
-
-    def _sequences(self, alternatives: Mapping[int, Sequence[Alternative]], choices: Choices) -> list[BucketSequence]:
-        """The sequences of all gradients, with an option for each alternative."""
-        sequences = self._plans.gradient_sequences(choices)
-        for number, of_statement in alternatives.items():
-            variants = [self._plans.gradient_sequences({**choices, number: {a: ()}}) for a in of_statement]
-            sequences = [
-                replace(sequence, options=tuple(variant[n].options[0] for variant in variants))
-                if sequence.body == number else sequence
-                for n, sequence in enumerate(sequences)
-            ]  # fmt: skip
-        return sequences
 
 
 def _with_other_route(choices: Choices, alternatives: Mapping[int, Sequence[Alternative]]) -> Iterator[Choices]:

@@ -62,24 +62,6 @@ def test_a_written_codec_is_kept() -> None:
     assert chosen(1e8, text).best.source.text.startswith('relax gradients for "layer.0.*" { compress = 8bit }\n')
 
 
-def test_codecs_may_differ_between_buckets() -> None:
-    """Early gradients overlap with backward and need no compression. The last ones are exposed."""
-    slow = Network(LinearCost(1e-5, 8 / 4e9))
-    found = choose(
-        Source("spec", "relax gradients { compress = auto, feedback = none }"), {}, "spec",
-        Target(profile(), slow, 4),
-    )  # fmt: skip
-    assert "mixed" in [each.name for each in found.candidates]
-    mixed = next(each for each in found.candidates if each.name == "mixed")
-    lines = mixed.source.text.split("\n")
-    assert [line for line in lines if "4bit" in line] == [
-        'relax gradients for "layer.0.*" { compress = 4bit, feedback = none }'
-    ]
-    names = [each.name for each in found.candidates]
-    assert names.index("mixed") < names.index("4bit")  # its compression error is smaller
-    assert "auto" not in mixed.source.text
-
-
 def test_a_mix_has_one_codec_for_a_statement() -> None:
     found = chosen(1e8, "relax weights { compress = auto, topology = ring }")
     assert [each.name for each in found.candidates] == list(CODECS)
@@ -182,16 +164,6 @@ def test_routes_that_round_more_often_are_not_chosen() -> None:
     by_ring = routed("relax gradients { compress = 4bit, feedback = none, route = ring }", slow, sizes=sizes).best
     assert by_ring.seconds < coded.seconds * 0.5
     assert routed("relax gradients { compress = 4bit, route = all }", slow, sizes=sizes).best.seconds >= coded.seconds
-
-
-def test_routes_may_differ_between_buckets() -> None:
-    """The large layer overlaps with backward. The small ones come last and use the route with the lowest latency."""
-    sizes = {"last.0": (8, 8), "last.1": (8, 8), "early": (400, 400)}
-    times = [ParameterTimes(n, shape, "f32", 0.05 if n == "early" else 0.3, 0.0, n) for n, shape in sizes.items()]
-    of, network = Profile(0.0, 0.3, 0.0, tuple(times)), Network(LinearCost(0.0025, 8 / 67e6))
-    found = choose(Source("spec", "relax gradients"), {}, "spec", Target(of, network, 8)).best
-    assert found.routes == (("gather", len(sizes) - 1),)
-    assert found.source.text == ('relax gradients for "early"\nrelax gradients { route = gather }')
 
 
 def test_description_of_the_choice() -> None:
