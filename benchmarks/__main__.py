@@ -23,7 +23,6 @@ SCRIPTS = (
     "transports",
     "commands",
     "large",
-    "partition",
     "predicted",
     "auto",
     "choices",

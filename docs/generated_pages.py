@@ -16,7 +16,7 @@ from relaxc.resources import folder
 
 ROOT = Path(__file__).resolve().parent.parent
 COMMANDS = (
-    "check", "explain", "compile", "tune", "simulate", "probe", "report", "specs", "new", "format", "doctor", "demo",
+    "check", "explain", "compile", "tune", "simulate", "probe", "specs", "new", "format", "doctor", "demo",
     "hosts", "map", "store",
 )  # fmt: skip
 CODE_OR_SPECIAL = re.compile(r"`[^`]*`|[*_<\[\]]")

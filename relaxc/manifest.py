@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-FORMAT = 7
+FORMAT = 8
 """The version of the plan's folder. relaxc refuses plans of other versions."""
 
 Number = Any
@@ -280,16 +280,12 @@ class BucketPlan(msgspec.Struct, frozen=True):
 
 
 class FitPlan(msgspec.Struct, frozen=True):
-    """The buckets that planner/search/bucket_fit.py chose for `workers` workers over `network`, in their order.
-
-    `finish` is the predicted time of the last exchanged gradient, in seconds after the start of backward().
-    """
+    """The buckets that planner/search/bucket_fit.py chose for `workers` workers over `network`, in their order."""
 
     workers: int
     network: str
     gradients: tuple[BucketPlan, ...]
     programs: tuple[BucketPlan, ...]
-    finish: float
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -65,39 +66,77 @@ Settings = Annotated[list[str] | None, typer.Option("--set", metavar="NAME=VALUE
 @app.command()
 def explain(
     spec: Annotated[
-        str, typer.Argument(metavar="SPEC|CODE", help=f"{spec_commands.SPEC_HELP}; or an error code such as RX0403")
+        str,
+        typer.Argument(
+            metavar="SPEC|PLAN|CODE",
+            help=f"{spec_commands.SPEC_HELP}; or the folder of a plan; or an error code such as RX0403",
+        ),
     ],
     settings: Settings = None,
     workers: Annotated[list[int] | None, typer.Option(help="a number of workers to show costs for; repeatable")] = None,
     model: predict.Model = None,
     sample: predict.Sample = None,
     network: predict.NetworkText = None,
-    shards: predict.Shards = 1,
+    shards: Annotated[int | None, typer.Option(min=1, help=predict.SHARDS_HELP)] = None,
     cores: predict.Cores = None,
+    html: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="write a page with the timeline and buckets")
+    ] = None,
+    trace: Annotated[Path | None, typer.Option(metavar="FILE", help="write a trace for Chrome or Perfetto")] = None,
+    measured: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="a file of `relaxed.profile`, to draw beside the prediction")
+    ] = None,
 ) -> None:
     """Show the program of a spec, who sends what to whom, and what it costs; or explain an error code.
 
     With a model, a sample of its input and a network, an iteration is predicted, too.
+
+    For a plan that was compiled with --model and --sample, its iteration is predicted.
     """
+    from relaxc.build.plan_directory import LISTING
+
+    spec_commands.require_worker_counts(workers or ())
+    options = report.Options(network, workers or (), cores, html, trace, measured)
+    is_plan = (Path(spec) / LISTING).is_file()
+    options.check(is_plan, has_model=model is not None or sample is not None)
+    if not is_plan:
+        _explain_spec(spec, spec_commands.settings_of(settings), partial(_profile, model, sample, shards or 1), options)
+    elif settings:
+        raise UsageError("--set changes a spec, but not a compiled plan: give the spec")
+    else:
+        report.explain_plan(Path(spec), shards, options)
+
+
+def _explain_spec(
+    spec: str, settings: dict[str, str], measure: Callable[[], Profile | None], options: report.Options
+) -> None:
+    """Print the program, which has the choices for the first number of workers, and then the predictions."""
     from relaxc.cli.explain import explain as explain_program
     from relaxc.cli.explain import explain_cluster
 
-    spec_commands.require_worker_counts(workers or ())
-    source, values = spec_commands.read_spec(spec), spec_commands.settings_of(settings)
-    if network is not None:
-        predict.network_of(network, None)  # a wrong network is reported before the model is measured
-    profile = _profile(model, sample, shards)
-    if profile is not None and len(workers or ()) <= 1:
-        source = predict.resolved(source, values, profile, network, workers or (), cores)
-    program, paths, possible = _check(source, values, workers or ())
+    source, workers = spec_commands.read_spec(spec), list(options.workers)
+    if options.network is not None:
+        predict.network_of(options.network, None)  # a wrong network is reported before the model is measured
+    profile = measure()
+
+    def chosen(counts: list[int]) -> Source:
+        if profile is None:
+            return source
+        return predict.resolved(source, settings, profile, options.network, counts, options.cores)
+
+    program, paths, possible = _check(chosen(workers[:1]), settings, workers)
     if not possible and profile is not None:
         raise typer.Exit(spec_commands.WRONG_SPEC)  # an iteration that can't run can't be predicted
     counts = workers or spec_commands.counts_of(program.spec)
     typer.echo(explain_program(program.program, paths, program.facts, counts or [2, 4, 8], counts), nl=False)
     if program.spec.cluster is not None:
         typer.echo(explain_cluster(program.spec.cluster), nl=False)
+
+    def program_for(count: int) -> CheckedProgram:
+        return spec_commands.check_spec(chosen([count]), settings) if count in workers[1:] else program
+
     if profile is not None:
-        predict.explain(program, counts, profile, network, cores)
+        report.explain_spec(Path(spec).stem, program_for, program.spec.cluster, profile, options)
 
 
 def _check(
@@ -175,7 +214,6 @@ def compile(context: typer.Context) -> None:
     raise typer.Exit(cli_compile.compile(context.args))
 
 
-app.command()(report.report)
 app.command()(tune.tune)
 app.command("map")(map.map_)
 app.command(context_settings=OWN_ARGUMENTS)(hosts.hosts)

@@ -64,6 +64,8 @@ def _compile(options: Namespace, source: Source, settings: dict[str, str]) -> bo
 
         for line in describe_profile(profile):
             _print(line)
+    if profile is not None and cluster is not None:
+        _print(_prediction(built, profile, *cluster, options.cores))
     if options.verbose and targets is not None:
         for line in _registers(built, targets):
             _print(line)
@@ -132,6 +134,18 @@ def _cluster(options: Namespace, declared: Cluster | None) -> tuple[Network, int
 
     network = network_of(options.network, declared)
     return network, workers_of(options.workers, network)
+
+
+def _prediction(built: Path, profile: Profile, network: Network, workers: int, cores: int | None) -> str:
+    """Describe the predicted iteration of the plan that was written."""
+    from relaxc.build.plan_directory import MANIFEST
+    from relaxc.manifest import decode
+    from relaxc.planner.predict.forecast import slowest
+    from relaxc.planner.search.choose import cores_of
+    from relaxc.units import format_seconds
+
+    timeline = slowest(decode((built / MANIFEST).read_bytes()), profile, network, workers, cores_of(network, cores))
+    return f"predicted: {format_seconds(timeline.iteration)} an iteration, {format_seconds(timeline.exposed)} exposed"
 
 
 def _idle_statements(built: Path, parameters: Sequence[Parameter]) -> list[str]:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from relaxc import pipeline
 from relaxc.cli import spec_commands
 from relaxc.errors import UsageError
 from relaxc.units import MAX_WORKERS
@@ -18,7 +17,6 @@ from relaxc.units import MAX_WORKERS
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from relaxc.compiler.analysis.typecheck import CheckedProgram
     from relaxc.compiler.spec.spec import Cluster
     from relaxc.compiler.syntax.source import Source
     from relaxc.planner.cost.network import Network
@@ -37,7 +35,8 @@ NetworkText = Annotated[
     typer.Option("--network", metavar="TEXT|FILE", help='"1Gbps, 200us", or a file of `relaxc probe`'),
 ]
 Workers = Annotated[int | None, typer.Option(min=1, max=MAX_WORKERS, help="the number of workers")]
-Shards = Annotated[int, typer.Option(min=1, help="the ranks over which fully_shard divides the model of each worker")]
+SHARDS_HELP = "the ranks over which fully_shard divides the model of each worker"
+Shards = Annotated[int, typer.Option(min=1, help=SHARDS_HELP)]
 Cores = Annotated[
     int | None,
     typer.Option(
@@ -130,27 +129,6 @@ def resolved(
         spec_commands.show(errors)
         raise typer.Exit(spec_commands.WRONG_SPEC)
     return choice
-
-
-def explain(
-    program: CheckedProgram, workers: Sequence[int], profile: Profile, network: str | None, cores: int | None
-) -> None:
-    """Print the predicted iteration for each number of workers, with buckets as `relaxc compile` optimizes them.
-
-    Raise UsageError, ModelError (RX04).
-    """
-    from relaxc.planner.cost.network_text import describe_network
-    from relaxc.planner.cost.tcp_advice import advice
-    from relaxc.planner.search.bucket_fit import fitted
-    from relaxc.planner.search.choose import cores_of
-
-    link = network_of(network, program.spec.cluster)
-    manifest = pipeline.to_manifest(program, "explained")
-    for count in workers or [workers_of(None, link)]:
-        timeline = fitted(manifest, profile, link, workers_of(count, link), cores_of(link, cores)).timeline
-        show_timeline(timeline, f"{count} workers over {describe_network(link)}")
-    for note in [*notes(profile), *advice(link)]:
-        typer.echo(f"  note: {note}")
 
 
 def write(*files: tuple[Path, str]) -> None:

@@ -1,100 +1,176 @@
-"""`relaxc report`: the predicted iteration of a plan as a page, and as a trace."""
+"""Shows the prediction of `relaxc explain`, for a spec or a compiled plan: as text, as a page and as a trace."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
 import typer
 
 from relaxc import pipeline, plan_builder
 from relaxc.cli import predict as prediction
-from relaxc.cli.predict import Cores, NetworkText, Workers
-from relaxc.errors import BuildError
+from relaxc.errors import BuildError, UsageError
 
 if TYPE_CHECKING:
+    from relaxc.compiler.analysis.typecheck import CheckedProgram
     from relaxc.compiler.spec.spec import Cluster
     from relaxc.manifest import CodecPlan, ExchangePlan, Manifest
     from relaxc.planner.cost.network import Network
     from relaxc.planner.profile.profile import Profile
     from relaxc.planner.report.page import Report
-    from relaxc.schedule.timeline import TimelineFile
+    from relaxc.schedule.timeline import Timeline, TimelineFile
 
 
-def report(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="a plan, compiled with --model and --sample")],
-    output: Annotated[Path, typer.Option("-o", "--output", metavar="FILE", help="the page")] = Path("report.html"),
-    network: NetworkText = None,
-    workers: Workers = None,
-    shards: Annotated[
-        int | None, typer.Option(min=1, help="the ranks over which fully_shard divides the model of each worker")
-    ] = None,
-    measured: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="a file of `relaxed.profile`, to compare with the prediction")
-    ] = None,
-    trace: Annotated[Path | None, typer.Option(metavar="FILE", help="also a trace for Chrome or Perfetto")] = None,
-    cores: Cores = None,
-) -> None:
-    """Write a page about a plan: the predicted iteration, its buckets, and why codecs and routes were chosen.
+@dataclass(frozen=True)
+class Options:
+    """The options of `relaxc explain` that concern the prediction. An option that was not given is None or empty."""
 
-    The network and the numbers of workers and shards are those that the plan was compiled for, unless you give others.
+    network: str | None
+    workers: Sequence[int]
+    cores: int | None
+    html: Path | None
+    trace: Path | None
+    measured: Path | None
+
+    def check(self, is_plan: bool, has_model: bool) -> None:
+        """Raise UsageError for options that don't fit together, before a model is measured."""
+        if is_plan and has_model:
+            raise UsageError("a compiled plan has the times of its model: leave out --model and --sample")
+        if self.measured is not None and not is_plan:
+            raise UsageError("--measured is compared with the plan that ran: give the plan's folder, not its spec")
+        if self.html is None and self.trace is None:
+            if self.measured is not None:
+                raise UsageError("--measured is drawn beside the prediction: give --html or --trace too")
+        elif not (is_plan or has_model):
+            raise UsageError("--html and --trace show a prediction: give --model and --sample, or a plan's folder")
+        elif len(self.workers) > 1:
+            raise UsageError("--html and --trace show one prediction: give --workers only once")
+
+
+@dataclass(frozen=True)
+class _Prediction:
+    """A plan, what it runs on, and its iteration."""
+
+    manifest: Manifest
+    profile: Profile
+    network: Network
+    workers: int
+    cores: int
+    timeline: Timeline
+
+    @property
+    def setting(self) -> str:
+        from relaxc.planner.cost.network_text import describe_network
+
+        shards = f" of {self.profile.shards} shards" if self.profile.shards > 1 else ""
+        return f"{self.workers} workers{shards} over {describe_network(self.network)}"
+
+
+def explain_spec(
+    name: str, program_for: Callable[[int], CheckedProgram], declared: Cluster | None, profile: Profile,
+    options: Options,
+) -> None:  # fmt: skip
+    """Show the iteration of the plan that `relaxc compile` would write, for each number of workers.
+
+    Args:
+        name: The title of the page.
+        program_for: Gives the program for a number of workers, with a choice for all that the spec leaves open.
+        declared: The `cluster` of the spec.
+        profile: The traced model.
+        options: The options of the command.
+
+    Raises:
+        UsageError: The network or the number of workers is missing, or a file can't be written.
+        ModelError: RX04, if the spec does not fit the model or the network.
     """
-    from relaxc.build.plan_directory import MANIFEST, read_plan
-    from relaxc.manifest import decode
+    from relaxc.planner.search.bucket_fit import fitted
+    from relaxc.planner.search.choose import cores_of
+
+    network = prediction.network_of(options.network, declared)
+    cores = cores_of(network, options.cores)
+    for count in _counts(options.workers, network):
+        plan = fitted(pipeline.to_manifest(program_for(count), name), profile, network, count, cores)
+        _show(_Prediction(plan.manifest, profile, network, count, cores, plan.timeline), options)
+    _show_notes(profile, network)
+
+
+def explain_plan(folder: Path, shards: int | None, options: Options) -> None:
+    """Show the iteration of a compiled plan. It keeps its buckets, also on another network.
+
+    Args:
+        folder: The plan.
+        shards: The shards of each worker. By default they, the network and the workers are as at compile time.
+        options: The options of the command.
+
+    Raises:
+        BuildError: RX05, if the plan is damaged, has no profile, or is not the plan that was measured.
+        UsageError: The network or the number of workers is missing, or a file can't be written.
+    """
+    from relaxc.build.plan_directory import read_plan
+    from relaxc.planner.predict.forecast import slowest
+    from relaxc.planner.profile.profile import with_shards
+    from relaxc.planner.search.choose import cores_of
+
+    manifest, profile = read_plan(folder), _profile(folder)
+    profile = profile if shards is None else with_shards(profile, shards)
+    network = _network(folder, manifest, options.network)
+    cores = cores_of(network, options.cores)
+    as_compiled = [manifest.fit.workers] if manifest.fit is not None and options.network is None else []
+    for count in _counts(options.workers or as_compiled, network):
+        timeline = slowest(manifest, profile, network, count, cores)
+        _show(_Prediction(manifest, profile, network, count, cores, timeline), options)
+    _show_notes(profile, network)
+
+
+def _counts(workers: Sequence[int], network: Network) -> list[int]:
+    return [prediction.workers_of(count, network) for count in workers] or [prediction.workers_of(None, network)]
+
+
+def _show(predicted: _Prediction, options: Options) -> None:
     from relaxc.planner.report.page import page, trace_events
 
-    read_plan(folder)
-    manifest = decode((folder / MANIFEST).read_bytes())
-    content = _report(folder, manifest, network, workers, shards, measured, cores)
-    timelines = {"predicted": content.predicted} | ({"measured": content.measured} if content.measured else {})
-    traces = [] if trace is None else [(trace, trace_events(timelines))]
-    prediction.write((output, page(content)), *traces)
-    typer.echo(f"{output}: {manifest.spec}, {content.facts[0]}")
-    if trace is not None:
-        typer.echo(f"{trace}: open it in Perfetto (ui.perfetto.dev) or chrome://tracing")
+    measurement = _measured(options.measured, predicted.manifest, predicted.workers)
+    timelines = {"predicted": predicted.timeline} | ({"measured": measurement.timeline} if measurement else {})
+    files = [] if options.html is None else [(options.html, page(_report(predicted, timelines.get("measured"))))]
+    files += [] if options.trace is None else [(options.trace, trace_events(timelines))]
+    prediction.write(*files)
+    prediction.show_timeline(predicted.timeline, predicted.setting)
+    if options.html is not None:
+        typer.echo(f"{options.html}: written")
+    if options.trace is not None:
+        typer.echo(f"{options.trace}: open it in Perfetto (ui.perfetto.dev) or chrome://tracing")
 
 
-def _report(
-    folder: Path,
-    manifest: Manifest,
-    network_text: str | None,
-    workers: int | None,
-    shards: int | None,
-    measured: Path | None,
-    cores: int | None,
-) -> Report:
-    from relaxc.planner.cost.network_text import describe_network
+def _show_notes(profile: Profile, network: Network) -> None:
+    from relaxc.planner.cost.tcp_advice import advice
+
+    for note in [*prediction.notes(profile), *advice(network)]:
+        typer.echo(f"  note: {note}")
+
+
+def _report(predicted: _Prediction, measured: Timeline | None) -> Report:
     from relaxc.planner.predict.forecast import Forecast
-    from relaxc.planner.profile.profile import with_shards
     from relaxc.planner.report.buckets import bucket_rows
     from relaxc.planner.report.page import Report
     from relaxc.planner.report.reasons import bucket_reason, codec_reasons, schedule_reasons
-    from relaxc.planner.search.choose import cores_of
+    from relaxc.planner.search.bucket_fit import fitted
     from relaxc.units import format_seconds
 
-    profile = _profile(folder)
-    profile = profile if shards is None else with_shards(profile, shards)
-    network = _network(folder, manifest, network_text)
-    if workers is None and network_text is None and manifest.fit is not None:
-        workers = manifest.fit.workers
-    count = prediction.workers_of(workers, network)
-    forecast = Forecast(manifest, profile, count, per_machine=network.per_machine)
-    timeline = forecast.over(network, cores_of(network, cores))
-    measurement = _measured(measured, manifest, count)
+    manifest, profile, network, timeline = predicted.manifest, predicted.profile, predicted.network, predicted.timeline
+
+    def seconds(other: Manifest) -> float:
+        return fitted(other, profile, network, predicted.workers, predicted.cores).timeline.iteration
+
+    forecast = Forecast(manifest, profile, predicted.workers, per_machine=network.per_machine)
     times = f"{format_seconds(timeline.iteration)} an iteration, {format_seconds(timeline.exposed)} of it exposed"
-    setting = f"{count} workers{f' of {profile.shards} shards' if profile.shards > 1 else ''}"
     source = "estimated" if profile.estimated else "measured"
+    comparisons = codec_reasons(manifest, predicted.workers, network.per_machine, codecs(), exact(), seconds)
     return Report(
-        manifest.spec,
-        (f"{setting} over {describe_network(network)}: {times}", f"model: {source} on {profile.device}"),
+        manifest.spec, (f"{predicted.setting}: {times}", f"model: {source} on {profile.device}"),
         timeline, bucket_rows(manifest, profile, forecast, timeline),
-        codec_reasons(
-            manifest, forecast.schedule.buckets, forecast.parameters, count, network, codecs(), exact()
-        ),
-        [bucket_reason(manifest), *schedule_reasons(manifest)], prediction.notes(profile),
-        measurement.timeline if measurement else None,
+        [*comparisons, bucket_reason(manifest), *schedule_reasons(manifest)], prediction.notes(profile), measured,
     )  # fmt: skip
 
 
@@ -145,7 +221,7 @@ def _measured(path: Path | None, manifest: Manifest, workers: int) -> TimelineFi
 
 
 def codecs() -> Mapping[str, ExchangePlan]:
-    """The mean of gradients with each codec that `auto` can choose, to compare a bucket's codec with."""
+    """The mean of gradients with each codec that `auto` can choose, to compare a statement's codec with."""
     from relaxc.compiler.check.rewrite import CODECS
 
     return {name: _mean(f"compress = {name}") for name in CODECS}

@@ -360,7 +360,7 @@ class AttachedPlan:
     def profile(self, path: str | Path, iterations: int = 5, rank: int = 0) -> AbstractContextManager[None]:
         """Profile the first `iterations` iterations of a loop on worker `rank`, and write their medians to `path`.
 
-        `relaxc report --measured` shows the file. The iterations take a little longer than usual, since torch's
+        `relaxc explain --measured` shows the file. The iterations take a little longer than usual, since torch's
         profiler measures them.
 
         Raise ExchangeError (RX0640) if the plan is detached, if torch's profiler is running, or if the block has no

@@ -1,6 +1,6 @@
 """The timeline of an iteration, predicted or measured: what keeps each lane busy, and when.
 
-`relaxc report --measured` reads a timeline from a file.
+`relaxc explain --measured` reads a timeline from a file.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ def plan_of(spec: str, readers: bool = True) -> Plan:
         BucketPlan(0, (f"{name}.weight", f"{name}.bias"), (name, name) if readers else ())
         for name in ("first", "second")
     )
-    return replace(plan, manifest=with_fit(plan.manifest, FitPlan(2, "by hand", (), buckets, 0.0)))
+    return replace(plan, manifest=with_fit(plan.manifest, FitPlan(2, "by hand", (), buckets)))
 
 
 def start(spec: str, readers: bool = True) -> tuple[Net, torch.optim.Optimizer, Any]:

@@ -29,7 +29,7 @@ def model() -> nn.Module:
 def fitted(spec: str, *buckets: tuple[str, ...]) -> Plan:
     plan = relaxc.compile(spec)
     made = tuple(BucketPlan(0, names) for names in buckets)
-    of = FitPlan(2, "by hand", made, made, 0.0)
+    of = FitPlan(2, "by hand", made, made)
     return replace(plan, manifest=with_fit(plan.manifest, of)) if buckets else plan
 
 

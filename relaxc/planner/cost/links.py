@@ -1,123 +1,21 @@
-"""The time of an exchange on the links, and how many messages share the link of a node."""
+"""The time of an uncompressed all-reduce, and how many messages share the link of a node."""
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 
 from relaxc.manifest import ExchangePlan
 from relaxc.planner.cost.network import LinearCost, Network
-from relaxc.protocol.collectives.operations import Phase, Receive, Send
-from relaxc.protocol.collectives.routes import CHECK_TAG, route_of
-from relaxc.protocol.ownership import shares
-from relaxc.protocol.parameters import Parameter
+from relaxc.protocol.collectives.operations import Receive, Send
+from relaxc.protocol.collectives.routes import route_of
 from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import Topology, from_plain
-from relaxc.schedule.routes import Connection, is_gathered, layout_of, receivers_by_round
+from relaxc.schedule.routes import Connection, is_gathered, receivers_by_round
 
 RING_WINDOW = 2 << 20
 """Bytes that Gloo's all-reduce has in flight: two segments of 1 MiB."""
-
-
-@dataclass(frozen=True, slots=True)
-class LinkCost:
-    """The time of an exchange on the busiest link."""
-
-    fixed: float
-    """The latencies of all phases."""
-    encoded: float
-    """Seconds per byte of the encoded tensor."""
-    exact: float = 0.0
-    """Seconds per byte of the uncompressed tensor."""
-
-
-def link_cost(exchange: ExchangePlan, workers: int, network: Network) -> LinkCost:
-    if workers == 1:
-        return LinkCost(0.0, 0.0)
-    if not is_gathered(exchange):
-        return _routed_cost(exchange.route, workers, network)
-    topology = None if exchange.topology is None else from_plain(exchange.topology)
-    has_check = exchange.codec is not None and exchange.codec.has_decode_check
-    return _gathered_cost(topology, workers, network, CHECK_TAG + 1 if has_check else 1)
-
-
-def _gathered_cost(topology: Topology | None, workers: int, network: Network, latencies: int) -> LinkCost:
-    """Messages go to all workers (no topology) or to neighbours. The slowest round counts.
-
-    Pairs that are matched at run time count as being on different nodes.
-    """
-    if topology is not None and has_dynamic_pairs(topology):
-        slowest = network.between(0, workers - 1)
-        return LinkCost(latencies * slowest.fixed, slowest.each * network.per_machine)
-    rounds = [
-        [(rank, peer) for rank, peers in enumerate(round) for peer in peers]
-        for round in receivers_by_round(topology, workers)
-    ]
-    return LinkCost(
-        latencies * max(network.between(*connection).fixed for round in rounds for connection in round),
-        max(_busiest_link(round, network) for round in rounds),
-    )
-
-
-def _busiest_link(connections: Sequence[Connection], network: Network) -> float:
-    """The seconds until each connection has carried one byte.
-
-    A sender's messages follow each other. Messages to other nodes also wait for those of the same node.
-    """
-    within, across = defaultdict[int, float](float), defaultdict[int, float](float)
-    for sender, receiver in connections:
-        each = network.between(sender, receiver).each
-        if _shares_link(sender, receiver, network):
-            across[sender // network.per_machine] += each
-        else:
-            within[sender] += each
-    return max((within[sender] + across[sender // network.per_machine] for sender, _ in connections), default=0.0)
-
-
-def _shares_link(sender: int, receiver: int, network: Network) -> bool:
-    across = sender // network.per_machine != receiver // network.per_machine
-    return across and network.per_machine > 1 and (sender, receiver) not in network.pairs
-
-
-@cache
-def _phases(route: str, workers: int, rank: int) -> tuple[Phase, ...]:
-    return route_of(route).phases(rank, workers)
-
-
-def _routed_cost(route: str, workers: int, network: Network) -> LinkCost:
-    """Sum the largest latency of each phase, since workers go through the phases together.
-
-    All nodes do the same, so one node is enough where no pair of workers has its own cost.
-    """
-    ranks = range(workers if network.pairs else min(network.per_machine, workers))
-    phases = {rank: _phases(route, workers, rank) for rank in ranks}
-    fixed = sum(
-        max((network.between(rank, send.peer).fixed for rank in ranks for send in _sends(phases[rank][n : n + 1])),
-            default=0.0)
-        for n in range(max(map(len, phases.values())))
-    )  # fmt: skip
-    sends = [(rank, send) for rank, of_rank in phases.items() for send in _sends(of_rank)]
-    encoded, exact = (
-        _busiest_link([(rank, send.peer) for rank, send in sends if send.message.exact == kind], network) / workers
-        for kind in (False, True)
-    )
-    return LinkCost(fixed, encoded, exact)
-
-
-def _sends(phases: Sequence[Phase]) -> list[Send]:
-    return [operation for phase in phases for operation in phase if isinstance(operation, Send)]
-
-
-def encoded_bytes(exchange: ExchangePlan, parameter: Parameter, workers: int) -> int:
-    """The bytes of a parameter when all its chunks are encoded."""
-    assert exchange.codec is not None
-    layout, real = layout_of(exchange.codec), parameter.real_bytes
-    chunks = [(0, parameter.elements)]
-    if not is_gathered(exchange):
-        chunks = shares(parameter.number, parameter.elements, layout, workers)
-    return sum(layout.bytes_of(end - first, real) for first, end in chunks if end > first)
 
 
 def all_reduce_cost(network: Network, workers: int) -> LinearCost:

@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cache
 
 from relaxc.manifest import CodecPlan
-from relaxc.planner.cost.exchange import CALL_SECONDS, MEMORY_RATE, UNCOMPRESSED, codec_cost
 from relaxc.planner.cost.network import CodecCost, LinearCost, Network
 from relaxc.protocol.collectives.operations import Kernel
+from relaxc.protocol.message_layout import Layout
+from relaxc.schedule.routes import layout_of
+
+MEMORY_RATE = 4e9
+"""Bytes per second that a kernel reads and writes, where no codec was measured. About the copy rate of one core."""
+CALL_SECONDS = 2e-6
+"""Seconds for each call of a kernel, where no codec was measured."""
+UNCOMPRESSED = "exact"
+"""The name of uncompressed values in Network.codec_costs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +32,8 @@ class KernelCosts:
     network: Network
 
     def codec(self, codec: CodecPlan) -> CodecCost:
-        return codec_cost(codec, self.network)
+        """The measured cost if the network has it, or else an estimate from the bytes that are read and written."""
+        return self.network.codec_costs.get(codec.text) or _estimated(layout_of(codec))
 
     def route_kernel(self, kernel: Kernel, codec: CodecPlan, elements: int, inputs: int) -> KernelCost:
         """The cost of a route's kernel, which decodes and adds its inputs and may encode the sum."""
@@ -46,3 +56,10 @@ class KernelCosts:
 
 
 ESTIMATED_COPY = CodecCost(LinearCost(CALL_SECONDS, 8 / MEMORY_RATE), LinearCost(CALL_SECONDS, 8 / MEMORY_RATE))
+
+
+@cache
+def _estimated(layout: Layout) -> CodecCost:
+    elements = 1 << 16
+    cost = LinearCost(CALL_SECONDS, (4 + layout.bytes_of(elements) / elements) / MEMORY_RATE)
+    return CodecCost(cost, cost)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from html import escape
 from pathlib import Path
 from string import Template
@@ -56,10 +56,8 @@ class Report:
     """Lines under the title."""
     predicted: Timeline
     buckets: Sequence[BucketRow]
-    codec_reasons: Mapping[int, str] = field(default_factory=dict)
-    """By the number of the bucket, why it has its codec and route."""
-    schedule_reasons: Sequence[str] = ()
-    """Why exchanges start and complete when they do."""
+    reasons: Sequence[str] = ()
+    """Why the plan has its codecs, routes and buckets, and why exchanges start and complete when they do."""
     warnings: Sequence[str] = ()
     """Limits of the predicted times."""
     measured: Timeline | None = None
@@ -77,7 +75,7 @@ def page(report: Report) -> str:
         summary=_table(("", "predicted"), summary(report.predicted)),
         comparison=_comparison(report),
         lanes=drawing(timelines, [row.number for row in report.buckets]),
-        buckets="".join(_bucket(row, report.codec_reasons.get(row.number)) for row in report.buckets),
+        buckets="".join(_bucket(row) for row in report.buckets),
         reasons="".join(f"<li>{escape(reason)}</li>" for reason in _reasons(report)),
     )
 
@@ -86,13 +84,7 @@ def _reasons(report: Report) -> Iterator[str]:
     bound = report.predicted.bound
     overlap = "; the exchange overlaps with the computation" if bound == "compute" else ""
     yield f"{bound} is busy longest, so shorter times of the other lanes save little{overlap}"
-    grouped: dict[str, list[int]] = {}
-    for number, reason in report.codec_reasons.items():
-        grouped.setdefault(reason, []).append(number)
-    for reason, numbers in grouped.items():
-        word = "bucket" if len(numbers) == 1 else "buckets"
-        yield f"{word} {', '.join(map(str, numbers))}: {reason}"
-    yield from report.schedule_reasons
+    yield from report.reasons
 
 
 def _comparison(report: Report) -> str:
@@ -111,18 +103,17 @@ def _comparison(report: Report) -> str:
     return f'<section id="errors"><h2>Prediction and measurement</h2>{table}</section>'
 
 
-def _bucket(row: BucketRow, reason: str | None) -> str:
+def _bucket(row: BucketRow) -> str:
     lanes = ", ".join(f"{lane} {format_seconds(seconds)}" for lane, seconds in row.lanes if seconds)
     count = len(row.parameters)
     head = (
         f"<b>bucket {row.number}</b> {escape(row.exchange)} <code>{escape(row.codec)}</code> "
         f"<span>{count} parameter{'s' if count != 1 else ''}, {row.elements:,} elements; {lanes or 'no time'}</span>"
     )
-    explanation = f"<p>{escape(reason)}</p>" if reason else ""
     table = _table(("parameter", "shape", "gradient ready", "weight needed"), (_parameter(p) for p in row.parameters))
     return (
         f'<details id="bucket-{row.number}" data-bucket="{row.number}"><summary>{head}</summary>'
-        f"<p><code>{escape(row.statement)}</code></p>{explanation}{table}</details>"
+        f"<p><code>{escape(row.statement)}</code></p>{table}</details>"
     )
 
 

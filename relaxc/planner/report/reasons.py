@@ -1,26 +1,19 @@
-"""Explains the choices in a plan: what other codecs or routes would save and cost, how buckets were made, and why
+"""Explains the choices in a plan: the predicted iteration with other codecs and routes, how buckets were made, and why
 exchanges start and complete when they do."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
 
 from msgspec.structs import replace
 
 from relaxc.manifest import CodecPlan, ExchangePlan, Manifest
-from relaxc.planner.cost.exchange import Cost, exchange_cost
-from relaxc.planner.cost.network import Network
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE
 from relaxc.protocol.message_layout import EXACT
-from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.buckets import Bucket
 from relaxc.schedule.nodes import exchange_with_local_size
 from relaxc.schedule.routes import layout_of, other_routes
 from relaxc.units import format_seconds
 
-NEGLIGIBLE = 1e-6
-"""Seconds. Smaller differences are not mentioned."""
 STAGE_NAMES = {
     "start": "at the start of the iteration",
     "backward": "at the end of backward",
@@ -30,55 +23,43 @@ STAGE_NAMES = {
 }
 
 
-@dataclass(frozen=True)
-class Alternative:
-    """Another codec or route for a bucket, and its cost."""
-
-    name: str
-    cost: Cost
-
-
-def codec_reason(chosen: str, cost: Cost, others: Sequence[Alternative]) -> str:
-    """Compare the chosen codec with others: `bf16: 8bit would save 0.3 ms of link and cost 0.5 ms of encode`."""
-    return ": ".join([chosen, *(["; ".join(_comparison(cost, other) for other in others)] if others else [])])
-
-
-def _comparison(cost: Cost, other: Alternative) -> str:
-    lanes = [(lane, getattr(cost, lane) - getattr(other.cost, lane)) for lane in ("encode", "link", "decode")]
-    saved = [f"{format_seconds(gain)} of {lane}" for lane, gain in lanes if gain > NEGLIGIBLE]
-    added = [f"{format_seconds(-gain)} of {lane}" for lane, gain in lanes if gain < -NEGLIGIBLE]
-    if not saved and not added:
-        return f"{other.name} would cost the same"
-    parts = ([f"save {_listed(saved)}"] if saved else []) + ([f"cost {_listed(added)}"] if added else [])
-    return f"{other.name} would {' and '.join(parts)}"
-
-
-def _listed(parts: Sequence[str]) -> str:
-    return parts[0] if len(parts) == 1 else f"{', '.join(parts[:-1])} and {parts[-1]}"
-
-
 def codec_reasons(
-    manifest: Manifest, buckets: Sequence[Bucket], parameters: Sequence[Parameter], workers: int, network: Network,
-    codecs: Mapping[str, ExchangePlan], exact: CodecPlan,
-) -> dict[int, str]:  # fmt: skip
-    """Explain the codec and route of each bucket of gradients, by its number.
+    manifest: Manifest, workers: int, local_size: int, codecs: Mapping[str, ExchangePlan], exact: CodecPlan,
+    seconds: Callable[[Manifest], float],
+) -> Iterator[str]:  # fmt: skip
+    """Compare the exchange of gradients of each statement with other codecs and routes.
 
-    Each bucket is compared with the other `codecs`, given as means of gradients by name, and with its own codec on
-    other routes. `exact` is the codec that sends uncompressed values on those routes.
+    Args:
+        manifest: The plan.
+        workers: The number of workers.
+        local_size: The workers of a node.
+        codecs: The mean of gradients with each codec to compare with, by name.
+        exact: The codec that sends uncompressed values as messages.
+        seconds: Predicts the iteration of a manifest whose buckets are not fitted yet.
+
+    Yields:
+        A sentence for each statement, such as "`relax gradients`: an iteration would take 80 ms with bf16, ...".
     """
-    inner, reasons = network.per_machine, {}
-    for number, bucket in enumerate(buckets):
-        gradient = manifest.bodies[bucket.body].gradient
-        assert gradient is not None
-        members, chosen = [parameters[p] for p in bucket.parameters], exchange_with_local_size(gradient.exchange, inner)
-        codec = _codec_text(chosen)
-        exchanges = {name: exchange for name, exchange in codecs.items() if _codec_text(exchange) != codec}
-        exchanges |= _on_other_routes(chosen, exact, workers, inner)
-        others = [Alternative(name, exchange_cost(e, members, workers, network)) for name, e in exchanges.items()]
-        name = next((name for name, exchange in codecs.items() if _codec_text(exchange) == codec), codec)
-        route = "" if chosen.route == DEFAULT_ROUTE else f" by {chosen.route}"
-        reasons[number] = codec_reason(name + route, exchange_cost(chosen, members, workers, network), others)
-    return reasons
+    for number, body in enumerate(manifest.bodies):
+        if body.gradient is None:
+            continue
+        chosen = exchange_with_local_size(body.gradient.exchange, local_size)
+        others = {f"compress = {name}": e for name, e in codecs.items() if _codec_text(e) != _codec_text(chosen)}
+        others |= _on_other_routes(chosen, exact, workers, local_size)
+        times = (
+            f"{format_seconds(seconds(_with_exchange(manifest, number, exchange)))} with {name}"
+            for name, exchange in others.items()
+        )
+        yield f"`{body.statement}`: an iteration would take {', '.join(times)}"
+
+
+def _with_exchange(manifest: Manifest, number: int, exchange: ExchangePlan) -> Manifest:
+    """The manifest without fitted buckets, and with another exchange of gradients in one body."""
+    bodies = list(manifest.bodies)
+    gradient = bodies[number].gradient
+    assert gradient is not None
+    bodies[number] = replace(bodies[number], gradient=replace(gradient, exchange=exchange))
+    return replace(manifest, bodies=tuple(bodies), fit=None)
 
 
 def _on_other_routes(exchange: ExchangePlan, exact: CodecPlan, workers: int, inner: int) -> dict[str, ExchangePlan]:
@@ -90,7 +71,7 @@ def _on_other_routes(exchange: ExchangePlan, exact: CodecPlan, workers: int, inn
             exchanges["an all-reduce"] = replace(exchange, route=route, codec=None)
         else:
             other = replace(exchange, route=route, codec=exchange.codec or exact)
-            exchanges[f"route {route}"] = exchange_with_local_size(other, inner)
+            exchanges[f"route = {route}"] = exchange_with_local_size(other, inner)
     return exchanges
 
 
@@ -110,10 +91,7 @@ def bucket_reason(manifest: Manifest) -> str:
             "a bucket is closed when it reaches its size limit. To optimize buckets for a network, compile with "
             "--model M --sample S --network N --workers W"
         )
-    last = (
-        f"; the last gradient is predicted {format_seconds(fit.finish)} after backward begins" if fit.gradients else ""
-    )
-    return f"buckets are optimized for this model, for {fit.workers} workers over {fit.network}{last}"
+    return f"buckets are optimized for this model, for {fit.workers} workers over {fit.network}"
 
 
 def schedule_reasons(manifest: Manifest) -> Iterator[str]:

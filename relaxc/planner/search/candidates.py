@@ -70,11 +70,11 @@ class CandidatePlans:
 
     def _parameters(self, choices: Choices) -> tuple[Sequence[Parameter], Sequence[int]]:
         """The parameters and the body of each. Raise ModelError (RX0401) where a parameter has none."""
-        from relaxc.planner.search.bucket_fit import parameters_of
+        from relaxc.planner.predict.forecast import parameters_of
         from relaxc.schedule.gradients import govern
 
         manifest = self.manifest(choices)
-        parameters = parameters_of(manifest, self._target.profile)
+        parameters = parameters_of(self._target.profile)
         return parameters, govern(manifest, parameters)
 
 

@@ -214,12 +214,10 @@ class _Search:
         return replace(best, default_route_seconds=start.seconds)
 
     def _candidate(self, name: str, choices: Choices) -> Candidate:
-        from relaxc.planner.predict.forecast import slowest
-        from relaxc.planner.search.bucket_fit import fit, with_fit
+        from relaxc.planner.search.bucket_fit import fitted
 
         target, manifest = self._target, self._plans.manifest(choices)
-        optimized = with_fit(manifest, fit(manifest, target.profile, target.network, target.workers))
-        seconds = slowest(optimized, target.profile, target.network, target.workers, target.cores).iteration
+        seconds = fitted(manifest, target.profile, target.network, target.workers, target.cores).timeline.iteration
         routes = Counter(a.route for a, _ in self._plans.choices_by_parameter(choices) if a.route is not None)
         return Candidate(name, self._plans.text(choices), seconds, tuple(sorted(routes.items())), seconds)
 

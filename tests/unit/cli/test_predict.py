@@ -1,4 +1,4 @@
-"""`relaxc explain`, `report` and `tune` with a model: their output, files and errors."""
+"""`relaxc explain` and `tune` with a model: their output, files and errors."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ def leaving():
 """
 ON = ["--model", "toy_to_predict:model", "--sample", "f32[8,16]"]
 NETWORK = ["--network", "1Gbps, 100us"]
+HTML = ["--html", "report.html"]
 
 
 @pytest.fixture
@@ -79,6 +80,9 @@ def test_a_cluster_in_the_spec_replaces_the_network_option(folder: Path, capsys:
         (["explain", "s.relax", "--model", "toy_to_predict:model", *NETWORK], "give --model and --sample"),
         (["explain", "s.relax", *ON, "--workers", "2"], "no network"),
         (["explain", "s.relax", *ON, *NETWORK], "no number of workers"),
+        (["explain", "s.relax", *HTML], "give --model and --sample, or a plan's folder"),
+        (["explain", "s.relax", *ON, *HTML, "--workers", "2", "--workers", "4"], "give --workers only once"),
+        (["explain", "s.relax", *ON, *HTML, "--measured", "m.json"], "give the plan's folder"),
         (["tune", "s.relax", *NETWORK], "give --model and --sample"),
         (["tune", *ON, *NETWORK, "--workers", "2", "--grid", "delay=0,1"], "variants of one spec"),
         (["tune", "s.relax", *ON, *NETWORK, "--workers", "2", "-o", "map.png"], "FILE.svg"),
@@ -140,7 +144,7 @@ def test_neither_page_nor_trace_is_written_if_one_is_not_writable(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plan(folder)
-    assert status("report", "plan", *NETWORK, "--workers", "2", "-o", "r.html", "--trace", "no/t.json") == 2
+    assert status("explain", "plan", *NETWORK, "--workers", "2", "--html", "r.html", "--trace", "no/t.json") == 2
     assert "can't write 'no/t.json'" in capsys.readouterr().err
     assert not (folder / "r.html").exists()
 
@@ -160,12 +164,12 @@ def measured(folder: Path, **changes: object) -> None:
 def test_a_report_is_a_page_and_a_trace(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     measured(folder)
     assert status(
-        "report", "plan", *NETWORK, "--workers", "2", "-o", "r.html", "--measured", "measured.json", "--trace", "t.json"
+        "explain", "plan", *NETWORK, "--workers", "2", "--html", "r.html", "--measured", "measured.json", "--trace", "t.json"
     ) == 0  # fmt: skip
-    assert "r.html: s, 2 workers over" in capsys.readouterr().out
+    assert "r.html: written" in capsys.readouterr().out
     page = (folder / "r.html").read_text()
     assert "Prediction and measurement" in page and 'data-name="measured"' in page
-    assert "4bit: none would" in page and "0.weight" in page
+    assert "with compress = none" in page and "0.weight" in page
     names = {e["args"]["name"] for e in json.loads((folder / "t.json").read_text())["traceEvents"] if e["ph"] == "M"
              and e["name"] == "process_name"}  # fmt: skip
     assert names == {"predicted", "measured"}
@@ -173,10 +177,10 @@ def test_a_report_is_a_page_and_a_trace(folder: Path, capsys: pytest.CaptureFixt
 
 def test_a_fitted_plan_says_what_it_was_fitted_to(folder: Path) -> None:
     assert status("compile", "s.relax", *ON, *NETWORK, "--workers", "2", "-o", "fitted") == 0
-    assert status("report", "fitted", *NETWORK, "--workers", "2") == 0
+    assert status("explain", "fitted", *HTML, *NETWORK, "--workers", "2") == 0
     assert "buckets are optimized for this model, for 2 workers over" in (folder / "report.html").read_text()
     plan(folder)
-    assert status("report", "plan", *NETWORK, "--workers", "2") == 0
+    assert status("explain", "plan", *HTML, *NETWORK, "--workers", "2") == 0
     assert "a bucket is closed when it reaches its size limit" in (folder / "report.html").read_text()
 
 
@@ -184,9 +188,9 @@ def test_a_report_uses_the_network_that_the_plan_was_compiled_for(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert status("compile", "s.relax", *ON, *NETWORK, "--workers", "2", "-o", "plan") == 0
-    assert status("report", "plan") == 0
+    assert status("explain", "plan") == 0
     assert "2 workers over 1 Gbit/s" in capsys.readouterr().out
-    assert status("report", "plan", "--network", "10Gbps, 50us", "--workers", "4") == 0
+    assert status("explain", "plan", "--network", "10Gbps, 50us", "--workers", "4") == 0
     assert "4 workers over 10 Gbit/s" in capsys.readouterr().out
 
 
@@ -195,9 +199,9 @@ def test_a_plan_for_a_sharded_model(folder: Path, capsys: pytest.CaptureFixture[
     assert status("compile", "s.relax", *ON, *NETWORK, "--workers", "2", "--shards", "4", "-o", "plan") == 0
     shapes = [p.shape for p in decode((folder / "plan" / "manifest.json").read_bytes()).parameters or ()]
     assert shapes == [(32, 16), (32,), (4, 32), (4,)]
-    assert status("report", "plan") == 0
+    assert status("explain", "plan") == 0
     assert "2 workers of 4 shards over 1 Gbit/s" in capsys.readouterr().out
-    assert status("report", "plan", "--shards", "1") == 0
+    assert status("explain", "plan", "--shards", "1") == 0
     assert "2 workers over 1 Gbit/s" in capsys.readouterr().out
     for command in (["explain"], ["tune", "--quick"]):
         assert status(*command, "s.relax", *ON, *NETWORK, "--workers", "2", "--shards", "4") == 0
@@ -222,14 +226,14 @@ def test_a_measurement_of_another_configuration_is_refused(
     folder: Path, capsys: pytest.CaptureFixture[str], changes: dict[str, object]
 ) -> None:
     measured(folder, **changes)
-    assert status("report", "plan", *NETWORK, "--workers", "2", "--measured", "measured.json") == 1
+    assert status("explain", "plan", *NETWORK, "--workers", "2", *HTML, "--measured", "measured.json") == 1
     assert "error[RX0523]" in capsys.readouterr().err
     assert not (folder / "report.html").exists()
 
 
 def test_a_plan_without_a_profile_has_no_report(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert status("compile", "s.relax", "-o", "bare") == 0
-    assert status("report", "bare", *NETWORK, "--workers", "2") == 1
+    assert status("explain", "bare", *NETWORK, "--workers", "2") == 1
     assert "error[RX0522]: the plan bare has no profile" in capsys.readouterr().err
 
 

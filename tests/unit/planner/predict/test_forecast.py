@@ -8,14 +8,12 @@ import pytest
 from sample_plans import FREE, free_network, manifest_of, profile_of
 
 from relaxc.manifest import BucketPlan, FitPlan
-from relaxc.planner.cost.exchange import exchange_cost
 from relaxc.planner.cost.network import CodecCost, LinearCost, Network
 from relaxc.planner.predict import queue
 from relaxc.planner.predict.events import Compute, Event, Simulator
 from relaxc.planner.predict.forecast import Forecast, predict
 from relaxc.planner.profile.profile import with_shards
 from relaxc.planner.search.bucket_fit import with_fit
-from relaxc.protocol.parameters import Parameter
 from relaxc.resources import folder
 from relaxc.schedule.timeline import busy
 
@@ -135,7 +133,7 @@ def test_forward_waits_for_weights_when_it_reads_them() -> None:
     """Each of two buckets is sent to two neighbours in 0.4 s. The second one arrives while the first layer computes."""
     plain, profile = manifest_of("dpsgd_atc"), profile_of([MILLION, MILLION])
     buckets = tuple(BucketPlan(0, (p.name,), (p.module,)) for p in profile.parameters)
-    fitted = with_fit(plain, FitPlan(4, "by hand", (), buckets, 0.0))
+    fitted = with_fit(plain, FitPlan(4, "by hand", (), buckets))
     network = free_network(EACH / 2)
     assert predict(plain, profile, network, 4).iteration == near(3.0 + 0.8)
     assert predict(fitted, profile, network, 4).iteration == near(3.0 + 0.4)
@@ -213,11 +211,6 @@ def test_on_a_ring_only_one_worker_of_a_node_sends_to_another_node() -> None:
     machines = replace(free_network(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
     together = predict(ring, profile_of([MILLION], 0.0, 0.0), machines, 8)
     assert together.iteration == pytest.approx(apart.iteration, rel=0.01)
-    # the cost that buckets are optimized for agrees
-    exchange = ring.bodies[0].gradient.exchange
-    members = [Parameter(0, "p", (MILLION,), "f32")]
-    costs = [exchange_cost(exchange, members, 8, network).link for network in (free_network(EACH), machines)]
-    assert costs[0] == costs[1] > 0
 
 
 def test_a_hierarchy_uses_the_nodes_of_the_network() -> None:
@@ -262,7 +255,7 @@ def test_the_prediction_does_not_depend_on_memory_addresses(monkeypatch: pytest.
     profile = profile_of(sizes, 0.0064, 0.0054, 0.0003, ready)
     cuts = ((7, 6), (5,), (4,), (2, 3, 1), (0,))
     buckets = tuple(BucketPlan(0, tuple(f"p{n}.weight" for n in cut), ()) for cut in cuts)
-    fitted = with_fit(manifest_of("relax gradients { compress = 4bit }"), FitPlan(5, "by hand", buckets, (), 0.0))
+    fitted = with_fit(manifest_of("relax gradients { compress = 4bit }"), FitPlan(5, "by hand", buckets, ()))
     network = Network(LinearCost(0.0, 8e-7))
     found = predict(fitted, profile, network, 5, cores=1).iteration
     monkeypatch.setattr(queue, "id", lambda of: 0, raising=False)

@@ -14,14 +14,15 @@ import pytest
 from sample_plans import free_network, manifest_of, profile_of
 
 from relaxc.cli.report import codecs, exact
-from relaxc.planner.cost.exchange import Cost
+from relaxc.manifest import Manifest
 from relaxc.planner.cost.network import LinearCost, Network
 from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.report.buckets import bucket_rows
 from relaxc.planner.report.chart import chart, summary
 from relaxc.planner.report.page import Report, page, prediction_errors, trace_events
-from relaxc.planner.report.reasons import Alternative, codec_reason, codec_reasons, schedule_reasons
+from relaxc.planner.report.reasons import codec_reasons, schedule_reasons
 from relaxc.planner.report.svg import LEFT, WIDTH, drawing
+from relaxc.planner.search.bucket_fit import fitted
 from relaxc.schedule.timeline import Span, Timeline
 
 HALF = Timeline(
@@ -94,45 +95,28 @@ def test_a_trace_has_a_thread_for_each_lane() -> None:
     assert {e["args"]["name"] for e in events if e["name"] == "process_name"} == {"predicted", "measured"}
 
 
-def test_a_codec_reason_names_savings_and_costs_of_other_codecs() -> None:
-    bf16 = Cost(0.0005, 0.0010, 0.0002)
-    told = codec_reason(
-        "bf16", bf16, [Alternative("8bit", Cost(0.0010, 0.0007, 0.0002)), Alternative("none", Cost(0.0, 0.002, 0.0)),
-                       Alternative("fp16", bf16)],
-    )  # fmt: skip
-    assert told == (
-        "bf16: 8bit would save 300 us of link and cost 500 us of encode; "
-        "none would save 500 us of encode and 200 us of decode and cost 1 ms of link; fp16 would cost the same"
-    )
+def told_of(text: str, network: Network) -> str:
+    def seconds(manifest: Manifest) -> float:
+        return fitted(manifest, profile_of([100_000], 0.0, 0.0), network, 4).timeline.iteration
 
-
-def told_of(text: str, network: Network, elements: int = 100_000) -> str:
-    manifest = manifest_of(text)
-    forecast = Forecast(manifest, profile_of([elements]), 4)
     given = {name: way for name, way in codecs().items() if name in ("none", "8bit")}
-    told = codec_reasons(manifest, forecast.schedule.buckets, forecast.parameters, 4, network, given, exact())
-    assert told.keys() == {0}
-    return told[0]
+    (told,) = codec_reasons(manifest_of(text), 4, network.per_machine, given, exact(), seconds)
+    return told
 
 
-def test_a_bucket_is_compared_with_other_codecs_and_routes() -> None:
+def test_a_statement_is_compared_with_other_codecs_and_routes() -> None:
     told = told_of("relax gradients { compress = 8bit }", free_network(1e-6))
     # A worker sends 2 * 3/4 of 100,000 elements at 1 us per byte: 4 bytes each, or about 1 + 8/512 when encoded.
     # With `gather` it sends the encoded tensor 3 times instead of 2 * 3/4 times.
-    assert re.fullmatch(r"8bit: none would cost 448 ms of link; route gather would cost 15\d ms of link", told), told
+    assert re.search(r"would take 600 ms with compress = none, 30\d ms with route = gather$", told), told
 
 
 def test_the_reason_of_a_route_compares_it_with_the_others() -> None:
     slow = free_network(0.0, 0.25)
-    few = told_of("relax gradients { route = gather }", slow)
-    assert few == (
-        "none by gather: 8bit would cost 250 ms of link; an all-reduce would cost 2.89 s of link; route ring would cost 1.25 s of link"
-    )
-    dense = told_of("relax gradients", slow)
-    assert dense.startswith("none: 8bit would save 2.64 s of link") and "route gather would save 2.89 s" in dense
+    assert "with an all-reduce" in told_of("relax gradients { route = gather }", slow)
     machines = replace(slow, per_machine=2, inner=LinearCost(0.0, 0.0))
-    assert "route hierarchy(inner = 2) would" not in told_of("relax gradients { route = hierarchy }", machines)
-    assert "route hierarchy would" in told_of("relax gradients { compress = 8bit }", machines)
+    assert "with route = hierarchy" not in told_of("relax gradients { route = hierarchy }", machines)
+    assert "with route = hierarchy" in told_of("relax gradients { compress = 8bit }", machines)
 
 
 def test_each_schedule_reason_is_given_once() -> None:
@@ -192,7 +176,7 @@ def test_a_page_has_no_external_resources_and_links_every_bucket(text: str) -> N
 
 
 def test_text_is_escaped() -> None:
-    text = page(a_report(schedule_reasons=["<script>alert(1)</script>"]))
+    text = page(a_report(reasons=["<script>alert(1)</script>"]))
     assert "<title>a &lt;b&gt; &amp; c</title>" in text
     assert "<script>alert" not in text
 

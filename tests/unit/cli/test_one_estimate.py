@@ -1,0 +1,84 @@
+"""All commands predict the same time: the time of the plan that `relaxc compile` writes."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from relaxc.cli import main
+from relaxc.planner.profile import tracer
+from relaxc.simulate.task_profile import task_profile
+from relaxc.simulate.tasks import load_task
+from relaxc.units import format_seconds
+
+MODEL = """
+import numpy as np
+import torch
+
+SHAPES = {f"w{n}": (512, 512) for n in range(6)}
+
+def model():
+    return torch.nn.ParameterDict({name: torch.zeros(shape) for name, shape in SHAPES.items()})
+
+class Task:
+    computation = 0.2
+
+    def __init__(self, workers, seed):
+        pass
+
+    def weights(self):
+        return {name: np.ones(shape, np.float32) for name, shape in SHAPES.items()}
+
+    def gradient(self, worker, iteration, weights):
+        return weights
+
+    def loss(self, weights):
+        return float(weights["w0"].mean())
+"""
+CLUSTER = ["--network", "1Gbps, 1ms", "--workers", "4"]
+ON = ["--model", "six_layers:model", "--sample", "f32[1]", *CLUSTER]
+SPECS = ["allreduce", "choco"]
+Run = Callable[..., str]
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Runs a command and returns its output. The model has the times of the task, since measured times vary."""
+    (tmp_path / "six_layers.py").write_text(MODEL)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(str(tmp_path))
+    monkeypatch.delitem(sys.modules, "six_layers", raising=False)
+    profile = task_profile(load_task("six_layers:Task", 4, 0).parameters, 0.2)
+    monkeypatch.setattr(tracer, "trace", lambda model, sample: profile)
+
+    def command(*arguments: str) -> str:
+        with suppress(SystemExit):
+            main.status(arguments)
+        printed = capsys.readouterr()
+        return printed.out + printed.err
+
+    return command
+
+
+def found(pattern: str, text: str) -> str:
+    match = re.search(pattern.replace("TIME", r"([\d.]+ m?s)"), text, re.MULTILINE)
+    assert match is not None, text
+    return match[1]
+
+
+@pytest.mark.parametrize("spec", SPECS)
+def test_all_commands_predict_the_same_time(run: Run, spec: str) -> None:
+    simulated = run("simulate", spec, "--task", "six_layers:Task", "--iterations", "1", *CLUSTER)
+    times = {
+        "compile": found("predicted: TIME", run("compile", spec, *ON, "-o", "plan")),
+        "explain": found("^iteration +TIME", run("explain", spec, *ON, "--html", "page.html")),
+        "page": found("TIME an iteration", Path("page.html").read_text()),
+        "explain of the plan": found("^iteration +TIME", run("explain", "plan")),
+        "simulate": format_seconds(float(found(rf"an iteration over .*{spec} ([\d.]+) s", simulated))),
+    }
+    assert len(set(times.values())) == 1, times
