@@ -16,6 +16,7 @@ from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.errors import UsageError
 
 if TYPE_CHECKING:
+    from relaxc.compiler.syntax.source import Source
     from relaxc.planner.cost.network import Network
     from relaxc.protocol.parameters import Parameter
     from relaxc.simulate.curves import Curve
@@ -64,7 +65,7 @@ def simulate(options: Options) -> int:
     if len(programs) < len(results):
         return spec_commands.WRONG_SPEC
     network = _network(options, first, workers)
-    curves = _curves(options, programs, [Path(source.name).stem for source in sources], workers, network)
+    curves = _curves(options, programs, settings, workers, network)
     lines = conclusions(curves)
     title = f"{options.task}, {workers} workers"
     _print(curves, lines, title, network)
@@ -108,32 +109,37 @@ def _network(options: Options, program: CheckedProgram, workers: int) -> Network
 
 
 def _curves(
-    options: Options, programs: Sequence[CheckedProgram], names: Sequence[str], workers: int, network: Network | None
-) -> list[Curve]:
+    options: Options, programs: Sequence[CheckedProgram], settings: Sequence[dict[str, str]], workers: int,
+    network: Network | None,
+) -> list[Curve]:  # fmt: skip
     from relaxc.simulate.curves import Curve
     from relaxc.simulate.tasks import COMPUTATION, load_task
 
     curves = []
-    for name, program in zip(names, programs, strict=True):
+    for program, values in zip(programs, settings, strict=True):
+        name = Path(program.spec.source.name).stem
         runs = tuple(_train(options, program, name, workers, seed, network) for seed in range(options.seeds))
         task = load_task(options.task, workers, 0)
         computation = task.setting("computation", COMPUTATION) if options.computation is None else options.computation
         seconds = None
         if network is not None:
-            seconds = _iteration_seconds(program, task.parameters, workers, network, computation)
+            seconds = _iteration_seconds(program.spec.source, values, task.parameters, workers, network, computation)
         curves.append(Curve(name, runs, seconds))
     return curves
 
 
 def _iteration_seconds(
-    program: CheckedProgram, parameters: Sequence[Parameter], workers: int, network: Network, computation: float
-) -> float:
+    source: Source, settings: dict[str, str], parameters: Sequence[Parameter], workers: int, network: Network,
+    computation: float,
+) -> float:  # fmt: skip
     """Predict an iteration of the plan that `relaxc compile` would write for a model with the task's parameters."""
     from relaxc.planner.search.bucket_fit import fitted
-    from relaxc.planner.search.choose import cores_of
+    from relaxc.planner.search.choose import cores_of, resolved
     from relaxc.simulate.task_profile import task_profile
 
-    manifest, profile = pipeline.to_manifest(program, "simulated"), task_profile(parameters, computation)
+    profile = task_profile(parameters, computation)
+    chosen = resolved(source, settings, "simulated", profile, lambda _: (network, workers), lambda _: None)
+    manifest = pipeline.manifest_of(chosen, settings, "simulated", workers)
     return fitted(manifest, profile, network, workers, cores_of(network)).timeline.iteration
 
 

@@ -40,9 +40,10 @@ class Task:
     def loss(self, weights):
         return float(weights["w0"].mean())
 """
-CLUSTER = ["--network", "1Gbps, 1ms", "--workers", "4"]
+CLUSTER = ["--network", "1Gbps, 25ms", "--workers", "4"]
 ON = ["--model", "six_layers:model", "--sample", "f32[1]", *CLUSTER]
 SPECS = ["allreduce", "choco"]
+"""On this network, `allreduce` gets another route than the default one, and `choco` waits for each module."""
 Run = Callable[..., str]
 
 
@@ -82,3 +83,4 @@ def test_all_commands_predict_the_same_time(run: Run, spec: str) -> None:
         "simulate": format_seconds(float(found(rf"an iteration over .*{spec} ([\d.]+) s", simulated))),
     }
     assert len(set(times.values())) == 1, times
+    assert ("route =" in Path("plan/spec.relax").read_text()) == (spec == "allreduce")
