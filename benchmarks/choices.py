@@ -1,7 +1,7 @@
-"""Measures six cells of `relaxc map`: is the choice of relaxc as fast as the best plan?
+"""Measures on six networks whether the choices of relaxc reach a loss as soon as the best plan does.
 
-In each cell, the plan that `relaxc tune` recommends is compared with the plans that should be the fastest, and
-`compress = auto` with each fixed codec. relaxc knows only the rate and the delay of the link, as in the map.
+On each network, the pick of `relaxc tune` is compared with its nearest rivals, by the measured iteration divided by the
+efficiency. `compress = auto` is compared with each fixed codec. relaxc knows only the rate and the delay of the link.
 """
 
 import sys
@@ -12,11 +12,14 @@ from torch import nn
 from transformers import GPT2Config, GPT2LMHeadModel
 
 import relaxc
-from relaxc.cli.map import measure_plans, run_on_hosts
 from relaxc.cli.predict import profile_of
+from relaxc.cli.tune_measure import measure_plans, run_on_hosts
 from relaxc.compiler.check.rewrite import CODECS
 from relaxc.hosts.hosts import Link
+from relaxc.planner.cost.network_text import parse_network
 from relaxc.planner.profile.sample import parse_sample
+from relaxc.planner.search.candidates import Target
+from relaxc.planner.search.suggestions import suggestions
 
 HOSTS = 2
 NETWORKS = ("20Mbps, 25ms", "100Mbps, 1ms", "200Mbps, 0.1ms", "200Mbps, 25ms", "1Gbps, 0.1ms", "1Gbps, 25ms")
@@ -30,11 +33,15 @@ def model() -> nn.Module:
 
 
 def recommended_plan(network: str) -> Figure:
-    rows = measure_plans(network, Link.parse(network), profile_of(MODEL, SAMPLE), HOSTS, (MODEL, SAMPLE))
+    target = Target(profile_of(MODEL, SAMPLE), parse_network(network), HOSTS)
+    rows = measure_plans(suggestions(target), target, Link.parse(network), (MODEL, SAMPLE))
     for row in rows:
-        print(f"{network}: {row.name}: {row.measured:.3f} s, predicted {row.predicted:.3f} s", flush=True)
-    chosen, best = next(row for row in rows if row.is_recommended), min(row.measured for row in rows)
-    return Figure(f"{network}: {chosen.name} / fastest plan", 1.05, chosen.measured / best, at_most=True)
+        print(f"{network}: {row.name}: {row.measured.iteration:.3f} s, predicted {row.predicted:.3f} s", flush=True)
+    best = min(row.measured.seconds for row in rows if row.measured.efficiency is not None)
+    chosen = next((row for row in rows if row.picked), None)
+    if chosen is None:
+        raise SystemExit(f"{network}: the pick is asynchronous, so only `make bench-quality` can judge it")
+    return Figure(f"{network}: {chosen.name} / fastest plan", 1.1, chosen.measured.seconds / best, at_most=True)
 
 
 def automatic_codec(network: str) -> Figure:

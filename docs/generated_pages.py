@@ -17,7 +17,7 @@ from relaxc.resources import folder
 ROOT = Path(__file__).resolve().parent.parent
 COMMANDS = (
     "check", "explain", "compile", "tune", "simulate", "probe", "specs", "new", "format", "doctor", "demo",
-    "hosts", "map", "store",
+    "hosts", "store",
 )  # fmt: skip
 CODE_OR_SPECIAL = re.compile(r"`[^`]*`|[*_<\[\]]")
 

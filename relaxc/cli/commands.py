@@ -12,7 +12,7 @@ import typer
 
 from relaxc import pipeline
 from relaxc.cli import compile as cli_compile
-from relaxc.cli import hosts, map, predict, report, spec_commands, store, tune
+from relaxc.cli import hosts, predict, report, spec_commands, store, tune
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.ir.paths import Paths
 from relaxc.errors import UsageError
@@ -215,7 +215,6 @@ def compile(context: typer.Context) -> None:
 
 
 app.command()(tune.tune)
-app.command("map")(map.map_)
 app.command(context_settings=OWN_ARGUMENTS)(hosts.hosts)
 app.command()(store.store)
 

@@ -1,1 +1,1 @@
-"""Chooses buckets, codecs and routes, and ranks variants of a spec for `relaxc tune`."""
+"""Ranks plans by their time to a loss, for `compress = auto` and `relaxc tune`, and fits their buckets."""

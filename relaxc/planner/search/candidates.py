@@ -1,88 +1,135 @@
-"""Candidates for what a spec leaves open: the text, the manifest and the parameters of each choice."""
+"""The candidates of a search, and the model, cluster and run for which they are compared."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import msgspec
 
 from relaxc import pipeline
+from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.check.check import check
-from relaxc.compiler.check.rewrite import Alternative, Choice, with_choices, with_codec
+from relaxc.compiler.check.rewrite import Edits, edited, open_routes, rewritten
+from relaxc.compiler.ir.replication import phases_of
+from relaxc.compiler.syntax.diagnostics import SpecError
+from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source
+from relaxc.manifest import Manifest, encode
+from relaxc.planner.cost.network import Network
+from relaxc.planner.cost.spec_traffic import REAL_BYTES, per_iteration
+from relaxc.planner.predict.forecast import parameters_of
+from relaxc.planner.profile.profile import Profile
+from relaxc.planner.search import measurements
+from relaxc.protocol.parameters import assign
+from relaxc.schedule.control_flow import ASYNC
+from relaxc.schedule.routes import other_routes
 
-if TYPE_CHECKING:
-    from relaxc.compiler.syntax.tree import File
-    from relaxc.manifest import ExchangePlan, Manifest
-    from relaxc.planner.cost.network import Network
-    from relaxc.planner.profile.profile import Profile
-    from relaxc.protocol.parameters import Parameter
-
-Choices = Mapping[int, Choice]
-"""By the number of the statement in the spec."""
+DEFAULT_STEPS = 1000
+"""The length of a run if the user gives none. Relaxed plans lose most in short runs, so this is the cautious choice."""
 
 
 @dataclass(frozen=True)
 class Target:
-    """The model and the cluster that a plan is optimized for."""
+    """The model, the cluster and the run for which plans are compared."""
 
     profile: Profile
     network: Network
     workers: int
     cores: int = 2
     """The cores of each worker."""
+    steps: int = DEFAULT_STEPS
+    """The steps that the run takes with DistributedDataParallel."""
+    divided_data: bool = False
+    """Whether each worker has another kind of data."""
+    table: measurements.Table | None = None
+    """The measured efficiencies. The default is the table of the library."""
+
+    @property
+    def efficiencies(self) -> measurements.Table:
+        return self.table or measurements.shipped()
+
+    @property
+    def ddp_bytes(self) -> float:
+        """The bytes that a worker of DistributedDataParallel sends in an iteration."""
+        return 2 * (self.workers - 1) / self.workers * sum(p.bytes for p in parameters_of(self.profile))
 
 
-class CandidatePlans:
-    """Compiles each candidate once, and keeps its manifest."""
+@dataclass(frozen=True)
+class Candidate:
+    """A spec, compiled for a number of workers. Its routes may still be open."""
 
-    def __init__(self, file: File, settings: Mapping[str, str], name: str, target: Target) -> None:
-        self._file, self._settings, self._name, self._target = file, settings, name, target
-        self._parameter_names = [p.name for p in target.profile.parameters]
-        self._manifests: dict[str, Manifest] = {}
+    name: str
+    source: Source
+    settings: Mapping[str, str]
+    """The values of params."""
+    workers: int
+    checked: CheckedProgram = field(repr=False)
+    manifest: Manifest = field(repr=False)
+    own: bool = False
+    """Whether the user has asked for this spec. It may then be picked without a measured efficiency."""
+    _rerouted: dict[int, list[Candidate]] = field(default_factory=dict, init=False, repr=False, compare=False)
+    """The results of `on_other_routes` by local size, so that a map compiles them only once."""
 
-    def text(self, choices: Choices) -> Source:
-        return with_choices(self._file, choices, self._parameter_names)
+    @property
+    def asynchronous(self) -> bool:
+        return any(body.staleness == ASYNC for body in self.manifest.bodies)
 
-    def check(self, codec: str | None) -> None:
-        """Check the spec with this codec in all open places. Raise SpecError with positions in the original text."""
-        checked = pipeline.to_checked(check(with_codec(self._file, codec), self._settings))
-        pipeline.with_worker_counts(checked, [self._target.workers])
+    @cached_property
+    def program_key(self) -> bytes:
+        """A value that is equal for candidates that differ only in their text."""
+        bodies = tuple(msgspec.structs.replace(body, statement="") for body in self.manifest.bodies)
+        return encode(msgspec.structs.replace(self.manifest, hash="", bodies=bodies))
 
-    def manifest(self, choices: Choices) -> Manifest:
-        """Raise SpecError where the choices are not valid, or not for this number of workers."""
-        text = self.text(choices)
-        if text.text not in self._manifests:
-            workers = self._target.workers
-            self._manifests[text.text] = pipeline.manifest_of(text, self._settings, self._name, workers)
-        return self._manifests[text.text]
+    def on_other_routes(self, local_size: int) -> list[Candidate]:
+        """Return this candidate with each other choice for one of its open routes that doesn't round more often."""
+        if local_size not in self._rerouted:
+            file, found = parse(self.source), []
+            for number in open_routes(file):
+                allowed = [other_routes(e, self.workers, local_size) for e in self.manifest.bodies[number].exchanges]
+                routes = [r for r in allowed[0] if all(r in each for each in allowed)] if allowed else []
+                texts = [rewritten(file, {number: {"route": route}}) for route in routes]
+                found += [compiled_if_valid(self.name, text, self.settings, self.workers) for text in texts]
+            self._rerouted[local_size] = [each for each in found if each is not None]
+        return self._rerouted[local_size]
 
-    def exchanges(self, choices: Choices, number: int) -> tuple[ExchangePlan, ...]:
-        """The exchanges of a statement. Raise SpecError."""
-        return self.manifest(choices).bodies[number].exchanges
+    def sent_bytes(self, profile: Profile) -> tuple[int, bool]:
+        """Return the bytes that a worker sends in an average iteration of the last phase, and whether that is exact.
 
-    def choices_by_parameter(self, choices: Choices) -> list[tuple[Alternative, Parameter]]:
-        """Each parameter that an open statement governs, with the alternative that was chosen for it."""
-        parameters, bodies = self._parameters(choices)
-        alternatives = list(_alternatives_by_body(choices, len(self.manifest(choices).bodies)))
-        pairs = [(alternatives[body], p) for body, p in zip(bodies, parameters, strict=True)]
-        return [(alternative, p) for alternative, p in pairs if alternative is not None]
-
-    def _parameters(self, choices: Choices) -> tuple[Sequence[Parameter], Sequence[int]]:
-        """The parameters and the body of each. Raise ModelError (RX0401) where a parameter has none."""
-        from relaxc.planner.predict.forecast import parameters_of
-        from relaxc.schedule.gradients import govern
-
-        manifest = self.manifest(choices)
-        parameters = parameters_of(self._target.profile)
-        return parameters, govern(manifest, parameters)
+        The number is an upper bound if only a run shows which iterations have an exchange.
+        """
+        parameters, bodies = parameters_of(profile), self.checked.program.bodies
+        governing = assign([body.selector for body in bodies], parameters)
+        total, exact = 0, True
+        for number, body in enumerate(bodies):
+            elements = sum(p.bytes for p, of in zip(parameters, governing, strict=True) if of == number) // REAL_BYTES
+            if elements:
+                size, known = per_iteration(body, phases_of(body.statements)[-1], self.workers, elements)
+                total, exact = total + size, exact and known
+        return total, exact
 
 
-def _alternatives_by_body(choices: Choices, bodies: int) -> Iterator[Alternative | None]:
-    """The alternative of each body. A statement with several alternatives has become several bodies."""
-    number = count = 0
-    while count < bodies:
-        alternatives: Sequence[Alternative | None] = list(choices[number]) if number in choices else [None]
-        yield from alternatives
-        count += len(alternatives)
-        number += 1
+def compiled(name: str, source: Source, settings: Mapping[str, str], workers: int, own: bool = False) -> Candidate:
+    """Compile a candidate, without its kernels.
+
+    Raises:
+        SpecError: If the spec is wrong, or can't run on this number of workers.
+    """
+    checked = pipeline.with_worker_counts(pipeline.to_checked(pipeline.to_spec(source, settings)), [workers])
+    return Candidate(name, source, settings, workers, checked, pipeline.to_manifest(checked, "candidate"), own)
+
+
+def compiled_if_valid(
+    name: str, source: Source, settings: Mapping[str, str], workers: int, own: bool = False
+) -> Candidate | None:
+    """Return the result of `compiled`, or None where it raises an error."""
+    try:
+        return compiled(name, source, settings, workers, own)
+    except SpecError:
+        return None
+
+
+def check_edits(source: Source, edits: Edits, settings: Mapping[str, str], workers: int) -> None:
+    """Raise SpecError, with positions in `source`, if the edited spec is wrong for this number of workers."""
+    pipeline.with_worker_counts(pipeline.to_checked(check(edited(parse(source), edits), settings)), [workers])

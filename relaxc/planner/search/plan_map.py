@@ -1,42 +1,37 @@
-"""Predicts which plan is best for each of many networks: a map of bandwidth by delay."""
+"""Picks a plan for each of many networks: the map of `relaxc tune --map`."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
-from relaxc.manifest import Manifest
-from relaxc.planner.cost.network import LinearCost, Network
-from relaxc.planner.predict.forecast import Forecast
-from relaxc.planner.profile.profile import Profile
-from relaxc.planner.search.suggestions import recommended
+from relaxc.planner.cost.network import LinearCost
+from relaxc.planner.search.candidates import Candidate, Target
+from relaxc.planner.search.ranking import MIN_GAIN, Ranking, Row, Times, efficiency_of, pick, rank
 
-BANDWIDTHS = (20e6, 100e6, 200e6, 500e6, 1e9, 10e9)
+BANDWIDTHS = (20e6, 100e6, 300e6, 1e9, 10e9)
 """Bits per second."""
-DELAYS = (1e-4, 1e-3, 1e-2, 25e-3, 1e-1)
+LATENCIES = (1e-4, 1e-3, 25e-3, 1e-1)
 """Seconds in one direction."""
 
 
-@dataclass(frozen=True)
-class Cell:
-    """The predicted seconds of an iteration with each plan, on one network."""
+def plan_map(candidates: Sequence[Candidate], target: Target) -> Iterator[Ranking]:
+    """Yield a ranking for each of LATENCIES, and within it for each of BANDWIDTHS.
 
-    bandwidth: float
-    delay: float
-    seconds: tuple[float, ...]
-
-    @property
-    def best(self) -> int:
-        """The position of the least relaxed plan that is about as fast as the fastest."""
-        return recommended(self.seconds)
+    Only the link between nodes varies. A ranking has the first candidate and all candidates that can affect the pick.
+    """
+    for latency in LATENCIES:
+        for bandwidth in BANDWIDTHS:
+            network = replace(target.network, link=LinearCost(latency, 8 / bandwidth), pairs={}, reduce=None)
+            yield _rank_contenders(candidates, replace(target, network=network))
 
 
-def plan_map(manifests: Sequence[Manifest], profile: Profile, workers: int, cores: int) -> list[list[Cell]]:
-    """Predict an iteration with each of `manifests`, from the least to the most relaxed. Rows are delays."""
-    forecasts = [Forecast(manifest, profile, workers) for manifest in manifests]
-
-    def cell(bandwidth: float, delay: float) -> Cell:
-        network = Network(LinearCost(delay, 8 / bandwidth))
-        return Cell(bandwidth, delay, tuple(forecast.over(network, cores).iteration for forecast in forecasts))
-
-    return [[cell(bandwidth, delay) for bandwidth in BANDWIDTHS] for delay in DELAYS]
+def _rank_contenders(candidates: Sequence[Candidate], target: Target) -> Ranking:
+    """Rank as `rank` does, but skip the candidates that would lose even if their exchange took no time."""
+    rows: list[Row] = []
+    for candidate in candidates:
+        ideal = Times(target.profile.iteration, efficiency_of(candidate, target))
+        can_win = all(ideal.seconds <= row.longest * (1 + MIN_GAIN) for row in rows)
+        if can_win and (ideal.efficiency is not None or candidate.own):
+            rows += rank([candidate], target).rows
+    return Ranking(tuple(rows), pick(rows))

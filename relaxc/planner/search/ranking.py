@@ -1,174 +1,151 @@
-"""Ranks the variants of a spec by their predicted iteration time, for one network and for a range of networks."""
+"""Ranks candidates by their time to a loss, and picks one. `compress = auto`, `relaxc tune` and its map all use `rank`.
+
+The time to a loss is the predicted time of an iteration divided by the measured efficiency.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-import msgspec
+from relaxc.planner.search.bucket_fit import fitted
+from relaxc.planner.search.candidates import Candidate, Target
+from relaxc.planner.search.efficiency import Efficiency, nearest_efficiency, scaled_to_workers
+from relaxc.planner.search.measurements import ALONE, Measurement
 
-from relaxc.compiler.syntax.diagnostics import SpecError
-from relaxc.manifest import Manifest, encode
-from relaxc.planner.cost.network import LinearCost, Network
-from relaxc.planner.predict.forecast import Forecast, slowest
-from relaxc.planner.profile.profile import Profile
-from relaxc.planner.search.variants import Variant
-from relaxc.schedule.control_flow import ASYNC
-from relaxc.schedule.timeline import Timeline
-
-SAME_SPEED = 0.02
-"""Iterations that differ by a smaller share count as equally fast. Then the least relaxed candidate is the best."""
-MAP_PIECES = 64
-"""The largest number of pieces in which a map predicts an exchange. More pieces take longer and change little."""
-ToManifest = Callable[[Variant], Manifest]
-OnProgress = Callable[[], None]
+MIN_GAIN = 0.03
+"""A more relaxed plan, or another route, must be faster by more than this share to be picked."""
+LINK_TOLERANCE = 1.5
+"""A measurement of an asynchronous spec applies if it sent at most this multiple of what the user's link carries."""
 
 
 @dataclass(frozen=True)
-class Candidate:
-    variant: Variant
-    manifest: Manifest
-    order: int
-    """The position of the variant in the grid. A lower order is less relaxed."""
+class Times:
+    """The seconds in which a plan makes as much progress as DistributedDataParallel makes in one step.
+
+    A plan without a measured efficiency counts with an efficiency of 1 here.
+    """
+
+    iteration: float
+    """The predicted seconds of an iteration."""
+    efficiency: Efficiency | None
 
     @property
-    def staleness(self) -> str:
-        """The largest staleness of all bodies, in iterations; "any" where it has no bound."""
-        staleness = [body.staleness for body in self.manifest.bodies]
-        return "any" if ASYNC in staleness else str(max(staleness, default=0))
+    def seconds(self) -> float:
+        """The seconds at the mean efficiency of the tasks."""
+        return self._at(self.efficiency.mean if self.efficiency else 1.0)
+
+    @property
+    def shortest(self) -> float:
+        """The seconds at the highest efficiency of the tasks."""
+        return self._at(self.efficiency.high if self.efficiency else 1.0)
+
+    @property
+    def longest(self) -> float:
+        """The seconds at the lowest efficiency of the tasks."""
+        return self._at(self.efficiency.low if self.efficiency else 1.0)
+
+    def _at(self, efficiency: float) -> float:
+        return self.iteration / efficiency if efficiency > 0 else math.inf
 
 
 @dataclass(frozen=True)
-class Ranked:
+class Row(Times):
+    """The times of one candidate."""
+
     candidate: Candidate
-    timeline: Timeline
+    routed: Candidate
+    """The candidate with the routes that `relaxc compile` chooses. The iteration is predicted for this spec."""
+
+    @property
+    def name(self) -> str:
+        return self.candidate.name
+
+    @property
+    def eligible(self) -> bool:
+        """Whether the row may be picked."""
+        return self.efficiency is not None or self.candidate.own
 
 
 @dataclass(frozen=True)
-class Candidates:
-    """The variants that compile, and those that don't, with the reason."""
+class Ranking:
+    """The result of a search."""
 
-    valid: tuple[Candidate, ...]
-    refused: tuple[tuple[Variant, str], ...]
+    rows: tuple[Row, ...]
+    """The rows in the order of the candidates, from the most exact to the most relaxed."""
+    pick: Row
 
-
-def candidates(variants: Iterable[Variant], to_manifest: ToManifest) -> Candidates:
-    """Compile all variants. Of variants with the same program only the first is kept."""
-    valid: dict[bytes, Candidate] = {}
-    refused = []
-    for order, variant in enumerate(variants):
-        try:
-            manifest = to_manifest(variant)
-        except SpecError as error:
-            refused.append((variant, error.diagnostics[0].message))
-            continue
-        valid.setdefault(_program_key(manifest), Candidate(variant, manifest, order))
-    return Candidates(tuple(valid.values()), tuple(refused))
+    @property
+    def by_time(self) -> list[Row]:
+        """The rows by their time to a loss, the fastest first. Rows that can't be picked come last."""
+        return sorted(self.rows, key=lambda row: (not row.eligible, row.seconds))
 
 
-def _program_key(manifest: Manifest) -> bytes:
-    """Equal for manifests that differ only in the text of their statements."""
-    bodies = tuple(msgspec.structs.replace(body, statement="") for body in manifest.bodies)
-    return encode(msgspec.structs.replace(manifest, hash="", bodies=bodies))
+def rank(candidates: Sequence[Candidate], target: Target, by_iteration: bool = False) -> Ranking:
+    """Predict the plan that `relaxc compile` writes for each candidate, and pick the best.
 
+    Args:
+        candidates: The specs to compare, from the most exact to the most relaxed. At least one must have a measured
+            efficiency or be the user's own.
+        target: The model, the cluster and the run.
+        by_iteration: Whether to leave out the efficiencies.
 
-def ranked(
-    candidates: Sequence[Candidate], profile: Profile, network: Network, workers: int, cores: int,
-    on_progress: OnProgress = lambda: None,
-) -> list[Ranked]:  # fmt: skip
-    """Predict all candidates and sort them by iteration time, the fastest first."""
-    result = []
-    for candidate in candidates:
-        result.append(Ranked(candidate, slowest(candidate.manifest, profile, network, workers, cores)))
-        on_progress()
-    return sorted(result, key=lambda r: (r.timeline.iteration, r.candidate.order))
-
-
-def _forecast(manifest: Manifest, profile: Profile, network: Network, workers: int) -> Forecast:
-    return Forecast(manifest, profile, workers, per_machine=network.per_machine)
-
-
-def best(times: Mapping[int, float]) -> int:
-    """Given iteration times by order, return the least relaxed candidate that is about as fast as the fastest."""
-    fastest = min(times.values())
-    return min(order for order, seconds in times.items() if seconds <= fastest * (1 + SAME_SPEED))
-
-
-# --- over networks
-
-
-@dataclass(frozen=True)
-class Map:
-    """The best candidates over a range of networks. Rows are latencies, columns are bandwidths."""
-
-    bandwidths: tuple[float, ...]
-    """In bits per second."""
-    latencies: tuple[float, ...]
-    """In seconds."""
-    answers: tuple[tuple[int, ...], ...]
-    """The order of the best candidate."""
-    gains: tuple[tuple[float, ...], ...]
-    """Its speedup over the least relaxed candidate."""
-
-
-BANDWIDTHS = tuple(1e7 * 10 ** (n / 3) for n in range(13))
-"""From 0.01 to 100 Gbit/s."""
-LATENCIES = (1e-6, 1e-5, 1e-4, 1e-3, 1e-2)
-
-
-def network_map(
-    candidates: Sequence[Candidate], profile: Profile, network: Network, workers: int, cores: int,
-    bandwidths: Sequence[float] = BANDWIDTHS, latencies: Sequence[float] = LATENCIES,
-    on_progress: OnProgress = lambda: None,
-) -> Map:  # fmt: skip
-    """Find the best candidate for each latency and bandwidth between nodes.
-
-    Links within a node and the costs of codecs stay as in `network`.
+    Raises:
+        ModelError: RX0401, if no statement of a candidate governs a parameter.
     """
-    forecasts = {c.order: _forecast(_with_fewer_pieces(c.manifest, profile), profile, network, workers)
-                 for c in candidates}  # fmt: skip
-    least_relaxed = min(forecasts)
-    answers, gains = [], []
-    for latency in latencies:
-        row = []
-        for bandwidth in bandwidths:
-            other = _with_link(network, LinearCost(latency, 8 / bandwidth))
-            times = {order: forecast.over(other, cores).iteration for order, forecast in forecasts.items()}
-            chosen = best(times)
-            row.append((chosen, times[least_relaxed] / times[chosen]))
-            on_progress()
-        answers.append(tuple(chosen for chosen, _ in row))
-        gains.append(tuple(gain for _, gain in row))
-    return Map(tuple(bandwidths), tuple(latencies), tuple(answers), tuple(gains))
+    rows = []
+    for candidate in candidates:
+        row = _on_best_routes(_predicted(candidate, target), target)
+        rows.append(
+            replace(row, candidate=candidate, efficiency=None if by_iteration else efficiency_of(candidate, target))
+        )
+    return Ranking(tuple(rows), pick([row for row in rows if row.eligible]))
 
 
-def _with_link(network: Network, link: LinearCost) -> Network:
-    return replace(network, link=link, pairs={}, reduce=None)
+def pick(rows: Sequence[Row]) -> Row:
+    """Return the first row that no other row beats by MIN_GAIN even at the other row's lowest efficiency."""
+    limit = min(row.longest for row in rows) * (1 + MIN_GAIN)
+    return next(row for row in rows if row.seconds <= limit)
 
 
-def _with_fewer_pieces(manifest: Manifest, profile: Profile) -> Manifest:
-    total = sum(4 * math.prod(p.shape) for p in profile.parameters)
-    smallest = min(-(-total // MAP_PIECES), 4 << 20)
-    return msgspec.structs.replace(manifest, piece_bytes=max(manifest.piece_bytes, smallest))
+def _predicted(candidate: Candidate, target: Target) -> Row:
+    timeline = fitted(candidate.manifest, target.profile, target.network, target.workers, target.cores).timeline
+    return Row(timeline.iteration, None, candidate, candidate)
 
 
-@dataclass(frozen=True)
-class BandwidthRange:
-    """Bandwidths from `low` to `high`, in bits per second, with the same best candidate."""
+def _on_best_routes(row: Row, target: Target) -> Row:
+    """Change the route of one statement after the other, as long as that pays."""
+    if row.iteration <= target.profile.iteration * (1 + MIN_GAIN):  # no route is faster than no exchange
+        return row
+    others = row.routed.on_other_routes(target.network.per_machine)
+    best = pick([row, *(_predicted(other, target) for other in others)])
+    return row if best is row else _on_best_routes(best, target)
 
-    low: float
-    high: float
-    order: int
+
+def efficiency_of(candidate: Candidate, target: Target) -> Efficiency | None:
+    """Look up the efficiency of a candidate; None if it was not measured.
+
+    A spec whose statements were only measured one by one gets the lowest of their efficiencies.
+    """
+    table = target.efficiencies
+    found = [_nearest(table.of(name), target, candidate.asynchronous) for name in table.matches(candidate.checked.spec)]
+    known = [each for each in found if each is not None]
+    return min(known, key=lambda each: each.mean) if known and len(known) == len(found) else None
 
 
-def bandwidth_ranges(best: Map, row: int) -> Iterator[BandwidthRange]:
-    """The ranges of one latency. A border lies in the middle between two points of the map, on a logarithmic scale."""
-    answers, points = best.answers[row], best.bandwidths
-    low = points[0]
-    for n, order in enumerate(answers):
-        last = n + 1 == len(answers)
-        if last or answers[n + 1] != order:
-            high = points[n] if last else (points[n] * points[n + 1]) ** 0.5
-            yield BandwidthRange(low, high, order)
-            low = high
+def _nearest(measurements: Sequence[Measurement], target: Target, asynchronous: bool = False) -> Efficiency | None:
+    link = target.network.link
+    if asynchronous:
+        # Such a plan never waits, so a slow link costs it exchanges instead of time. A measurement says nothing about a
+        # model that is too large to be exchanged as often as in that measurement.
+        seconds = link.each * target.ddp_bytes * target.profile.shards
+        limit = LINK_TOLERANCE * target.profile.iteration
+        measurements = [m for m in measurements if m.network and m.bytes * seconds <= limit]
+    return nearest_efficiency(measurements, target.steps, target.workers, target.divided_data, link)
+
+
+def one_worker(target: Target) -> Times:
+    """Return the times of one worker that trains alone, with its own batch and without a network."""
+    measured = _nearest(target.efficiencies.of(ALONE), target)
+    return Times(target.profile.iteration, None if measured is None else scaled_to_workers(measured, target.workers))

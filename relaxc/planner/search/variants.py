@@ -1,154 +1,119 @@
-"""The variants of a spec that `relaxc tune` compares: other values for the knobs of its default statement and for its
-params. A new delay also applies to the other statements."""
+"""The candidates of `relaxc tune SPEC`: the spec with other values for its params and for the knobs of its last
+statement."""
 
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from relaxc.compiler.check.knobs import KNOBS
-from relaxc.compiler.check.rewrite import CODECS
-from relaxc.compiler.syntax import tree
+from relaxc.compiler.check.rewrite import CODECS, Edits, clause_of, rewritten, statements_of
+from relaxc.compiler.syntax import formatter, tree
+from relaxc.compiler.syntax.diagnostics import SpecError
 from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source
 from relaxc.errors import UsageError
+from relaxc.planner.search.candidates import Candidate, compiled
+from relaxc.planner.search.measurements import DDP, source_of
 
-AXES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
-    "gradients": {"compress": CODECS, "route": ("all", "gather", "ring"), "delay": ("0", "1")},
-    "weights": {"compress": CODECS, "delay": ("0", "1")},
-    "updates": {"compress": CODECS, "delay": ("0", "1")},
-}
-"""By quantity, the knobs that are varied, with values from the least to the most relaxed."""
+QUANTITIES = ("gradients", "weights", "updates")
+"""The statements that have the knobs in AXES."""
+AXES = {"delay": ("0", "1"), "compress": CODECS}
+"""The knobs that are varied, with values from the most exact to the most relaxed. A delay changes training more than a
+codec does, so it varies slowest."""
+DEFAULTS = {("compress", "none"), ("delay", "0")}
+"""Values that a statement has without the knob."""
 MAX_VARIANTS = 512
 """A larger grid is taken for a mistake."""
 
 
 @dataclass(frozen=True)
-class Variant:
-    """A spec with one value for each varied knob and param."""
+class Variants:
+    """The result of `variants`."""
 
-    values: tuple[tuple[str, str], ...]
-    source: Source
-    settings: Mapping[str, str]
-    """The values of params."""
-
-    @property
-    def name(self) -> str:
-        return ", ".join(f"{key} = {value}" for key, value in self.values) or "unchanged"
-
-    @property
-    def plain(self) -> bool:
-        """Whether the grid has switched compression off."""
-        return dict(self.values).get("compress") == "none"
+    candidates: tuple[Candidate, ...]
+    refused: Mapping[str, str]
+    """The error message of each variant that doesn't compile, by its name."""
 
 
-def variants(source: Source, settings: Mapping[str, str], grid: Mapping[str, Sequence[str]]) -> list[Variant]:
-    """Make all variants of a spec, the least relaxed first.
+def variants(source: Source, settings: Mapping[str, str], grid: Mapping[str, Sequence[str]], workers: int) -> Variants:
+    """Compile the variants of a spec.
 
-    `grid` has values for knobs of the default statement and for params. They replace the values of `AXES`.
+    Args:
+        source: The user's spec, without `compress = auto`.
+        settings: The values of its params.
+        grid: Values to try for params and for knobs of the last statement. They replace the values in AXES.
+        workers: The number of workers.
 
-    Raise SpecError where the spec is wrong, UsageError where a name in `grid` is neither a knob nor a param, or where
-    there are too many variants.
+    Returns:
+        `allreduce`, the user's spec and its variants, from the most exact to the most relaxed, and each program once.
+
+    Raises:
+        SpecError: If the user's spec is wrong.
+        UsageError: If a name in `grid` is neither a knob nor a param, or if there are too many variants.
     """
-    file = parse(source)
+    own, file = compiled("as written", source, settings, workers), parse(source)
     params = {item.name for item in file.items if isinstance(item, tree.Param)}
-    statement = default_statement(file)
-    axes = _axes(statement, source, params, grid)
-    statements = [] if statement is None else _with_same_delay(file, statement, source)
-    count = 1
-    for values in axes.values():
-        count *= len(values)
-    if count > MAX_VARIANTS:
-        raise UsageError(f"a grid of {count} variants; give shorter lists, so that there are at most {MAX_VARIANTS}")
-    return [_variant(source, statements, settings, params, tuple(zip(axes, values, strict=True)))
-            for values in itertools.product(*axes.values())]  # fmt: skip
-
-
-def default_statement(file: tree.File) -> tree.Relax | None:
-    """The last statement `relax QUANTITY` whose quantity has knobs in `AXES`."""
-    statements = [item for item in file.items if isinstance(item, tree.Relax) and item.quantity in AXES]
-    return statements[-1] if statements else None
-
-
-def _with_same_delay(file: tree.File, default: tree.Relax, source: Source) -> list[tree.Relax]:
-    """The statements of the same quantity as `default` that have the same delay, up to `default` itself.
-
-    They get the same new delay, too. A synchronous exchange beside delayed ones would wait for them on the link, and
-    then the delay would hide nothing.
-    """
-    delay = _written_value(default, "delay", source)
-    alike = [item for item in file.items if isinstance(item, tree.Relax) and item.quantity == default.quantity]
-    return [item for item in alike if item is default or _written_value(item, "delay", source) == delay]
+    statements = statements_of(file)
+    last = max((n for n, statement in enumerate(statements) if statement.quantity in QUANTITIES), default=None)
+    axes = _axes(None if last is None else statements[last], params, grid)
+    found, refused = [compiled(DDP, source_of(DDP), {}, workers)], {}
+    for combination in itertools.product(*axes.values()) if axes else ():
+        values = dict(zip(axes, combination, strict=True))
+        name = ", ".join(f"{key} = {value}" for key, value in values.items())
+        knobs = {key: value for key, value in values.items() if key not in params}
+        try:
+            text = source if last is None else rewritten(file, _edits(statements, last, knobs))
+            found.append(compiled(name, text, {**settings, **{p: values[p] for p in params & set(values)}}, workers))
+        except SpecError as error:
+            refused[name] = error.diagnostics[0].message
+    if all(each.program_key != own.program_key for each in found):
+        found.insert(1, own)
+    distinct: dict[bytes, Candidate] = {}
+    for each in found:
+        distinct.setdefault(each.program_key, each)
+    distinct[own.program_key] = replace(own, name=distinct[own.program_key].name, own=True)
+    return Variants(tuple(distinct.values()), refused)
 
 
 def _axes(
-    statement: tree.Relax | None, source: Source, params: set[str], grid: Mapping[str, Sequence[str]]
+    statement: tree.Relax | None, params: set[str], grid: Mapping[str, Sequence[str]]
 ) -> dict[str, Sequence[str]]:
-    knobs = AXES[statement.quantity] if statement is not None and statement.quantity is not None else {}
+    """Return the values of each varied name. A knob whose value is a param varies only with this param."""
     axes: dict[str, Sequence[str]] = {}
-    for knob, values in knobs.items():
-        written = _written_value(statement, knob, source)
-        if knob not in grid and (written is None or written not in params):
-            axes[knob] = tuple(dict.fromkeys([*values, *([written] if written is not None else [])]))
-    for name, grid_values in grid.items():
-        quantity = None if statement is None else statement.quantity
-        if name not in params and name not in (KNOBS[quantity].parameters if quantity is not None else ()):
-            known = ", ".join(sorted({*params, *knobs}))
-            raise UsageError(f"--grid {name}: the spec has no such param or knob (it has {known or 'none'})")
-        axes[name] = tuple(dict.fromkeys(grid_values))
+    knobs: Sequence[str] = ()
+    if statement is not None and statement.quantity is not None:
+        knobs = tuple(KNOBS[statement.quantity].parameters)
+        for knob, values in AXES.items():
+            if (written := _written(statement, knob)) not in params:
+                axes[knob] = values if written is None else (*values, written)
+    if unknown := [name for name in grid if name not in params and name not in knobs]:
+        known = ", ".join(sorted({*params, *knobs}))
+        raise UsageError(f"--grid {unknown[0]}: the spec has no such param or knob (it has {known or 'none'})")
+    axes = {name: tuple(dict.fromkeys(values)) for name, values in {**axes, **grid}.items()}
+    if (count := math.prod(map(len, axes.values()))) > MAX_VARIANTS:
+        raise UsageError(f"a grid of {count} variants; give shorter lists, so that there are at most {MAX_VARIANTS}")
     return axes
 
 
-def _written_value(statement: tree.Relax | None, knob: str, source: Source) -> str | None:
-    clause = _clause(statement, knob)
-    return None if clause is None else " ".join(source.text[clause.value.span.start : clause.value.span.end].split())
+def _written(statement: tree.Relax, knob: str) -> str | None:
+    clause = clause_of(statement, knob)
+    return None if clause is None else formatter.expression(clause.value)
 
 
-def _clause(statement: tree.Relax | None, knob: str) -> tree.Clause | None:
-    clauses = statement.clauses or () if statement is not None else ()
-    return next((c for c in clauses if c.key == knob or {c.key, knob} == {"route", "topology"}), None)
+def _edits(statements: Sequence[tree.Relax], last: int, knobs: Mapping[str, str]) -> Edits:
+    """Set `knobs` in the statement `last`. Its new delay also applies to similar statements that had the same delay.
 
-
-def _variant(
-    source: Source, statements: Sequence[tree.Relax], settings: Mapping[str, str], params: set[str],
-    values: tuple[tuple[str, str], ...],
-) -> Variant:  # fmt: skip
-    """The last of `statements` gets all values, and the others get the delay."""
-    param_values = {name: value for name, value in values if name in params}
-    knobs = [(name, value) for name, value in values if name not in params]
-    delay = [(name, value) for name, value in knobs if name == "delay"]
-    text = source.text
-    for statement in reversed(statements):  # from the end, so that earlier positions stay valid
-        if own := knobs if statement is statements[-1] else delay:
-            text = text[: statement.span.start] + _with_knobs(source, statement, own) + text[statement.span.end :]
-    return Variant(values, Source(source.name, text), {**settings, **param_values})
-
-
-DEFAULTS = {("compress", "none"), ("delay", "0"), ("route", "all")}
-"""Values that a statement has without the knob."""
-
-
-def _with_knobs(source: Source, statement: tree.Relax, knobs: Sequence[tuple[str, str]]) -> str:
-    """The text of a statement with these knobs."""
-    changed = dict(knobs)
-    kept = [c for c in statement.clauses or () if not any(_clause(statement, name) is c for name in changed)]
-    if changed.get("compress") == "none":
-        kept = [c for c in kept if c.key != "feedback"]  # needs a codec
-    written = [source.text[c.span.start : c.span.end].rstrip(",; \n") for c in kept]
-    written += [f"{name} = {value}" for name, value in knobs if (name, value) not in DEFAULTS]
-    head_end = _head_end(source, statement)
-    head = source.text[statement.span.start : head_end].rstrip()
-    body = f" {{ {', '.join(written)} }}" if written else ""
-    return head + body
-
-
-def _head_end(source: Source, statement: tree.Relax) -> int:
-    """The position of the opening brace, or the end of a statement without one."""
-    if statement.clauses is None:
-        return statement.span.end
-    after = statement.selector.span.end if statement.selector is not None else statement.target_span.end
-    return source.text.index("{", after)
+    A synchronous exchange beside delayed ones would wait for them on the link, and the delay would hide nothing.
+    """
+    clauses = {knob: None if (knob, value) in DEFAULTS else value for knob, value in knobs.items()}
+    if knobs.get("compress") == "none":
+        clauses["feedback"] = None  # it needs a codec
+    kinds = [(statement.quantity, _written(statement, "delay")) for statement in statements]
+    delay = {knob: value for knob, value in clauses.items() if knob == "delay"}
+    return {**{n: delay for n, kind in enumerate(kinds) if kind == kinds[last]}, last: clauses}
 
 
 def parse_grid(options: Sequence[str]) -> dict[str, tuple[str, ...]]:

@@ -9,10 +9,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from efficiencies import table
 
 from relaxc.cli import main
 from relaxc.manifest import decode
-from relaxc.planner.search.suggestions import SUGGESTIONS
 from relaxc.schedule.timeline import Span, Timeline, TimelineFile, write_timeline
 
 MODEL = """
@@ -41,6 +41,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "toy_to_predict.py").write_text(MODEL)
     (tmp_path / "s.relax").write_text("relax gradients { compress = 4bit }\n")
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", table)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.delitem(sys.modules, "toy_to_predict", raising=False)
     return tmp_path
@@ -85,10 +86,9 @@ def test_a_cluster_in_the_spec_replaces_the_network_option(folder: Path, capsys:
         (["explain", "s.relax", *ON, *HTML, "--measured", "m.json"], "give the plan's folder"),
         (["tune", "s.relax", *NETWORK], "give --model and --sample"),
         (["tune", *ON, *NETWORK, "--workers", "2", "--grid", "delay=0,1"], "variants of one spec"),
-        (["tune", "s.relax", *ON, *NETWORK, "--workers", "2", "-o", "map.png"], "FILE.svg"),
-        (["tune", "s.relax", *ON, *NETWORK, "--workers", "2", "--quick", "-o", "map.svg"], "--quick makes no map"),
+        (["tune", *ON, *NETWORK, "--workers", "1"], "several workers"),
+        (["tune", *ON, "--workers", "2", "--map", "--measure"], "--measure emulates a link"),
         (["tune", "s.relax", *ON, *NETWORK, "--workers", "2", "--grid", "compress"], "--grid takes NAME=VALUE"),
-        (["tune", "s.relax", *ON, *NETWORK, "--workers", "2", "--grid", "compress=7bit"], "no variant is possible"),
     ],
 )
 def test_missing_options_are_named(
@@ -203,7 +203,7 @@ def test_a_plan_for_a_sharded_model(folder: Path, capsys: pytest.CaptureFixture[
     assert "2 workers of 4 shards over 1 Gbit/s" in capsys.readouterr().out
     assert status("explain", "plan", "--shards", "1") == 0
     assert "2 workers over 1 Gbit/s" in capsys.readouterr().out
-    for command in (["explain"], ["tune", "--quick"]):
+    for command in (["explain"], ["tune"]):
         assert status(*command, "s.relax", *ON, *NETWORK, "--workers", "2", "--shards", "4") == 0
 
 
@@ -237,16 +237,6 @@ def test_a_plan_without_a_profile_has_no_report(folder: Path, capsys: pytest.Cap
     assert "error[RX0522]: the plan bare has no profile" in capsys.readouterr().err
 
 
-def test_tune_ranks_and_draws(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    grid = ["--grid", "compress=none,4bit", "--grid", "route=all", "--grid", "delay=0"]
-    assert status("tune", "s.relax", *ON, *NETWORK, "--workers", "2", *grid, "-o", "map.svg") == 0
-    out = capsys.readouterr().out
-    rows = [line for line in out.splitlines() if line.lstrip("-> ").startswith("compress =")]
-    assert len(rows) == 2 and sum(row.startswith("->") for row in rows) == 1
-    assert "the best variant for each network" in out and "at a latency of 100 us" in out
-    assert (folder / "map.svg").read_text().startswith("<svg")
-
-
 def test_compile_says_which_route_it_chose_and_writes_it(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """With small messages and a high latency, `gather` is the fastest route."""
     far = ["--network", "1Gbps, 5ms", "--workers", "4", "-o", "plan"]
@@ -254,7 +244,7 @@ def test_compile_says_which_route_it_chose_and_writes_it(folder: Path, capsys: p
     assert status("compile", "s.relax", *ON, *far) == 0
     out = capsys.readouterr().out
     assert re.search(
-        r"^route = auto: gather for \d+ parameters; predicted iteration: [\d.]+ ms, [\d.]+ ms on the default route",
+        r"^route = auto: gather for statement 1; predicted iteration: [\d.]+ ms",
         out,
         re.MULTILINE,
     )
@@ -273,31 +263,13 @@ def test_compile_refuses_an_unsupported_number_of_workers(folder: Path, capsys: 
     assert status("compile", "s.relax", *ON, *NETWORK, "--workers", "6", "-o", "plan") == 0
 
 
-def test_tune_without_a_spec_compares_plans_of_all_kinds(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert status("tune", *ON, "--network", "1Mbps, 10ms", "--workers", "4") == 0
-    out = capsys.readouterr().out
-    table = out.split("\n\n")[0].splitlines()
-    assert table[0].split() == ["spec", "iteration", "sent", "loss"]
-    assert "If a worker fails" in out and "relaxc.membership" in out
-    assert sum(line.startswith("->") for line in table) == 1
-    assert {line.lstrip("-> ").split("  ")[0] for line in table[1:]} == {each.spec for each in SUGGESTIONS}
-
-
-def test_tune_says_where_no_compression_is_the_answer(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Codecs cost time, and a link of 100 Tbit/s does not."""
-    grid = ["--grid", "compress=none,4bit", "--grid", "route=all", "--grid", "delay=0"]
-    fast = ["--network", "1000Gbps, 1us"]
-    assert status("tune", "s.relax", *ON, *fast, "--workers", "2", *grid, "--quick") == 0
-    assert "no compression is best here" in capsys.readouterr().out
-
-
 def test_tune_shows_the_mistakes_of_a_spec(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "bad.relax").write_text("relax gradients { compress = 7bit }\n")
     assert status("tune", "bad.relax", *ON, *NETWORK, "--workers", "2") == 1
     assert "error[RX0201]" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("command", [["explain"], ["tune", "--quick"], ["compile", "-o", "made"]])
+@pytest.mark.parametrize("command", [["explain"], ["tune"], ["compile", "-o", "made"]])
 def test_an_unsupported_number_of_workers_is_refused(
     folder: Path, capsys: pytest.CaptureFixture[str], command: list[str]
 ) -> None:
@@ -309,7 +281,7 @@ def test_an_unsupported_number_of_workers_is_refused(
     assert not (folder / "made").exists()
 
 
-@pytest.mark.parametrize("command", [["explain"], ["tune", "--quick"]])
+@pytest.mark.parametrize("command", [["explain"], ["tune"]])
 def test_a_codec_that_is_left_open_is_chosen_as_compile_does(
     folder: Path, capsys: pytest.CaptureFixture[str], command: list[str]
 ) -> None:
@@ -335,25 +307,6 @@ def test_settings_are_written_into_the_spec_of_the_plan(folder: Path) -> None:
     assert status("compile", "set/spec.relax", "-o", "again") == 0
     programs = [(folder / name / "program.relax").read_text() for name in ("set", "again")]
     assert programs[0] == programs[1] and "every 2" in programs[0]
-
-
-def test_tune_proposes_fewer_rounds_and_a_delay_for_all(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (folder / "s.relax").write_text("relax gradients for ndim < 2\nrelax gradients { compress = 4bit }\n")
-    grid = ["--grid", "compress=4bit", "--grid", "route=all", "--grid", "delay=0,1", "--quick"]
-    assert status("tune", "s.relax", *ON, "--network", "1Mbps, 50ms", "--workers", "2", *grid) == 0
-    out = capsys.readouterr().out
-    assert "a delay pays only if all statements have one" in out
-    assert "fewer rounds are faster than all variants: `relax updates { every = 50, compress = 4bit }` takes" in out
-
-
-def test_the_map_has_the_best_plan_of_each_network(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert status("map", *ON, "--workers", "4") == 0
-    header, *rows = capsys.readouterr().out.split("\n\n")[0].splitlines()
-    assert header.split()[:3] == ["delay", "20", "Mbit/s"] and header.split()[-2:] == ["10", "Gbit/s"]
-    cells = [re.findall(r"([A-Z]) [\d.]+ \w+ ([\d.]+)", row) for row in rows]
-    assert [len(row) for row in cells] == [6] * 5
-    assert all(float(ratio) <= 1 for row in cells for _, ratio in row)
-    assert cells[0][-1][1] > cells[-1][0][1]  # relaxation pays most on the slowest network
 
 
 def test_several_connections_need_a_known_network(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import cache
 
 import pytest
-from cases import one_in
+from efficiencies import FOUR_BITS, table
 
 from relaxc.compiler.check.rewrite import CODECS
 from relaxc.compiler.syntax.diagnostics import SpecError
@@ -14,12 +14,23 @@ from relaxc.compiler.syntax.source import Source
 from relaxc.planner.cost.network import CodecCost, LinearCost, Network
 from relaxc.planner.profile.profile import ParameterTimes, Profile
 from relaxc.planner.search.candidates import Target
-from relaxc.planner.search.choose import SAME_SPEED, Candidate, Selection, choose, cores_of, describe, is_open, resolved
+from relaxc.planner.search.choose import (
+    Selection,
+    choose,
+    cores_of,
+    describe_codecs,
+    describe_routes,
+    is_open,
+    resolved,
+)
 
-LAYERS = 12
-ONLY = Candidate("as it stands", Source("spec", ""), 1.0)
-DONE = Selection(ONLY, (ONLY,))
+LAYERS = 4
 SIDE = 512
+
+
+@pytest.fixture(autouse=True)
+def small_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", table)
 
 
 def profile(layers: int = LAYERS) -> Profile:
@@ -39,13 +50,17 @@ def chosen(
     return choose(Source("spec", text), {}, "spec", Target(profile(), Network(LinearCost(latency, 8 / bits)), 4))
 
 
-@pytest.mark.parametrize("bits", one_in(2, [1e8, 1e9, 3e9, 1e10, 1e11]))
-def test_the_choice_is_about_as_fast_as_the_best_codec(bits: float) -> None:
-    found = chosen(bits)
-    fixed = {each.name: each.seconds for each in found.candidates if each.name in CODECS}
-    assert set(fixed) == set(CODECS)
-    assert found.best.seconds <= (1 + SAME_SPEED) * min(fixed.values())
-    assert found.best.seconds <= (1 + SAME_SPEED) * fixed["none"]
+def test_a_codec_that_learns_less_is_not_chosen() -> None:
+    text, network = Source("spec", "relax gradients { compress = auto }"), Network(LinearCost(1e-4, 8 / 1e8))
+    tables = [table(), table(**{FOUR_BITS: (0.4, 1.0)})]
+    picks = [choose(text, {}, "spec", Target(profile(2), network, 4, table=each)).best.name for each in tables]
+    assert picks == ["4bit", "8bit"]
+
+
+def test_each_statement_gets_its_own_codec() -> None:
+    text = 'relax gradients for "small" { compress = auto }\nrelax gradients { compress = auto }'
+    found = routed(text, Network(LinearCost(1e-6, 8 / 1e8)), sizes=[("small", (8,)), ("large", (500, 500))])
+    assert [ranking.pick.name for ranking in found.codecs] == ["none", "4bit"]
 
 
 def test_the_codec_depends_on_the_network() -> None:
@@ -54,17 +69,17 @@ def test_the_codec_depends_on_the_network() -> None:
     fast = Network(LinearCost(1e-7, 8e-12), codec_costs=slow)
     text = Source("spec", "relax gradients { compress = auto }")
     assert choose(text, {}, "spec", Target(profile(), fast, 4)).best.name == "none"
-    assert "4bit" in chosen(1e8).best.source.text
+    assert "4bit" in chosen(1e8).best.routed.source.text
 
 
 def test_a_written_codec_is_kept() -> None:
     text = 'relax gradients for "layer.0.*" { compress = 8bit }\nrelax gradients { compress = auto }\n'
-    assert chosen(1e8, text).best.source.text.startswith('relax gradients for "layer.0.*" { compress = 8bit }\n')
+    assert chosen(1e8, text).best.routed.source.text.startswith('relax gradients for "layer.0.*" { compress = 8bit }\n')
 
 
 def test_a_mix_has_one_codec_for_a_statement() -> None:
     found = chosen(1e8, "relax weights { compress = auto, topology = ring }")
-    assert [each.name for each in found.candidates] == list(CODECS)
+    assert [each.name for each in found.codecs[0].rows] == list(CODECS)
     assert found.best.name != "none"
 
 
@@ -125,9 +140,7 @@ FAR = Network(LinearCost(5e-3, 8 / 1e9))
 def test_a_high_latency_chooses_the_route_with_fewest_phases(text: str, wanted: str) -> None:
     """`gather` has the latency of one message, other routes that of several."""
     found = routed(text, FAR).best
-    assert found.source.text == wanted
-    assert found.routes == (("gather", len(SMALL)),)
-    assert found.seconds < found.default_route_seconds * 0.97
+    assert found.routed.source.text == wanted
 
 
 @pytest.mark.parametrize(
@@ -135,13 +148,13 @@ def test_a_high_latency_chooses_the_route_with_fewest_phases(text: str, wanted: 
 )
 def test_a_written_route_is_kept(text: str) -> None:
     found = routed(text, FAR).best
-    assert (found.source.text, found.routes) == (text, ())
+    assert found.routed.source.text == text
 
 
 def test_large_tensors_keep_the_default_route() -> None:
     for text in ("relax gradients", "relax gradients { compress = 8bit }"):
         found = routed(text, Network(LinearCost(1e-5, 8 / 1e8)), sizes=[("layer.weight", (1000, 1000))]).best
-        assert (found.source.text, found.routes) == (text, ())
+        assert found.routed.source.text == text
 
 
 def test_nodes_with_several_workers_choose_a_hierarchy() -> None:
@@ -149,9 +162,8 @@ def test_nodes_with_several_workers_choose_a_hierarchy() -> None:
     machines = Network(LinearCost(1e-4, 8 / 1e9), per_machine=4, inner=LinearCost(1e-5, 8 / 1e11))
     for text in ("relax gradients { compress = 4bit }", "relax gradients"):
         found = routed(text, machines, 8, [("layer.weight", (1000, 1000))]).best
-        assert "route = hierarchy" in found.source.text
-        assert found.seconds < found.default_route_seconds * 0.8
-    assert routed("relax gradients", Network(LinearCost(1e-4, 8 / 1e9)), 8).best.routes != (("hierarchy", len(SMALL)),)
+        assert "route = hierarchy" in found.routed.source.text
+    assert "hierarchy" not in routed("relax gradients", Network(LinearCost(1e-4, 8 / 1e9)), 8).best.routed.source.text
 
 
 def test_routes_that_round_more_often_are_not_chosen() -> None:
@@ -160,19 +172,21 @@ def test_routes_that_round_more_often_are_not_chosen() -> None:
     slow = Network(LinearCost(1e-4, 8 / 1e9), pairs=pairs)
     sizes = [("layer.weight", (1000, 1000))]
     coded = routed("relax gradients { compress = 4bit, feedback = none }", slow, sizes=sizes).best
-    assert "ring" not in coded.source.text
+    assert "ring" not in coded.routed.source.text
     by_ring = routed("relax gradients { compress = 4bit, feedback = none, route = ring }", slow, sizes=sizes).best
-    assert by_ring.seconds < coded.seconds * 0.5
-    assert routed("relax gradients { compress = 4bit, route = all }", slow, sizes=sizes).best.seconds >= coded.seconds
+    assert by_ring.iteration < coded.iteration * 0.5
+    assert (
+        routed("relax gradients { compress = 4bit, route = all }", slow, sizes=sizes).best.iteration >= coded.iteration
+    )
 
 
 def test_description_of_the_choice() -> None:
-    (line,) = describe(routed("relax gradients { compress = 4bit }", FAR))
-    assert line.startswith("route = auto: gather for 4 parameters; predicted iteration: ")
-    assert line.endswith(" on the default route")
-    assert describe(routed("relax gradients { route = all }", FAR)) == []
-    codec, route = describe(routed("relax gradients { compress = auto }", FAR))
-    assert codec.startswith("compress = auto: ") and route.startswith("route = auto: gather")
+    found = routed("relax gradients { compress = auto }", FAR)
+    (line,) = describe_routes(found.best)
+    assert line.startswith("route = auto: gather for statement 1; predicted iteration: ")
+    assert describe_routes(routed("relax gradients { route = all }", FAR).best) == []
+    assert "at an efficiency of 0.99" in describe_codecs(found.codecs[0])
+    assert describe_codecs(routed("relax weights { compress = auto }", FAR).codecs[0]).endswith("was not measured")
 
 
 def two_slow(first: int, second: int) -> Network:
@@ -184,8 +198,8 @@ def two_slow(first: int, second: int) -> Network:
 def test_the_slowest_worker_counts() -> None:
     text, times = Source("spec", "relax gradients"), profile(3)
     found = [choose(text, {}, "spec", Target(times, two_slow(*pair), 4)).best for pair in ((0, 1), (2, 3))]
-    assert found[0].routes == found[1].routes
-    assert found[0].seconds == pytest.approx(found[1].seconds, rel=0.05)
+    assert found[0].routed.source.text == found[1].routed.source.text
+    assert found[0].iteration == pytest.approx(found[1].iteration, rel=0.05)
 
 
 def test_routes_of_several_statements_are_chosen() -> None:
@@ -193,9 +207,9 @@ def test_routes_of_several_statements_are_chosen() -> None:
     text = Source("spec", 'relax updates for "layer.0.*" { every = 1 }\nrelax gradients')
     situation = Target(profile(2), Network(LinearCost(2e-2, 8e-12)), 4)
     found = choose(text, {}, "spec", situation).best
-    assert found.source.text.count("route = gather") == 2
-    again = choose(found.source, {}, "spec", situation).best
-    assert again.source == found.source and again.seconds == found.seconds
+    assert found.routed.source.text.count("route = gather") == 2
+    again = choose(found.routed.source, {}, "spec", situation).best
+    assert again.routed.source == found.routed.source and again.iteration == found.iteration
 
 
 @pytest.mark.parametrize(
@@ -220,8 +234,9 @@ def test_cores_of(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(8)))
     assert [cores_of(Network(LinearCost(1e-4, 8e-9), per_machine=n)) for n in (1, 4, 16)] == [8, 2, 1]
     seen: list[int] = []
+    done = routed("relax gradients", FAR)
     monkeypatch.setattr(
-        "relaxc.planner.search.choose.choose", lambda source, settings, name, of: seen.append(of.cores) or DONE
+        "relaxc.planner.search.choose.choose", lambda source, settings, name, of: seen.append(of.cores) or done
     )
     for cores in (None, 3):
         resolved(

@@ -1,4 +1,4 @@
-"""A worker of `relaxc map --measure`: times iterations of the user's model with several plans, in turns.
+"""A worker of `relaxc tune --measure`: times iterations of the user's model with several plans, in turns.
 
 The arguments are the texts of --model and --sample, and a JSON list of [plan, iterations]. A plan is a spec or the
 absolute path of a compiled plan; "" stands for DistributedDataParallel, and null for no exchange. Worker 0 prints a

@@ -1,0 +1,181 @@
+"""Prints the results of `relaxc tune`: the ranking, the map and the measured times."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from rich.progress import track
+from rich.table import Table
+
+from relaxc.cli.predict import console
+from relaxc.planner.search import plan_map
+from relaxc.planner.search.measurements import DDP
+from relaxc.planner.search.ranking import MIN_GAIN, Ranking, Row, Times, one_worker
+from relaxc.units import format_rate, format_seconds
+
+if TYPE_CHECKING:
+    from relaxc.cli.tune_measure import Measured
+    from relaxc.planner.search.candidates import Candidate, Target
+    from relaxc.planner.search.efficiency import Efficiency
+
+ONE_WORKER = "one worker alone"
+TEXT_WIDTH = 100
+FAR = 2
+"""A run is unlike a measurement if its steps or its workers differ by this factor or more."""
+
+
+def print_ranking(ranking: Ranking, target: Target) -> None:
+    """Print a row for each plan and for one worker alone, then the pick and the origin of the efficiencies."""
+    alone = one_worker(target)
+    entries: list[Times] = [*ranking.rows, alone]
+    entries.sort(key=lambda each: (each.efficiency is None and each is not ranking.pick, each.seconds))
+    lines = [["->" if each is ranking.pick else "", _name(each), *_figures(each, target)] for each in entries]
+    _print_table(["", "plan", "time", "range", "iteration", "efficiency", "bytes"], lines, left=2)
+    _print_paragraph(_verdict(ranking, alone))
+    _print_paragraph([
+        f"Times are for the loss that DDP reaches in {target.steps:,} steps (--steps). Bytes are a share of DDP's.",
+        *_origin(entries, target),
+    ])  # fmt: skip
+
+
+def _name(entry: Times) -> str:
+    if not isinstance(entry, Row):
+        return ONE_WORKER
+    marks = ["DDP"] * (entry.name == DDP) + ["your spec"] * entry.candidate.own
+    return f"{entry.name} ({', '.join(marks)})" if marks else entry.name
+
+
+def _figures(entry: Times, target: Target) -> list[str]:
+    size, exact = entry.routed.sent_bytes(target.profile) if isinstance(entry, Row) else (0, True)
+    share = f"{'' if exact else '< '}{100 * size / target.ddp_bytes:.3g} %"
+    if (known := entry.efficiency) is None:
+        return ["", "", format_seconds(entry.iteration), "not measured", share]
+    mean, shortest, longest = (_duration(s * target.steps) for s in (entry.seconds, entry.shortest, entry.longest))
+    efficiency = _range(f"{known.low:.2f}", f"{known.high:.2f}")
+    return [mean, _range(shortest, longest), format_seconds(entry.iteration), efficiency, share]
+
+
+def _range(low: str, high: str) -> str:
+    return low if low == high else f"{low} to {high}"
+
+
+def _duration(seconds: float) -> str:
+    if math.isinf(seconds):
+        return "never"
+    for unit, length in (("d", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 3 * length:
+            return f"{seconds / length:,.1f} {unit}"
+    return format_seconds(seconds)
+
+
+def _verdict(ranking: Ranking, alone: Times) -> Iterator[str]:
+    """Name the pick, and what may be faster."""
+    pick, ddp = ranking.pick, ranking.rows[0]
+    if _alone_wins(ranking, alone):
+        yield f"One machine alone is fastest: one worker needs {alone.seconds / pick.seconds:.2f} of the pick's time."
+    if pick.efficiency is None:
+        yield f"The pick is `{pick.name}`, your spec. Its efficiency was not measured, and is assumed to be 1."
+    elif pick is ddp:
+        yield f"For several workers the pick is `{DDP}`: stay with DDP."
+    else:
+        yield f"For several workers the pick is `{pick.name}`, with {pick.seconds / ddp.seconds:.2f} of DDP's time."
+    yield f"A more relaxed plan is picked only if it is {100 * MIN_GAIN:g} % faster even at its lowest efficiency."
+    unknown = min((row for row in ranking.rows if not row.eligible), key=lambda row: row.iteration, default=None)
+    if unknown is not None and (needed := unknown.iteration / pick.seconds) < 1 - MIN_GAIN:
+        yield f"`{unknown.name}` was not measured; it is faster if its efficiency on your model is above {needed:.2f}."
+
+
+def _alone_wins(ranking: Ranking, alone: Times) -> bool:
+    return alone.efficiency is not None and all(alone.seconds < row.seconds for row in ranking.rows if row.eligible)
+
+
+def _origin(entries: Sequence[Times], target: Target) -> Iterator[str]:
+    """Say where the efficiencies were measured: first for most plans, then for the exceptions."""
+    groups: dict[str, list[Times]] = {}
+    for each in entries:
+        if each.efficiency is not None:
+            groups.setdefault(_conditions(each.efficiency), []).append(each)
+    if not groups:
+        return
+    usual, *others = sorted(groups, key=lambda text: -len(groups[text]))
+    tasks = "; ".join(f"{name} is {text}" for name, text in target.efficiencies.tasks.items())
+    yield f"Efficiency is the steps that DDP needs for a loss, divided by the plan's steps. It was measured on {usual}."
+    for text in others:
+        names = dict.fromkeys(f"`{each.name}`" if isinstance(each, Row) else ONE_WORKER for each in groups[text])
+        yield f"For {' and '.join(names)} it was measured on {text}."
+    yield f"The tasks are small: {tasks}. A condition that only one task was run with is carried over to the others."
+    yield from _differences(groups[usual][0].efficiency, target)
+    alone = next(each for each in entries if not isinstance(each, Row)).efficiency
+    if alone is not None and alone.conditions.workers != target.workers:
+        yield f"The efficiency of {ONE_WORKER} is scaled from {alone.conditions.workers} to {target.workers} workers."
+
+
+def _conditions(efficiency: Efficiency) -> str:
+    steps, workers, data, network = efficiency.conditions
+    link = f", over an emulated link of {network}" if network else ""
+    return f"{', '.join(efficiency.tasks)} with {steps:,} steps, {workers} workers and {data} data{link}"
+
+
+def _differences(efficiency: Efficiency | None, target: Target) -> Iterator[str]:
+    if efficiency is None:
+        return
+    measured = efficiency.conditions
+    pairs = {"steps": (target.steps, measured.steps), "workers": (target.workers, measured.workers)}
+    far = [f"{pair[0]:,} {name}" for name, pair in pairs.items() if max(pair) >= FAR * min(pair)]
+    far += ["divided data"] * (target.divided_data and measured.data != "divided")
+    if far:
+        yield f"Your run, with {' and '.join(far)}, lies outside of the measurements: compare the best plans on it."
+
+
+def print_map(candidates: Sequence[Candidate], target: Target) -> None:
+    """Print the pick for each bandwidth and latency, with its time to a loss as a share of DDP's."""
+    out, alone, width = console(), one_worker(target), len(plan_map.BANDWIDTHS)
+    cells = plan_map.plan_map(candidates, target)
+    total = width * len(plan_map.LATENCIES)
+    rankings = list(track(cells, "networks", total, console=out, transient=True, disable=not out.is_terminal))
+    picked = {ranking.pick.name for ranking in rankings}
+    letters = {name: chr(ord("A") + n) for n, name in enumerate(c.name for c in candidates if c.name in picked)}
+    texts = [
+        f"{'*' * _alone_wins(r, alone)}{letters[r.pick.name]} {r.pick.seconds / r.rows[0].seconds:.2f}"
+        for r in rankings
+    ]
+    lines = [[format_seconds(time), *texts[n * width : (n + 1) * width]] for n, time in enumerate(plan_map.LATENCIES)]
+    _print_table(["latency", *map(format_rate, plan_map.BANDWIDTHS)], lines, left=0)
+    out.print("The pick for each network, and its time to a loss as a share of DDP's:")
+    unknown = {ranking.pick.name for ranking in rankings if ranking.pick.efficiency is None}
+    for name, letter in letters.items():
+        out.print(f"  {letter}  {name}{' (not measured; its efficiency is assumed to be 1)' * (name in unknown)}")
+    if any(text.startswith("*") for text in texts):
+        out.print(f"  *  {ONE_WORKER} is faster")
+
+
+def print_measured(rows: Sequence[Measured]) -> None:
+    """Print measured iterations beside the predicted ones. The first row is DistributedDataParallel's."""
+    lines = [
+        [
+            "->" if row.picked else "", row.name, format_seconds(row.measured.iteration), format_seconds(row.predicted),
+            f"{100 * (row.predicted / row.measured.iteration - 1):+.0f} %",
+            f"{row.measured.seconds / rows[0].measured.seconds:.2f}" if row.measured.efficiency else "not measured",
+        ]
+        for row in sorted(rows, key=lambda row: row.measured.seconds)
+    ]  # fmt: skip
+    _print_table(["", "on emulated hosts", "iteration", "predicted", "error", "time, of DDP's"], lines, left=2)
+
+
+def _print_table(header: Sequence[str], lines: Iterable[Sequence[str]], left: int) -> None:
+    """Print a table and an empty line. The first `left` columns are aligned to the left."""
+    table = Table(box=None, padding=(0, 1), pad_edge=False)
+    for number, name in enumerate(header):
+        table.add_column(name, justify="left" if number < left else "right", no_wrap=number != left - 1)
+    for line in lines:
+        table.add_row(*line)
+    console().print(table)
+    console().print()
+
+
+def _print_paragraph(sentences: Iterable[str]) -> None:
+    out = console()
+    out.print(textwrap.fill(" ".join(sentences), min(TEXT_WIDTH, out.width), break_on_hyphens=False) + "\n")

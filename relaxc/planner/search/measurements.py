@@ -1,0 +1,102 @@
+"""The table of measured efficiencies, specs/efficiency.json, and which of its entries describe a spec.
+
+The efficiency of a plan is the number of steps that DistributedDataParallel needs for the same held-out loss, divided
+by the steps taken. `make bench-quality` measures it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cache
+
+import msgspec
+
+from relaxc.compiler.check.check import check
+from relaxc.compiler.spec.spec import Spec, Use
+from relaxc.compiler.syntax.parser import parse
+from relaxc.compiler.syntax.source import Source
+from relaxc.resources import MissingResource, folder
+
+DDP = "allreduce"
+"""The spec that computes what DistributedDataParallel does."""
+ALONE = "alone"
+"""Stands for one worker with its own batch and no exchange."""
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """The efficiency of one spec on one task."""
+
+    spec: str
+    """The name of a spec of the library, the text of a statement, or ALONE."""
+    task: str
+    steps: int
+    workers: int
+    data: str
+    """Either "equal", or "divided" if each worker had another kind of data."""
+    network: str
+    """The emulated link, such as "20Mbps, 25ms". It is empty for loopback."""
+    efficiency: float
+    bytes: float
+    """The bytes that were sent, as a share of DistributedDataParallel's."""
+
+
+@dataclass(frozen=True)
+class Table:
+    """The content of specs/efficiency.json."""
+
+    tasks: dict[str, str]
+    """The description of each task."""
+    suggested: tuple[str, ...]
+    """The specs that `relaxc tune` compares if it gets no spec, from the most exact to the most relaxed."""
+    measurements: tuple[Measurement, ...]
+
+    def of(self, name: str) -> list[Measurement]:
+        """Return all measurements of the spec with this name."""
+        return [each for each in self.measurements if each.spec == name]
+
+    def matches(self, spec: Spec) -> list[str]:
+        """Find the measured specs that describe `spec`, by algorithms and arguments rather than by text.
+
+        Returns:
+            The name of a spec with the same statements. If there is none, one name for each statement, of a spec that
+            applies this statement to the whole model. The list is empty if a statement was never measured.
+        """
+        names = dict.fromkeys(each.spec for each in self.measurements if each.spec != ALONE)
+
+        def find(wanted: list[object]) -> list[str]:
+            same = [name for name in names if _computation_of(name) == wanted]
+            return sorted(same, key=lambda name: -len(self.of(name)))[:1]
+
+        whole = find([(use.selector, _computation(use)) for use in spec.uses])
+        parts = [find([(None, _computation(use))]) for use in spec.uses]
+        return whole or ([name for (name,) in parts] if all(parts) else [])
+
+
+@cache
+def shipped() -> Table:
+    """Read the table that comes with the library. Raise MissingResource if the installation lacks it."""
+    path = folder("specs") / "efficiency.json"
+    if not path.is_file():
+        raise MissingResource(f"the table of measured efficiencies, {path}, is missing: install relaxc again")
+    return msgspec.json.decode(path.read_bytes(), type=Table)
+
+
+def source_of(name: str) -> Source:
+    """Return the text of a spec that the table names."""
+    return Source(name, name) if " " in name else Source.read(folder("specs") / f"{name}.relax")
+
+
+@cache
+def _computation_of(name: str) -> list[object]:
+    return [(use.selector, _computation(use)) for use in check(parse(source_of(name)), {}).uses]
+
+
+def _computation(use: Use) -> object:
+    """Return a value that is equal for statements that train alike.
+
+    Of all routes only a ring of encoded messages counts, because it rounds at each hop.
+    """
+    encodes = any(a.kind == "codec" and a.value is not None for a in use.arguments)
+    arguments = {a.name: a.value for a in use.arguments if a.kind != "route" or (encodes and a.value == "ring")}
+    return use.definition.body, arguments, dict(use.names.params), dict(use.names.codecs)

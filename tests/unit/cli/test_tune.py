@@ -1,0 +1,79 @@
+"""The output of `relaxc tune`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+from efficiencies import table
+from sample_plans import profile_of
+
+from relaxc.cli import main
+
+Tune = Callable[..., str]
+
+
+@pytest.fixture
+def tune(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Tune:
+    """Runs the command for a model whose iteration takes about 0.1 s, and returns the output."""
+    profile = profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05])
+    monkeypatch.setattr("relaxc.cli.predict.profile_of", lambda *options: replace(profile, estimated=False))
+    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", table)
+
+    def run(*options: str, workers: int = 4) -> str:
+        with pytest.raises(SystemExit, match="0"):
+            main.status(["tune", "--model", "m", "--sample", "s", "--cores", "2", f"--workers={workers}", *options])
+        return capsys.readouterr().out
+
+    return run
+
+
+def rows_of(out: str) -> dict[str, list[str]]:
+    lines = [
+        re.split(r"\s{2,}", line.removeprefix("->").strip()) for line in out.split("\n\n", maxsplit=1)[0].splitlines()
+    ]
+    return {name: figures for name, *figures in lines}
+
+
+def prose(out: str) -> str:
+    return " ".join(out.split())
+
+
+def test_plans_stand_beside_ddp_and_one_worker(tune: Tune) -> None:
+    out = tune("--network", "20Mbps, 1ms")
+    rows = rows_of(out)
+    assert rows.pop("plan") == ["time", "range", "iteration", "efficiency", "bytes"]
+    assert set(rows) == {"allreduce (DDP)", "one worker alone", *table().suggested[1:]}
+    assert rows["local_sgd"][-2:] == ["0.70 to 0.80", "12.5 %"] and rows["allreduce (DDP)"][-1] == "100 %"
+    assert re.findall(r"^-> +(\w+)", out, re.MULTILINE) == ["local_sgd"]
+    assert "measured on gpt, cnn with 1,000 steps, 4 workers and equal data" in prose(out)
+    assert "outside" not in out and "One machine" not in out
+
+
+def test_one_machine_alone_can_be_fastest(tune: Tune) -> None:
+    out = prose(tune("--network", "1Mbps, 1ms"))
+    assert "One machine alone is fastest" in out and "the pick is `local_sgd`" in out
+
+
+def test_a_run_unlike_the_measurements_is_pointed_out(tune: Tune) -> None:
+    out = prose(tune("--network", "1000Gbps, 1us", "--steps", "50000", "--divided-data", workers=2))
+    assert "Your run, with 50,000 steps and 2 workers and divided data, lies outside" in out
+    assert "scaled from 4 to 2 workers" in out and "stay with DDP" in out
+
+
+def test_variants_without_a_measurement_are_marked(tune: Tune) -> None:
+    out = tune("bf16", "--network", "2Mbps, 1ms", "--grid", "compress=bf16,1bit,7bit", "--grid", "delay=0")
+    assert re.search(r"^-> +delay = 0, compress = bf16 \(your spec\)", out, re.MULTILINE)
+    assert "not measured" in rows_of(out)["delay = 0, compress = 1bit"]
+    assert "it is faster if its efficiency on your model is above" in prose(out)
+    assert "not possible: 1 of the variants, such as delay = 0, compress = 7bit" in out
+
+
+def test_the_map_has_the_pick_of_each_network(tune: Tune) -> None:
+    out = tune("--map")
+    rows = rows_of(out)
+    assert rows.pop("latency")[0] == "20 Mbit/s" and len(rows) == 4
+    assert rows["100 us"][-1] == "A 1.00" and float(rows["100 us"][0].split()[1]) < 1
+    assert "A  allreduce" in out
