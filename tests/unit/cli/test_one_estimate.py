@@ -6,9 +6,11 @@ import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from efficiencies import table
 
 from relaxc.cli import main
 from relaxc.planner.profile import tracer
@@ -56,6 +58,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
     monkeypatch.delitem(sys.modules, "six_layers", raising=False)
     profile = task_profile(load_task("six_layers:Task", 4, 0).parameters, 0.2)
     monkeypatch.setattr(tracer, "trace", lambda model, sample: profile)
+    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: replace(table(), suggested=tuple(SPECS)))
 
     def command(*arguments: str) -> str:
         with suppress(SystemExit):
@@ -80,6 +83,8 @@ def test_all_commands_predict_the_same_time(run: Run, spec: str) -> None:
         "explain": found("^iteration +TIME", run("explain", spec, *ON, "--html", "page.html")),
         "page": found("TIME an iteration", Path("page.html").read_text()),
         "explain of the plan": found("^iteration +TIME", run("explain", "plan")),
+        "tune": found(rf"^[-> ]+{spec} .* TIME +(?:1.00|not measured)", run("tune", *ON)),
+        "tune of the spec": found(r"your spec\).* TIME +(?:1.00|not measured)", run("tune", spec, *ON)),
         "simulate": format_seconds(float(found(rf"an iteration over .*{spec} ([\d.]+) s", simulated))),
     }
     assert len(set(times.values())) == 1, times
