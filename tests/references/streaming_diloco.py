@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import torch
-from references.harness.codes import minmax
+from references.harness.codes import quadratic
 from references.harness.means import Squeeze
 from references.harness.team import Given, Team, step_alone
 
@@ -20,7 +20,7 @@ SETTINGS = {"period": 7, "late": 3}
 def rule(team: Team, given: Given, period: int, late: int, keep: float = 0.5) -> Iterator[None]:
     anchor = torch.nn.Parameter(team[0].weight.clone())
     outer = torch.optim.SGD([anchor], 0.7, momentum=0.9, nesterov=True)
-    squeeze, in_flight = Squeeze(lambda x: minmax(4, x)), {}
+    squeeze, in_flight = Squeeze(quadratic), {}
     for t in range(1, 10**6):
         step_alone(team)
         if (t + given.stagger_offset(period)) % period == 0:

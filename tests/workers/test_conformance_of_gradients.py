@@ -47,8 +47,8 @@ LIBRARY = [
 ]
 """Specs that exchange gradients only."""
 VARIANTS = {
-    "minmax2": "relax gradients { compress = 2bit }",
-    "minmax4 ring": "relax gradients { compress = 4bit, route = ring }",
+    "2bit": "relax gradients { compress = 2bit }",
+    "4bit ring": "relax gradients { compress = 4bit, route = ring }",
     "minmax8 worker": "relax gradients { compress = minmax(8, block = 1000), feedback = worker }",
     "minmax8 ring worker": "relax gradients { compress = 8bit, feedback = worker, route = ring }",
     "absmax stochastic": "relax gradients { compress = absmax(4, block = 64, rounding = stochastic), feedback = both }",
@@ -64,7 +64,7 @@ VARIANTS = {
     "randomk ring worker": "relax gradients { compress = randomk(2%), feedback = worker, route = ring, delay = 2 }",
     "randomk gather": "relax gradients { compress = randomk(5%), route = gather }",
     "dct": "relax gradients { compress = dct(16, 9) }",
-    "minmax gather": "relax gradients { compress = 4bit, route = gather }",
+    "4bit gather": "relax gradients { compress = 4bit, route = gather }",
     "bf16 gather": "relax gradients { compress = bf16, route = gather, delay = 1 }",
     "two bodies": 'relax gradients for "matrix" { compress = 8bit, delay = 1 }\n'
     "relax gradients for ndim < 2 { compress = bf16 }\nrelax gradients { compress = 2bit, route = ring }",

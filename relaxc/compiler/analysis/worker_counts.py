@@ -154,7 +154,7 @@ def check_error_feedback(typed: TypedBody, report: Report) -> None:
         codec = exchange.codec
         if exchange.feedback != "none" and codec is not None and may_amplify_error(codec):
             report.warn("RX0383", f"error feedback with {codec.text}, whose error can be larger than the value",
-                        span_of(exchange), "for values of one sign or of some size, decoding is no better than 0",
+                        span_of(exchange), "for some signs or sizes, or for heavy tails, decoding is no better than 0",
                         USE_ANOTHER_CODEC)  # fmt: skip
 
 

@@ -1,14 +1,15 @@
 """Measure how much of a value a codec keeps.
 
 A codec has the contraction d if |x - decode(encode(x))|^2 <= (1 - d) |x|^2. The guarantee for every x is far below the
-usual case (k / n for the k largest of n elements), so d is measured on a sample. The sample is normally distributed, as
-gradients and changes of weights roughly are. All workers get the same result, because sample and rounding are fixed.
+usual case (k / n for the k largest of n elements), so d is measured on samples. A normal sample stands for changes of
+weights, which are sums over many steps. A heavy-tailed sample stands for gradients. All workers get the same
+result, because samples and rounding are fixed.
 """
 
 from __future__ import annotations
 
 from functools import cache, lru_cache
-from math import isfinite
+from math import exp, isfinite
 from typing import TYPE_CHECKING, Any
 
 from relaxc.compiler.ir.program import Codec
@@ -22,31 +23,45 @@ SEED = 0
 DIGITS = 3
 SCALES = (2.0**-10, 1.0, 2.0**10)
 """The sample is tried in these sizes. Most codecs adapt to the size of a block, and keep the same of each."""
+SPREAD = 0.65
+"""The standard deviation of the logarithm of the factors that give the sample heavy tails. With this value, 1bit loses
+about as much of the sample as of the gradients of distilgpt2 (0.58 of their square)."""
 
 
 @lru_cache(maxsize=256)
 def contraction(codec: Codec) -> float | None:
-    """Return d for the worst scale of the sample, rounded to three digits.
+    """Return d for the worst scale of the normal sample, rounded to three digits.
 
     0 if the error is as large as the value, as for a codec with fixed levels. None for a codec that decodes near the
     receiver's own value, since its error doesn't depend on the value.
     """
     if codec.near is not None:
         return None
-    kept = min(_kept_share(codec, _sample() * scale) for scale in SCALES)
+    kept = min(_kept_share(codec, _normal_sample(SEED) * scale) for scale in SCALES)
     return float(f"{kept:.{DIGITS}g}") if isfinite(kept) and kept > 0 else 0.0
 
 
 @lru_cache(maxsize=256)
 def may_amplify_error(codec: Codec) -> bool:
-    """Whether the error is at least as large as the value for some scale, or for values of one sign. The latter finds
-    codecs that decode all negative values as 0."""
+    """Whether the error is at least as large as the value for some scale, for values of one sign, or for heavy tails.
+
+    Values of one sign find codecs that decode all negative values as 0. Heavy tails find codecs whose few levels follow
+    the largest elements of a long block, and are far from all other elements.
+    """
     if codec.near is not None:
         return False
-    sample = _sample()
-    return any(
-        not _kept_share(codec, values * scale) > 0 for values in (sample, abs(sample), -abs(sample)) for scale in SCALES
-    )
+    normal = _normal_sample(SEED)
+    samples = (normal, abs(normal), -abs(normal), heavy_tailed_sample())
+    return any(not _kept_share(codec, sample * scale) > 0 for sample in samples for scale in SCALES)
+
+
+@cache
+def heavy_tailed_sample() -> NDArray[Any]:
+    """Return normal values times log-normal factors, as f32: like gradients, they differ widely in size."""
+    import numpy as np
+
+    factors = [exp(SPREAD * float(value)) for value in _normal_sample(SEED + 1)]
+    return _normal_sample(SEED) * np.array(factors, np.float32)
 
 
 def _kept_share(codec: Codec, value: NDArray[Any]) -> float:
@@ -59,11 +74,11 @@ def _kept_share(codec: Codec, value: NDArray[Any]) -> float:
 
 
 @cache
-def _sample() -> NDArray[Any]:
+def _normal_sample(seed: int) -> NDArray[Any]:
     """The quantiles of the normal distribution in random order."""
     from statistics import NormalDist
 
     import numpy as np
 
-    quantiles = [NormalDist().inv_cdf((number + 0.5) / ELEMENTS) for number in permutation(ELEMENTS, SEED)]
+    quantiles = [NormalDist().inv_cdf((number + 0.5) / ELEMENTS) for number in permutation(ELEMENTS, seed)]
     return np.array(quantiles, np.float32)

@@ -45,6 +45,47 @@ def minmax(bits: int, x: Tensor) -> Tensor:
     return in_blocks(code, 512, x, nothing_drawn(x))
 
 
+def nearest_of(magnitudes: Tensor, x: Tensor) -> Tensor:
+    """Give each element the nearest of some ascending magnitudes, with its sign. Ties go to the even index."""
+    halfway = (magnitudes[1:] + magnitudes[:-1]) / 2
+    below, above = (torch.bucketize(x.abs(), halfway, right=right) for right in (False, True))
+    return x.sign() * magnitudes[torch.where(below % 2 == 0, below, above)]
+
+
+def quadratic(x: Tensor) -> Tensor:
+    """The nearest of 0, 2, 6, ..., 56 times a unit in bf16, with which 56 is the largest of each 32 elements. Ties go
+    to the larger magnitude."""
+    levels = torch.tensor([0, 2, 6, 12, 20, 30, 42, 56], dtype=x.dtype)
+
+    def code(part: Tensor, _: Tensor) -> Tensor:
+        magnitudes = levels * cast(8, 2.0**-133, part.abs().max() / 56)
+        halfway = (magnitudes[1:] + magnitudes[:-1]) / 2
+        return part.sign() * magnitudes[torch.bucketize(part.abs(), halfway, right=True)]
+
+    return in_blocks(code, 32, x, nothing_drawn(x))
+
+
+def fp8(x: Tensor) -> Tensor:
+    """E4M3, which has 4 significant bits, after the largest magnitude of each 512 elements is scaled to 448."""
+
+    def code(part: Tensor, _: Tensor) -> Tensor:
+        unit = f32(part.abs().max() / 448)
+        return unit * cast(4, 2.0**-9, part / unit) if unit else 0 * part
+
+    return in_blocks(code, 512, x, nothing_drawn(x))
+
+
+def mxfp4(x: Tensor) -> Tensor:
+    """E2M1 times a power of two for each 32 elements (OCP Microscaling Formats 1.0, section 6.3)."""
+    e2m1 = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6], dtype=x.dtype)
+
+    def code(part: Tensor, _: Tensor) -> Tensor:
+        exponent = (part.abs().max().double().log2().floor() - 2).clamp(-127, 127)
+        return nearest_of(e2m1 * 2.0 ** float(exponent), part)
+
+    return in_blocks(code, 32, x, nothing_drawn(x))
+
+
 def scaled_signs(x: Tensor) -> Tensor:
     """Signs times the mean magnitude of each 2048 elements."""
 

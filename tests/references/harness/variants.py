@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from references.harness.codes import minmax
+from references.harness.codes import quadratic
 
 
 @dataclass(frozen=True)
@@ -22,7 +22,7 @@ class Variant:
     inner: int = 0
 
 
-SQUEEZED: dict[str, Callable[..., Any] | bool] = {"code": lambda x: minmax(4, x), "owner_remembers": False}
+SQUEEZED: dict[str, Callable[..., Any] | bool] = {"code": quadratic, "owner_remembers": False}
 ARGUMENTS = {
     "late": Variant("relax gradients { delay = 3 }", "delayed_sgd", {"late": 3}),
     "4bit worker": Variant("relax gradients { compress = 4bit, feedback = worker }", "double_squeeze", SQUEEZED),

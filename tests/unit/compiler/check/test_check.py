@@ -38,8 +38,8 @@ def test_defaults() -> None:
     ("written", "full"),
     [
         ("8bit", "minmax(bits = 8, block = 512, rounding = nearest)"),
-        ("4bit", "minmax(bits = 4, block = 512, rounding = nearest)"),
-        ("2bit", "minmax(bits = 2, block = 512, rounding = nearest)"),
+        ("4bit", "quadratic(bits = 4, block = 32)"),
+        ("2bit", "two_means(block = 64)"),
         ("1bit", "onebit(block = 2048)"),
         ("fp16", "fp16"),
         ("bf16", "bf16"),

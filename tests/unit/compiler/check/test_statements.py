@@ -76,7 +76,7 @@ def test_a_codec_of_the_file_chooses_the_algorithm() -> None:
 def test_knobs_of_weights() -> None:
     checked = use("relax weights { topology = torus, every = 4, delay = 2, compress = 2bit, gamma = 10% }")
     assert texts(checked) == {
-        "compress": "minmax(bits = 2, block = 512, rounding = nearest)",
+        "compress": "two_means(block = 64)",
         "topology": "torus",
         "period": "4",
         "late": "2",

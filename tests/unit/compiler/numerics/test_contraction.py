@@ -36,6 +36,12 @@ def test_library_codecs_have_an_error_smaller_than_the_value(name: str) -> None:
     assert may_amplify_error(codec(name)) == (name in KEEP_NOTHING)
 
 
+@pytest.mark.parametrize("written", ["minmax(2)", "1bit", "2bit", "minmax(3)", "4bit"])
+def test_heavy_tails_show_that_minmax_of_two_bits_amplifies_the_error(written: str) -> None:
+    assert contraction(codec(written))  # all keep a part of normal values
+    assert may_amplify_error(codec(written)) == (written == "minmax(2)")
+
+
 def test_signs_with_their_mean_magnitude_keep_two_over_pi() -> None:
     """|x|_1^2 / (d |x|_2^2) is (E|x|)^2 / E x^2 = 2 / pi."""
     assert contraction(codec("1bit")) == pytest.approx(2 / pi, abs=2e-3)
@@ -46,7 +52,7 @@ def test_the_quantization_error_is_a_twelfth_of_the_squared_unit(bits: int) -> N
     """A block of 512 normal values reaches about 3.04 to each side."""
     unit = 2 * 3.04 / (2**bits - 1)
     tolerance = 0.1 * unit**2 / 12 + 6e-4
-    assert contraction(codec(f"{bits}bit")) == pytest.approx(1 - unit**2 / 12, abs=tolerance if bits > 2 else 0.1)
+    assert contraction(codec(f"minmax({bits})")) == pytest.approx(1 - unit**2 / 12, abs=tolerance if bits > 2 else 0.1)
 
 
 def test_exact_codecs_keep_everything_and_near_codecs_have_no_contraction() -> None:

@@ -67,7 +67,7 @@ def test_codecs(use: Use) -> None:
     report = Report()
     written = ["c", "own_codec", "minmax(k)", "qsgd(2 * k)", "width"]
     assert [str(ValueReader.for_use(use, report).codec(expression(e))).partition(",")[0] for e in written] == [
-        "own_codec(n = 3)", "own_codec(n = 2)", "minmax(bits = 3", "qsgd(bits = 6", "minmax(bits = 4",
+        "own_codec(n = 3)", "own_codec(n = 2)", "minmax(bits = 3", "qsgd(bits = 6", "quadratic(bits = 4",
     ]  # fmt: skip
     assert ValueReader.for_use(use, report).codec(expression("none")) is None
     assert report.errors == []
