@@ -158,6 +158,8 @@ HALVED = """codec halved() {
 def test_error_feedback_with_a_codec_of_large_error_is_reported() -> None:
     """The error is added to the next value, and grows."""
     assert said("relax gradients { compress = signs }") == ["warning RX0383"]
+    assert said("relax gradients { compress = minmax(2) }") == ["warning RX0383"]
+    assert said("relax gradients { compress = 2bit }") == []
     assert said("relax gradients { compress = signs, feedback = none }") == []
     assert said("relax gradients { compress = onebit(64) }") == said("relax gradients { compress = topk(1%) }") == []
     assert said(HALVED + "relax gradients { compress = halved }") == ["warning RX0383"]
