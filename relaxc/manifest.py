@@ -251,6 +251,11 @@ class BodyPlan(msgspec.Struct, frozen=True):
         return all(path.steps and path.stages.get("backward") for path in self.program.paths)
 
     @property
+    def compensates_delay(self) -> bool:
+        """Whether this is `relax gradients` with a program that compensates for its delay."""
+        return self.statement.startswith("relax gradients") and self.program is not None
+
+    @property
     def exchanges(self) -> tuple[ExchangePlan, ...]:
         """The exchange of gradients and those of the program."""
         gradient = () if self.gradient is None else (self.gradient.exchange,)

@@ -175,6 +175,7 @@ def test_the_reference_has_the_settings_of_a_statement(quantity: str) -> None:
     files = sorted((ROOT / "specs" / "knobs").glob(f"{quantity}*.relax"))
     algorithms = [item for f in files for item in library.knobs(f.stem).items if isinstance(item, Algorithm)]
     defaults = {(p.name, expression(p.default)) for a in algorithms for p in a.parameters if p.default is not None}
+    defaults |= {(knob, switch.words[0]) for knob, switch in knobs.switches.items()}
     for knob, default in documented.items():
         assert (knobs.parameters[knob], default) in defaults or default in ("0", "none"), knob
 

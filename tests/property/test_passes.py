@@ -20,7 +20,7 @@ from relaxc.reference.interpreter import Interpreter
 CODECS = ["8bit", "4bit", "2bit", "1bit", "bf16", "fp16", "minmax(8, block = 5)", "absmax(4, block = 3)",
           "minmax(4, block = 16, rounding = stochastic)", "randomk(25%)"]  # fmt: skip
 SELECTING = ["topk(20%)", "topk(7)", "dct(3, 2)"]
-FORM = "relax gradients {{ compress = {}, feedback = {}, route = {}, delay = {} }}".format
+FORM = "relax gradients {{ compress = {}, feedback = {}, route = {}, delay = {}, compensate = none }}".format
 FEEDBACKS = st.sampled_from(["none", "worker", "both", "auto"])
 SPECS = st.one_of(
     st.builds(FORM, st.sampled_from(CODECS), FEEDBACKS, st.sampled_from(["all", "ring", "gather"]), st.integers(0, 2)),

@@ -41,7 +41,7 @@ def test_four_micro_batches_are_exchanged_once(pool: Pool, spec: str, to_none: b
 
 def delayed(rank: int, workers: int) -> None:
     model = loops.mlp()
-    relaxed = loops.attach("relax gradients { delay = 1 }", model)
+    relaxed = loops.attach("relax gradients { delay = 1, compensate = none }", model)
     alone = loops.mean_alone(model, workers, lambda m, r: micro_batches(m, r, 0))
     for iteration in range(2):
         model.zero_grad()

@@ -22,7 +22,7 @@ GRADIENTS = {
     "worker": "relax gradients { route = hierarchy%s, compress = 8bit, feedback = worker }",
     "both": "relax gradients { topology = hierarchy%s, compress = 1bit, feedback = both }",
     "none": "relax gradients { route = hierarchy%s, compress = minmax(4, block = 100), feedback = none }",
-    "stochastic": "relax gradients { route = hierarchy%s, compress = minmax(8, rounding = stochastic), delay = 1 }",
+    "stochastic": "relax gradients { route = hierarchy%s, compress = minmax(8, rounding = stochastic), delay = 1, compensate = none }",
     "exact": "relax gradients { route = hierarchy%s }",
 }
 PROGRAMS = {

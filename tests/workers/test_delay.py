@@ -44,7 +44,11 @@ def nothing_then_late(rank: int, workers: int, kind: str, spec: str, delay: int)
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 @pytest.mark.parametrize(
     ("spec", "delay"),
-    [("relax gradients { delay = 1 }", 1), (loops.LATE, 2), ("relax gradients { compress = 8bit, delay = 3 }", 3)],
+    [
+        ("relax gradients { delay = 1, compensate = none }", 1),
+        (loops.LATE, 2),
+        ("relax gradients { compress = 8bit, delay = 3, compensate = none }", 3),
+    ],
 )
 def test_each_step_applies_the_gradient_of_k_iterations_before(pool: Pool, kind: str, spec: str, delay: int) -> None:
     pool.run(nothing_then_late, 2, kind, spec, delay)
@@ -59,8 +63,8 @@ def test_one_worker(pool: Pool) -> None:
 
 
 BODIES = """
-relax gradients for "*.bias" { delay = 2 }
-relax gradients for "4.*" { compress = 8bit, delay = 1 }
+relax gradients for "*.bias" { delay = 2, compensate = none }
+relax gradients for "4.*" { compress = 8bit, delay = 1, compensate = none }
 relax gradients
 """
 
@@ -93,7 +97,7 @@ def test_two_bodies_with_different_delays(pool: Pool) -> None:
 def zeroed_in_place(rank: int, workers: int) -> None:
     """Train with zero_grad(set_to_none=False), and without zero_grad before the first gradient is applied."""
     model = loops.mlp()
-    relaxed = loops.attach("relax gradients { delay = 1 }", model)
+    relaxed = loops.attach("relax gradients { delay = 1, compensate = none }", model)
     wanted = loops.mean_alone(model, workers, lambda m, r: loops.backward(m, r, 1))
     loops.backward(model, rank, 0)
     model.zero_grad(set_to_none=False)
@@ -113,7 +117,7 @@ def beside_training(rank: int, workers: int) -> None:
     import time
 
     model = nn.Linear(6, 3)
-    relaxed = loops.attach("relax gradients { delay = 1 }", model)
+    relaxed = loops.attach("relax gradients { delay = 1, compensate = none }", model)
     if rank == 1:
         time.sleep(1.5)
     start = time.monotonic()

@@ -47,7 +47,7 @@ def warnings_of(rank: int, workers: int, spec: str, loop: str) -> list[str]:
 
 
 @pytest.mark.parametrize("loop", ["dropped", "zeroed"])
-@pytest.mark.parametrize("spec", [loops.CODED, "relax gradients { delay = 1 }"])
+@pytest.mark.parametrize("spec", [loops.CODED, "relax gradients { delay = 1, compensate = none }"])
 def test_a_warning_names_no_sync_once(pool: Pool, spec: str, loop: str) -> None:
     for found in pool.run(warnings_of, 2, spec, loop):
         assert len(found) == 1

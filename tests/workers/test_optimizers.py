@@ -8,7 +8,7 @@ import torch
 from pool import Pool
 from torch import nn
 
-LATE = "relax gradients { delay = 1 }"
+LATE = "relax gradients { delay = 1, compensate = none }"
 
 
 def several(rank: int, workers: int) -> None:

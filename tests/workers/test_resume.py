@@ -85,7 +85,7 @@ def test_before_the_first_delayed_gradient(pool: Pool) -> None:
 
 def with_a_scale(rank: int, workers: int) -> None:
     """Delayed float16 gradients with a loss scale are saved in their own scale, bit for bit."""
-    spec = "relax gradients { compress = 8bit, feedback = both, delay = 1 }"
+    spec = "relax gradients { compress = 8bit, feedback = both, delay = 1, compensate = none }"
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**12)  # only its scale is used, since it can't unscale float16
     runs = []
     for stop in (False, True):

@@ -21,6 +21,8 @@ SPECS = {
     "adapt": "relax with dpsgd_atc { topology = random_pairs }",
     "choco": "relax with choco { compress = qsgd(4) }",
     "late": "relax weights { every = 3, delay = 2 }",
+    "compensated delay": "relax gradients { compress = 8bit, delay = 2 }",
+    "rising momentum": "relax updates { every = staggered(2), delay = 1 }",
     "followed": "relax with moniqua { compress = modulo(8bit, unit = auto) }",
     "momentum": "relax momentum { warmup = 3, compress = 1bit }",
     "streaming": """
@@ -50,7 +52,7 @@ algorithm tracking { state track = 0  state last = 0
   step }
 relax with tracking
 """,
-    "both": 'relax gradients for "*.bias" { compress = 8bit, feedback = both, delay = 1 }\nrelax with choco',
+    "both": 'relax gradients for "*.bias" { compress = 8bit, feedback = both, delay = 1, compensate = none }\nrelax with choco',
     "low rank": "relax gradients { compress = lowrank(2) }",
     "low rank updates": "relax updates { every = 2, compress = lowrank(2) }",
     "low rank momentum": "relax momentum { warmup = 3, compress = lowrank(2) }",

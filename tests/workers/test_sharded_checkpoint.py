@@ -18,7 +18,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from relaxc.runtime.session import AttachedPlan
 
 PLAN = """
-relax gradients for ndim < 2 { delay = 1 }
+relax gradients for ndim < 2 { delay = 1, compensate = none }
 relax gradients for "first.*" { compress = 8bit, feedback = both }
 relax updates { every = 3, compress = 4bit, momentum = 0.5 }
 """

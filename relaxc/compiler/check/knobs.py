@@ -39,12 +39,22 @@ class Range:
 
 
 @dataclass(frozen=True, slots=True)
+class Switch:
+    """A knob whose value is one of `words`; the first word is the default. `why_idle` returns the reason why the knob
+    has no effect beside the other clauses, or None if it has an effect."""
+
+    words: tuple[str, ...]
+    why_idle: Callable[[Clauses, FileNames], str | None]
+
+
+@dataclass(frozen=True, slots=True)
 class Knobs:
     """The knobs of one statement.
 
     `parameters` maps each knob to the parameter that it sets. `choose_algorithm` gives the name of the file in
     specs/knobs/; its algorithm may lack some of the parameters. `ignored` are knobs without effect, `synchronous_only`
     are algorithms that can't be asynchronous, both with the reason. `ranges` are the valid values of parameters.
+    `switches` are knobs that only choose the algorithm.
     """
 
     parameters: Mapping[str, str]
@@ -52,6 +62,7 @@ class Knobs:
     ignored: Mapping[str, str] = field(default_factory=dict)
     synchronous_only: Mapping[str, str] = field(default_factory=dict)
     ranges: Mapping[str, Range] = field(default_factory=dict)
+    switches: Mapping[str, Switch] = field(default_factory=dict)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -63,14 +74,20 @@ class Knobs:
 
 
 def _gradients(clauses: Clauses, names: FileNames) -> str:
-    return "gradients"
+    """A delay is compensated, unless `compensate = none` asks for the plain delay."""
+    is_compensated = _delay_suffix(clauses, names) == "_late" and not _is_none(clauses.get("compensate"), names)
+    return "gradients_late" if is_compensated else "gradients"
+
+
+def _without_delay(clauses: Clauses, names: FileNames) -> str | None:
+    return "there is no delay to compensate for" if _delay(clauses, names) == 0 else None
 
 
 def _weights(clauses: Clauses, names: FileNames) -> str:
     """Without a codec, weights are mixed directly. With one, a direct mix would keep the compression error for ever:
     then workers send their changes, or the codec decodes near the receiver's own value."""
     clause = clauses.get("compress")
-    if clause is None or (isinstance(clause.value, tree.Name) and _is_none(clause.value, names)):
+    if clause is None or _is_none(clause, names):
         return f"weights{_delay_suffix(clauses, names)}"
     codec = ValueReader(names, {}, Report()).codec(clause.value)
     if codec is None or not decodes_near(codec):
@@ -78,8 +95,11 @@ def _weights(clauses: Clauses, names: FileNames) -> str:
     return "weights_near_async" if is_asynchronous(clauses, names) else "weights_near"
 
 
-def _is_none(e: tree.Name, names: FileNames) -> bool:
-    value = names.params.get(e.name, e)
+def _is_none(clause: tree.Clause | None, names: FileNames) -> bool:
+    """Whether the clause is given and its value is `none`, directly or through a param."""
+    if clause is None or not isinstance(clause.value, tree.Name):
+        return False
+    value = names.params.get(clause.value.name, clause.value)
     return isinstance(value, tree.Name) and value.name == "none"
 
 
@@ -112,8 +132,10 @@ MOMENTUM = Range(0.0, 1.0, "the momentum would grow without bound, or change its
 NO_TOPOLOGY = "only a mix of weights has a topology; this is the mean of all workers"
 KNOBS = {
     "gradients": Knobs(
-        {"compress": "compress", "feedback": "feedback", "delay": "late", "route": "route", "topology": "route"},
+        {"compress": "compress", "feedback": "feedback", "delay": "late", "compensate": "compensate",
+         "route": "route", "topology": "route"},
         _gradients,
+        switches={"compensate": Switch(("auto", "none"), _without_delay)},
     ),
     "weights": Knobs(
         {"topology": "topology", "every": "period", "delay": "late", "compress": "compress", "gamma": "gamma"},
@@ -123,13 +145,14 @@ KNOBS = {
         {"weights_compressed": "each change builds on all earlier ones, so they must arrive in order"},
     ),
     "updates": Knobs(
-        {"every": "period", "compress": "compress", "rate": "rate", "momentum": "momentum", "delay": "late",
-         "feedback": "feedback", "route": "route"},
+        {"every": "period", "compress": "compress", "rate": "rate", "momentum": "momentum", "ramp": "ramp",
+         "delay": "late", "feedback": "feedback", "route": "route"},
         _updates,
         {"topology": NO_TOPOLOGY},
         ranges={"rate": Range(0.0, math.inf, "the weights would not follow the mean update, or move away from it",
                               open_=True),
-                "momentum": MOMENTUM},
+                "momentum": MOMENTUM,
+                "ramp": Range(0.0, math.inf, "the momentum of the first rounds would be negative or undefined")},
     ),
     "momentum": Knobs(
         {"warmup": "warmup", "compress": "compress", "feedback": "feedback", "b1": "b1", "b2": "b2", "eps": "eps"},

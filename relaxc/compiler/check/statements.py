@@ -102,6 +102,7 @@ class StatementChecker:
             return None
         knobs = KNOBS[quantity]
         clauses = self._knobs(item.clauses or (), knobs, quantity)
+        self._check_switches(clauses, knobs)
         name = knobs.choose_algorithm(clauses, self.definitions.names)
         if name in knobs.synchronous_only and is_asynchronous(clauses, self.definitions.names):
             help_ = "use modulo(8bit), which decodes near the receiver's own value, or a delay in iterations"
@@ -115,6 +116,16 @@ class StatementChecker:
             self._warn_idle_feedback(use, clauses.get("feedback"))
             self._check_ranges(use, knobs)
         return use
+
+    def _check_switches(self, clauses: Clauses, knobs: Knobs) -> None:
+        names = self.definitions.names
+        for knob, switch in knobs.switches.items():
+            if (clause := clauses.get(knob)) is None:
+                continue
+            with self.report.with_notes(self.params.mark_used(clause.value)):
+                word = ValueReader(names, {}, self.report).switch(clause.value, knob, switch.words)
+            if word is not None and (reason := switch.why_idle(clauses, names)) is not None:
+                self._warn_no_effect(clause, reason)
 
     def _check_ranges(self, use: Use, knobs: Knobs) -> None:
         for argument in use.arguments:

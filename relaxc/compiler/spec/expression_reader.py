@@ -145,6 +145,17 @@ class ValueReader:
         word = None if value is None else self._word(value, FEEDBACKS, "RX0207", "feedback")
         return None if word is None else Feedback(word)
 
+    def switch(self, e: tree.Expression, knob: str, words: tuple[str, ...]) -> str | None:
+        """Read the value of a knob that takes one of `words`, such as `compensate`."""
+        value = self._folded(e)
+        if value is None:
+            return None
+        if isinstance(value, tree.Name) and value.name in words:
+            return value.name
+        message = f"`{knob}` can't be `{short_text(value)}`"
+        self.report.error("RX0215", message, value.span, help=f"use {join_words(words)}")
+        return None
+
     # --- periods, delays and numbers
 
     def period(self, e: tree.Expression) -> Period | None:

@@ -111,8 +111,10 @@ def _edits(statements: Sequence[tree.Relax], last: int, knobs: Mapping[str, str]
     clauses = {knob: None if (knob, value) in DEFAULTS else value for knob, value in knobs.items()}
     if knobs.get("compress") == "none":
         clauses["feedback"] = None  # it needs a codec
+    if knobs.get("delay") == "0":
+        clauses["compensate"] = None  # it needs a delay
     kinds = [(statement.quantity, _written(statement, "delay")) for statement in statements]
-    delay = {knob: value for knob, value in clauses.items() if knob == "delay"}
+    delay = {knob: value for knob, value in clauses.items() if knob in ("delay", "compensate")}
     return {**{n: delay for n, kind in enumerate(kinds) if kind == kinds[last]}, last: clauses}
 
 

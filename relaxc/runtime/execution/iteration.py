@@ -6,7 +6,7 @@ its end. The hooks on the model and the optimizers (relaxc/runtime/hooks.py) cal
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -14,6 +14,7 @@ from torch import nn
 from torch._compile import _disable_dynamo
 
 from relaxc.errors import ExchangeError
+from relaxc.manifest import BodyPlan
 from relaxc.runtime.context import AttachContext
 from relaxc.runtime.exchange.gradient_source import GradientSource
 from relaxc.runtime.exchange.sharded_parameter import drop_gathered_weights
@@ -21,6 +22,7 @@ from relaxc.runtime.execution.dropped_gradients import DroppedGradients
 from relaxc.runtime.execution.join import Join
 from relaxc.runtime.execution.misuse_checks import ForwardChecks, ReplicaCheck, StepChecks
 from relaxc.runtime.execution.replicated_gradients import ReplicatedGradients
+from relaxc.runtime.setup.remedies import or_plain_delay
 
 Closure = Callable[[], Any]
 
@@ -46,7 +48,7 @@ class Iteration:
     def connect(self, context: AttachContext) -> None:
         """Use the engines and the workers of `context`. Called again when the members of the run have changed."""
         self._engine, self._programs = context.gradients.engine, context.programs
-        self._sources, self._model = context.sources, context.model
+        self._sources, self._model, self._bodies = context.sources, context.model, context.manifest.bodies
         self._replicated_gradients = ReplicatedGradients(context)
         self.join = Join(context, self._replicated_gradients)
         self.dropped_gradients = [DroppedGradients(context, n) for n in range(len(context.optimizers))]
@@ -111,7 +113,7 @@ class Iteration:
             self._step_without_program(number)
         else:
             if closure is not None:
-                closure = _run_once(closure)
+                closure = _run_once(closure, self._bodies)
             with torch.no_grad():
                 self._programs.pre_step(number)
         self._hide_gradients(number, optimizer)
@@ -205,7 +207,7 @@ class Iteration:
             self._programs.waits.forward_ended()
 
 
-def _run_once(closure: Closure) -> Closure:
+def _run_once(closure: Closure, bodies: Sequence[BodyPlan]) -> Closure:
     """Run the closure now, since the program runs between backward() and the update. Return a closure that only
     returns the loss."""
     with torch.enable_grad():
@@ -215,7 +217,7 @@ def _run_once(closure: Closure) -> Closure:
         if not losses:
             raise ExchangeError(
                 "RX0614", "the optimizer evaluates its closure more than once in a step, as LBFGS does",
-                "use an optimizer that needs one gradient a step",
+                or_plain_delay("use an optimizer that needs one gradient a step", bodies),
             )  # fmt: skip
         return losses.pop()
 

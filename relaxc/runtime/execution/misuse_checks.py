@@ -17,6 +17,7 @@ from relaxc.runtime.context import AttachContext
 from relaxc.runtime.exchange.sharded_parameter import is_sharded
 from relaxc.runtime.setup.model_parameters import refuse_under_ddp
 from relaxc.runtime.setup.optimizer_checks import optimizer_settings
+from relaxc.runtime.setup.remedies import or_plain_delay
 
 
 class ForwardChecks:
@@ -119,6 +120,7 @@ class StepChecks:
             *(id(t) for _, t in context.parameters.frozen),
             *map(id, parameters_of(optimizer)),
         }
+        self._bodies = context.manifest.bodies
         self._alone = context.groups.workers == 1
         self._has_program = context.programs is not None and context.programs.by_optimizer[number] is not None
         self._group_sizes = _group_sizes(optimizer)
@@ -139,7 +141,7 @@ class StepChecks:
         if self._has_program and getattr(optimizer, "grad_scale", None) is not None:
             raise ExchangeError(
                 "RX0614", "this optimizer unscales gradients inside its step, where a program can't see them",
-                "pass the GradScaler to attach(..., scaler=scaler)",
+                or_plain_delay("pass the GradScaler to attach(..., scaler=scaler)", self._bodies),
             )  # fmt: skip
         self._previous_iterations, self._iterations = self._iterations, self._engine.iterations
 
@@ -167,9 +169,8 @@ class StepChecks:
                     "detach, change the model, then attach again",
                 )
         if self._has_program:
-            raise ModelError(
-                "RX0418", "the optimizer's parameter groups changed after attach", "detach, change them, attach again"
-            )
+            remedy = or_plain_delay("detach, change them, attach again", self._bodies)
+            raise ModelError("RX0418", "the optimizer's parameter groups changed after attach", remedy)
         self._group_sizes = _group_sizes(optimizer)
 
     def _refuse_unexchanged(self, optimizer: torch.optim.Optimizer) -> None:

@@ -166,10 +166,12 @@ class ProgramRuntime:
     def _refuse_dropped_gradients(self, state: IterationState) -> None:
         """Raise ExchangeError (RX0621) if the gradients were set to None after backward() without a step.
 
-        The check is off with a GradScaler or if several optimizers have programs, where this is normal.
+        The check is off with a GradScaler or if several optimizers have programs, where this is normal. It is also
+        off if the programs exchange nothing, since no worker waits for the step then.
         """
         alone = len(self.iteration_states) == 1 and self._scaler is None
-        if alone and state.backwards and all(source.grad is None for source in state.sources):
+        exchanges = any(group.program.transfers for group in state.lockstep_groups)
+        if alone and exchanges and state.backwards and all(source.grad is None for source in state.sources):
             raise ExchangeError(
                 "RX0621", "gradients were dropped without an optimizer.step(), for which the other workers wait",
                 "step with the optimizer that attach was given; where a GradScaler left the step out: attach(..., "

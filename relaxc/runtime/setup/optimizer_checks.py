@@ -11,6 +11,7 @@ from relaxc.errors import ModelError
 from relaxc.runtime.comm.averaging import fingerprint
 from relaxc.runtime.context import AttachContext
 from relaxc.runtime.exchange.sharded_parameter import is_sharded, local_part
+from relaxc.runtime.setup.remedies import or_plain_delay
 
 SAMPLE = 1024
 """Elements of a state that are compared. A worker that has loaded another checkpoint, or none, differs in these."""
@@ -23,14 +24,15 @@ def check_optimizers(context: AttachContext) -> list[str]:
     """
     trained = {id(p) for p in context.parameters.tensors}
     known = trained | {id(p) for _, p in context.parameters.frozen}
-    gradients_alone = all(body.program is None for body in context.compiled.bodies)
+    bodies = context.compiled.bodies
+    gradients_alone = all(body.program is None for body in bodies)
     messages = []
     for optimizer in context.optimizers:
         name = type(optimizer).__name__
         if _communicates(optimizer) and not gradients_alone:
             raise ModelError(
                 "RX0419", f"{name} exchanges weights itself, and expects that all workers have the same gradients",
-                "use an ordinary optimizer, or a plan of `relax gradients` alone",
+                or_plain_delay("use an ordinary optimizer, or a plan of `relax gradients` alone", bodies),
             )  # fmt: skip
         parameters = [p for group in optimizer.param_groups for p in group["params"]]
         if any(map(_is_freed, parameters)):

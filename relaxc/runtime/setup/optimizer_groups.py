@@ -13,6 +13,7 @@ from relaxc.manifest import BodyPlan, Manifest, PathPlan, ProgramPlan
 from relaxc.protocol.parameters import elements_before
 from relaxc.protocol.scalar_expressions import names
 from relaxc.runtime.setup.model_parameters import ModelParameters
+from relaxc.runtime.setup.remedies import or_plain_delay
 from relaxc.schedule.buckets import stagger_offsets
 
 USED_BY_STEP = ("weight_decay", "momentum")
@@ -43,11 +44,12 @@ def find_groups(
     before, total = elements_before(parameters.parameters)
     groups = []
     for parameter, tensor in zip(parameters.parameters, parameters.tensors, strict=True):
-        program = manifest.bodies[bodies[parameter.number]].program
+        body = manifest.bodies[bodies[parameter.number]]
+        program = body.program
         if program is not None and id(tensor) not in positions:
             raise ModelError(
                 "RX0414", f"parameter {parameter.name} is in no optimizer, whose step its program needs",
-                "give it to an optimizer that you pass to attach, or freeze it",
+                or_plain_delay("give it to an optimizer that you pass to attach, or freeze it", [body]),
             )  # fmt: skip
         offsets = stagger_offsets(program, before[parameter.number], total, workers)
         groups.append(OptimizerGroup(*positions.get(id(tensor), (-1, -1)), offsets))

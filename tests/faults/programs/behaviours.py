@@ -41,7 +41,7 @@ SPECS = {
     "none": "relax gradients { }",
     "all": "relax gradients { compress = 8bit, feedback = both }",
     "ring": "relax gradients { compress = 4bit, route = ring }",
-    "late": "relax gradients { compress = 8bit, delay = 1 }",
+    "late": "relax gradients { compress = 8bit, delay = 1, compensate = none }",
     "mix": "relax weights { topology = ring }",
     "hypercube": "relax weights { topology = hypercube }",
     "rarely": "relax updates { every = 100 }",

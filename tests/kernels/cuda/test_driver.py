@@ -249,9 +249,9 @@ def test_memory_for_a_plan_of_gradients() -> None:
     nothing = ScheduledPrograms((), (), (), ())
     wanted = {
         "relax gradients": 40_000,
-        "relax gradients { delay = 2 }": 3 * 40_000,
+        "relax gradients { delay = 2, compensate = none }": 3 * 40_000,
         "relax gradients { compress = 8bit, feedback = worker }": 40_000 + codes,
-        "relax gradients { compress = 8bit, feedback = worker, delay = 1 }": 3 * 40_000 + codes,
+        "relax gradients { compress = 8bit, feedback = worker, delay = 1, compensate = none }": 3 * 40_000 + codes,
     }
     for text, bytes in wanted.items():
         plan = relaxc.compile(text, model=model)

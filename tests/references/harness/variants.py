@@ -24,7 +24,13 @@ class Variant:
 
 SQUEEZED: dict[str, Callable[..., Any] | bool] = {"code": quadratic, "owner_remembers": False}
 ARGUMENTS = {
-    "late": Variant("relax gradients { delay = 3 }", "delayed_sgd", {"late": 3}),
+    "late": Variant("relax gradients { delay = 3, compensate = none }", "delayed_sgd", {"late": 3}),
+    "constant momentum": Variant(
+        "relax updates { every = 5, rate = 0.7, momentum = 0.9, ramp = 0 }", "diloco", {"period": 5}
+    ),
+    "rising momentum": Variant(
+        "relax updates { every = 2, rate = 0.7, momentum = 0.9, ramp = 0.5 }", "diloco", {"period": 2, "ramp": 0.5}
+    ),
     "4bit worker": Variant("relax gradients { compress = 4bit, feedback = worker }", "double_squeeze", SQUEEZED),
     "slow momentum": Variant(
         "relax with slowmo { period = 5, beta = 0.8, alpha = 0.7 }", "slowmo", {"period": 5, "beta": 0.8, "alpha": 0.7}

@@ -548,7 +548,7 @@ def test_a_mean_of_gradients_is_none_only_if_all_are_none() -> None:
 
 def test_the_step_is_skipped_until_a_delayed_gradient_is_applied() -> None:
     rule = Momentum()
-    i = simple(program("relax gradients { delay = 2 }"), 2, rule=rule)
+    i = simple(program("relax gradients { delay = 2, compensate = none }"), 2, rule=rule)
     assert ones(i, [1, 3]) == [[None], [None]] and ones(i, [5, 5]) == [[None], [None]]
     assert rule.steps == [] and i.weights[0][0].tolist() == [1, 2]
     assert ones(i, [0, 0])[0][0].tolist() == [2, 2]

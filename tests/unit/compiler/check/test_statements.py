@@ -40,7 +40,10 @@ def _text(value: object) -> str:
     ("written", "algorithm"),
     [
         ("gradients", "gradients"),
-        ("gradients { compress = 8bit, delay = 1 }", "gradients"),
+        ("gradients { compress = 8bit, delay = 1 }", "gradients_late"),
+        ("gradients { delay = 2, compensate = auto }", "gradients_late"),
+        ("gradients { delay = 1, compensate = none }", "gradients"),
+        ("gradients { delay = 0 }", "gradients"),
         ("weights", "weights"),
         ("weights { compress = none, delay = 2 }", "weights_late"),
         ("weights { compress = 8bit }", "weights_compressed"),
@@ -61,6 +64,7 @@ def test_statements_run_algorithms_of_the_library(written: str, algorithm: str) 
 def test_the_value_of_a_param_chooses_the_algorithm() -> None:
     assert use("param c = none relax weights { compress = c }").definition.name == "weights"
     assert use("param c = 1bit relax weights { compress = c }").definition.name == "weights_compressed"
+    assert use("param c = none relax gradients { delay = 1, compensate = c }").definition.name == "gradients"
     assert use("param k = 3 relax updates { delay = k }").definition.name == "updates_late"
     assert use("param k = 0 relax updates { delay = k }").definition.name == "updates"
     assert (
@@ -89,7 +93,7 @@ def test_knobs_of_updates() -> None:
     checked = use("relax updates { every = staggered(100), rate = 0.5, momentum = 0.8, delay = 5, route = ring }")
     assert texts(checked) == {
         "late": "5", "period": "staggered 100", "compress": "None", "feedback": "auto", "route": "ring", "rate": "0.5",
-        "momentum": "0.8",
+        "momentum": "0.8", "ramp": "10",
     }  # fmt: skip
 
 
@@ -98,12 +102,13 @@ def test_updates_leave_the_route_to_the_codec(delay: str) -> None:
     assert texts(use(f"relax updates {{ delay = {delay}, compress = topk(1%) }}"))["route"] == "auto"
 
 
-@pytest.mark.parametrize("path", ["gradients", "weights", "weights_compressed", "weights_near", "updates",
-                                  "updates_late", "momentum"])  # fmt: skip
+@pytest.mark.parametrize("path", ["gradients", "gradients_late", "weights", "weights_compressed", "weights_near",
+                                  "updates", "updates_late", "momentum"])  # fmt: skip
 def test_algorithms_of_statements_have_no_errors(path: str) -> None:
     """A `relax` statement doesn't check names, functions and structure of the library's algorithms."""
     source = library.knobs(path).source
     arguments = {
+        "gradients_late": "late = 1",
         "weights_compressed": "compress = 1bit",
         "weights_near": "compress = modulo(8)",
         "updates_late": "late = 5",

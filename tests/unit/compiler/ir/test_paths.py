@@ -38,9 +38,9 @@ def algorithm(statements: str, states: str = "") -> str:
 # --- native gradients
 
 
-@pytest.mark.parametrize("delay", [0, 2])
-def test_the_mean_of_gradients_is_native_and_leaves_no_paths(delay: int) -> None:
-    made = body(f"relax gradients {{ compress = 8bit, delay = {delay} }}")
+@pytest.mark.parametrize(("delay", "clauses"), [(0, "delay = 0"), (2, "delay = 2, compensate = none")])
+def test_the_mean_of_gradients_is_native_and_leaves_no_paths(delay: int, clauses: str) -> None:
+    made = body(f"relax gradients {{ compress = 8bit, {clauses} }}")
     assert made.gradient is not None
     assert (made.gradient.delay, made.gradient.exchange.kind) == (delay, "mean")
     assert (made.paths, made.fused_kernels, made.transfers) == ((), (), ())

@@ -48,7 +48,7 @@ EXPANSIONS = {
     "relax gradients { compress = 8bit }": f"  grad = mean(grad, compress = {MINMAX}, feedback = both, route = all)\n  step\n",
     "relax gradients { compress = bf16, topology = ring }": "  grad = mean(grad, compress = bf16, feedback = none, route = ring)\n  step\n",
     "relax gradients { route = ring }": "  grad = mean(grad, compress = exact, feedback = none, route = ring)\n  step\n",
-    "relax gradients { delay = 2 }": "  let fresh = mean(grad, compress = none, feedback = none, route = all)\n"
+    "relax gradients { delay = 2, compensate = none }": "  let fresh = mean(grad, compress = none, feedback = none, route = all)\n"
     "  after 2 {\n    grad = fresh\n  }\n  step\n",
     "relax weights": "  step\n  weight += mix(weight, ring, compress = exact, feedback = none) - weight\n",
     "relax weights { topology = torus, every = 4 }": "  step\n  every 4 {\n    weight += mix(weight, torus, compress = exact, feedback = none) - weight\n  }\n",
@@ -57,9 +57,6 @@ EXPANSIONS = {
     "relax weights { compress = 8bit }": f"  state seen = 0\n  state around = 0\n  step\n  let change = encode(weight - seen, {MINMAX})\n"
     "  let heard = mix(change, ring)\n  seen += decode(change)\n  around += heard\n"
     "  weight += 0.4 * (around - seen)\n",
-    "relax updates { every = 20 }": "  state anchor = weight\n  state velocity = 0\n  step\n  every 20 {\n"
-    "    let drift = mean(anchor - weight, compress = none, feedback = none, route = all)\n"
-    "    velocity = 0.9 * velocity + drift\n    anchor -= 0.7 * (drift + 0.9 * velocity)\n    weight = anchor\n  }\n",
 }
 
 
@@ -89,7 +86,7 @@ def test_gradient_exchanges_have_the_form_that_the_runtime_expects() -> None:
     exchange = at_once.statements[0].value  # type: ignore[union-attr]
     assert at_once.statements == (Assign("grad", exchange), Step())
     assert isinstance(exchange, Exchange) and exchange.value == Read("grad") and exchange.route == "all"
-    (late,) = program("relax gradients { delay = 2 }").bodies
+    (late,) = program("relax gradients { delay = 2, compensate = none }").bodies
     let, after, step = late.statements
     assert isinstance(let, Let) and isinstance(let.value, Exchange)
     assert after == After(1, 2, (Assign("grad", Read(let.name)),)) and step == Step()

@@ -101,9 +101,17 @@ def test_late_gradients_are_sent_after_backward() -> None:
 @pytest.mark.parametrize(("each", "longer"), [(1e-7, 3.0), (2e-6, 8.0)])
 def test_a_delay_hides_the_shorter_of_exchange_and_computation(each: float, longer: float) -> None:
     found = predict(
-        manifest_of("relax gradients { delay = 1 }"), profile_of([MILLION], ready=[2.0]), free_network(each), 2
+        manifest_of("relax gradients { delay = 1, compensate = none }"),
+        profile_of([MILLION], ready=[2.0]),
+        free_network(each),
+        2,
     )
     assert found.iteration == near(longer)
+
+
+def test_a_compensated_delay_hides_the_exchange_too() -> None:
+    manifest, profile = manifest_of("relax gradients { delay = 1 }"), profile_of([MILLION], ready=[2.0])
+    assert predict(manifest, profile, free_network(1e-7), 2).iteration == pytest.approx(3.0, rel=0.01)
 
 
 def test_an_encoded_exchange_takes_the_time_of_its_bytes() -> None:
@@ -171,7 +179,10 @@ def test_with_one_core_codecs_and_computation_take_turns() -> None:
 
 def test_messages_need_time_of_a_core() -> None:
     """The delayed exchange overlaps with computation, but copying its messages needs the only core."""
-    manifest, profile = manifest_of("relax gradients { delay = 1 }"), profile_of([MILLION], ready=[2.0])
+    manifest, profile = (
+        manifest_of("relax gradients { delay = 1, compensate = none }"),
+        profile_of([MILLION], ready=[2.0]),
+    )
     network = replace(free_network(EACH), wire=LinearCost(0.0, 2.5e-8))
     assert predict(manifest, profile, network, 2, cores=3).iteration == near(3.0)
     assert predict(manifest, profile, network, 2, cores=1).iteration == near(3.0 + 2 * 0.1)

@@ -1,0 +1,18 @@
+"""Remedies that several errors share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from relaxc.manifest import BodyPlan
+
+
+def or_plain_delay(remedy: str, bodies: Iterable[BodyPlan]) -> str:
+    """Add `compensate = none` to the remedy for a refused program, if it would leave `bodies` without programs.
+
+    The user has written `relax gradients` then, and may not know that the statement runs a program.
+    """
+    programs = [body for body in bodies if body.program is not None]
+    if programs and all(body.compensates_delay for body in programs):
+        return f"{remedy}; or add `compensate = none` to `relax gradients`, for a plain delay without a program"
+    return remedy

@@ -1,0 +1,191 @@
+"""`relax gradients` compensates for its delay in ordinary training loops. Only `predict` knows the formula."""
+
+from __future__ import annotations
+
+import loops
+import pytest
+import torch
+from pool import Pool
+from same_members import SameMembers
+from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
+
+SPEC = "relax gradients { delay = 1 }"
+CLIP = 0.3
+
+
+def predict(trained: torch.Tensor, update: torch.Tensor, delay: int) -> torch.Tensor:
+    """Return the predicted weights, from the sum of all updates and from the last update."""
+    return trained + (delay + 1) * update
+
+
+def model_with_unused_parameter() -> nn.Sequential:
+    model = loops.mlp()
+    model.register_parameter("unused", nn.Parameter(torch.ones(3)))
+    return model
+
+
+def reference(workers: int, delay: int, iterations: int, overflow: int) -> list[list[torch.Tensor]]:
+    """Return the weights after each iteration, computed in plain torch. The gradient of `overflow` is left out."""
+    model = model_with_unused_parameter()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    trained, means, history = loops.weights(model), [], []
+    for t in range(iterations):
+        means.append(loops.mean_alone(model, workers, lambda m, r, t=t: [loops.backward(m, r, n) for n in (t, t + 50)]))
+        before = loops.weights(model)
+        if t >= delay and t - delay != overflow:
+            for parameter, mean in zip(model.parameters(), means[t - delay], strict=True):
+                parameter.grad = None if mean is None else mean.float()
+            nn.utils.clip_grad_norm_(model.parameters(), CLIP)
+            optimizer.step()
+        for parameter, old, total in zip(model.parameters(), before, trained, strict=True):
+            update = parameter.detach() - old
+            parameter.data.copy_(predict(total.add_(update), update, delay))
+        history.append(loops.weights(model))
+    return history
+
+
+def full_loop(rank: int, workers: int, delay: int) -> None:
+    model, overflow = model_with_unused_parameter(), 2
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    scaler = torch.amp.GradScaler("cpu", init_scale=64.0)
+    relaxed = loops.plan(f"relax gradients {{ delay = {delay} }}").attach(model, optimizer, scaler=scaler)
+    for t, wanted in enumerate(reference(workers, delay, 8, overflow)):
+        optimizer.zero_grad()
+        with relaxed.no_sync():
+            scaler.scale(loops.loss(model, loops.batch(rank, t))).backward()
+        factor = float("inf") if (t, rank) == (overflow, 1) else 1.0
+        scaler.scale(factor * loops.loss(model, loops.batch(rank, t + 50))).backward()
+        scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(model.parameters(), CLIP)
+        scaler.step(optimizer)
+        scaler.update()
+        loops.close(loops.weights(model), wanted, 1e-4)
+    assert scaler.get_scale() == 32.0
+    with relaxed.consensus():
+        loops.close(loops.weights(model), wanted, 1e-4)
+    relaxed.detach()
+    loops.close(loops.weights(model), wanted, 1e-4)
+
+
+@pytest.mark.parametrize("delay", [1, 2])
+def test_accumulation_clipping_overflow_and_unused_parameters_agree_with_torch(pool: Pool, delay: int) -> None:
+    pool.run(full_loop, 2, delay)
+
+
+def in_bf16(rank: int, workers: int) -> None:
+    """When training stands still, the weights return to the sum of the optimizer's updates."""
+    model = loops.mlp().bfloat16()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    total = [weight.double() for weight in loops.weights(model)]
+
+    def add_weights(sign: int) -> None:
+        for each, weight in zip(total, loops.weights(model), strict=True):
+            each.add_(weight.double(), alpha=sign)
+
+    optimizer.register_step_pre_hook(lambda *_: add_weights(-1))
+    optimizer.register_step_post_hook(lambda *_: add_weights(1))  # before attach, so it runs before the program
+    relaxed = loops.plan(SPEC).attach(model, optimizer)
+    for t in range(150):
+        optimizer.param_groups[0]["lr"] = 0.1 if t < 100 else 0.0
+        optimizer.zero_grad()
+        loops.loss(model, tuple(x.bfloat16() for x in loops.batch(rank, t))).backward()
+        optimizer.step()
+    for found, wanted in zip(loops.weights(model), total, strict=True):
+        torch.testing.assert_close(found.double(), wanted, rtol=2**-8, atol=1e-6)  # one rounding
+    relaxed.detach()
+
+
+def test_rounding_errors_of_bf16_weights_do_not_add_up(pool: Pool) -> None:
+    pool.run(in_bf16, 2)
+
+
+def one_step_ahead(rank: int, workers: int) -> None:
+    """Rank 0 completes its first step before rank 1 begins: the barrier would time out if the step waited."""
+    model = loops.mlp()
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan(SPEC).attach(model, optimizer, timeout=30)
+    if rank == 1:
+        torch.distributed.barrier()
+    loops.step(model, optimizer, rank, 0)
+    if rank == 0:
+        torch.distributed.barrier()
+    loops.step(model, optimizer, rank, 1)
+    stats = relaxed.stats()
+    assert stats["exchanges"] > 0 and stats["program_exchanges"] == 0, "gradients must be sent during backward"
+    relaxed.detach()
+
+
+def test_the_exchange_overlaps_with_the_next_iteration(pool: Pool) -> None:
+    pool.run(one_step_ahead, 2)
+
+
+def unusual_loop(rank: int, workers: int) -> None:
+    model = loops.mlp()
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan(SPEC).attach(model, optimizer, gradient_as_bucket_view=True)
+    start = loops.weights(model)
+    loops.backward(model, rank, 0)
+    optimizer.zero_grad()
+    with pytest.warns(UserWarning, match="dropped"):
+        loops.backward(model, rank, 1)
+    loops.backward(model, rank, 2)
+    optimizer.step()
+    assert not torch.equal(start[0], loops.weights(model)[0])
+    relaxed.detach()
+
+
+def test_bucket_views_dropped_gradients_and_two_backward_passes_are_accepted(pool: Pool) -> None:
+    pool.run(unusual_loop, 2)
+
+
+def with_new_views(rank: int, workers: int) -> None:
+    """A change of the members drops the gradient in flight, and keeps the states of the prediction."""
+    model, membership = loops.mlp(), SameMembers(workers)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    total = loops.weights(model)
+
+    def add_update(*_: object) -> None:
+        for each, parameter in zip(total, model.parameters(), strict=True):
+            if parameter.grad is not None:
+                each.sub_(parameter.grad, alpha=optimizer.param_groups[0]["lr"])
+
+    optimizer.register_step_post_hook(add_update)
+    relaxed = loops.plan(SPEC).attach(model, optimizer, timeout=30, membership=membership)
+    for t in range(60):
+        optimizer.param_groups[0]["lr"] = 0.1 if t < 10 else 0.0
+        loops.step(model, optimizer, rank, t)
+        membership.change_requested = t in (3, 6)
+    assert membership.changes >= 2
+    loops.close(loops.weights(model), total, 1e-5)
+    relaxed.detach()
+
+
+def test_the_prediction_survives_a_change_of_the_members(pool: Pool) -> None:
+    pool.run(with_new_views, 2)
+
+
+def refusals(rank: int, workers: int) -> list[str]:
+    model, plan = loops.mlp(), loops.plan(SPEC)
+    sharding = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1)
+    messages = [
+        loops.refused("RX0414", lambda: plan.attach(model, loops.sgd(model[0]))),
+        loops.refused("RX0419", lambda: plan.attach(model, sharding)),
+    ]
+    optimizer = torch.optim.LBFGS(model.parameters())
+    relaxed = plan.attach(model, optimizer)
+
+    def closure() -> torch.Tensor:
+        optimizer.zero_grad()
+        loss = loops.loss(model, loops.batch(0, 0))
+        loss.backward()
+        return loss
+
+    messages.append(loops.refused("RX0614", lambda: [optimizer.step(closure) for _ in range(2)]))
+    relaxed.detach()
+    return messages
+
+
+def test_refusals_name_the_plain_delay(pool: Pool) -> None:
+    for messages in pool.run(refusals, 2):
+        assert all("compensate = none" in message for message in messages)
