@@ -26,7 +26,9 @@ CODED = "relax gradients { compress = 8bit, feedback = both }"
 LATE = "relax gradients { delay = 2, compensate = none }"
 EVERYTHING = """
 relax gradients for "*.bias" { delay = 1, compensate = none }
-relax gradients for "0.*" { compress = minmax(4, block = 16, rounding = stochastic), feedback = both, delay = 2, compensate = none }
+relax gradients for "0.*" {
+  compress = minmax(4, block = 16, rounding = stochastic), feedback = both, delay = 2, compensate = none
+}
 relax gradients { compress = absmax(8, block = 8, rounding = stochastic), feedback = both, route = ring }
 """
 """Codec, both feedbacks, stochastic rounding, two delays and the ring at once."""

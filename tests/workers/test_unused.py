@@ -11,7 +11,8 @@ from torch import nn
 
 SPECS = [
     loops.EXACT, loops.CODED, "relax gradients { compress = 4bit, feedback = both, route = ring }",
-    "relax gradients { delay = 1, compensate = none }", "relax gradients { compress = 8bit, feedback = both, delay = 1, compensate = none }",
+    "relax gradients { delay = 1, compensate = none }",
+    "relax gradients { compress = 8bit, feedback = both, delay = 1, compensate = none }",
 ]  # fmt: skip
 FINE = {loops.EXACT: 1e-6, SPECS[3]: 1e-6}
 """Tolerances. Encoded gradients only need to be near."""

@@ -38,7 +38,7 @@ def memory(body: Body) -> MemoryBytes:
 
 
 def test_a_delayed_encoded_gradient() -> None:
-    body = body_of("relax gradients { compress = 8bit, delay = 1 }")
+    body = body_of("relax gradients { compress = 8bit, delay = 1, compensate = none }")
     (sent,) = sent_in(body, "")
     assert sent_bytes(sent, 4) == 1.5 * CODE and sent_bytes(sent, 1) == 0
     assert roundings(sent, 4) == 2 and sent.exchange is native_gradient(body)
