@@ -8,7 +8,6 @@ import torch
 from pool import Pool
 from same_members import SameMembers
 from torch import nn
-from torch.distributed.optim import ZeroRedundancyOptimizer
 
 SPEC = "relax gradients { delay = 1 }"
 CLIP = 0.3
@@ -166,23 +165,18 @@ def test_the_prediction_survives_a_change_of_the_members(pool: Pool) -> None:
 
 
 def refusals(rank: int, workers: int) -> list[str]:
-    model, plan = loops.mlp(), loops.plan(SPEC)
-    sharding = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1)
-    messages = [
-        loops.refused("RX0414", lambda: plan.attach(model, loops.sgd(model[0]))),
-        loops.refused("RX0419", lambda: plan.attach(model, sharding)),
-    ]
-    optimizer = torch.optim.LBFGS(model.parameters())
-    relaxed = plan.attach(model, optimizer)
+    from torch.distributed.optim import ZeroRedundancyOptimizer
 
-    def closure() -> torch.Tensor:
-        optimizer.zero_grad()
-        loss = loops.loss(model, loops.batch(0, 0))
-        loss.backward()
-        return loss
-
-    messages.append(loops.refused("RX0614", lambda: [optimizer.step(closure) for _ in range(2)]))
-    relaxed.detach()
+    model = loops.mlp()
+    optimizers = {
+        "RX0414": loops.sgd(model[0]),
+        "RX0419": ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1),
+        "RX0614": torch.optim.LBFGS(model.parameters()),
+    }
+    messages = []
+    for code, optimizer in optimizers.items():
+        messages.append(loops.refused(code, lambda optimizer=optimizer: loops.plan(SPEC).attach(model, optimizer)))
+        loops.plan("relax gradients { delay = 1, compensate = none }").attach(model, optimizer).detach()
     return messages
 
 

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from loops import plan
 from pool import Pool, WorkerError
+from same_members import SameMembers
 
 from relaxc.errors import ExchangeError
 from relaxc.runtime.comm.objects import encode

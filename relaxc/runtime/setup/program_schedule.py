@@ -12,6 +12,7 @@ from relaxc.manifest import BodyPlan, Manifest, ProgramPlan
 from relaxc.runtime.exchange.peers import PeerSchedule
 from relaxc.runtime.setup.model_parameters import ModelParameters
 from relaxc.runtime.setup.optimizer_groups import OptimizerGroup, find_groups, reads_settings, refuse_settings
+from relaxc.runtime.setup.remedies import or_plain_delay
 from relaxc.runtime.setup.worker_counts import refuse_topologies
 from relaxc.schedule.actions import Piece
 from relaxc.schedule.buckets import Bucket, program_buckets
@@ -45,7 +46,7 @@ def schedule_programs(
     buckets = program_buckets(manifest, parameters.parameters, schedule.bodies, lockstep)
     _refuse_large(manifest, parameters, schedule.bodies)
     if buckets:
-        _refuse_lbfgs(optimizers)
+        _refuse_lbfgs(manifest, optimizers)
     for bucket in buckets:
         refuse_topologies(_program(manifest, bucket), schedule.workers)
     transfers = list(_schedule_transfers(manifest, parameters, schedule, buckets))
@@ -95,9 +96,9 @@ def _has_tensor_blocks(body: BodyPlan) -> bool:
     return norms or any(e.codec is not None and e.codec.unit != "block" for e in body.exchanges)
 
 
-def _refuse_lbfgs(optimizers: Sequence[torch.optim.Optimizer]) -> None:
+def _refuse_lbfgs(manifest: Manifest, optimizers: Sequence[torch.optim.Optimizer]) -> None:
     if any(isinstance(o, torch.optim.LBFGS) for o in optimizers):
         raise ExchangeError(
             "RX0614", "LBFGS evaluates the loss several times in a step, and a program runs once a step",
-            "use another optimizer",
+            or_plain_delay("use another optimizer", manifest.bodies),
         )  # fmt: skip
