@@ -45,7 +45,7 @@ VARIANTS = {
     "star": "relax with dpsgd_atc { topology = star }",
     "lazy": "relax with dpsgd { topology = lazy(ring) }",
     "compensated delay": "relax gradients { compress = 8bit, delay = 1 }",
-    "longer compensated delay": "relax gradients { delay = 2 }",
+    "longer compensated delay": "relax gradients { compress = bf16, delay = 2 }",
     "staggered updates": "relax updates { every = staggered(2), compress = 8bit, ramp = 1 }",
     "late weights": "relax weights { every = 3, delay = 2 }",
     "late compressed weights": "relax weights { compress = 8bit, every = 2, delay = 1 }",
