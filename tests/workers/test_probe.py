@@ -64,7 +64,7 @@ def test_three_workers_on_loopback(tmp_path: Path, tmp_path_factory: pytest.Temp
     assert network.connections == {}  # they matter between nodes only
     assert set(network.codec_costs) == {
         "exact", "bf16", "minmax(bits = 8, block = 512, rounding = nearest)",
-        "minmax(bits = 4, block = 512, rounding = nearest)",
+        "quadratic(bits = 4, block = 32)",
     }  # fmt: skip
     for coding in network.codec_costs.values():
         assert 0 < coding.encode.at(1e6) < 1 and 0 < coding.decode.at(1e6) < 1
