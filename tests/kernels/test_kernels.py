@@ -58,6 +58,7 @@ MORE = [
     *itertools.starmap(codecs.minmax, itertools.product((2, 4, 8), (1, 7, 32, 512, 1000), (False, True))),
     *itertools.starmap(codecs.absmax, itertools.product((2, 4, 8), (1, 7, 32, 512, 1000), (False, True))),
     codecs.onebit(7),
+    codecs.onebit(64),
     codecs.onebit(2048),
     codecs.onebit(70000),
     codecs.qsgd(3),

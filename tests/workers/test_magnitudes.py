@@ -91,7 +91,8 @@ def plain_values(rank: int, workers: int, spec: str) -> None:
         found = given(model, gradient)
         assert torch.isfinite(found).all(), name
         if name in ("zeros", "constant") and "stochastic" not in spec:
-            torch.testing.assert_close(found, gradient, rtol=1e-6, atol=0)
+            scale_in_bf16 = "4bit" in spec or "2bit" in spec
+            torch.testing.assert_close(found, gradient, rtol=2**-7 if scale_in_bf16 else 1e-6, atol=0)
         if name == "outlier":
             assert (found - gradient)[0, 1000:].abs().max() < 1e-4, "the outlier affects other blocks than its own"
         everyone = loops.everywhere([found], workers)

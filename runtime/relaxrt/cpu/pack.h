@@ -77,4 +77,33 @@ RELAXRT_SHARED void unpack(const uint8_t* in, int32_t n, uint8_t* items) {
   if constexpr (bits & 8) unpack_part<8>(in, n, shift, items);
 }
 
+// The same for a whole block of N items. A short block can't afford a call and loops of a variable length.
+constexpr int32_t SHORT_BLOCK = 64;
+
+template <int bits, int32_t N>
+constexpr bool is_short = N > 0 && N <= SHORT_BLOCK && (bits == 1 || bits == 2 || bits == 4) && N * bits % 64 == 0;
+
+template <int bits, int32_t N>
+RELAXRT_INLINE void pack_block(const uint8_t* items, int32_t n, uint8_t* out) {
+  if constexpr (is_short<bits, N>)
+    pack_part<bits>(items, N, 0, out);
+  else
+    pack<bits>(items, n, out);
+}
+
+// Stores 32 items at once. The loop that follows loads as many, and a load that spans several recent stores stalls.
+template <int bits, int32_t N>
+RELAXRT_INLINE void unpack_block(const uint8_t* in, int32_t n, uint8_t* items) {
+  if constexpr (is_short<bits, N> && N % 32 == 0) {
+    typedef uint64_t four_words __attribute__((vector_size(32), aligned(1), may_alias));
+    constexpr int32_t words = N * bits / 64;
+    const auto word = [in](int32_t w) { return load_eight_bytes(in + EIGHT * (w % words)) >> w / words * bits; };
+    for (int32_t w = 0; w < N / EIGHT; w += 4)
+      *reinterpret_cast<four_words*>(items + EIGHT * w) =
+          four_words{word(w), word(w + 1), word(w + 2), word(w + 3)} & in_each_byte((1 << bits) - 1);
+  } else {
+    unpack<bits>(in, n, items);
+  }
+}
+
 }  // namespace relaxrt
