@@ -15,7 +15,10 @@ from kernel_cases import ROUTES, by_routes, by_specs, fused_kernels
 from kernel_inputs import KernelInputs, compile_for_cpu, drawn, every, run_emulated, run_on_cpu, same
 from launch_sizes import message_bytes
 
+from relaxc import pipeline
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
+from relaxc.compiler.ir.program import exchanges
+from relaxc.compiler.syntax.source import Source
 
 OF_ROUTES = one_in(2, by_routes())
 ALL = [*OF_ROUTES, *one_in(2, fused_kernels()), *one_in(11, by_specs())]
@@ -65,6 +68,20 @@ def test_codecs_at_every_length_and_start_with_every_special_number(
         made, held = run_emulated(of_it, given, how)
         assert made == message, how
         assert all(map(same, held, memory)), how
+
+
+@pytest.mark.parametrize("written", ["4bit", "2bit", "mxfp4"])
+def test_library_codecs_with_short_blocks(written: str, tmp_path: Path) -> None:
+    spec = pipeline.to_spec(Source("spec", f"relax gradients {{ compress = {written} }}"), {})
+    codec = next(e.codec for e in exchanges(pipeline.to_program(spec).bodies[0].statements) if e.codec)
+    kernels = [build_kernel(route.name, codec, route, "f32") for route in ROUTES[:2]]  # the second also decodes
+    functions, cuda = compile_for_cpu(kernels, tmp_path), emulated(kernels, tmp_path, 1)
+    for kernel in kernels:
+        given = drawn(kernel, cuda[kernel.symbol].launch, 0)
+        message, memory = run_on_cpu(functions[kernel.symbol], given)
+        made, held = run_emulated(cuda[kernel.symbol], given, STARTS[2])
+        assert made == message
+        assert all(map(same, held, memory))
 
 
 # --- numbers beyond 32 bits
