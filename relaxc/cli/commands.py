@@ -243,7 +243,9 @@ def probe(
 @app.command()
 def simulate(
     spec: Annotated[str, typer.Argument(metavar="SPEC", help=spec_commands.SPEC_HELP)],
-    task: Annotated[str, typer.Option(metavar="TASK", help="digits, quadratic, or package.module:task")],
+    task: Annotated[
+        str, typer.Option(metavar="TASK", help="text (a small transformer), quadratic, or package.module:task")
+    ] = "text",
     workers: Annotated[
         int | None, typer.Option(min=1, help="number of simulated workers (default: that of the spec's cluster)")
     ] = None,
@@ -251,14 +253,13 @@ def simulate(
         str | None,
         typer.Option(metavar="NETWORK", help="'1Gbps, 200us', or a file of `relaxc probe`: also show times"),
     ] = None,
-    iterations: Annotated[int, typer.Option(min=1, help="iterations of each run")] = 300,
+    iterations: Annotated[int, typer.Option(min=1, help="iterations of each run")] = 200,
     seeds: Annotated[int, typer.Option(min=1, help="runs of each spec, with different seeds")] = 1,
     against: Annotated[
         list[str] | None, typer.Option(metavar="SPEC", help="compare with this spec, such as allreduce; repeatable")
     ] = None,
     settings: Settings = None,
     lr: Annotated[float | None, typer.Option(help="learning rate (default: the task's)")] = None,
-    momentum: Annotated[float | None, typer.Option(min=0, help="momentum (default: the task's)")] = None,
     computation: Annotated[
         float | None, typer.Option(help="seconds of an iteration without exchange (default: the task's, or 0.1)")
     ] = None,
@@ -270,7 +271,7 @@ def simulate(
     from relaxc.cli.simulate import Options
     from relaxc.cli.simulate import simulate as run
 
-    options = Options(spec, task, workers, network, iterations, seeds, against or (), settings or (), lr, momentum,
+    options = Options(spec, task, workers, network, iterations, seeds, against or (), settings or (), lr,
                       computation, output)  # fmt: skip
     raise typer.Exit(run(options))
 

@@ -38,7 +38,6 @@ class Options:
     against: Sequence[str]
     settings: Sequence[str]
     rate: float | None
-    momentum: float | None
     computation: float | None
     output: Path | None
 
@@ -146,17 +145,14 @@ def _iteration_seconds(
 def _train(
     options: Options, program: CheckedProgram, name: str, workers: int, seed: int, network: Network | None
 ) -> Training:
-    from relaxc.simulate.tasks import RATE, load_task
-    from relaxc.simulate.training import MomentumSGD, train
+    from relaxc.simulate.tasks import load_task
+    from relaxc.simulate.training import train
 
     task = load_task(options.task, workers, seed)
-    rate = task.setting("rate", RATE) if options.rate is None else options.rate
-    momentum = task.setting("momentum", 0.0) if options.momentum is None else options.momentum
     local_size = 1 if network is None else network.per_machine
     label = name if options.seeds == 1 else f"{name}, seed {seed}"
-    optimizer = MomentumSGD(rate, momentum)
     with _progress(label, options.iterations) as progress:
-        return train(program.program, task, workers, options.iterations, seed, optimizer, local_size, progress)
+        return train(program.program, task, workers, options.iterations, seed, options.rate, local_size, progress)
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from relaxc.compiler.ir.program import Body
+from relaxc.compiler.ir.program import Assign, Body
 from relaxc.compiler.numerics.arithmetic import keep_where_nonfinite
 from relaxc.compiler.numerics.codecs import round_to
 from relaxc.compiler.numerics.functions import Array
@@ -79,7 +79,8 @@ class Scope:
 
     `has_gradient[w]` tells if worker w has a gradient to step with. `round` is the round number of exchanges in this
     block. `members` are the workers that run the block; the values of others are None. `starting` and `applying` are
-    the workers that start or apply each `after async` in this iteration.
+    the workers that start or apply each `after async` in this iteration. backward() returns after the statement
+    `last_gradient`.
     """
 
     parameter: Parameter
@@ -92,6 +93,7 @@ class Scope:
     members: tuple[int, ...]
     starting: Mapping[int, tuple[int, ...]] = field(default_factory=dict)
     applying: Mapping[int, tuple[int, ...]] = field(default_factory=dict)
+    last_gradient: Assign | None = None
 
     @property
     def real(self) -> np.dtype[Any]:

@@ -25,6 +25,9 @@ bottom, each on all workers before the next one:
 - `after async { }` is a delayed block whose delay is different on each worker: it runs when its exchanges have arrived
   (async_interpreter.py).
 
+With `max_norm`, the training loop clips the gradients when `backward()` returns, which is after the last assignment to
+`grad` (clipping.py). Only then do parameters influence each other.
+
 **Expressions.** Arithmetic works element by element. An exchange takes a value from each worker and gives one to each:
 `mean` and `sum` over all workers, `mix` and `push` over the neighbours in a topology, with weights (exchange.py has the
 definitions, also of compression and error feedback). All exchanges in one run of a block have the same round number,
@@ -40,7 +43,7 @@ the exchange has a delay and nothing has arrived yet, then there is no gradient,
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Generator, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -81,6 +84,7 @@ from relaxc.protocol.topology.registry import topology_with_local_size
 from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.async_interpreter import AsyncInterpreter
 from relaxc.reference.async_schedule import RESULT, ArrivalModel, FixedDelay, Mailbox
+from relaxc.reference.clipping import clip_gradients, has_replicated_gradient, last_gradient_assignment
 from relaxc.reference.environment import (
     DelayedLets,
     OptimizerModel,
@@ -104,6 +108,14 @@ from relaxc.reference.exchange import (
 )
 from relaxc.reference.messages import run_messages
 
+Run = Iterator[None]
+"""Statements that are being run. The first pause is where backward() returns; later pauses have no meaning."""
+
+
+def _finish(run: Run) -> None:
+    for _ in run:
+        pass
+
 
 class Interpreter:
     """Runs `program` on `workers` simulated workers, for a model with `parameters`.
@@ -111,6 +123,8 @@ class Interpreter:
     All workers start with `weights`, an array for each parameter (default: zeros). `optimizer` stands for the user's
     optimizer in `step`, `lr` and `optimizer.NAME`; without one, `step` changes nothing. `seed` is that of random
     codecs, topologies and periods. `local_size` is the number of workers of a node, for hierarchies that leave it open.
+
+    `max_norm` is the norm to which the training loop clips each worker's gradients (default: no clipping).
 
     With `messages`, exchanges run as the messages of their routes, which gives the same bits (messages.py).
 
@@ -135,10 +149,13 @@ class Interpreter:
         arrivals: ArrivalModel | None = None,
         members: Sequence[int] | None = None,
         mailbox: Mailbox | None = None,
+        max_norm: float | None = None,
     ) -> None:
         self.program, self.parameters, self.workers, self.seed = program, parameters, workers, seed
         self._elements_before, self._elements = elements_before(parameters)
         self.optimizer = optimizer
+        self.max_norm = max_norm
+        self._replicated = [max_norm is not None and has_replicated_gradient(body) for body in program.bodies]
         self.iteration = 0
         self.local_size = local_size
         self.bodies = assign([body.selector for body in program.bodies], parameters)
@@ -190,22 +207,36 @@ class Interpreter:
         `grads[worker][parameter]` is the gradient that backward made, or None for a parameter without one. Return the
         `.grad` that the user sees when backward returns, in the same form. None means that `step` has no gradient.
         """
-        results = [self._run_parameter(p, [g[p.number] for g in grads]) for p in self.parameters]
-        self.iteration += 1
-        return [[result[w] for result in results] for w in range(self.workers)]
+        scopes = self._run_iteration([[g[p.number] for g in grads] for p in self.parameters])
+        return [[scope.grad[w] if scope.has_gradient[w] else None for scope in scopes] for w in self.everyone]
 
-    def _run_parameter(self, parameter: Parameter, grads: Sequence[Array | None]) -> list[Array | None]:
-        """Run the program of one parameter. Parameters that no statement governs only step.
+    def _run_iteration(self, grads: Sequence[Any]) -> list[Scope]:
+        """Run the programs of all parameters until backward returns, clip, and run the rest of them.
 
-        `grad` is assigned before weights change, so its last value is the one that the user sees after backward.
+        `grads[parameter]` has the gradients of all workers. Parameters that no statement governs only step.
         """
-        body = self._body(parameter) or Body(None, (), (Step(),))
-        scope = replace(self._scope(parameter, body, self._stores[parameter.number], grads), members=self.members)
-        gradient, statements = split_gradient_exchange(body.statements)
+        scopes = []
+        for p, store in zip(self.parameters, self._stores, strict=True):
+            scope = self._scope(p, self._body(p) or Body(None, (), (Step(),)), store, grads[p.number])
+            scopes.append(replace(scope, members=self.members))
+        runs = [self._run_parameter(scope) for scope in scopes]
+        if self.max_norm is not None:
+            for run in runs:
+                next(run)
+            clip_gradients(scopes, [n is not None and self._replicated[n] for n in self.bodies], self.max_norm)
+        for run in runs:
+            _finish(run)
+        self.iteration += 1
+        return scopes
+
+    def _run_parameter(self, scope: Scope) -> Run:
+        gradient, statements = split_gradient_exchange(scope.body.statements)
         if gradient is not None:
             self._exchange_gradient(gradient, scope)
-        self._run_statements(statements, scope)
-        return [g if present else None for g, present in zip(scope.grad, scope.has_gradient, strict=True)]
+        last = last_gradient_assignment(statements)
+        if last is None:
+            yield
+        yield from self._run(statements, replace(scope, last_gradient=last))
 
     def _exchange_gradient(self, gradient: GradientExchange, scope: Scope) -> None:
         """The mean that runs during backward: `grad` becomes the mean of `gradient.delay` iterations ago."""
@@ -227,6 +258,9 @@ class Interpreter:
     # --- statements
 
     def _run_statements(self, statements: Sequence[Statement], scope: Scope) -> None:
+        _finish(self._run(statements, scope))
+
+    def _run(self, statements: Sequence[Statement], scope: Scope) -> Run:
         scope = self.asynchronous.plan_iteration(statements, scope)
         for statement in statements:
             match statement:
@@ -239,13 +273,15 @@ class Interpreter:
                 case Step():
                     self._step(scope)
                 case Every() | Phase() if self._is_active(statement, scope):
-                    self._run_block(statement, scope)
+                    yield from self._run_block(statement, scope)
                 case Every() | Phase():
-                    self._apply_within(statement.body, scope)
+                    yield from self._apply_within(statement.body, scope)
                 case After(delay=delay) if delay == ASYNC:
                     self.asynchronous.run_block(statement, scope)
                 case After():
-                    self._delay_block(statement, scope)
+                    yield from self._delay_block(statement, scope)
+            if scope.last_gradient is not None and any(s is scope.last_gradient for s in flattened((statement,))):
+                yield
 
     def _assign(self, name: str, values: Values, scope: Scope) -> None:
         for w in scope.members:
@@ -266,11 +302,11 @@ class Interpreter:
                 new = self.optimizer.step(w, scope.parameter, scope.store.weight[w].copy(), scope.grad[w].copy())
                 scope.store.weight[w] = scope.stored(new)
 
-    def _run_block(self, block: Every | Phase, scope: Scope) -> None:
+    def _run_block(self, block: Every | Phase, scope: Scope) -> Run:
         """The round number of exchanges in a block is the number of its earlier runs."""
         run = scope.store.runs.get(block.block, 0)
         scope.store.runs[block.block] = run + 1
-        self._run_statements(block.body, replace(scope, round=run))
+        yield from self._run(block.body, replace(scope, round=run))
 
     def _is_active(self, block: Every | Phase, scope: Scope) -> bool:
         """Whether a block runs in this iteration. For a phase, `scope.round` counts the runs of the block around it."""
@@ -298,7 +334,7 @@ class Interpreter:
 
     # --- delayed blocks
 
-    def _delay_block(self, after: After, scope: Scope) -> None:
+    def _delay_block(self, after: After, scope: Scope) -> Run:
         """Store the lets for a later iteration, then run the block with the lets that are due now.
 
         If the block assigns `grad`, there is no gradient in an iteration in which nothing is due.
@@ -306,30 +342,30 @@ class Interpreter:
         due = self.iteration + after.delay
         queue = scope.store.queues.setdefault(after.block, deque())
         queue.append(DelayedLets(due, dict(scope.lets), scope.round, tuple(scope.has_gradient)))
-        applied = self._apply_due(after, scope)
+        applied = yield from self._apply_due(after, scope)
         if not applied and any(isinstance(s, Assign) and s.name == "grad" for s in flattened(after.body)):
             scope.has_gradient[:] = [False] * self.workers
             scope.grad[:] = [scope.tensor(0.0) for _ in range(self.workers)]
 
-    def _apply_due(self, after: After, scope: Scope) -> bool:
+    def _apply_due(self, after: After, scope: Scope) -> Generator[None, None, bool]:
         """Run a delayed block with the lets that are due in this iteration. Return whether there are any."""
         queue = scope.store.queues.get(after.block)
         if not queue or queue[0].due > self.iteration:
-            self._apply_within(after.body, scope)
+            yield from self._apply_within(after.body, scope)
             return False
         delayed = queue.popleft()
-        self._run_statements(after.body, replace(scope, lets=delayed.lets, round=delayed.round))
+        yield from self._run(after.body, replace(scope, lets=delayed.lets, round=delayed.round))
         return True
 
-    def _apply_within(self, statements: Sequence[Statement], scope: Scope) -> None:
+    def _apply_within(self, statements: Sequence[Statement], scope: Scope) -> Run:
         """Run the delayed blocks that are due within a block that does not run itself."""
         for statement in statements:
             if isinstance(statement, After) and statement.asynchronous:
                 self.asynchronous.apply_arrived(statement, scope)
             elif isinstance(statement, After):
-                self._apply_due(statement, scope)
+                yield from self._apply_due(statement, scope)
             elif isinstance(statement, Every | Phase):
-                self._apply_within(statement.body, scope)
+                yield from self._apply_within(statement.body, scope)
 
     # --- expressions
 

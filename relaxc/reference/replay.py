@@ -186,12 +186,22 @@ class Workers:
         seed: int = 0,
         weights: Sequence[Array] | None = None,
         optimizer: OptimizerModel | None = None,
+        max_norm: float | None = None,
     ) -> None:
         mailbox = Mailbox(workers, seed)
         self.residuals: dict[tuple[int, int], Residuals] = {}
         self.interpreters = [
             Interpreter(
-                program, parameters, workers, seed, weights, optimizer, arrivals=arrivals, members=(w,), mailbox=mailbox
+                program,
+                parameters,
+                workers,
+                seed,
+                weights,
+                optimizer,
+                arrivals=arrivals,
+                members=(w,),
+                mailbox=mailbox,
+                max_norm=max_norm,
             )
             for w in range(workers)
         ]

@@ -79,10 +79,13 @@ class VectorizedInterpreter(Interpreter):
     def __init__(
         self, program: Program, parameters: Sequence[Parameter], workers: int, seed: int = 0,
         weights: Sequence[Array] | None = None, optimizer: VectorizedOptimizer | None = None, local_size: int = 1,
+        max_norm: float | None = None,
     ) -> None:  # fmt: skip
         if not runs_in_lockstep(program):
             raise ValueError("a program with `after async` does not run in lockstep")
-        super().__init__(program, parameters, workers, seed, weights, optimizer, local_size=local_size)
+        super().__init__(
+            program, parameters, workers, seed, weights, optimizer, local_size=local_size, max_norm=max_norm
+        )
 
     def rows(self, parameter: int) -> Rows:
         """The weights of a parameter, a row for each worker."""
@@ -90,9 +93,7 @@ class VectorizedInterpreter(Interpreter):
 
     def advance(self, grads: Sequence[Rows]) -> None:
         """Run one iteration. `grads[parameter]` has the gradients that backward made, with a row for each worker."""
-        for parameter in self.parameters:
-            self._run_parameter(parameter, grads[parameter.number])  # type: ignore[arg-type]
-        self.iteration += 1
+        self._run_iteration(grads)
 
     def _initialize(self, parameter: Parameter, weight: Array | None) -> ParameterState:
         store = super()._initialize(parameter, weight)

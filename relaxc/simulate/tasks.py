@@ -11,12 +11,15 @@ import numpy as np
 from relaxc.compiler.numerics.functions import Array
 from relaxc.errors import ModelError, UsageError
 from relaxc.protocol.parameters import Parameter
+from relaxc.simulate.optimizer import TorchOptimizer, adamw, warm_up_and_cosine
 from relaxc.user_code import describe, import_object
 
-SHIPPED = {"digits": "relaxc.simulate.digits:Digits", "quadratic": "relaxc.simulate.quadratic:Quadratic"}
+SHIPPED = {"text": "relaxc.simulate.text:Text", "quadratic": "relaxc.simulate.quadratic:Quadratic"}
 DTYPES = {"float64": "f64", "float32": "f32", "float16": "f16"}
-RATE, COMPUTATION = 0.1, 0.1
-"""The learning rate, and the seconds of an iteration without exchange, if neither the task nor the command has them."""
+COMPUTATION = 0.1
+"""The seconds of an iteration without exchange, if neither the task nor the command has them."""
+CLIP = 1.0
+"""The largest norm of the gradients, if the task has no `clip`."""
 
 Named = Mapping[str, Array]
 T = TypeVar("T")
@@ -25,10 +28,14 @@ T = TypeVar("T")
 class Task(Protocol):
     """A model with its data, made by a callable of (workers, seed). Arrays are numpy arrays by parameter name.
 
-    A task may also have the method `gradients(iteration, weights)` for all workers at once. Its arrays have a first
-    dimension for the workers, which makes simulations with a thousand workers fast. The attributes `rate`, `momentum`
-    (of SGD) and `computation` (seconds of an iteration without exchange) are used if the command line does not set
-    them.
+    These members are optional:
+
+    - `optimizer(parameters)` returns a torch optimizer for a dictionary of parameters by name (default: AdamW).
+    - `schedule(iteration, iterations)` returns the factor of the learning rate (default: warm-up and cosine decay).
+    - `clip` is the largest norm of a worker's gradients, or None for no clipping (default: 1).
+    - `computation` is the seconds of an iteration without exchange.
+    - `gradients(iteration, weights)` is `gradient` for all workers at once. Its arrays have a first dimension for the
+      workers, which makes simulations with a thousand workers fast.
     """
 
     def weights(self) -> Named:
@@ -53,13 +60,34 @@ class LoadedTask:
     def setting(self, name: str, default: float) -> float:
         return float(getattr(self.task, name, default))
 
+    @property
+    def max_norm(self) -> float | None:
+        """The norm to which gradients are clipped, or None."""
+        clip = getattr(self.task, "clip", CLIP)
+        if clip is not None and not (isinstance(clip, int | float) and clip > 0):
+            raise ModelError("RX0452", f"clip of {self.name} is {clip!r}", "use a number above 0, or None")
+        return clip
+
+    def optimizer(self, rate: float | None) -> TorchOptimizer:
+        """Make the optimizers of all workers. `rate` replaces the task's learning rate, unless it is None."""
+        make = getattr(self.task, "optimizer", adamw)
+        return TorchOptimizer(lambda named: self._call("optimizer", lambda: make(named)), self.parameters, rate)
+
+    def rate_factor(self, iteration: int, iterations: int) -> float:
+        """Return the factor of the learning rate in an iteration of a run with `iterations`."""
+        schedule = getattr(self.task, "schedule", warm_up_and_cosine)
+        return self._number("schedule", lambda: schedule(iteration, iterations))
+
     def loss(self, weights: Sequence[Array]) -> float:
-        value: Any = self._call("loss", lambda: self.task.loss(self._named(weights)))
+        return self._number("loss", lambda: self.task.loss(self._named(weights)))
+
+    def _number(self, what: str, call: Callable[[], Any]) -> float:
+        value = self._call(what, call)
         try:
             return float(value)
         except (TypeError, ValueError):
             raise ModelError(
-                "RX0452", f"loss of {self.name} gave a {type(value).__name__}, not a number", "return a float"
+                "RX0452", f"{what} of {self.name} gave a {type(value).__name__}, not a number", "return a float"
             ) from None
 
     def gradient(self, worker: int, iteration: int, weights: Sequence[Array]) -> list[Array]:
@@ -95,7 +123,7 @@ class LoadedTask:
 
 
 def load_task(option: str, workers: int, seed: int) -> LoadedTask:
-    """Make the task that `option` names: `digits`, `quadratic`, or a callable `package.module:name`.
+    """Make the task that `option` names: `text`, `quadratic`, or a callable `package.module:name`.
 
     Raise UsageError for another form of `option`, and ModelError (RX0451, RX0452) if the user's code fails, with its
     line, or returns something else than a task.

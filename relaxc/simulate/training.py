@@ -1,4 +1,4 @@
-"""Trains simulated workers with momentum SGD, and records their loss."""
+"""Trains simulated workers with the task's optimizer, schedule and clipping, and records their loss."""
 
 from __future__ import annotations
 
@@ -11,60 +11,12 @@ import numpy as np
 from relaxc.compiler.analysis.async_blocks import async_blocks_of
 from relaxc.compiler.ir.program import Program, exchanges
 from relaxc.compiler.numerics.functions import Array
-from relaxc.errors import ModelError
-from relaxc.protocol.parameters import Parameter
 from relaxc.reference.async_schedule import FixedDelay
 from relaxc.reference.interpreter import Interpreter
 from relaxc.reference.replay import Workers
 from relaxc.reference.vectorized import VectorizedInterpreter, runs_in_lockstep
-from relaxc.reference.vectorized_exchange import Rows
+from relaxc.simulate.optimizer import TorchOptimizer
 from relaxc.simulate.tasks import LoadedTask
-
-
-class MomentumSGD:
-    """torch.optim.SGD with `momentum`, for one worker or for all at once. Both give the same bits."""
-
-    def __init__(self, rate: float, momentum: float = 0.0) -> None:
-        self.rate, self.momentum = rate, momentum
-        self._momentum: dict[tuple[int, int], Array] = {}
-
-    def step_rows(self, parameter: Parameter, weights: Rows, grads: Rows) -> Rows:
-        return self._update((-1, parameter.number), weights, grads)
-
-    def step(self, worker: int, parameter: Parameter, weight: Array, grad: Array) -> Array:
-        return self._update((worker, parameter.number), weight, grad)
-
-    def _update(self, key: tuple[int, int], weight: Array, grad: Array) -> Array:
-        real = grad.dtype.type
-        with np.errstate(all="ignore"):
-            if self.momentum:
-                old = self._momentum.get(key)
-                grad = self._momentum[key] = grad if old is None else real(self.momentum) * old + grad
-            new: Array = weight - real(self.rate) * grad
-        return new
-
-    def number(self, worker: int, parameter: Parameter, name: str) -> float:
-        settings = {"lr": self.rate, "momentum": self.momentum, "weight_decay": 0.0, "dampening": 0.0}
-        if name not in settings:
-            raise _not_simulated(name)
-        return settings[name]
-
-    def state(self, worker: int, parameter: Parameter, name: str) -> Array:
-        if name != "momentum_buffer":
-            raise _not_simulated(name)
-        rows = self._momentum.get((-1, parameter.number))
-        if rows is not None:
-            row: Array = rows[worker]
-            return row
-        return self._momentum.get((worker, parameter.number), np.zeros(parameter.elements))
-
-
-def _not_simulated(name: str) -> ModelError:
-    return ModelError(
-        "RX0450", f"the simulation's optimizer has no `optimizer.{name}`",
-        "it is SGD with momentum; specs that read the states of another optimizer can't be simulated",
-    )  # fmt: skip
-
 
 LOSS_POINTS = 60
 """The approximate number of points of a loss curve."""
@@ -97,31 +49,38 @@ class Training:
 
 
 def train(
-    program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, optimizer: MomentumSGD,
+    program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, rate: float | None = None,
     local_size: int = 1,
     progress: Progress = lambda done: None,
 ) -> Training:  # fmt: skip
     """Train `task` for a number of iterations, or until the loss is not finite.
 
-    `local_size` is the number of workers of a node, for hierarchies that leave it open. Raise ModelError (RX0450,
-    RX0451, RX0452).
+    `rate` replaces the task's learning rate. `local_size` is the number of workers of a node, for hierarchies that
+    leave it open. Raise ModelError (RX0450, RX0451, RX0452).
     """
-    if runs_in_lockstep(program):
-        steps = _run_vectorized(program, task, workers, seed, optimizer, local_size)
-    elif _all_asynchronous(program):
-        steps = _run_at_own_speed(program, task, workers, iterations, seed, optimizer)
-    else:
-        steps = _run_in_lockstep(program, task, workers, seed, optimizer, local_size)
+    steps = weights_by_iteration(program, task, workers, iterations, seed, rate, local_size)
     every = max(1, iterations // LOSS_POINTS)
     points = [_loss_point(task, 0, [np.tile(weight, (workers, 1)) for weight in task.initial])]
-    for done in range(1, iterations + 1):
-        weights = next(steps)
+    for done, weights in enumerate(steps, 1):
         progress(done)
         if done % every == 0 or done == iterations:
             points.append(_loss_point(task, done, weights))
             if not math.isfinite(points[-1].loss):
                 break
     return Training(tuple(points))
+
+
+def weights_by_iteration(
+    program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, rate: float | None = None,
+    local_size: int = 1,
+) -> Iterator[list[Array]]:  # fmt: skip
+    """Yield the weights after each iteration: for each parameter an array of shape (workers, elements)."""
+    optimizer = task.optimizer(rate)
+    if runs_in_lockstep(program):
+        return _run_vectorized(program, task, workers, iterations, seed, optimizer, local_size)
+    if _all_asynchronous(program):
+        return _run_at_own_speed(program, task, workers, iterations, seed, optimizer)
+    return _run_in_lockstep(program, task, workers, iterations, seed, optimizer, local_size)
 
 
 def _loss_point(task: LoadedTask, done: int, weights: list[Array]) -> LossPoint:
@@ -134,38 +93,48 @@ def _loss_point(task: LoadedTask, done: int, weights: list[Array]) -> LossPoint:
 
 
 def _run_vectorized(
-    program: Program, task: LoadedTask, workers: int, seed: int, optimizer: MomentumSGD, local_size: int
-) -> Iterator[list[Array]]:
+    program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, optimizer: TorchOptimizer,
+    local_size: int,
+) -> Iterator[list[Array]]:  # fmt: skip
     """Yield the weights of all workers after each iteration."""
-    world = VectorizedInterpreter(program, task.parameters, workers, seed, task.initial, optimizer, local_size)
-    while True:
+    world = VectorizedInterpreter(
+        program, task.parameters, workers, seed, task.initial, optimizer, local_size, task.max_norm
+    )
+    for iteration in range(iterations):
+        optimizer.factor = task.rate_factor(iteration, iterations)
         with np.errstate(all="ignore"):
             world.advance(task.gradients(world.iteration, [world.rows(p.number) for p in task.parameters]))
         yield [world.rows(p.number) for p in task.parameters]
 
 
 def _run_in_lockstep(
-    program: Program, task: LoadedTask, workers: int, seed: int, optimizer: MomentumSGD, local_size: int
-) -> Iterator[list[Array]]:
+    program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, optimizer: TorchOptimizer,
+    local_size: int,
+) -> Iterator[list[Array]]:  # fmt: skip
     """Run programs with synchronous and asynchronous exchanges. The latter arrive in the next iteration."""
     world = Interpreter(
-        program, task.parameters, workers, seed, task.initial, optimizer, local_size=local_size, arrivals=FixedDelay()
-    )
-    while True:
+        program, task.parameters, workers, seed, task.initial, optimizer, local_size=local_size, arrivals=FixedDelay(),
+        max_norm=task.max_norm,
+    )  # fmt: skip
+    for iteration in range(iterations):
+        optimizer.factor = task.rate_factor(iteration, iterations)
         with np.errstate(all="ignore"):
             world.iterate([task.gradient(w, world.iteration, own) for w, own in enumerate(world.weights)])
         yield [np.stack(rows) for rows in zip(*world.weights, strict=True)]
 
 
 def _run_at_own_speed(
-    program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, optimizer: MomentumSGD
+    program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, optimizer: TorchOptimizer
 ) -> Iterator[list[Array]]:
     """Run workers at different speeds. Yield their weights whenever they have made `workers` iterations together.
 
     A result is applied in the second iteration after its exchange started.
     """
-    world = Workers(program, task.parameters, workers, FixedDelay(delay=2), seed, task.initial, optimizer)
+    world = Workers(
+        program, task.parameters, workers, FixedDelay(delay=2), seed, task.initial, optimizer, task.max_norm
+    )
     for count, worker in enumerate(order_of_iterations(workers, iterations, seed), 1):
+        optimizer.factor = task.rate_factor(world.iterations(worker), iterations)
         with np.errstate(all="ignore"):
             world.advance(worker, task.gradient(worker, world.iterations(worker), world.weights(worker)))
         if count % workers == 0:

@@ -8,14 +8,12 @@ import numpy as np
 import pytest
 
 from relaxc.errors import ModelError, UsageError
-from relaxc.simulate.digits import SHAPES, Digits
 from relaxc.simulate.quadratic import Quadratic
 from relaxc.simulate.tasks import load_task
 
 
-@pytest.mark.parametrize("name", ["digits", "quadratic"])
-def test_batched_gradients_equal_those_of_each_worker(name: str) -> None:
-    task = load_task(name, 3, 5)
+def test_batched_gradients_equal_those_of_each_worker() -> None:
+    task = load_task("quadratic", 3, 5)
     draw = np.random.default_rng(0)
     weights = [draw.normal(size=(3, p.elements)).astype(np.float32) for p in task.parameters]
     at_once = task.gradients(2, weights)
@@ -25,27 +23,17 @@ def test_batched_gradients_equal_those_of_each_worker(name: str) -> None:
             np.testing.assert_allclose(rows[worker], row, rtol=1e-5, atol=1e-6)
 
 
-def test_gradients_of_digits_are_those_of_the_loss() -> None:
-    """The gradients are compared with finite differences in f64 on one batch, whose loss is written out here."""
-    from relaxc.simulate.digits import samples
+def test_the_text_task_has_other_batches_for_each_worker_and_iteration() -> None:
+    task = load_task("text", 2, 0)
+    first, again, *others = (task.gradient(*at, task.initial)[-1] for at in [(0, 0), (0, 0), (1, 0), (0, 1)])
+    assert np.array_equal(first, again) and not any(np.allclose(first, other) for other in others)
 
-    task = Digits(2, 1)
-    images, labels, _, _ = samples()
-    chosen = task.batch(1, 4)
 
-    def loss(weights: dict[str, np.ndarray]) -> float:
-        hidden = np.maximum(images[chosen] @ weights["hidden.weight"] + weights["hidden.bias"], 0)
-        scores = hidden @ weights["out.weight"] + weights["out.bias"]
-        picked = scores[np.arange(len(chosen)), labels[chosen]]
-        return float((np.log(np.exp(scores).sum(axis=1)) - picked).mean())
-
-    weights = {name: w.astype(np.float64) for name, w in task.weights().items()}
-    made, draw = task.gradient(1, 4, weights), np.random.default_rng(2)
-    assert {name: g.shape for name, g in made.items()} == SHAPES
-    direction = {name: draw.normal(size=w.shape) for name, w in weights.items()}
-    ahead, back = ({n: w + s * 1e-5 * direction[n] for n, w in weights.items()} for s in (1, -1))
-    slope = sum(float((made[n] * direction[n]).sum()) for n in weights)
-    assert (loss(ahead) - loss(back)) / 2e-5 == pytest.approx(slope, rel=1e-4)
+def test_a_task_trains_with_adamw_a_schedule_and_clipping_by_default() -> None:
+    task = load_task("text", 2, 0)
+    matrix = next(p for p in task.parameters if len(p.shape) == 2)
+    assert task.optimizer(None).number(0, matrix, "weight_decay") == 0.1 and task.max_norm == 1
+    assert [task.rate_factor(n, 100) for n in (0, 9, 55, 100)] == pytest.approx([0.1, 1, 0.525, 0.05])
 
 
 def test_the_quadratic_has_its_declared_minimum() -> None:
@@ -84,6 +72,10 @@ class Wordy(Task):
     def loss(self, weights): return "low"
 class Leaves(Task):
     def loss(self, weights): raise SystemExit(0)
+class WithoutOptimizer(Task):
+    def optimizer(self, parameters): return None
+class NegativeClip(Task):
+    clip = -1
 """
 
 
@@ -143,6 +135,13 @@ def test_invalid_losses(module: str, name: str, code: str, said: str) -> None:
     assert caught.value.code == code
 
 
+def test_invalid_training_settings(module: str) -> None:
+    with pytest.raises(ModelError, match=r"RX0452.*no optimizer for w"):
+        load_task(f"{module}:WithoutOptimizer", 2, 0).optimizer(None)
+    with pytest.raises(ModelError, match=r"RX0452.*clip of .* is -1"):
+        _ = load_task(f"{module}:NegativeClip", 2, 0).max_norm
+
+
 def test_invalid_task_names() -> None:
-    with pytest.raises(UsageError, match="digits, quadratic"):
-        load_task("digit", 2, 0)
+    with pytest.raises(UsageError, match="text, quadratic"):
+        load_task("txt", 2, 0)

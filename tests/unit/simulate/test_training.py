@@ -15,12 +15,11 @@ from relaxc.cli import main
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.syntax.source import Source
 from relaxc.errors import ModelError
-from relaxc.protocol.parameters import Parameter
 from relaxc.simulate import plot
 from relaxc.simulate.curves import Curve, conclusions
 from relaxc.simulate.quadratic import Quadratic
 from relaxc.simulate.tasks import load_task
-from relaxc.simulate.training import LossPoint, MomentumSGD, Training, order_of_iterations, train
+from relaxc.simulate.training import LossPoint, Training, order_of_iterations, train
 
 EXACT = "relax gradients"
 RING = "relax weights { topology = ring }"
@@ -33,7 +32,7 @@ def typed(text: str) -> CheckedProgram:
 
 def trained(text: str, workers: int = 4, iterations: int = 40, **given: Any) -> Training:
     task = load_task("quadratic", workers, 0)
-    return train(typed(text).program, task, workers, iterations, 0, MomentumSGD(0.5), **given)
+    return train(typed(text).program, task, workers, iterations, 0, **given)
 
 
 def test_exact_averaging_follows_the_closed_form() -> None:
@@ -73,7 +72,7 @@ def test_progress_is_reported() -> None:
 def test_a_rate_too_large_ends_early() -> None:
     task = load_task("quadratic", 2, 0)
     with np.errstate(all="ignore"):
-        training = train(typed(EXACT).program, task, 2, 2000, 0, MomentumSGD(50.0))
+        training = train(typed(EXACT).program, task, 2, 2000, 0, rate=50.0)
     assert training.diverged and training.points[-1].iterations < 2000
 
 
@@ -109,23 +108,9 @@ def test_all_workers_run_the_same_number_of_iterations() -> None:
 
 
 def test_an_unknown_optimizer() -> None:
-    text = "algorithm a() { step  weight -= 0.1 * optimizer.exp_avg } relax with a"
-    with pytest.raises(ModelError, match=r"RX0450.*no `optimizer\.exp_avg`"):
+    text = "algorithm a() { step  weight -= 0.1 * optimizer.eps } relax with a"
+    with pytest.raises(ModelError, match=r"RX0450.*no `optimizer\.eps`"):
         trained(text)
-
-
-def test_momentum_equals_that_of_torch() -> None:
-    import torch
-
-    rule, weight = MomentumSGD(0.1, 0.9), np.ones((1, 3), np.float32)
-    held = torch.nn.Parameter(torch.ones(3))
-    theirs = torch.optim.SGD([held], 0.1, momentum=0.9)
-    for step in range(5):
-        grad = np.array([[1.0, -2.0, step]], np.float32)
-        held.grad = torch.tensor(grad[0])
-        theirs.step()
-        weight = rule.step_rows(Parameter(0, "w", (3,), "f32"), weight, grad)
-    np.testing.assert_allclose(weight[0], held.detach().numpy(), rtol=1e-6)
 
 
 # --- conclusions
@@ -213,6 +198,13 @@ def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
     assert [c["name"] for c in made["curves"]] == ["s", "allreduce"]
     assert [len(c["seeds"]) for c in made["curves"]] == [2, 2]
     assert all(curve["seconds_of_an_iteration"] > 0.1 for curve in made["curves"]), "computation and an exchange"
+
+
+def test_the_default_task_is_a_transformer_that_learns(tmp_path: Path) -> None:
+    assert status("allreduce", "--workers", 2, "--iterations", 12, "-o", tmp_path / "out.json") == 0
+    made = json.loads((tmp_path / "out.json").read_text())
+    first, *_, last = (loss for _, loss, _ in made["curves"][0]["seeds"][0])
+    assert made["title"] == "text, 2 workers" and last < first - 0.5
 
 
 def test_a_cluster_sets_the_workers_and_the_network(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
