@@ -29,6 +29,7 @@ SPECS = {
     "ready": "relax weights { topology = ready_pairs(complete), delay = async }",
     "pairs": "relax weights { topology = random_pairs, delay = async }",
     "pairs, bounded": "relax weights { topology = random_pairs, delay = async(max = 2) }",
+    "rising momentum": "relax updates { every = 2, compress = 8bit, delay = async, ramp = 2 }",
     "ring, every 3": "relax weights { topology = ring, every = 3, delay = async }",
     "codes": f"""algorithm coded() {{
       step
