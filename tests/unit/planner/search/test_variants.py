@@ -60,7 +60,7 @@ def test_invalid_variants_are_refused_and_equal_ones_left_out() -> None:
 
 
 def test_invalid_grids_are_refused() -> None:
-    with pytest.raises(UsageError, match=r"--grid momentum: .*it has compress, .*width"):
+    with pytest.raises(UsageError, match=r"--grid momentum: .*it has .*compress, .*width"):
         found("param width = 4\nrelax gradients", momentum=("0.5",))
     with pytest.raises(UsageError, match="variants; give shorter lists"):
         found("relax gradients", delay=tuple(map(str, range(200))))
