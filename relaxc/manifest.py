@@ -320,6 +320,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     parameters: tuple[ParameterPlan, ...] | None = None
     """None if the plan was compiled without a model."""
     few_piece_bytes: int = 0
+    cautions: tuple[str, ...] = ()
+    """Warnings that `attach` shows, about algorithms that need a long run or another setting."""
     fit: FitPlan | None = None
     """Only of a plan for one model, network and number of workers. Other plans have buckets of a fixed size."""
     architectures: tuple[str, ...] = ()

@@ -19,6 +19,7 @@ from relaxc.build.plan_directory import MANIFEST, write_plan
 from relaxc.build.progress import Report, on_stderr
 from relaxc.build.targets import Targets
 from relaxc.compiler.analysis.typecheck import CheckedProgram
+from relaxc.compiler.check.cautions import cautions_of
 from relaxc.compiler.check.rewrite import with_settings
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.ir.verifier import verify
@@ -76,6 +77,7 @@ def _identity(
     """All that a plan depends on. The program is part of it, because algorithms and edges come from other files."""
     yield from (fingerprint(), spec.source.text, name, repr(parameters), repr(program), repr(profile), repr(cluster))
     yield from (f"{k}={v}" for k, v in sorted(settings.items()))
+    yield from cautions_of(spec)
     try:
         compiler = find()
     except BuildError as error:
@@ -108,6 +110,7 @@ def _write_plan(
         sources = replace(sources, manifest=fitted(sources.manifest, profile, *cluster).manifest)
         (folder / NETWORK).write_bytes(encode_network(cluster[0]))
     manifest = _compile(sources, targets, report, folder) if sources.kernels else sources.manifest
+    manifest = msgspec.structs.replace(manifest, cautions=cautions_of(checked.spec))
     (folder / MANIFEST).write_bytes(encode(manifest))
     (folder / "spec.relax").write_text(text)
     (folder / "program.relax").write_text(sources.program)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 import numpy as np
 import torch
@@ -59,7 +60,7 @@ class TorchOptimizer:
 
     def __init__(self, make: MakeOptimizer, parameters: Sequence[Parameter], rate: float | None = None) -> None:
         self.factor = 1.0
-        self._make = lambda: _Instance(make, parameters, rate)
+        self._make = partial(_Instance, make, parameters, rate)
         self._shared = self._make()
         """Has the settings, and the states of all workers if it steps them together."""
         self._of_worker: dict[int, _Instance] = {}
@@ -105,7 +106,7 @@ class _Instance:
     def __init__(self, make: MakeOptimizer, parameters: Sequence[Parameter], rate: float | None) -> None:
         self.tensors = [nn.Parameter(torch.zeros(p.shape)) for p in parameters]
         self.optimizer = make({p.name: tensor for p, tensor in zip(parameters, self.tensors, strict=True)})
-        groups = self.optimizer.param_groups if isinstance(self.optimizer, torch.optim.Optimizer) else []
+        groups = getattr(self.optimizer, "param_groups", [])
         group_of = {id(tensor): group for group in groups for tensor in group["params"]}
         for parameter, tensor in zip(parameters, self.tensors, strict=True):
             if id(tensor) not in group_of:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from relaxc.compiler.check.algorithm_bodies import check_body
+from relaxc.compiler.check.cautions import warn_of_cautions
 from relaxc.compiler.check.codec_bodies import check_codec
 from relaxc.compiler.check.definitions import Definitions, collect_definitions
 from relaxc.compiler.check.statements import StatementChecker
@@ -38,6 +39,8 @@ def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
         help_ = "write `relax gradients`, for the exact mean of gradients"
         report.error("RX0108", "the spec has no `relax` statement", Span(file.source, 0, 0), help=help_)
     warn_unused(params, report)
+    for use in () if report.errors else uses:
+        warn_of_cautions(use, report)
     algorithms, codecs = tuple(definitions.algorithms.values()), tuple(definitions.codecs.values())
     return Spec(
         file.source, param_values(params), uses, algorithms, codecs, unused, codec_uses, report.finish(), cluster,

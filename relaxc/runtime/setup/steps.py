@@ -44,7 +44,7 @@ def check_model(context: AttachContext) -> list[str]:
     refuse_attached(context.parameters.tensors)
     check_sharding(context)
     refuse_other_model(context.compiled, context.parameters)
-    messages = check_optimizers(context)
+    messages = [*context.compiled.cautions, *check_optimizers(context)]
     load_kernels(context)
     return messages
 

@@ -26,7 +26,7 @@ KNOBS = [
     "relax weights", "relax weights { every = 4, delay = 3, topology = torus }", "relax weights { compress = 8bit }",
     "relax weights { compress = 1bit, every = 2, delay = 1, topology = exponential }",
     "relax weights { compress = modulo(8), topology = random_pairs }",
-    "relax updates", "relax updates { every = 8, delay = 8, compress = 4bit }", "relax momentum",
+    "relax updates", "relax updates { every = 8, delay = 8, compress = 4bit }", "relax momentum { warmup = 100 }",
 ]  # fmt: skip
 """Statements with all algorithms that knobs can choose."""
 

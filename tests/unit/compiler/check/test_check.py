@@ -135,10 +135,10 @@ def test_selectors_are_normalized(written: str, normal: str) -> None:
 
 
 @pytest.mark.parametrize("name", library.specs())
-def test_specs_of_the_library_have_no_warnings(name: str) -> None:
+def test_specs_of_the_library_have_no_warnings_but_their_cautions(name: str) -> None:
     file = library.spec(name)
     assert file is not None
-    assert check(file).warnings == ()
+    assert {warning.code for warning in check(file).warnings} <= {"RX0334"}
 
 
 @pytest.mark.parametrize("name", library.codecs())

@@ -114,7 +114,8 @@ def test_algorithms_of_statements_have_no_errors(path: str) -> None:
         "updates_late": "late = 5",
     }
     checked = spec(source.text + f"relax with {path} {{ {arguments.get(path, '')} }}")
-    assert checked.warnings == () and checked.uses[0].definition.name == path
+    assert {warning.code for warning in checked.warnings} <= {"RX0334"}
+    assert checked.uses[0].definition.name == path
 
 
 # --- relax with
