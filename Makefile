@@ -1,5 +1,5 @@
 # Each of these targets installs what it needs: `make demo`, `make check`, `make test`, `make test-all`, `make lint`, `make docs`,
-# `make bench`, `make bench-convergence`, `make gpu-check` (on a machine with a GPU and a CUDA build of torch).
+# `make bench`, `make bench-quality`, `make gpu-check` (on a machine with a GPU and a CUDA build of torch).
 # Requirements: python3 (3.11 or newer) with venv and headers, g++, make. On Debian:
 #   apt-get install python3-venv python3-dev g++ make
 
@@ -10,7 +10,7 @@ PIP := $(BIN)/pip --disable-pip-version-check --quiet
 INSTALLED := pyproject.toml constraints.txt
 PYTEST_ARGS ?= -n 4 --dist loadfile --no-loadscope-reorder --durations=30  # for 2 cores: many tests wait. The slowest folders are first
 
-.PHONY: demo check test test-all runtime set-up bench bench-convergence gpu-check lint docs clean
+.PHONY: demo check test test-all runtime set-up bench bench-quality gpu-check lint docs clean
 .DELETE_ON_ERROR:
 unexport PYTHONDONTWRITEBYTECODE  # if it is set, each of hundreds of test processes compiles the modules of torch again
 
@@ -34,9 +34,8 @@ set-up: $(VENV)/.dev
 bench: $(VENV)/.dev
 	$(BIN)/python -m benchmarks
 
-bench-convergence: $(VENV)/.dev
-	$(BIN)/python benchmarks/convergence.py
-	$(BIN)/python benchmarks/convergence.py --processes
+bench-quality: $(VENV)/.dev
+	$(BIN)/python -m benchmarks.quality
 
 gpu-check: $(VENV)/.dev
 	$(BIN)/python benchmarks/gpu_check.py

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
-import statistics
 from contextlib import redirect_stdout, suppress
 from io import StringIO
 from pathlib import Path
@@ -53,35 +51,28 @@ def help_of(command: str) -> str:
 
 
 def specs() -> str:
-    """Every spec of the library with its comment, its source and its measured loss."""
-    results = json.loads((ROOT / "benchmarks" / "convergence.json").read_text())
+    """Every spec of the library with its comment, its source and its measured efficiency."""
     paths = sorted(folder("specs").glob("*.relax"))
-    losses = {path.stem: held_out_loss(results, path.stem) for path in paths}
-    rows = [f"| [{p.stem}](#{p.stem.replace('_', '-')}) | {first_sentence(p)} | {losses[p.stem]:.3f} |" for p in paths]
-    intro = f"""# The library of specs
+    rows = [f"| [{p.stem}](#{p.stem.replace('_', '-')}) | {first_sentence(p)} | {efficiency(p)} |" for p in paths]
+    intro = """# The library of specs
 
 `relaxc explain NAME` prints what a spec does, and `relaxc new mine --from NAME` copies one to start from.
 [Choose a spec](../../how-to/choose-a-spec.md) helps to find the right one.
 
-The losses are those of one small task, 8 x 8 images of digits, after 400 iterations with 4 workers. Each is the mean of
-three runs. The exact mean of the gradients (`allreduce`) reaches {losses["allreduce"]:.3f}, and its three runs lie
-between {min(seeds(results, "allreduce")):.3f} and {max(seeds(results, "allreduce")):.3f}. Some specs ran with shorter
-periods than they ship with; `benchmarks/convergence_settings.py` lists those settings. A difference on this task says
-that a spec converges, not how well it trains your model.
+The efficiency is the number of steps that DDP needs for the same held-out loss, divided by the steps taken. It was
+measured in one run of a small GPT with 4 workers and 1000 steps, and the comment of each spec gives the settings.
+[What each relaxation costs](../../explanation/costs.md) has other tasks, longer runs and divided data.
 
-| spec | what it does | held-out loss |
+| spec | what it does | efficiency |
 |---|---|---|
 """
     sections = [f"## {path.stem}\n\n{described(path)}" for path in paths]
     return intro + "\n".join(rows) + "\n\n" + "\n\n".join(sections) + "\n"
 
 
-def held_out_loss(results: dict[str, dict[str, float]], spec: str) -> float:
-    return statistics.mean(seeds(results, spec))
-
-
-def seeds(results: dict[str, dict[str, float]], spec: str) -> list[float]:
-    return [results[f"{spec}/equal/4/simulated/{seed}"]["loss"] for seed in range(3)]
+def efficiency(path: Path) -> str:
+    """The efficiency in the comment of a spec, which `make bench-quality` writes. It is empty for a new spec."""
+    return "".join(re.findall(r"^# Efficiency: ([\d.]+)", path.read_text(), re.MULTILINE))
 
 
 def codecs() -> str:

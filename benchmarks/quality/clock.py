@@ -19,12 +19,10 @@ from torch.nn.parallel import DistributedDataParallel
 import relaxc
 from benchmarks.on_hosts import Figure, show
 from benchmarks.quality.results import FOLDER, hash_of, saved
-from benchmarks.quality.tasks import TASKS
+from benchmarks.quality.tasks import profile_of
 from benchmarks.quality.training import DDP, STEPS, Run, Trainer
 from benchmarks.quality.workers import on_workers
 from relaxc.planner.cost.network_text import parse_network
-from relaxc.planner.profile.profile import Profile
-from relaxc.planner.profile.tracer import trace
 from relaxc.planner.search.candidates import Target
 from relaxc.planner.search.measurements import shipped
 from relaxc.planner.search.suggestions import suggest
@@ -59,14 +57,9 @@ def seconds_to_loss(run: Run, plan: "relaxc.Plan | None", goal: float) -> dict[s
     return {"steps": done, "loss": round(loss, 4), "seconds": round(seconds, 1)}
 
 
-def profile() -> Profile:
-    trainer = Trainer(Run(DDP, TASK))
-    return trace(trainer.model, tuple(tensor[: TASKS[TASK].batch] for tensor in trainer.data.training))
-
-
-def contenders(network: str, traced: Profile) -> dict[str, str]:
+def contenders(network: str) -> dict[str, str]:
     """The text of tune's pick and of its nearest rivals, by name. The pick is the first."""
-    ranking = suggest(Target(traced, parse_network(network), WORKERS, cores=1, steps=STEPS))
+    ranking = suggest(Target(profile_of(TASK), parse_network(network), WORKERS, cores=1, steps=STEPS))
     rivals = [row for row in ranking.by_time if row is not ranking.pick and row.name != DDP][:RIVALS]
     return {row.name: row.routed.source.text for row in (ranking.pick, *rivals)}
 
@@ -82,9 +75,8 @@ def measure_missing() -> dict[str, dict]:
     """Return the pick and the times for each network. Each new result is saved at once."""
     results = json.loads(TIMES.read_text()) if TIMES.exists() else {}
     (goal,) = (outcome.loss for outcome in saved([Run(DDP, TASK)]).values())
-    traced = profile()
     for network in NETWORKS:
-        specs = contenders(network, traced)
+        specs = contenders(network)
         entry = results.setdefault(network, {"runs": {}})
         entry["pick"] = next(iter(specs))
         for name, text in {**specs, "DDP": None}.items():

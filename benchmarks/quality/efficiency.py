@@ -4,9 +4,12 @@ import math
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
+from benchmarks.quality.results import spec_of
 from benchmarks.quality.suite import SUGGESTED, comparisons, scales
-from benchmarks.quality.tasks import TASKS
-from benchmarks.quality.training import DDP, Outcome, Run
+from benchmarks.quality.tasks import TASKS, profile_of
+from benchmarks.quality.training import ALONE, DDP, Outcome, Run
+from relaxc.api import read_source
+from relaxc.planner.search.candidates import compiled
 
 Outcomes = Mapping[Run, Outcome]
 
@@ -22,18 +25,29 @@ def steps_for(loss: float, scale: Sequence[tuple[int, float]]) -> float:
     return short * math.exp(math.log(long / short) * (high - loss) / (high - low))
 
 
+def scale_of(run: Run) -> list[Run]:
+    """Return the runs of DDP that a run is compared with: the same task and workers, and up to twice the steps."""
+    return [r for r in scales() if (r.task, r.workers) == (run.task, run.workers) and r.steps <= 2 * run.steps]
+
+
 def efficiency(run: Run, outcomes: Outcomes) -> float:
     """Return the efficiency of a run, or 0 if it diverged. DDP with equal data is the scale for divided data, too."""
     loss = outcomes[run].loss
-    same = [each for each in scales() if (each.task, each.workers) == (run.task, run.workers)]
-    scale = sorted((each.steps, outcomes[each].loss) for each in same)
+    scale = sorted((each.steps, outcomes[each].loss) for each in scale_of(run))
     return 0.0 if loss is None else round(steps_for(loss, scale) / run.steps, 2)
 
 
 def share_of_bytes(run: Run, outcomes: Outcomes) -> float:
-    """Return the bytes of a run as a share of DDP's, with three significant digits."""
-    share = outcomes[run].bytes_per_step / outcomes[Run(DDP, run.task, workers=run.workers)].bytes_per_step
-    return float(f"{share:.3g}")
+    """Return the bytes of a run after its warm-up as a share of DDP's, with three significant digits.
+
+    They are counted in the plan, as `relaxc tune` does. Only an asynchronous spec needs the count of the run.
+    """
+    if run.spec == ALONE:
+        return 0.0
+    profile = profile_of(run.task)
+    plan, ddp = (compiled(spec, read_source(spec), {}, run.workers) for spec in (spec_of(run), DDP))
+    sent = outcomes[run].bytes_per_step if plan.asynchronous else plan.sent_bytes(profile)[0]
+    return float(f"{sent / ddp.sent_bytes(profile)[0]:.3g}")
 
 
 def table(outcomes: Outcomes) -> dict[str, object]:
@@ -46,7 +60,7 @@ def table(outcomes: Outcomes) -> dict[str, object]:
             "bytes": share_of_bytes(run, outcomes),
         }
         for run in comparisons()
-        if run in outcomes
+        if run in outcomes and all(each in outcomes for each in scale_of(run))
     ]
     descriptions = {name: task.description for name, task in TASKS.items()}
     return {"tasks": descriptions, "suggested": list(SUGGESTED), "measurements": measurements}

@@ -70,7 +70,9 @@ class GPT2Block(nn.Module):
         self.c_fc, self.mlp_proj = Conv1D(width, 2 * width), Conv1D(2 * width, width, residual)
 
     def forward(self, x: Tensor) -> Tensor:
-        x = x + self.c_proj(attention(self.c_attn(self.ln_1(x)).unflatten(0, (-1, CONTEXT)).unflatten(2, (3, HEADS, -1))))
+        x = x + self.c_proj(
+            attention(self.c_attn(self.ln_1(x)).unflatten(0, (-1, CONTEXT)).unflatten(2, (3, HEADS, -1)))
+        )
         return x + self.mlp_proj(functional.gelu(self.c_fc(self.ln_2(x))))
 
 

@@ -77,7 +77,9 @@ def saved(wanted: list[Run]) -> dict[Run, Outcome]:
     """The outcomes of the wanted runs that have a current result."""
     lines = [json.loads(line) for line in RESULTS.read_text().splitlines()] if RESULTS.exists() else []
     known = {
-        (Run(**{f.name: line[f.name] for f in fields(Run)}), line["hash"]): Outcome(line["loss"], line["bytes_per_step"])
+        (Run(**{f.name: line[f.name] for f in fields(Run)}), line["hash"]): Outcome(
+            line["loss"], line["bytes_per_step"]
+        )
         for line in lines
     }
     return {run: known[key] for run in wanted if (key := (run, hash_of(run))) in known}

@@ -6,15 +6,24 @@ from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import ALONE, DDP, STEPS, Run
 from relaxc.resources import folder
 
-SUGGESTED = (DDP, "bf16", "quickstart")
+SUGGESTED = (
+    DDP,
+    "bf16",
+    "quickstart",
+    "late_gradients",
+    "late_updates",
+    "late_signs",
+    "relax updates { compress = 4bit }",
+)
 """The plans that `relaxc tune` compares, from the most exact to the most relaxed."""
 
 DELAY = "relax gradients { delay = 1 }"
 FOUR_BITS = "relax gradients { compress = 4bit }"
 UPDATES = "relax updates"
-STATEMENTS = ("relax gradients { compress = 8bit }", FOUR_BITS, DELAY, "relax gradients { compress = 4bit, delay = 1 }", UPDATES)
+STATEMENTS = ("relax gradients { compress = 8bit }", FOUR_BITS, DELAY, UPDATES)
 """Short forms that run on all tasks, because `compress = auto` and `relaxc tune SPEC` choose among them."""
-OTHER_SHORT_FORMS = ("relax weights",)
+SHORT_FORMS = ("relax weights", UPDATES)
+"""With their defaults, `relax gradients` is DDP, and so is `relax momentum` during its warm-up of 1000 steps."""
 
 LONG = 4 * STEPS
 SLOW_LINK = "20Mbps, 25ms"
@@ -32,14 +41,35 @@ OWN_SETTINGS = {
 }
 """Specs that update the weights themselves need their own learning rate, and a warm-up must end within the run."""
 
-IDEAS: tuple[Run, ...] = ()
-"""The search for better specs. The algorithms are in ideas/."""
+IDEAS = {
+    "boosted { boost = 1.6, reach = 1, bend = 2 }": ("gpt",),
+    "boosted { period = 2, boost = 2, compress = 2bit }": ("gpt",),
+    "boosted { period = 4, boost = 1.6 }": ("gpt", "cnn", "gpt2"),
+    "boosted { period = 4, boost = 2, compress = 4bit }": ("gpt",),
+    "boosted { period = 8, late = 4, boost = 1.6 }": ("gpt",),
+    "longer_steps": ("gpt",),
+    "own_gradient": ("gpt",),
+    "own_sign": ("gpt",),
+    "predict { reach = 2, bend = 2 }": ("gpt", "gpt2", "cnn"),
+    "predict { reach = 2, bend = 2, compress = 4bit }": ("gpt",),
+    "predict { reach = 3 }": ("gpt", "gpt2"),
+    "rounds { extra = 1 }": ("gpt",),
+    "scaled_signs": ("gpt",),
+    "unsent { boost = 1.6 }": ("gpt",),
+    "unsent { period = 4, boost = 1.6 }": ("gpt",),
+    "updates": ("gpt",),
+    "updates { boost = 1.6 }": ("gpt",),
+    "updates { extra = 1 }": ("gpt",),
+}
+"""The search for better specs: algorithms of the folder ideas/ with their settings, and the tasks that they ran on."""
 
 
 def library() -> dict[str, Run]:
     """The run of each spec of the library on the first task."""
     names = sorted(path.stem for path in folder("specs").glob("*.relax"))
-    return {name: OWN_SETTINGS.get(name, Run(name, network=SLOW_LINK if name in ASYNCHRONOUS else "")) for name in names}
+    return {
+        name: OWN_SETTINGS.get(name, Run(name, network=SLOW_LINK if name in ASYNCHRONOUS else "")) for name in names
+    }
 
 
 def scales() -> list[Run]:
@@ -64,9 +94,13 @@ def comparisons() -> list[Run]:
     """The runs whose efficiencies go into specs/efficiency.json."""
     runs = [run for spec in (ALONE, *SUGGESTED) for run in under_all_conditions(spec)]
     runs += [Run(spec, task) for spec in STATEMENTS for task in TASKS]
-    runs += [Run(UPDATES, steps=LONG), Run("diloco", steps=LONG), *map(Run, OTHER_SHORT_FORMS)]
+    runs += [Run(UPDATES, steps=LONG), Run("diloco", steps=LONG), *map(Run, SHORT_FORMS)]
     return list(dict.fromkeys([*runs, *library().values()]))
 
 
+def ideas() -> list[Run]:
+    return [Run(f"ideas/{idea}", task) for idea, tasks in IDEAS.items() for task in tasks]
+
+
 def all_runs() -> list[Run]:
-    return list(dict.fromkeys([*scales(), *other_seeds(), *comparisons(), *IDEAS]))
+    return list(dict.fromkeys([*scales(), *other_seeds(), *comparisons(), *ideas()]))

@@ -3,11 +3,14 @@
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 
 import torch
 from torch import nn
 
 from benchmarks.quality import data, models
+from relaxc.planner.profile.profile import Profile
+from relaxc.planner.profile.tracer import trace
 
 
 def adamw(model: nn.Module) -> torch.optim.Optimizer:
@@ -46,3 +49,10 @@ def schedule(step: int, steps: int) -> float:
     warm_up = steps // 10
     progress = min(1.0, max(0, step - warm_up) / (steps - warm_up))
     return min((step + 1) / warm_up, 0.05 + 0.475 * (1 + math.cos(math.pi * progress)))
+
+
+@cache
+def profile_of(name: str) -> Profile:
+    """Trace and time the model of a task, as `relaxc tune` does."""
+    task = TASKS[name]
+    return trace(task.model(), tuple(tensor[: task.batch] for tensor in task.data().training))

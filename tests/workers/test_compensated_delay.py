@@ -13,9 +13,9 @@ SPEC = "relax gradients { delay = 1 }"
 CLIP = 0.3
 
 
-def predict(trained: torch.Tensor, update: torch.Tensor, delay: int) -> torch.Tensor:
-    """Return the predicted weights, from the sum of all updates and from the last update."""
-    return trained + (delay + 1) * update
+def predict(trained: torch.Tensor, update: torch.Tensor, lead: torch.Tensor, delay: int) -> torch.Tensor:
+    """Return the predicted weights, from the sum of all updates, the last update and the last lead."""
+    return trained + (delay + 3) * update - lead / 2
 
 
 def model_with_unused_parameter() -> nn.Sequential:
@@ -38,8 +38,8 @@ def reference(workers: int, delay: int, iterations: int, overflow: int) -> list[
             nn.utils.clip_grad_norm_(model.parameters(), CLIP)
             optimizer.step()
         for parameter, old, total in zip(model.parameters(), before, trained, strict=True):
-            update = parameter.detach() - old
-            parameter.data.copy_(predict(total.add_(update), update, delay))
+            update, lead = parameter.detach() - old, old - total
+            parameter.data.copy_(predict(total.add_(update), update, lead, delay))
         history.append(loops.weights(model))
     return history
 

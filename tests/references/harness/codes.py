@@ -95,7 +95,7 @@ def scaled_signs(x: Tensor) -> Tensor:
     return in_blocks(code, 2048, x, nothing_drawn(x))
 
 
-def two_means(x: Tensor) -> Tensor:
+def two_means(x: Tensor, block: int = 512) -> Tensor:
     """Signs times one of two magnitudes: the mean of those above the mean magnitude, or of the others, in bf16."""
 
     def code(part: Tensor, _: Tensor) -> Tensor:
@@ -104,7 +104,7 @@ def two_means(x: Tensor) -> Tensor:
         halves = [cast(8, 2.0**-133, half.mean()) if len(half) else 0 for half in (size[~large], size[large])]
         return torch.where(large, halves[1], halves[0]) * signs(part)
 
-    return in_blocks(code, 512, x, nothing_drawn(x))
+    return in_blocks(code, block, x, nothing_drawn(x))
 
 
 def signs(x: Tensor) -> Tensor:

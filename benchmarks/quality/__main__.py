@@ -1,0 +1,35 @@
+"""Trains the runs of the quality benchmark that have no current result, publishes the efficiencies, and checks them.
+
+It can be stopped at any time, and continues where it stopped. The exit status is 1 if a target was missed.
+"""
+
+import argparse
+import sys
+
+from benchmarks.on_hosts import show
+from benchmarks.quality.publish import publish
+from benchmarks.quality.results import keep_only, measure, saved
+from benchmarks.quality.suite import all_runs
+from benchmarks.quality.targets import targets
+from relaxc.hosts.hosts import Unavailable
+from relaxc.planner.search.measurements import shipped
+
+
+def main() -> int:
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    wanted = all_runs()
+    known = saved(wanted)
+    missing = [run for run in wanted if run not in known]
+    for number, run in enumerate(missing, 1):
+        try:
+            print(f"{number} of {len(missing)}: {run}: {measure(run)}", flush=True)
+        except Unavailable as error:
+            sys.exit(f"{run.spec} needs emulated hosts, which this machine can't create: {error}")
+    outcomes = saved(wanted)
+    keep_only(outcomes)
+    publish(outcomes)
+    return show(list(targets(shipped())), as_json=False)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
