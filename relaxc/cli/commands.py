@@ -91,7 +91,7 @@ def explain(
 
     With a model, a sample of its input and a network, an iteration is predicted, too.
 
-    For a plan that was compiled with --model and --sample, its iteration is predicted.
+    Given the folder of a plan that was compiled with --model and --sample, predict its iteration.
     """
     from relaxc.build.plan_directory import LISTING
 
@@ -110,7 +110,7 @@ def explain(
 def _explain_spec(
     spec: str, settings: dict[str, str], measure: Callable[[], Profile | None], options: report.Options
 ) -> None:
-    """Print the program, which has the choices for the first number of workers, and then the predictions."""
+    """Print the program, with each `auto` chosen for the first number of workers, and then the predictions."""
     from relaxc.cli.explain import explain as explain_program
     from relaxc.cli.explain import explain_cluster
 

@@ -51,7 +51,7 @@ class Options:
 
 @dataclass(frozen=True)
 class _Prediction:
-    """A plan, what it runs on, and its iteration."""
+    """A plan, its model and cluster, and its predicted iteration."""
 
     manifest: Manifest
     profile: Profile
@@ -76,7 +76,7 @@ def explain_spec(
 
     Args:
         name: The title of the page.
-        program_for: Gives the program for a number of workers, with a choice for all that the spec leaves open.
+        program_for: Gives the program for a number of workers, with a choice in place of each `auto`.
         declared: The `cluster` of the spec.
         profile: The traced model.
         options: The options of the command.
@@ -101,8 +101,8 @@ def explain_plan(folder: Path, shards: int | None, options: Options) -> None:
 
     Args:
         folder: The plan.
-        shards: The shards of each worker. By default they, the network and the workers are as at compile time.
-        options: The options of the command.
+        shards: The shards of each worker, or None for the shards that the plan was compiled for.
+        options: The options of the command. The network and the workers default to those of the plan.
 
     Raises:
         BuildError: RX05, if the plan is damaged, has no profile, or is not the plan that was measured.

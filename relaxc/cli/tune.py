@@ -90,7 +90,7 @@ def tune(
 def _variants(
     source: Source, settings: Mapping[str, str], grid: Mapping[str, Sequence[str]], target: Target
 ) -> Sequence[Candidate]:
-    """Compile the variants of a spec. Print the choices for `compress = auto`, and why variants are not possible."""
+    """Compile the variants of a spec. Print the choices for `compress = auto`, and why a variant was refused."""
     from relaxc.planner.search.choose import choose, describe_codecs
     from relaxc.planner.search.variants import variants
 

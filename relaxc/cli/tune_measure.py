@@ -49,7 +49,7 @@ def emulated_link(network: str | None, workers: int, shards: int) -> Link:
 def measure_plans(
     candidates: Sequence[Candidate], target: Target, link: Link, options: tuple[str, str]
 ) -> list[Measured]:
-    """Measure DistributedDataParallel, the pick and its nearest rivals.
+    """Measure DistributedDataParallel, the pick and the next best plans.
 
     The hosts share the cores of this machine, so the candidates are ranked again for such hosts. Asynchronous plans are
     left out, because their iterations never wait for the link.

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 ONE_WORKER = "one worker alone"
 TEXT_WIDTH = 100
-FAR = 2
-"""A run is unlike a measurement if its steps or its workers differ by this factor or more."""
+FAR_FACTOR = 2
+"""A run lies outside of the measurements if its steps or its workers differ from them by this factor or more."""
 
 
 def print_ranking(ranking: Ranking, target: Target) -> None:
@@ -72,7 +72,7 @@ def _duration(seconds: float) -> str:
 
 
 def _verdict(ranking: Ranking, alone: Times) -> Iterator[str]:
-    """Name the pick, and what may be faster."""
+    """Name the pick, and say if one worker alone or a plan without measurements may be faster."""
     pick, ddp = ranking.pick, ranking.rows[0]
     if _alone_wins(ranking, alone):
         yield f"One machine alone is fastest: one worker needs {alone.seconds / pick.seconds:.2f} of the pick's time."
@@ -106,7 +106,7 @@ def _origin(entries: Sequence[Times], target: Target) -> Iterator[str]:
     for text in others:
         names = dict.fromkeys(f"`{each.name}`" if isinstance(each, Row) else ONE_WORKER for each in groups[text])
         yield f"For {' and '.join(names)} it was measured on {text}."
-    yield f"The tasks are small: {tasks}. A condition that only one task was run with is carried over to the others."
+    yield f"The tasks are small: {tasks}. Other steps, workers or data may be measured on only one of them."
     yield from _differences(groups[usual][0].efficiency, target)
     alone = next(each for each in entries if not isinstance(each, Row)).efficiency
     if alone is not None and alone.conditions.workers != target.workers:
@@ -124,7 +124,7 @@ def _differences(efficiency: Efficiency | None, target: Target) -> Iterator[str]
         return
     measured = efficiency.conditions
     pairs = {"steps": (target.steps, measured.steps), "workers": (target.workers, measured.workers)}
-    far = [f"{pair[0]:,} {name}" for name, pair in pairs.items() if max(pair) >= FAR * min(pair)]
+    far = [f"{pair[0]:,} {name}" for name, pair in pairs.items() if max(pair) >= FAR_FACTOR * min(pair)]
     far += ["divided data"] * (target.divided_data and measured.data != "divided")
     if far:
         yield f"Your run, with {' and '.join(far)}, lies outside of the measurements: compare the best plans on it."

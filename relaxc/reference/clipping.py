@@ -36,7 +36,7 @@ def clip_gradients(scopes: Sequence[Scope], replicated: Sequence[bool], max_norm
     again, as in runtime/execution/replicated_gradients.py.
 
     Args:
-        scopes: The iteration of each parameter. Its `grad` is changed.
+        scopes: The values of each parameter in this iteration. Their `grad` is changed.
         replicated: For each parameter, whether its gradient is equal on all workers.
         max_norm: The largest Euclidean norm.
     """

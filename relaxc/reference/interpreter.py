@@ -26,7 +26,7 @@ bottom, each on all workers before the next one:
   (async_interpreter.py).
 
 With `max_norm`, the training loop clips the gradients when `backward()` returns, which is after the last assignment to
-`grad` (clipping.py). Only then do parameters influence each other.
+`grad` (clipping.py). Clipping is the only step in which parameters influence each other.
 
 **Expressions.** Arithmetic works element by element. An exchange takes a value from each worker and gives one to each:
 `mean` and `sum` over all workers, `mix` and `push` over the neighbours in a topology, with weights (exchange.py has the
@@ -109,7 +109,7 @@ from relaxc.reference.exchange import (
 from relaxc.reference.messages import run_messages
 
 Run = Iterator[None]
-"""Statements that are being run. The first pause is where backward() returns; later pauses have no meaning."""
+"""A generator that runs statements. Its first `yield` is where backward() returns; later ones are ignored."""
 
 
 def _finish(run: Run) -> None:

@@ -23,7 +23,7 @@ from relaxc.protocol.collectives.routes import (
 )
 from relaxc.protocol.message_layout import EXACT, Field, Layout, WireType
 from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.registry import base_period, has_dynamic_pairs, max_in_degree, rows
+from relaxc.protocol.topology.registry import base_period, max_in_degree, rows
 from relaxc.protocol.topology.topology import Topology, from_plain
 from relaxc.schedule.nodes import exchange_with_local_size
 from relaxc.schedule.pieces import Chunk, cut_apart, cut_pieces, cut_whole
@@ -116,17 +116,6 @@ Connection = tuple[int, int]
 def is_gathered(exchange: ExchangePlan) -> bool:
     """Whether each worker decodes the messages of its peers itself. Otherwise the owner of each chunk does."""
     return exchange.kind == "relay" or gathers(exchange.kind, exchange.encoded, exchange.route)
-
-
-@cache
-def max_degrees(topology: Topology, workers: int) -> tuple[int, int]:
-    """The largest number of in-neighbours and of out-neighbours in a round."""
-    if has_dynamic_pairs(topology):
-        return 1, 1
-    rounds = receivers_by_round(topology, workers)
-    out_degree = max(len(peers) for round in rounds for peers in round)
-    in_degree = max(sum(rank in peers for peers in round) for round in rounds for rank in range(workers))
-    return in_degree, out_degree
 
 
 @cache

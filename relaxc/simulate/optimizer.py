@@ -22,7 +22,7 @@ ELEMENTWISE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 """Optimizers that treat each element alone. One instance steps all workers, as the rows of one tensor."""
 RATE = 0.006
 WARM_UP, FINAL_FACTOR = 0.1, 0.05
-"""The default schedule: the share of the run in which the learning rate rises, and the share of it at the end."""
+"""The default schedule: the share of the run in which the learning rate rises, and the last factor of the rate."""
 
 
 def adamw(parameters: Mapping[str, nn.Parameter]) -> torch.optim.Optimizer:
@@ -62,7 +62,7 @@ class TorchOptimizer:
         self.factor = 1.0
         self._make = partial(_Instance, make, parameters, rate)
         self._shared = self._make()
-        """Has the settings, and the states of all workers if it steps them together."""
+        """The instance whose settings are read. If it steps all workers together, it also has their states."""
         self._of_worker: dict[int, _Instance] = {}
 
     def step(self, worker: int, parameter: Parameter, weight: Array, grad: Array) -> Array:

@@ -13,7 +13,7 @@ FORWARD_SHARE = 1 / 3
 
 
 def task_profile(parameters: Sequence[Parameter], computation: float) -> Profile:
-    """Estimate the times of a task as those of a chain of layers, each of which takes time in proportion to its size.
+    """Estimate the times of a task. Each parameter counts as a layer whose time is proportional to its size.
 
     Args:
         parameters: The parameters, in the order in which forward reads them.

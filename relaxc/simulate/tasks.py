@@ -74,7 +74,7 @@ class LoadedTask:
         return TorchOptimizer(lambda named: self._call("optimizer", lambda: make(named)), self.parameters, rate)
 
     def rate_factor(self, iteration: int, iterations: int) -> float:
-        """Return the factor of the learning rate in an iteration of a run with `iterations`."""
+        """Return the factor of the learning rate in `iteration`, for a run whose length is `iterations`."""
         schedule = getattr(self.task, "schedule", warm_up_and_cosine)
         return self._number("schedule", lambda: schedule(iteration, iterations))
 

@@ -1,7 +1,7 @@
-"""Find the variables (weight and the states) whose values at the start of an iteration a value depends on.
+"""Finds the variables (weight and the states, as they are at the start of an iteration) that a value depends on.
 
 Reading a variable is not the same as depending on it. In `let before = weight  step  let moved = weight - before`, the
-weights at the start cancel, and `moved` is only the optimizer's update. Values are therefore followed as linear
+weights at the start cancel, and `moved` is only the optimizer's update. Values are therefore tracked as linear
 combinations. The result of any other operation is a new term, which depends on everything that its operands depend on.
 """
 

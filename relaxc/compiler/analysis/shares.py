@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 Shares = Mapping[str, float]
-"""The coefficient of each term. The term `one` is the constant 1."""
+"""A linear combination: the coefficient of each term. The term `one` is the constant 1."""
 
 
 def linear_result(function: str, arguments: list[Shares]) -> Shares | None:

@@ -54,7 +54,7 @@ class Knobs:
     `parameters` maps each knob to the parameter that it sets. `choose_algorithm` gives the name of the file in
     specs/knobs/; its algorithm may lack some of the parameters. `ignored` are knobs without effect, `synchronous_only`
     are algorithms that can't be asynchronous, both with the reason. `ranges` are the valid values of parameters.
-    `switches` are knobs that only choose the algorithm.
+    `switches` are knobs that only choose the algorithm, and are no parameters of it.
     """
 
     parameters: Mapping[str, str]

@@ -23,9 +23,9 @@ SEED = 0
 DIGITS = 3
 SCALES = (2.0**-10, 1.0, 2.0**10)
 """The sample is tried in these sizes. Most codecs adapt to the size of a block, and keep the same of each."""
-SPREAD = 0.65
-"""The standard deviation of the logarithm of the factors that give the sample heavy tails. With this value, 1bit loses
-about as much of the sample as of the gradients of distilgpt2 (0.58 of their square)."""
+LOG_DEVIATION = 0.65
+"""The standard deviation of the logarithm of the factors that give the sample heavy tails. With this value, the
+relative squared error of 1bit is about the same for the sample as for the gradients of distilgpt2 (0.58)."""
 
 
 @lru_cache(maxsize=256)
@@ -60,7 +60,7 @@ def heavy_tailed_sample() -> NDArray[Any]:
     """Return normal values times log-normal factors, as f32: like gradients, they differ widely in size."""
     import numpy as np
 
-    factors = [exp(SPREAD * float(value)) for value in _normal_sample(SEED + 1)]
+    factors = [exp(LOG_DEVIATION * float(value)) for value in _normal_sample(SEED + 1)]
     return _normal_sample(SEED) * np.array(factors, np.float32)
 
 

@@ -62,16 +62,18 @@ def _with_exchange(manifest: Manifest, number: int, exchange: ExchangePlan) -> M
     return replace(manifest, bodies=tuple(bodies), fit=None)
 
 
-def _on_other_routes(exchange: ExchangePlan, exact: CodecPlan, workers: int, inner: int) -> dict[str, ExchangePlan]:
+def _on_other_routes(
+    exchange: ExchangePlan, exact: CodecPlan, workers: int, local_size: int
+) -> dict[str, ExchangePlan]:
     if exchange.rank:
         return {}
     exchanges: dict[str, ExchangePlan] = {}
-    for route in other_routes(exchange, workers, inner):
+    for route in other_routes(exchange, workers, local_size):
         if route == DEFAULT_ROUTE and _codec_text(exchange) == "none":
             exchanges["an all-reduce"] = replace(exchange, route=route, codec=None)
         else:
             other = replace(exchange, route=route, codec=exchange.codec or exact)
-            exchanges[f"route = {route}"] = exchange_with_local_size(other, inner)
+            exchanges[f"route = {route}"] = exchange_with_local_size(other, local_size)
     return exchanges
 
 

@@ -1,7 +1,7 @@
 """Fits the buckets of a plan to a model, a network and a number of workers.
 
 Gradients fill buckets in the order in which they are ready, and weights in the order in which the next forward reads
-them. A few sizes of buckets are simulated, and the plan gets the fastest one.
+them. A few bucket sizes are simulated, and the plan gets the fastest one.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ BUCKET_SIZES = (25 << 20, 4 << 20, 2 << 20, 1 << 20, 256 << 10)
 MIN_GAIN = 0.005
 """The share of an iteration that smaller buckets must save, since each bucket has costs that are not simulated."""
 FITTING_CORES = 2
-"""The cores of the worker on which sizes are compared. It is a constant, so that all machines make the same plan."""
+"""The cores that a worker is assumed to have when sizes are compared, so that all machines make the same plan."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Fitted:
 
 
 def fitted(manifest: Manifest, profile: Profile, network: Network, workers: int, cores: int = FITTING_CORES) -> Fitted:
-    """Choose the buckets of a plan, and predict its iteration. All commands get their plans and times from here.
+    """Choose the buckets of a plan, and predict its iteration. All commands fit buckets with this function.
 
     Args:
         manifest: A compiled spec whose buckets are not fitted yet.
@@ -60,7 +60,7 @@ def fitted(manifest: Manifest, profile: Profile, network: Network, workers: int,
 
 
 class BucketSearch:
-    """Fits one plan to several networks. Each size of buckets is scheduled only once."""
+    """Fits one plan to several networks. The messages for each bucket size are scheduled only once."""
 
     def __init__(self, manifest: Manifest, profile: Profile, workers: int) -> None:
         self._manifest, self._profile, self._workers = manifest, profile, workers
@@ -68,7 +68,7 @@ class BucketSearch:
         sizes = {_buckets_of_size(manifest, profile, size): size for size in reversed(BUCKET_SIZES)}
         self._fits = {size: FitPlan(workers, "", *buckets) for buckets, size in sizes.items()}
         self._forecasts: dict[tuple[int, int, int], forecast.Forecast] = {}
-        """By the size of buckets, the rank and the local size."""
+        """By the bucket size, the rank and the local size."""
 
     def over(self, network: Network, cores: int = FITTING_CORES) -> Fitted:
         """Return the same result as `fitted` does for this network."""

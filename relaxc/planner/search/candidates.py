@@ -27,7 +27,7 @@ from relaxc.schedule.control_flow import ASYNC
 from relaxc.schedule.routes import other_routes
 
 DEFAULT_STEPS = 1000
-"""The length of a run if the user gives none. Relaxed plans lose most in short runs, so this is the cautious choice."""
+"""The length of a run if the user gives none. It is cautious, since relaxed plans are least efficient in short runs."""
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class Candidate:
     own: bool = False
     """Whether the user has asked for this spec. It may then be picked without a measured efficiency."""
     _rerouted: dict[int, list[Candidate]] = field(default_factory=dict, init=False, repr=False, compare=False)
-    """The results of `on_other_routes` by local size, so that a map compiles them only once."""
+    """The results of `on_other_routes` by local size, so that `relaxc tune --map` compiles them only once."""
 
     @property
     def asynchronous(self) -> bool:
@@ -83,7 +83,7 @@ class Candidate:
         return encode(msgspec.structs.replace(self.manifest, hash="", bodies=bodies))
 
     def on_other_routes(self, local_size: int) -> list[Candidate]:
-        """Return this candidate with each other choice for one of its open routes that doesn't round more often."""
+        """Return the variants in which one `route = auto` is replaced by a route that rounds no more often."""
         if local_size not in self._rerouted:
             file, found = parse(self.source), []
             for number in open_routes(file):
@@ -97,7 +97,7 @@ class Candidate:
     def sent_bytes(self, profile: Profile) -> tuple[int, bool]:
         """Return the bytes that a worker sends in an average iteration of the last phase, and whether that is exact.
 
-        The number is an upper bound if only a run shows which iterations have an exchange.
+        The number is an upper bound if it is decided at run time which iterations have an exchange.
         """
         parameters, bodies = parameters_of(profile), self.checked.program.bodies
         governing = assign([body.selector for body in bodies], parameters)

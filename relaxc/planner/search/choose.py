@@ -1,4 +1,4 @@
-"""Chooses what a spec leaves open: the codec of each `compress = auto`, and the route where none is written."""
+"""Chooses what a spec leaves open: the codec of each `compress = auto`, and each `route = auto` (the default)."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def resolved(
     target_of: Callable[[Cluster | None], tuple[Network, int] | None], log: Callable[[str], None],
     cores: int | None = None,
 ) -> Source:  # fmt: skip
-    """Return the spec with a choice for all that it leaves open.
+    """Return the spec with a codec and a route in place of each `auto`.
 
     Args:
         source: The spec.
@@ -87,15 +87,15 @@ def resolved(
 
 
 def cores_of(network: Network, given: int | None = None) -> int:
-    """Return the cores of each worker: `given`, or else its share of the cores that this process may use."""
+    """Return `given`, or else the cores that this process may use, divided by the workers of a node."""
     return given or max(1, len(os.sched_getaffinity(0)) // network.per_machine)
 
 
 def choose(source: Source, settings: Mapping[str, str], name: str, target: Target) -> Selection:
     """Choose one codec and one route for each statement that leaves them open.
 
-    Statements are decided one after the other, while the later ones have the smallest codec. If the spec was not
-    measured with every codec, the codecs are compared by their iterations alone.
+    Statements are decided in order. Until its turn, a statement has the codec that sends the fewest bytes. If the spec
+    was not measured with every codec, the codecs are compared only by the time of an iteration.
 
     Raises:
         SpecError: If a statement accepts no codec.
@@ -112,7 +112,7 @@ def choose(source: Source, settings: Mapping[str, str], name: str, target: Targe
         texts = {codec: rewritten(file, _edits({**chosen, number: codec})) for codec in CODECS}
         attempts = [compiled_if_valid(codec, text, settings, target.workers, own=True) for codec, text in texts.items()]
         valid = [each for each in attempts if each is not None]
-        # Where only the last steps of the compiler refuse every codec, this raises their error.
+        # If no codec compiles, compile one of them again to raise its error.
         valid = valid or [compiled(chosen[number], texts[chosen[number]], settings, target.workers, own=True)]
         rankings.append(rank(valid, target, by_iteration=any(efficiency_of(each, target) is None for each in valid)))
         chosen[number] = rankings[-1].pick.name
@@ -149,7 +149,7 @@ def describe_codecs(ranking: Ranking) -> str:
 
 
 def describe_routes(row: Row) -> list[str]:
-    """Describe each route that was chosen in place of the default, in a line."""
+    """Return a line for each route that was chosen in place of the default."""
     seconds = format_seconds(row.iteration)
     before, after = parse(row.candidate.source), parse(row.routed.source)
     clauses = {

@@ -41,8 +41,8 @@ def nearest_efficiency(
 ) -> Efficiency | None:
     """Estimate the efficiency of one spec in a run.
 
-    Each condition is taken from the nearest measurements. If only one task was measured under a condition, such as a
-    long run, then the ratio by which the condition changed this task's efficiency is applied to the other tasks.
+    The steps, the workers, the data and the link are each replaced by the nearest value that was measured. If only one
+    task was measured with such a value, such as a long run, the other tasks are assumed to change by the same factor.
 
     Args:
         measurements: The measurements of the spec.
@@ -80,6 +80,8 @@ def _link_distance(network: str, link: LinearCost) -> float:
 
 
 def _of_task(values: dict[tuple[str, Conditions], float], task: str, wanted: Conditions) -> float:
+    """Take the task's nearest measurement, and multiply it by the measured effect of each condition that differs."""
+
     def differences(conditions: Conditions) -> list[str]:
         return [name for name in Conditions._fields if getattr(conditions, name) != getattr(wanted, name)]
 
@@ -97,10 +99,10 @@ def _of_task(values: dict[tuple[str, Conditions], float], task: str, wanted: Con
 
 
 def scaled_to_workers(alone: Efficiency, workers: int) -> Efficiency:
-    """Convert the efficiency of one worker alone to the comparison with another number of workers.
+    """Estimate the efficiency of one worker alone against DDP with another number of workers than was measured.
 
-    Each doubling of the workers is assumed to lower it by the same factor, beginning at 1 for one worker. With equal
-    data it stays above 1 / workers, since one worker has then seen as many samples as all together.
+    The efficiency is 1 for one worker, and is assumed to fall by the same factor with each doubling of the workers.
+    With equal data it is at least 1 / workers: in `workers` steps, one worker sees as many samples as all in one step.
     """
     if workers == alone.conditions.workers:
         return alone

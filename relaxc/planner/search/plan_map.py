@@ -16,7 +16,7 @@ LATENCIES = (1e-4, 1e-3, 25e-3, 1e-1)
 
 
 def plan_map(candidates: Sequence[Candidate], target: Target) -> Iterator[Ranking]:
-    """Yield a ranking for each of LATENCIES, and within it for each of BANDWIDTHS.
+    """Yield a ranking for each pair of LATENCIES and BANDWIDTHS. The bandwidth varies fastest.
 
     Only the link between nodes varies. A ranking has the first candidate and all candidates that can affect the pick.
     """

@@ -17,7 +17,7 @@ from relaxc.planner.search.measurements import ALONE, Measurement
 MIN_GAIN = 0.03
 """A more relaxed plan, or another route, must be faster by more than this share to be picked."""
 LINK_TOLERANCE = 1.5
-"""A measurement of an asynchronous spec applies if it sent at most this multiple of what the user's link carries."""
+"""A measurement of an asynchronous spec applies if its share of bytes fits into this many of the user's iterations."""
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ def rank(candidates: Sequence[Candidate], target: Target, by_iteration: bool = F
         candidates: The specs to compare, from the most exact to the most relaxed. At least one must have a measured
             efficiency or be the user's own.
         target: The model, the cluster and the run.
-        by_iteration: Whether to leave out the efficiencies.
+        by_iteration: Whether to ignore the efficiencies, and compare only the times of an iteration.
 
     Raises:
         ModelError: RX0401, if no statement of a candidate governs a parameter.
@@ -104,7 +104,10 @@ def rank(candidates: Sequence[Candidate], target: Target, by_iteration: bool = F
 
 
 def pick(rows: Sequence[Row]) -> Row:
-    """Return the first row that no other row beats by MIN_GAIN even at the other row's lowest efficiency."""
+    """Return the most exact row that is not clearly slower than another row.
+
+    A row is clearly slower if its time at the mean efficiency exceeds another row's longest time by more than MIN_GAIN.
+    """
     limit = min(row.longest for row in rows) * (1 + MIN_GAIN)
     return next(row for row in rows if row.seconds <= limit)
 
@@ -115,8 +118,8 @@ def _predicted(candidate: Candidate, target: Target) -> Row:
 
 
 def _on_best_routes(row: Row, target: Target) -> Row:
-    """Change the route of one statement after the other, as long as that pays."""
-    if row.iteration <= target.profile.iteration * (1 + MIN_GAIN):  # no route is faster than no exchange
+    """Change the route of one statement after the other, as long as the iteration gets faster by MIN_GAIN."""
+    if row.iteration <= target.profile.iteration * (1 + MIN_GAIN):  # the exchange is already hidden
         return row
     others = row.routed.on_other_routes(target.network.per_machine)
     best = pick([row, *(_predicted(other, target) for other in others)])
@@ -137,8 +140,8 @@ def efficiency_of(candidate: Candidate, target: Target) -> Efficiency | None:
 def _nearest(measurements: Sequence[Measurement], target: Target, asynchronous: bool = False) -> Efficiency | None:
     link = target.network.link
     if asynchronous:
-        # Such a plan never waits, so a slow link costs it exchanges instead of time. A measurement says nothing about a
-        # model that is too large to be exchanged as often as in that measurement.
+        # An asynchronous plan never waits: on a slower link it exchanges less often. A measurement therefore applies
+        # only if the user's link can exchange the user's model about as often as in that measurement.
         seconds = link.each * target.ddp_bytes * target.profile.shards
         limit = LINK_TOLERANCE * target.profile.iteration
         measurements = [m for m in measurements if m.network and m.bytes * seconds <= limit]

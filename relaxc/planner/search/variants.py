@@ -22,7 +22,7 @@ QUANTITIES = ("gradients", "weights", "updates")
 """The statements that have the knobs in AXES."""
 AXES = {"delay": ("0", "1"), "compress": CODECS}
 """The knobs that are varied, with values from the most exact to the most relaxed. A delay changes training more than a
-codec does, so it varies slowest."""
+codec does, so all variants without a delay come first."""
 DEFAULTS = {("compress", "none"), ("delay", "0")}
 """Values that a statement has without the knob."""
 MAX_VARIANTS = 512
@@ -48,7 +48,7 @@ def variants(source: Source, settings: Mapping[str, str], grid: Mapping[str, Seq
         workers: The number of workers.
 
     Returns:
-        `allreduce`, the user's spec and its variants, from the most exact to the most relaxed, and each program once.
+        `allreduce`, the user's spec and its variants, from the most exact to the most relaxed, without duplicates.
 
     Raises:
         SpecError: If the user's spec is wrong.
@@ -104,7 +104,7 @@ def _written(statement: tree.Relax, knob: str) -> str | None:
 
 
 def _edits(statements: Sequence[tree.Relax], last: int, knobs: Mapping[str, str]) -> Edits:
-    """Set `knobs` in the statement `last`. Its new delay also applies to similar statements that had the same delay.
+    """Set `knobs` in the statement `last`, and its new delay in all statements with the same quantity and delay.
 
     A synchronous exchange beside delayed ones would wait for them on the link, and the delay would hide nothing.
     """

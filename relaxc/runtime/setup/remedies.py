@@ -8,9 +8,9 @@ from relaxc.manifest import BodyPlan
 
 
 def or_plain_delay(remedy: str, bodies: Iterable[BodyPlan]) -> str:
-    """Add `compensate = none` to the remedy for a refused program, if it would leave `bodies` without programs.
+    """Also suggest `compensate = none` if all programs of `bodies` only compensate for a delay.
 
-    The user has written `relax gradients` then, and may not know that the statement runs a program.
+    In this case the user has written only `relax gradients`, and may not know that its delay runs a program.
     """
     programs = [body for body in bodies if body.program is not None]
     if programs and all(body.compensates_delay for body in programs):

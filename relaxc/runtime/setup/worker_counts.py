@@ -23,7 +23,7 @@ WORKER_COUNTS = 16
 
 
 def world_size_warnings(manifest: Manifest, workers: int) -> list[str]:
-    """For a plan whose buckets and codecs were optimized for another number of workers."""
+    """Warn if the buckets of the plan were optimized for another number of workers."""
     if manifest.fit is None or manifest.fit.workers == workers:
         return []
     optimized = f"the plan was optimized for {manifest.fit.workers} workers, and {workers} train"
