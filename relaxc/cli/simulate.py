@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from relaxc.planner.cost.network import Network
     from relaxc.protocol.parameters import Parameter
     from relaxc.simulate.curves import Curve
+    from relaxc.simulate.tasks import LoadedTask
     from relaxc.simulate.training import Progress, Training
 
 CHART_WIDTH, CHART_HEIGHT = 64, 14
@@ -117,14 +118,31 @@ def _curves(
     curves = []
     for program, values in zip(programs, settings, strict=True):
         name = Path(program.spec.source.name).stem
-        runs = tuple(_train(options, program, name, workers, seed, network) for seed in range(options.seeds))
         task = load_task(options.task, workers, 0)
+        for message in _optimizer_warnings(program, task):
+            sys.stderr.write(f"warning: {name}: {message}\n")
+        runs = tuple(_train(options, program, name, workers, seed, network) for seed in range(options.seeds))
         computation = task.setting("computation", COMPUTATION) if options.computation is None else options.computation
         seconds = None
         if network is not None:
             seconds = _iteration_seconds(program.spec.source, values, task.parameters, workers, network, computation)
         curves.append(Curve(name, runs, seconds))
     return curves
+
+
+def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
+    """Warn as `attach` does if the task's optimizer has too little momentum for a compensated delay."""
+    from relaxc.compiler.check.knobs import COMPENSATED_DELAY
+    from relaxc.protocol.parameters import assign
+    from relaxc.protocol.weight_prediction import momentum_warnings
+
+    numbers = assign([body.selector for body in program.program.bodies], task.parameters)
+    uses, optimizer = program.spec.uses, task.optimizer(None)
+    return momentum_warnings(
+        optimizer.group_of(parameter)
+        for parameter, number in zip(task.parameters, numbers, strict=True)
+        if number is not None and uses[number].definition.name == COMPENSATED_DELAY
+    )
 
 
 def _iteration_seconds(

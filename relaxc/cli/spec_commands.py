@@ -117,7 +117,9 @@ def read(name: str) -> Source:
 
 def _unreadable(name: str, error: OSError | ValueError) -> UsageError:
     reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-    return UsageError(f"can't read {name!r}: {reason.lower()}")
+    is_text = name.startswith("relax ")  # `relaxc.compile` takes such a text, and `relaxc tune` may print one
+    remedy = "; save the statement in a file and give its name, or give - and the statement on standard input"
+    return UsageError(f"can't read {name!r}: {reason.lower()}{remedy * is_text}")
 
 
 def unwritable(path: Path, error: OSError) -> UsageError:

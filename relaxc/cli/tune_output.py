@@ -19,7 +19,7 @@ from relaxc.units import format_rate, format_seconds
 if TYPE_CHECKING:
     from relaxc.cli.tune_measure import Measured
     from relaxc.planner.search.candidates import Candidate, Target
-    from relaxc.planner.search.efficiency import Efficiency
+    from relaxc.planner.search.efficiency import Conditions, Efficiency
 
 ONE_WORKER = "one worker alone"
 TEXT_WIDTH = 100
@@ -37,7 +37,7 @@ def print_ranking(ranking: Ranking, target: Target) -> None:
     _print_paragraph(_verdict(ranking, alone))
     _print_paragraph([
         f"Times are for the loss that DDP reaches in {target.steps:,} steps (--steps). Bytes are a share of DDP's.",
-        *_origin(entries, target),
+        *_origin(entries, ranking.pick, target),
     ])  # fmt: skip
 
 
@@ -46,6 +46,10 @@ def _name(entry: Times) -> str:
         return ONE_WORKER
     marks = ["DDP"] * (entry.name == DDP) + ["your spec"] * entry.candidate.own
     return f"{entry.name} ({', '.join(marks)})" if marks else entry.name
+
+
+def _quoted(entry: Times) -> str:
+    return f"`{entry.name}`" if isinstance(entry, Row) else ONE_WORKER
 
 
 def _figures(entry: Times, target: Target) -> list[str]:
@@ -78,6 +82,9 @@ def _verdict(ranking: Ranking, alone: Times) -> Iterator[str]:
         yield f"One machine alone is fastest: one worker needs {alone.seconds / pick.seconds:.2f} of the pick's time."
     if pick.efficiency is None:
         yield f"The pick is `{pick.name}`, your spec. Its efficiency was not measured, and is assumed to be 1."
+        rival = min((each for each in (*ranking.rows, alone) if each.efficiency), key=lambda each: each.seconds)
+        if (least := pick.iteration / rival.seconds) < 1:
+            yield f"If it is below {least:.2f} on your model, {_quoted(rival)} is faster."
     elif pick is ddp:
         yield f"For several workers the pick is `{DDP}`: stay with DDP."
     else:
@@ -92,7 +99,7 @@ def _alone_wins(ranking: Ranking, alone: Times) -> bool:
     return alone.efficiency is not None and all(alone.seconds < row.seconds for row in ranking.rows if row.eligible)
 
 
-def _origin(entries: Sequence[Times], target: Target) -> Iterator[str]:
+def _origin(entries: Sequence[Times], pick: Row, target: Target) -> Iterator[str]:
     """Say where the efficiencies were measured: first for most plans, then for the exceptions."""
     groups: dict[str, list[Times]] = {}
     for each in entries:
@@ -104,10 +111,12 @@ def _origin(entries: Sequence[Times], target: Target) -> Iterator[str]:
     tasks = "; ".join(f"{name} is {text}" for name, text in target.efficiencies.tasks.items())
     yield f"Efficiency is the steps that DDP needs for a loss, divided by the plan's steps. It was measured on {usual}."
     for text in others:
-        names = dict.fromkeys(f"`{each.name}`" if isinstance(each, Row) else ONE_WORKER for each in groups[text])
+        names = dict.fromkeys(map(_quoted, groups[text]))
         yield f"For {' and '.join(names)} it was measured on {text}."
     yield f"The tasks are small: {tasks}. Other steps, workers or data may be measured on only one of them."
-    yield from _differences(groups[usual][0].efficiency, target)
+    yield from _differences(
+        [each.efficiency.conditions for each in (groups[usual][0], pick) if each.efficiency], target
+    )
     alone = next(each for each in entries if not isinstance(each, Row)).efficiency
     if alone is not None and alone.conditions.workers != target.workers:
         yield f"The efficiency of {ONE_WORKER} is scaled from {alone.conditions.workers} to {target.workers} workers."
@@ -119,13 +128,18 @@ def _conditions(efficiency: Efficiency) -> str:
     return f"{', '.join(efficiency.tasks)} with {steps:,} steps, {workers} workers and {data} data{link}"
 
 
-def _differences(efficiency: Efficiency | None, target: Target) -> Iterator[str]:
-    if efficiency is None:
-        return
-    measured = efficiency.conditions
-    pairs = {"steps": (target.steps, measured.steps), "workers": (target.workers, measured.workers)}
-    far = [f"{pair[0]:,} {name}" for name, pair in pairs.items() if max(pair) >= FAR_FACTOR * min(pair)]
-    far += ["divided data"] * (target.divided_data and measured.data != "divided")
+def _differences(measured: Sequence[Conditions], target: Target) -> Iterator[str]:
+    """Say in what the run is unlike any of the measurements."""
+    counts = {
+        "steps": (target.steps, [each.steps for each in measured]),
+        "workers": (target.workers, [each.workers for each in measured]),
+    }
+    far = [
+        f"{own:,} {name}"
+        for name, (own, others) in counts.items()
+        if any(max(own, other) >= FAR_FACTOR * min(own, other) for other in others)
+    ]
+    far += ["divided data"] * (target.divided_data and any(each.data != "divided" for each in measured))
     if far:
         yield f"Your run, with {' and '.join(far)}, lies outside of the measurements: compare the best plans on it."
 

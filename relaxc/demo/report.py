@@ -96,12 +96,17 @@ def x_labels(frame: Axes, count: int = 5) -> str:
     return "".join(line).rstrip()
 
 
+def _y_label(value: float) -> str:
+    """Format a value in 7 characters, even the loss of a run that diverges."""
+    return next(text for form in ("7.3f", "7.0f", "7.1e", "7.0e") if len(text := format(value, form)) == 7)
+
+
 def draw(series: Sequence[Series], *, x: str, y: str, width: int = 64, height: int = 16) -> list[str]:
     """Draw a chart as lines of text. `x` and `y` are the titles of the axes."""
     frame = axes(series, width, height)
     lines = [y]
     for row, line in enumerate(cells(series, frame)):
-        label = f"{frame.y_at(row):7.3f}" if row % 3 == 0 or row == height - 1 else " " * 7
+        label = _y_label(frame.y_at(row)) if row % 3 == 0 or row == height - 1 else " " * 7
         lines.append(f"{label} │" + "".join(" " if i is None else MARKS[i % len(MARKS)] for i in line).rstrip())
     lines.append(" " * 8 + "└" + "─" * width)
     lines.append(" " * 9 + x_labels(frame))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import Any
 
 import numpy as np
 import torch
@@ -74,6 +75,10 @@ class TorchOptimizer:
         if type(self._shared.optimizer) in ELEMENTWISE:
             return self._shared.step(parameter, weights, grads, self.factor)
         return np.stack([self.step(w, parameter, *rows) for w, rows in enumerate(zip(weights, grads, strict=True))])
+
+    def group_of(self, parameter: Parameter) -> tuple[torch.optim.Optimizer, dict[str, Any]]:
+        """Return an optimizer and its parameter group that has the settings of `parameter`."""
+        return self._shared.optimizer, self._shared.groups[parameter.number]
 
     def number(self, worker: int, parameter: Parameter, name: str) -> float:
         if name == "lr":

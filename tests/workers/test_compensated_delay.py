@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+
 import loops
 import pytest
 import torch
@@ -183,3 +185,33 @@ def refusals(rank: int, workers: int) -> list[str]:
 def test_refusals_name_the_plain_delay(pool: Pool) -> None:
     for messages in pool.run(refusals, 2):
         assert all("compensate = none" in message for message in messages)
+
+
+def momentum_warnings(rank: int, workers: int) -> dict[str, list[str]]:
+    model = loops.mlp()
+    matrices, vectors = ([p for p in model.parameters() if p.ndim == ndim] for ndim in (2, 1))
+    mixed = [torch.optim.AdamW(matrices), torch.optim.SGD(vectors)]
+    cases = {
+        "plain SGD": (SPEC, torch.optim.SGD([{"params": matrices}, {"params": vectors}])),
+        "Adagrad": (SPEC, torch.optim.Adagrad(model.parameters())),
+        "small beta1": (SPEC, torch.optim.Adam(model.parameters(), betas=(0.5, 0.999))),
+        "second optimizer": (SPEC, mixed),
+        "AdamW": (SPEC, torch.optim.AdamW(model.parameters())),
+        "momentum": (SPEC, loops.sgd(model)),
+        "plain delay": ("relax gradients { delay = 1, compensate = none }", torch.optim.SGD(model.parameters())),
+        "other parameters": (f"relax gradients for ndim < 2\n{SPEC}", mixed),
+    }
+    found = {}
+    for name, (spec, optimizer) in cases.items():
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            loops.plan(spec).attach(model, optimizer).detach()
+        if messages := [str(warning.message) for warning in caught if "RX0433" in str(warning.message)]:
+            found[name] = messages
+    return found
+
+
+def test_too_little_momentum_is_reported_once_on_rank_0(pool: Pool) -> None:
+    found, of_rank_1 = pool.run(momentum_warnings, 2)
+    assert list(found) == ["plain SGD", "Adagrad", "small beta1", "second optimizer"] and not of_rank_1
+    assert all("compensate = none" in message for (message,) in found.values())

@@ -18,6 +18,8 @@ from relaxc.records import dataclass
 
 Clauses = Mapping[str, tree.Clause]
 """The clauses of a statement by the name of the parameter that they set."""
+COMPENSATED_DELAY = "gradients_late"
+"""The algorithm of `relax gradients` with a delay and weight prediction."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +78,7 @@ class Knobs:
 def _gradients(clauses: Clauses, names: FileNames) -> str:
     """A delay is compensated, unless `compensate = none` asks for the plain delay."""
     is_compensated = _delay_suffix(clauses, names) == "_late" and not _is_none(clauses.get("compensate"), names)
-    return "gradients_late" if is_compensated else "gradients"
+    return COMPENSATED_DELAY if is_compensated else "gradients"
 
 
 def _without_delay(clauses: Clauses, names: FileNames) -> str | None:

@@ -8,6 +8,8 @@ from typing import Any
 import torch
 
 from relaxc.errors import ModelError
+from relaxc.protocol.parameters import assign
+from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.runtime.comm.averaging import fingerprint
 from relaxc.runtime.context import AttachContext
 from relaxc.runtime.exchange.sharded_parameter import is_sharded, local_part
@@ -47,7 +49,20 @@ def check_optimizers(context: AttachContext) -> list[str]:
             )  # fmt: skip
         if any(p.requires_grad and id(p) not in known for p in parameters):
             messages.append(f"{name} also has parameters of another model, whose gradients this plan doesn't exchange")
-    return messages
+    return messages + momentum_warnings(_groups_with_prediction(context))
+
+
+def _groups_with_prediction(context: AttachContext) -> list[tuple[torch.optim.Optimizer, dict[str, Any]]]:
+    """Return the parameter groups that have a parameter with a compensated delay, each with its optimizer."""
+    bodies, parameters = context.compiled.bodies, context.parameters
+    numbers = assign([body.selector for body in bodies], parameters.parameters)
+    predicted = {
+        id(tensor)
+        for tensor, number in zip(parameters.tensors, numbers, strict=True)
+        if number is not None and bodies[number].compensates_delay
+    }
+    groups = [(optimizer, group) for optimizer in context.optimizers for group in optimizer.param_groups]
+    return [(optimizer, group) for optimizer, group in groups if not predicted.isdisjoint(map(id, group["params"]))]
 
 
 def _is_freed(parameter: torch.Tensor) -> bool:

@@ -117,6 +117,11 @@ def test_an_unreadable_file_gives_a_one_line_error(
         assert out == "" and err.startswith("relaxc: can't read ") and err.count("\n") == 1
 
 
+def test_a_statement_in_place_of_a_file_gets_a_remedy(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.status(["check", "relax updates { compress = 4bit }"]) == 2
+    assert "save the statement in a file" in capsys.readouterr().err
+
+
 def test_specs_of_the_library_go_by_their_names(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from efficiencies import table
+from efficiencies import measurement, table
 from sample_plans import profile_of
 
 from relaxc.cli import main
@@ -61,6 +61,18 @@ def test_a_run_unlike_the_measurements_is_pointed_out(tune: Tune) -> None:
     out = prose(tune("--network", "1000Gbps, 1us", "--steps", "50000", "--divided-data", workers=2))
     assert "Your run, with 50,000 steps and 2 workers and divided data, lies outside" in out
     assert "scaled from 4 to 2 workers" in out and "stay with DDP" in out
+
+
+def test_a_pick_that_was_measured_on_other_data_is_pointed_out(tune: Tune, monkeypatch: pytest.MonkeyPatch) -> None:
+    divided = [measurement(spec, table().of(spec)[0].efficiency, data="divided") for spec in ("alone", "allreduce")]
+    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: table(*divided))
+    out = prose(tune("local_sgd", "--network", "20Mbps, 1ms", "--divided-data"))
+    assert "Your run, with divided data, lies outside" in out
+
+
+def test_an_unmeasured_pick_gets_the_efficiency_that_it_needs(tune: Tune) -> None:
+    out = prose(tune("late_signs", "--network", "20Mbps, 1ms"))
+    assert re.search(r"assumed to be 1\. If it is below 0\.\d\d on your model, one worker alone is faster", out)
 
 
 def test_variants_without_a_measurement_are_marked(tune: Tune) -> None:

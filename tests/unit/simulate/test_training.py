@@ -187,6 +187,16 @@ def status(*arguments: object) -> int:
     return int(ended.value.code or 0)
 
 
+def test_a_compensated_delay_with_plain_sgd_gets_a_warning_and_a_straight_axis(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    given = ("--task", "quadratic", "--workers", 2, "--iterations", 40, "--against", "delayed_sgd")
+    assert status("late_gradients", *given) == 0
+    out, err = capsys.readouterr()
+    assert err.count("RX0433") == 1 and "late_gradients: [RX0433] SGD has no momentum" in err
+    assert "e+" in out and {line.index("│") for line in out.splitlines() if "│" in line} == {8}
+
+
 def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     output, spec = tmp_path / "out.json", tmp_path / "s.relax"
     spec.write_text("param width = 8bit\nrelax gradients { compress = width }\n")
