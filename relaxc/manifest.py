@@ -253,7 +253,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
     @property
     def compensates_delay(self) -> bool:
         """Whether this is `relax gradients` with a program that compensates for its delay."""
-        return self.statement.startswith("relax gradients") and self.program is not None
+        return self.statement.startswith("relax gradients") and self.staleness > 0 and self.program is not None
 
     @property
     def exchanges(self) -> tuple[ExchangePlan, ...]:

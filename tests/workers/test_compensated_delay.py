@@ -11,6 +11,9 @@ from pool import Pool
 from same_members import SameMembers
 from torch import nn
 
+from relaxc.api import read_source
+from relaxc.planner.search.candidates import compiled
+
 SPEC = "relax gradients { delay = 1 }"
 CLIP = 0.3
 
@@ -185,6 +188,13 @@ def refusals(rank: int, workers: int) -> list[str]:
 def test_refusals_name_the_plain_delay(pool: Pool) -> None:
     for messages in pool.run(refusals, 2):
         assert all("compensate = none" in message for message in messages)
+
+
+def test_a_program_for_a_low_rank_codec_is_no_compensated_delay() -> None:
+    def compensated(spec: str) -> list[bool]:
+        return [body.compensates_delay for body in compiled(spec, read_source(spec), {}, 2).manifest.bodies]
+
+    assert compensated("powersgd") == [False, False] and compensated(SPEC) == [True]
 
 
 def momentum_warnings(rank: int, workers: int) -> dict[str, list[str]]:
