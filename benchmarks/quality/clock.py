@@ -2,7 +2,8 @@
 
 `python -m benchmarks.quality.clock` runs the trainings that clock.json lacks, and prints the targets. Run it on a quiet
 machine. A plan's schedule has as many steps as its measured efficiency asks for. If the loss is still too high then,
-training goes on at the last learning rate. Evaluations are not timed.
+training goes on at the last learning rate, for at most as many steps again.
+Evaluations are not timed.
 """
 
 import json
@@ -19,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 import relaxc
 from benchmarks.on_hosts import Figure, show
 from benchmarks.quality.results import FOLDER, hash_of, saved
-from benchmarks.quality.tasks import profile_of
+from benchmarks.quality.tasks import TASKS, profile_of
 from benchmarks.quality.training import DDP, STEPS, Run, Trainer
 from benchmarks.quality.workers import on_workers
 from relaxc.planner.cost.network_text import parse_network
@@ -30,7 +31,7 @@ from relaxc.planner.search.suggestions import suggest
 TIMES = FOLDER / "clock.json"
 NETWORKS = ("1Gbps, 200us", "100Mbps, 1ms", "20Mbps, 25ms")
 TASK, WORKERS, RIVALS = "gpt", 4, 3
-EVALUATE_EVERY, MOST_STEPS = 25, 3 * STEPS
+EVALUATE_EVERY = 25
 TOLERANCE = 0.001
 """DDP and `allreduce` add in different orders, so their losses may differ by this much."""
 
@@ -42,7 +43,7 @@ def seconds_to_loss(run: Run, plan: "relaxc.Plan | None", goal: float) -> dict[s
         trainer.module = DistributedDataParallel(trainer.model)
     relaxed = plan and plan.attach(trainer.model, trainer.optimizer)
     done = 0
-    for end in range(run.steps, MOST_STEPS, EVALUATE_EVERY):
+    for end in range(run.steps, 2 * run.steps, EVALUATE_EVERY):
         dist.barrier()
         start = time.perf_counter()
         for step in range(done, end):
@@ -54,14 +55,14 @@ def seconds_to_loss(run: Run, plan: "relaxc.Plan | None", goal: float) -> dict[s
             break
     if relaxed:
         relaxed.detach()
-    return {"steps": done, "loss": round(loss, 4), "seconds": round(seconds, 1)}
+    return {"steps": done, "loss": round(loss, 4), "reached": loss <= goal + TOLERANCE, "seconds": round(seconds, 1)}
 
 
 def contenders(network: str) -> dict[str, str]:
     """The text of tune's pick and of its nearest rivals, by name. The pick is the first."""
     ranking = suggest(Target(profile_of(TASK), parse_network(network), WORKERS, cores=1, steps=STEPS))
     rivals = [row for row in ranking.by_time if row is not ranking.pick and row.name != DDP][:RIVALS]
-    return {row.name: row.routed.source.text for row in (ranking.pick, *rivals)}
+    return {row.name: row.candidate.source.text for row in (ranking.pick, *rivals)}
 
 
 def steps_of(name: str) -> int:
@@ -71,35 +72,36 @@ def steps_of(name: str) -> int:
     return math.ceil(STEPS / measured.efficiency)
 
 
-def measure_missing() -> dict[str, dict]:
-    """Return the pick and the times for each network. Each new result is saved at once."""
-    results = json.loads(TIMES.read_text()) if TIMES.exists() else {}
+def measure(run: Run, text: str | None, network: str) -> dict[str, object]:
+    """Train with the plan that `compile` writes for the network, or with DDP if there is no text of a spec."""
     (goal,) = (outcome.loss for outcome in saved([Run(DDP, TASK)]).values())
-    for network in NETWORKS:
-        specs = contenders(network)
-        entry = results.setdefault(network, {"runs": {}})
-        entry["pick"] = next(iter(specs))
-        for name, text in {**specs, "DDP": None}.items():
-            run = Run(name, TASK, steps_of(name)) if text else Run(DDP, TASK)
-            if entry["runs"].get(name, {}).get("hash") != hash_of(run):
-                worker = partial(seconds_to_loss, run, text and relaxc.compile(text), goal)
-                entry["runs"][name] = {"hash": hash_of(run), **on_workers(worker, WORKERS, network)}
-                TIMES.write_text(json.dumps(results, indent=1) + "\n")
-            print(f"{network:<14} {name:<16} {entry['runs'][name]}", flush=True)
-    return results
+    model, sample = TASKS[TASK].model(), TASKS[TASK].sample()
+    plan = text and relaxc.compile(text, model=model, sample=sample, network=network, workers=WORKERS)
+    return {"hash": hash_of(run), **on_workers(partial(seconds_to_loss, run, plan, goal), WORKERS, network)}
 
 
-def figures(results: dict[str, dict]) -> list[Figure]:
-    found = []
-    for network in NETWORKS:
-        seconds = {name: run["seconds"] for name, run in results[network]["runs"].items()}
-        pick = results[network]["pick"]
-        of_ddp = 0.1 if network == NETWORKS[-1] else 1.0
-        found.append(Figure(f"{network}: {pick} / the best", 1.1, seconds[pick] / min(seconds.values()), at_most=True))
-        found.append(Figure(f"{network}: {pick} / DDP", of_ddp, seconds[pick] / seconds["DDP"], at_most=True))
-    return found
+def figures(network: str, results: dict[str, dict]) -> list[Figure]:
+    """Train what `results` lacks for a network, save each result at once, and compare the pick with the others."""
+    specs, runs, seconds = contenders(network), results.setdefault(network, {}), {}
+    for name, text in {**specs, "DDP": None}.items():
+        run = Run(name, TASK, steps_of(name)) if text else Run(DDP, TASK)
+        if runs.get(name, {}).get("hash") != hash_of(run):
+            runs[name] = measure(run, text, network)
+            TIMES.write_text(json.dumps(results, indent=1) + "\n")
+        print(f"{network:<14} {name:<36} {runs[name]}", flush=True)
+        seconds[name] = runs[name]["seconds"] if runs[name]["reached"] else math.inf
+    pick, of_ddp = next(iter(specs)), 0.1 if network == NETWORKS[-1] else 1.0
+    return [
+        Figure(f"{network}: {pick} / the best", 1.1, seconds[pick] / min(seconds.values()), at_most=True),
+        Figure(f"{network}: {pick} / DDP", of_ddp, seconds[pick] / seconds["DDP"], at_most=True),
+    ]
+
+
+def main() -> int:
+    torch.set_num_threads(1)
+    results = json.loads(TIMES.read_text()) if TIMES.exists() else {}
+    return show([figure for network in NETWORKS for figure in figures(network, results)], as_json=False)
 
 
 if __name__ == "__main__":
-    torch.set_num_threads(1)
-    sys.exit(show(figures(measure_missing()), as_json=False))
+    sys.exit(main())

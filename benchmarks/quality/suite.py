@@ -73,7 +73,7 @@ def library() -> dict[str, Run]:
 
 
 def scales() -> list[Run]:
-    """DDP at several lengths, which turns a loss into a number of steps."""
+    """DDP at several lengths. These runs are the scale on which a loss is read as a number of steps."""
     runs = [Run(DDP, task, steps) for task in TASKS for steps in (STEPS // 4, STEPS // 2, STEPS)]
     runs += [Run(DDP, steps=steps) for steps in (2 * STEPS, LONG)]
     return runs + [Run(DDP, steps=steps, workers=8) for steps in (STEPS // 4, STEPS // 2, STEPS)]

@@ -36,6 +36,10 @@ class Task:
     batch: int
     clips: bool
 
+    def sample(self) -> tuple[torch.Tensor, ...]:
+        """Return one batch, with which the model can be traced."""
+        return tuple(tensor[: self.batch] for tensor in self.data().training)
+
 
 TASKS = {
     "gpt": Task("a GPT with AdamW", models.GPT, data.text, adamw, 0.008, 4, True),
@@ -55,4 +59,4 @@ def schedule(step: int, steps: int) -> float:
 def profile_of(name: str) -> Profile:
     """Trace and time the model of a task, as `relaxc tune` does."""
     task = TASKS[name]
-    return trace(task.model(), tuple(tensor[: task.batch] for tensor in task.data().training))
+    return trace(task.model(), task.sample())

@@ -7,12 +7,12 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+
 from benchmarks.quality import results, suite
 from benchmarks.quality.efficiency import efficiency, steps_for
 from benchmarks.quality.publish import comment
 from benchmarks.quality.targets import measured, targets
 from benchmarks.quality.training import ALONE, Outcome, Run
-
 from relaxc import pipeline
 from relaxc.api import read_source
 from relaxc.compiler.check.cautions import cautions_of
@@ -49,7 +49,9 @@ def test_a_spec_states_its_efficiency_and_warns_if_one_worker_does_as_well(
 
 
 def test_the_table_of_the_readme_has_the_measured_ranges() -> None:
-    rows = re.findall(r"\[`(\w+)`\]\(specs/.*\| ([\d.]+(?: to [\d.]+)?) \|$", (ROOT / "README.md").read_text(), re.M)
+    rows = re.findall(
+        r"\[`(\w+)`\]\(specs/.*\| ([\d.]+(?: to [\d.]+)?) \|$", (ROOT / "README.md").read_text(), re.MULTILINE
+    )
     assert {"late_gradients", "late_updates", "late_signs"} <= {name for name, _ in rows}
     for name, stated in rows:
         values = [m.efficiency for m in shipped().of(name) if (m.steps, m.workers, m.data) == (1000, 4, "equal")]
