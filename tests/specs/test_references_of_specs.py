@@ -108,6 +108,7 @@ def test_no_reference_imports_relaxc() -> None:
                 "__future__",
                 "collections",
                 "dataclasses",
+                "functools",
                 "math",
                 "typing",
                 "torch",

@@ -30,7 +30,8 @@ def language_model() -> Any:
 
 
 def texts(count: int) -> list[dict[str, torch.Tensor]]:
-    tokens = torch.randint(32, (count, 8), generator=torch.Generator().manual_seed(1))
+    """Random sequences of a quarter of the vocabulary, so that there is something to learn."""
+    tokens = torch.randint(8, (count, 8), generator=torch.Generator().manual_seed(1))
     return [{"input_ids": row, "labels": row} for row in tokens]
 
 

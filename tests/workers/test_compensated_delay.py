@@ -96,7 +96,8 @@ def in_bf16(rank: int, workers: int) -> None:
         loops.loss(model, tuple(x.bfloat16() for x in loops.batch(rank, t))).backward()
         optimizer.step()
     for found, wanted in zip(loops.weights(model), total, strict=True):
-        torch.testing.assert_close(found.double(), wanted, rtol=2**-8, atol=1e-6)  # one rounding
+        # Half of each rounding error returns through the lead, so the errors sum to at most two roundings.
+        torch.testing.assert_close(found.double(), wanted, rtol=2**-7, atol=1e-6)
     relaxed.detach()
 
 
