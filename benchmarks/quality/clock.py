@@ -31,7 +31,8 @@ from relaxc.planner.search.suggestions import suggest
 TIMES = FOLDER / "clock.json"
 NETWORKS = ("1Gbps, 200us", "100Mbps, 1ms", "20Mbps, 25ms")
 TASK, WORKERS, RIVALS = "gpt", 4, 3
-EVALUATE_EVERY = 25
+EVALUATE_EVERY, TIMED_STEPS = 25, 200
+STEP = "seconds of a step without an exchange"
 TOLERANCE = 0.001
 """DDP and `allreduce` add in different orders, so their losses may differ by this much."""
 
@@ -58,9 +59,24 @@ def seconds_to_loss(run: Run, plan: "relaxc.Plan | None", goal: float) -> dict[s
     return {"steps": done, "loss": round(loss, 4), "reached": loss <= goal + TOLERANCE, "seconds": round(seconds, 1)}
 
 
-def contenders(network: str) -> dict[str, str]:
-    """The text of tune's pick and of its nearest rivals, by name. The pick is the first."""
-    ranking = suggest(Target(profile_of(TASK), parse_network(network), WORKERS, cores=1, steps=STEPS))
+def seconds_of_a_step() -> float:
+    """Time steps without an exchange on this worker. The hosts share the cores, so all of them compute at once."""
+    trainer = Trainer(Run(DDP, TASK))
+    trainer.step(0)
+    dist.barrier()
+    start = time.perf_counter()
+    for step in range(TIMED_STEPS):
+        trainer.step(step)
+    dist.barrier()
+    return round((time.perf_counter() - start) / TIMED_STEPS, 4)
+
+
+def contenders(network: str, step: float) -> dict[str, str]:
+    """The text of tune's pick and of its nearest rivals, by name. The pick is the first.
+
+    `step` is the seconds of a step without an exchange.
+    """
+    ranking = suggest(Target(profile_of(TASK).scaled_to(step), parse_network(network), WORKERS, cores=1, steps=STEPS))
     rivals = [row for row in ranking.by_time if row is not ranking.pick and row.name != DDP][:RIVALS]
     return {row.name: row.candidate.source.text for row in (ranking.pick, *rivals)}
 
@@ -82,7 +98,7 @@ def measure(run: Run, text: str | None, network: str) -> dict[str, object]:
 
 def figures(network: str, results: dict[str, dict]) -> list[Figure]:
     """Train what `results` lacks for a network, save each result at once, and compare the pick with the others."""
-    specs, runs, seconds = contenders(network), results.setdefault(network, {}), {}
+    specs, runs, seconds = contenders(network, results[STEP]), results.setdefault(network, {}), {}
     for name, text in {**specs, "DDP": None}.items():
         run = Run(name, TASK, steps_of(name)) if text else Run(DDP, TASK)
         if runs.get(name, {}).get("hash") != hash_of(run):
@@ -100,6 +116,9 @@ def figures(network: str, results: dict[str, dict]) -> list[Figure]:
 def main() -> int:
     torch.set_num_threads(1)
     results = json.loads(TIMES.read_text()) if TIMES.exists() else {}
+    TASKS[TASK].data()  # read once, before the workers are forked
+    if STEP not in results:
+        results[STEP] = on_workers(seconds_of_a_step, WORKERS)
     return show([figure for network in NETWORKS for figure in figures(network, results)], as_json=False)
 
 
