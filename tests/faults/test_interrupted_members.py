@@ -123,6 +123,15 @@ def test_delayed_updates_keep_a_common_start_if_a_round_is_lost(run: Run) -> Non
     np.testing.assert_allclose(first["states"], second["states"], atol=1e-5)
 
 
+@pytest.mark.parametrize("rest", [2, 3])
+def test_staggered_updates_keep_a_common_start_if_a_round_is_lost(run: Run, rest: int) -> None:
+    """Half of the parameters have a round in flight at any time. `rest` decides which half that is at the end."""
+    healthy, _ = run.begin("staggered updates", place="step", signal=SIGKILL, when=(6, 5))
+    run.until_members(*healthy)
+    first, second = run.end(*healthy, rest=rest)
+    assert np.isclose(first["states"], second["states"], atol=1e-6).all(axis=1).mean() == 0.5
+
+
 @pytest.mark.parametrize("spec", ["late", "ready"])
 def test_the_others_finish_if_a_member_dies_at_the_end(run: Run, spec: str) -> None:
     healthy, _ = run.begin(spec, place="detach", signal=SIGKILL)

@@ -93,6 +93,7 @@ RUNS = [
     Run(ADAM_MOMENTUM, adam),
     Run("relax weights { compress = 8bit, topology = ring }", evaluate=True),
     Run("relax gradients { compress = 4bit, delay = 1 }"),
+    Run("relax with late_updates", evaluate=True),
 ]
 
 

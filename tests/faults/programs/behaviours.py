@@ -46,6 +46,7 @@ SPECS = {
     "hypercube": "relax weights { topology = hypercube }",
     "rarely": "relax updates { every = 100 }",
     "late updates": "relax updates { every = 6, delay = 2 }",
+    "staggered updates": "relax with late_updates",
     "updates": "relax updates { every = 4, compress = 8bit }",
     "momentum": "relax momentum { warmup = 4 }",
     "mixed": "relax gradients for ndim < 2\nrelax updates { every = 4 }",
