@@ -8,9 +8,11 @@ Evaluations are not timed.
 
 import json
 import math
+import os
 import sys
 import time
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -23,16 +25,20 @@ from benchmarks.quality.results import FOLDER, hash_of, saved
 from benchmarks.quality.tasks import TASKS, profile_of
 from benchmarks.quality.training import DDP, STEPS, Run, Trainer
 from benchmarks.quality.workers import on_workers
+from relaxc.planner.cost.network import LinearCost
 from relaxc.planner.cost.network_text import parse_network
 from relaxc.planner.search.candidates import Target
 from relaxc.planner.search.measurements import shipped
 from relaxc.planner.search.suggestions import suggest
+from relaxc.probe.links import cpu_seconds_per_message
+from relaxc.probe.network import fit
+from relaxc.probe.run import WIRE_SECONDS
 
 TIMES = FOLDER / "clock.json"
 NETWORKS = ("1Gbps, 200us", "100Mbps, 1ms", "20Mbps, 25ms")
 TASK, WORKERS, RIVALS = "gpt", 4, 3
 EVALUATE_EVERY, TIMED_STEPS = 25, 200
-STEP = "seconds of a step without an exchange"
+STEP, MESSAGE = "seconds of a step without an exchange", "seconds of a message"
 TOLERANCE = 0.001
 """DDP and `allreduce` add in different orders, so their losses may differ by this much."""
 
@@ -71,12 +77,17 @@ def seconds_of_a_step() -> float:
     return round((time.perf_counter() - start) / TIMED_STEPS, 4)
 
 
-def contenders(network: str, step: float) -> dict[str, str]:
-    """The text of tune's pick and of its nearest rivals, by name. The pick is the first.
+def seconds_of_a_message() -> list[float]:
+    """The time for which a message occupies a host, as `relaxc probe` measures it: fixed, and for each byte."""
+    line = fit(cpu_seconds_per_message(WIRE_SECONDS)).line
+    hosts_per_core = max(1.0, WORKERS / len(os.sched_getaffinity(0)))
+    return [hosts_per_core * line.fixed, hosts_per_core * line.each]
 
-    `step` is the seconds of a step without an exchange.
-    """
-    ranking = suggest(Target(profile_of(TASK).scaled_to(step), parse_network(network), WORKERS, cores=1, steps=STEPS))
+
+def contenders(network: str, results: dict) -> dict[str, str]:
+    """The text of tune's pick and of its nearest rivals, by name. The pick is the first."""
+    links = replace(parse_network(network), wire=LinearCost(*results[MESSAGE]))
+    ranking = suggest(Target(profile_of(TASK).scaled_to(results[STEP]), links, WORKERS, cores=1, steps=STEPS))
     rivals = [row for row in ranking.by_time if row is not ranking.pick and row.name != DDP][:RIVALS]
     return {row.name: row.candidate.source.text for row in (ranking.pick, *rivals)}
 
@@ -98,7 +109,7 @@ def measure(run: Run, text: str | None, network: str) -> dict[str, object]:
 
 def figures(network: str, results: dict[str, dict]) -> list[Figure]:
     """Train what `results` lacks for a network, save each result at once, and compare the pick with the others."""
-    specs, runs, seconds = contenders(network, results[STEP]), results.setdefault(network, {}), {}
+    specs, runs, seconds = contenders(network, results), results.setdefault(network, {}), {}
     for name, text in {**specs, "DDP": None}.items():
         run = Run(name, TASK, steps_of(name)) if text else Run(DDP, TASK)
         if runs.get(name, {}).get("hash") != hash_of(run):
@@ -119,6 +130,9 @@ def main() -> int:
     TASKS[TASK].data()  # read once, before the workers are forked
     if STEP not in results:
         results[STEP] = on_workers(seconds_of_a_step, WORKERS)
+    if MESSAGE not in results:
+        results[MESSAGE] = on_workers(seconds_of_a_message, WORKERS, NETWORKS[0])
+    TIMES.write_text(json.dumps(results, indent=1) + "\n")
     return show([figure for network in NETWORKS for figure in figures(network, results)], as_json=False)
 
 
