@@ -89,7 +89,7 @@ def _verdict(ranking: Ranking, alone: Times) -> Iterator[str]:
         yield f"For several workers the pick is `{DDP}`: stay with DDP."
     else:
         yield f"For several workers the pick is `{pick.name}`, with {pick.seconds / ddp.seconds:.2f} of DDP's time."
-    yield f"It is the most exact plan that no rival beats by {100 * MIN_GAIN:g} % at the rival's lowest efficiency."
+    yield f"The arrow marks the most exact plan that no rival beats by {MIN_GAIN:.0%} at the rival's lowest efficiency."
     unknown = min((row for row in ranking.rows if not row.eligible), key=lambda row: row.iteration, default=None)
     if unknown is not None and (needed := unknown.iteration / pick.seconds) < 1 - MIN_GAIN:
         yield f"`{unknown.name}` was not measured; it is faster if its efficiency on your model is above {needed:.2f}."
