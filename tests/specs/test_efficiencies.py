@@ -1,0 +1,85 @@
+"""The published efficiencies belong to the current specs, and the quality benchmark computes and judges them rightly."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from benchmarks.quality import results, suite
+from benchmarks.quality.efficiency import efficiency, steps_for
+from benchmarks.quality.publish import comment
+from benchmarks.quality.targets import measured, targets
+from benchmarks.quality.training import ALONE, Outcome, Run
+from relaxc import pipeline
+from relaxc.api import read_source
+from relaxc.compiler.check.cautions import cautions_of
+from relaxc.planner.search.measurements import Table, shipped
+from relaxc.resources import folder
+
+ROOT = Path(__file__).parents[2]
+RUN = "run `make bench-quality` and commit what it writes"
+
+
+@pytest.fixture(scope="module")
+def outcomes() -> dict[Run, Outcome]:
+    return results.saved(suite.all_runs())
+
+
+def test_each_run_has_a_result_for_the_current_spec(outcomes: dict[Run, Outcome]) -> None:
+    assert [run for run in suite.all_runs() if run not in outcomes] == [], RUN
+
+
+def test_the_shipped_table_has_these_results(outcomes: dict[Run, Outcome]) -> None:
+    expected = [(run.spec, efficiency(run, outcomes)) for run in suite.comparisons()]
+    assert [(m.spec, m.efficiency) for m in shipped().measurements] == expected, RUN
+
+
+@pytest.mark.parametrize("name", suite.library())
+def test_a_spec_states_its_efficiency_and_warns_if_one_worker_does_as_well(
+    name: str, outcomes: dict[Run, Outcome]
+) -> None:
+    run, lines = suite.library()[name], (folder("specs") / f"{name}.relax").read_text().splitlines()
+    assert comment(name, run, efficiency(run, outcomes)) in lines, RUN
+    assert len(lines) <= 50, "a spec must fit on one page"
+    # The efficiency of an asynchronous spec depends on the link, which its comment names, and not on a setting.
+    if not run.network and efficiency(run, outcomes) <= efficiency(Run(ALONE), outcomes):
+        assert cautions_of(pipeline.to_spec(read_source(name), {})), "add a comment `# Caution: ...` with a remedy"
+
+
+def test_the_table_of_the_readme_has_the_measured_ranges() -> None:
+    rows = re.findall(
+        r"\[`(\w+)`\]\(specs/.*\| ([\d.]+(?: to [\d.]+)?) \|$", (ROOT / "README.md").read_text(), re.MULTILINE
+    )
+    assert {"late_gradients", "late_updates", "late_signs"} <= {name for name, _ in rows}
+    for name, stated in rows:
+        values = [m.efficiency for m in shipped().of(name) if (m.steps, m.workers, m.data) == (1000, 4, "equal")]
+        assert stated == " to ".join(dict.fromkeys(f"{value:.2f}" for value in (min(values), max(values))))
+
+
+@pytest.mark.parametrize(("loss", "steps"), [(3.0, 100), (2.5, 200), (1.75, 800), (4.0, 25), (1.0, 6400)])
+def test_steps_are_interpolated_in_their_logarithm(loss: float, steps: int) -> None:
+    assert steps_for(loss, [(100, 3.0), (400, 2.0), (1600, 1.5)]) == pytest.approx(steps)
+
+
+def missed(table: Table) -> set[str]:
+    return {figure.name for figure in targets(table) if not figure.reached}
+
+
+@pytest.mark.parametrize(("spec", "value"), [("relax weights", 0.2), ("relax updates", 0.2), ("quickstart", 0.94)])
+def test_the_benchmark_fails_for_a_harmful_default_or_a_false_claim(spec: str, value: float) -> None:
+    table = shipped()
+    worse = [replace(m, efficiency=value) if m == measured(table, spec) else m for m in table.measurements]
+    new = missed(replace(table, measurements=tuple(worse))) - missed(table)
+    assert new and all(name.startswith(spec) for name in new)
+
+
+def test_a_result_is_repeated_only_if_its_program_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(results, "RESULTS", tmp_path / "results.jsonl")
+    run, outcome = Run("quickstart"), Outcome(2.0, 100)
+    results.keep_only({run: outcome})
+    assert results.saved([run, replace(run, seed=1)]) == {run: outcome}
+    monkeypatch.setattr(results, "spec_of", lambda _: "relax gradients { compress = 8bit }")
+    assert results.saved([run]) == {}
