@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from relaxc.runtime.plan import Plan
     from relaxc.runtime.session import AttachedPlan
 
-    Relaxed = AttachedPlan
-
 __all__ = [
     "AttachedPlan",
     "ElasticBatchSampler",
@@ -42,11 +40,6 @@ _MODULES = {
 
 def __getattr__(name: str) -> Any:
     """Import a public name when it is first used, since most of them import torch and the command line does not."""
-    if name == "Relaxed":
-        import warnings
-
-        warnings.warn("relaxc.Relaxed is now called relaxc.AttachedPlan", DeprecationWarning, stacklevel=2)
-        name = "AttachedPlan"
     if name in _MODULES:
         from importlib import import_module
 

@@ -1,4 +1,4 @@
 """What all workers must compute alike, bit for bit: message layouts, random numbers, ownership, routes and topologies.
 
-This package imports nothing else of relaxc except records.py.
+This package imports nothing else of relaxc.
 """

@@ -7,10 +7,10 @@ The exchange sends P = M Q and then Q = M' P, with `rank` columns each, but no m
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from relaxc.protocol.random_numbers import random_bits
-from relaxc.records import dataclass
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -19,7 +19,7 @@ FIRST_Q = 7
 """Separates these random numbers from others with the same seed."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Factors:
     """The shapes of the factors: P is (rows, rank), Q is (columns, rank). All are 0 for an empty parameter."""
 

@@ -22,10 +22,8 @@ elements, and a norm is the square root of the sum of squares. min and max are N
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Protocol
-
-from relaxc.records import dataclass
 
 FLOAT_BYTES = {"f32": 4, "f16": 2, "bf16": 2}
 
@@ -40,7 +38,7 @@ class HasLayout(Protocol):
     def layout(self) -> Layout: ...
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class WireType:
     """The type of a field in a message."""
 
@@ -98,14 +96,14 @@ def parts(bits: int) -> Iterator[int]:
     return (1 << k for k in range(4) if bits >> k & 1)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Field:
     name: str
     wire: WireType
     per_element: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Layout:
     """The fields of a codec and the size of its blocks.
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from itertools import accumulate
 from math import prod
 from typing import Any
-
-from relaxc.records import dataclass
 
 ITEM_BYTES = {"f32": 4, "f16": 2, "bf16": 2, "f64": 8}
 """The bytes of an element, for each dtype that can be exchanged."""
@@ -25,7 +24,7 @@ def plain_name(name: str) -> str:
     return name
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Parameter:
     number: int
     """The position among the model's parameters in registration order, counting tied parameters once. Ownership and

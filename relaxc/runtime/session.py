@@ -31,7 +31,7 @@ from relaxc.runtime.state.checkpoint import INCOMPLETE, LOAD_BEFORE_ATTACH, Chec
 from relaxc.runtime.state.distributed_checkpoint import read_checkpoint
 from relaxc.runtime.state.program_state import ProgramState, scalar_keys
 from relaxc.runtime.state.sharded_state import ShardedState
-from relaxc.runtime.stats import COUNTERS, Stats, residual_norms, stats_of
+from relaxc.runtime.stats import COUNTERS, residual_norms, stats_of
 
 
 class AttachedPlan:
@@ -332,7 +332,7 @@ class AttachedPlan:
         long they waited for their peers, and `lost_workers` is the number of dead workers.
         """
         stats = stats_of(self._context)
-        return Stats({name: value + self._earlier_stats.get(name, 0) for name, value in stats.items()})
+        return {name: value + self._earlier_stats.get(name, 0) for name, value in stats.items()}
 
     @contextmanager
     def record(self, path: str | Path) -> Iterator[None]:

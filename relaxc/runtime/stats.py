@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
-from collections import OrderedDict
 from typing import Any
 
 from relaxc.runtime.context import AttachContext
@@ -14,32 +12,6 @@ COUNTERS = (
     "predicted_bytes", "program_exchanges", "started", "applied", "dropped", "matching_seconds",
 )  # fmt: skip
 """The keys whose values only grow while a plan is attached."""
-RENAMED = {"trips": "resent_blocks", "jobs": "program_exchanges", "launched": "started", "landed": "applied"}
-"""The current key for each deprecated key of version 0.1."""
-
-
-class Stats(dict[str, float | int]):
-    """A dictionary in which `[]`, `get` and `in` also find the deprecated keys, with a DeprecationWarning."""
-
-    def __missing__(self, key: str) -> float | int:
-        if key not in RENAMED:
-            raise KeyError(key)
-        return self[_current_key(key)]
-
-    def __contains__(self, key: Any) -> bool:
-        return super().__contains__(_current_key(key))
-
-    def get(self, key: str, default: Any = None) -> Any:
-        return super().get(_current_key(key), default)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return OrderedDict, (list(self.items()),)  # torch.load accepts an OrderedDict, but not this class
-
-
-def _current_key(key: str) -> str:
-    if key in RENAMED:
-        warnings.warn(f'stats()["{key}"] is now called "{RENAMED[key]}"', DeprecationWarning, stacklevel=3)
-    return RENAMED.get(key, key)
 
 
 def stats_of(context: AttachContext) -> dict[str, float | int]:

@@ -7,14 +7,13 @@ for itself, so nothing outside of the block may depend on the exchange (asynchro
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from relaxc.compiler.analysis.summary import captured_lets, lets_of_statements
 from relaxc.compiler.ir.program import After, Encode, Exchange, Expression, Let, Read, Statement, children, flattened
-from relaxc.records import dataclass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class AsyncBlocks:
     """What belongs to which `after async`, by the number of its block."""
 

@@ -15,7 +15,7 @@ alone counts as another input. Anything else that is not linear raises Nonlinear
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from math import lcm
 
 from relaxc.compiler.ir.program import (
@@ -39,7 +39,6 @@ from relaxc.compiler.ir.program import (
     reads,
 )
 from relaxc.protocol.scalar_expressions import evaluate
-from relaxc.records import dataclass
 
 MAX_CYCLE = 2000
 """Iterations after which all blocks have to run as in the beginning."""
@@ -52,7 +51,7 @@ class NonlinearBody(Exception):
     """The body is not linear, or not enough of it is known."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Value:
     """A linear combination; or a known `number`, which is equal on all workers."""
 
@@ -69,7 +68,7 @@ NOTHING = Value()
 INPUT = Value({"+input": 1.0})
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Iteration:
     after: Mapping[str, Coefficients]
     """Weight and the states at the end of the iteration."""
@@ -144,7 +143,7 @@ def reads_time(body: Body) -> bool:
     return any("t" in reads(e) for e in expressions(body.statements))
 
 
-@dataclass(slots=True)
+@dataclass
 class _Evaluation:
     """Evaluates the statements of one iteration with linear combinations as values."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from math import inf, isclose, pi, sin
 
 from relaxc.compiler.analysis.dependence import Dependence
@@ -29,10 +30,9 @@ from relaxc.compiler.syntax.collector import Report
 from relaxc.protocol.collectives.routes import WEIGHTED
 from relaxc.protocol.topology.registry import max_laplacian_eigenvalue
 from relaxc.protocol.topology.topology import Topology
-from relaxc.records import dataclass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class DelayedBlock:
     """An `after` with its surroundings."""
 

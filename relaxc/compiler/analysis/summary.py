@@ -4,6 +4,7 @@ during backward."""
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import dataclass
 
 from relaxc.compiler.analysis.stability import min_stable_eigenvalue
 from relaxc.compiler.ir.paths import GradientExchange
@@ -25,10 +26,9 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.ir.replication import replication_facts
-from relaxc.records import dataclass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class BodySummary:
     replication: str
     """What weights are at the end of an iteration: replicated (equal on all workers, to the bit), runs (equal after

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 from relaxc.compiler.analysis.asynchronous import check_asynchronous
 from relaxc.compiler.analysis.control_flow import check_order, check_periods
@@ -18,7 +19,6 @@ from relaxc.compiler.lowering.lower import lower_uses
 from relaxc.compiler.spec.spec import Spec, Use
 from relaxc.compiler.syntax.collector import Report
 from relaxc.compiler.syntax.diagnostics import Diagnostic
-from relaxc.records import dataclass
 
 CHECKS = (
     check_order, check_periods, check_encodings, check_delays, check_asynchronous, check_mixing,
@@ -26,7 +26,7 @@ CHECKS = (
 )  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class CheckedProgram:
     spec: Spec
     program: Program

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 
 from relaxc.compiler.analysis.async_blocks import direct_operands
 from relaxc.compiler.analysis.summary import lets_of_statements
@@ -24,13 +25,12 @@ from relaxc.compiler.ir.program import (
 from relaxc.compiler.ir.replication import ReplicationFacts, replication_facts
 from relaxc.compiler.ir.shapes import Shape, ValueType, infer_types
 from relaxc.compiler.syntax.source import Source, Span
-from relaxc.records import dataclass
 
 NOWHERE = Span(Source("", ""), 0, 0)
 """The span of expressions that don't come from a text."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class TypedBody:
     body: Body
     types: dict[str, ValueType]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import BUILT_IN, BUILT_IN_CODECS, CODEC_WORDS
@@ -12,10 +13,9 @@ from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.collector import Report, did_you_mean, truncated
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.compiler.syntax.source import Span
-from relaxc.records import dataclass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class AlgorithmDefinition:
     """An algorithm, and the names of the file that defines it."""
 
@@ -23,7 +23,7 @@ class AlgorithmDefinition:
     names: FileNames
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Definitions:
     """The params, algorithms and codecs of one file."""
 

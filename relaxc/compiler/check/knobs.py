@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from relaxc.compiler.spec.codecs import decodes_near
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.spec import Async, FileNames
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.collector import Report
-from relaxc.records import dataclass
 
 Clauses = Mapping[str, tree.Clause]
 """The clauses of a statement by the name of the parameter that they set."""
@@ -22,7 +21,7 @@ COMPENSATED_DELAY = "gradients_late"
 """The algorithm of `relax gradients` with a delay and weight prediction."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Range:
     """The numbers from `least` up to, but not including, `below`. If `open_`, `least` is not included either.
     `reason` says what a number outside of the range would do."""
@@ -40,7 +39,7 @@ class Range:
         return first if self.below == math.inf else f"{first}, below {self.below:g}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Switch:
     """A knob whose value is one of `words`; the first word is the default. `why_idle` returns the reason why the knob
     has no effect beside the other clauses, or None if it has an effect."""
@@ -49,7 +48,7 @@ class Switch:
     why_idle: Callable[[Clauses, FileNames], str | None]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Knobs:
     """The knobs of one statement.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from relaxc.compiler.check.arguments import check_values
 from relaxc.compiler.check.definitions import AlgorithmDefinition, Definitions
@@ -18,10 +19,9 @@ from relaxc.compiler.syntax import formatter, tree
 from relaxc.compiler.syntax.collector import Report, did_you_mean, join_words, truncated
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.compiler.syntax.source import Span
-from relaxc.records import dataclass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StatementChecker:
     """Checks the statements of one file. `faulty` are the names of its algorithms whose bodies have errors.
 

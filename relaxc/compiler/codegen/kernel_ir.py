@@ -46,10 +46,9 @@ from __future__ import annotations
 import hashlib
 import math
 import re
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
 from relaxc.protocol.message_layout import Field
-from relaxc.records import dataclass
 
 BOOLEANS = frozenset({"lt", "le", "gt", "ge", "eq", "ne", "and", "or", "not", "finite", "chosen", "reduce_nan"})
 REDUCTIONS = frozenset({"reduce_min", "reduce_max", "reduce_nan", "reduce_sum"})
@@ -58,7 +57,7 @@ BLOCKWISE = frozenset({"top", "dct", "idct"})
 DTYPES = ("f32", "f16", "bf16", "f64")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Value:
     """`arguments` are indices into the section's values. `name` is the name of a let, field or operand, for readers of
     the generated code."""
@@ -75,7 +74,7 @@ class Value:
         return self.op in BOOLEANS
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Store:
     """Write `value` in stage `stage`. `target` is field (`number` of the encoded message), operand (`number`), total,
     or failed_check, which is the result of the decode check, one byte per block."""
@@ -87,7 +86,7 @@ class Store:
     number: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Section:
     values: tuple[Value, ...]
     stores: tuple[Store, ...]
@@ -125,7 +124,7 @@ def _target(store: Store) -> str:
     return name + ("[i]" if store.per_element else "")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Operand:
     """A tensor that a kernel reads or writes. `type` is tensor (in the parameter's dtype), real (in the arithmetic
     type), cell (one number of the arithmetic type per parameter) or block (one per block)."""
@@ -134,7 +133,7 @@ class Operand:
     type: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class BlockKernel:
     """A kernel that reads no message (`inputs` is none), one, or many.
 

@@ -7,12 +7,12 @@ in scratch memory. `choose_scratch` decides this by the costs of the target; `Lo
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
 
 from relaxc.compiler.codegen.kernel_ir import BLOCKWISE, REDUCTIONS, Section, Store
-from relaxc.records import dataclass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Loop:
     """One loop over the elements of a block. Numbers are indices of values."""
 

@@ -12,6 +12,7 @@ import re
 import struct
 import sys
 from collections.abc import Iterable
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
@@ -25,7 +26,6 @@ from relaxc.compiler.codegen.kernel_ir import SCALAR_TYPES, BlockKernel, Operand
 from relaxc.compiler.codegen.loops import LoopNest, is_blockwise
 from relaxc.compiler.ir.program import Codec
 from relaxc.protocol.message_layout import Field
-from relaxc.records import dataclass
 from relaxc.version import __version__
 
 C_TYPES = {"f32": "float", "f64": "double", "f16": "uint16_t", "bf16": "uint16_t"}
@@ -86,7 +86,7 @@ def literal(number: float, real: str) -> str:
     return repr(number) + ("f" if real == "f32" else "")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Item:
     """Field `number` of a message."""
 
@@ -127,7 +127,7 @@ class Item:
         return repr(float(self.field.wire.part))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Array:
     """An operand. `kind` is the type of its elements in memory."""
 

@@ -25,16 +25,16 @@ is e rounded to the dtype of the parameter, and `finite(e, old)` is e, or `old` 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from relaxc.compiler.ir.program import Exchange, Expression, Let, Selector, State
 from relaxc.compiler.syntax.source import Span
 from relaxc.protocol.topology.topology import Topology
-from relaxc.records import dataclass
 
 STORED, FINITE = "stored", "finite"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Predicate:
     """A decision of the host before an iteration, about one block.
 
@@ -60,7 +60,7 @@ class Predicate:
     max_staleness: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ScalarUpdate:
     """A new value of a state that is a host scalar, if the predicate `predicate` is true (-1: always)."""
 
@@ -73,7 +73,7 @@ Control = tuple[Predicate | ScalarUpdate, ...]
 """The host evaluates this list in order. The values of its predicates choose the path."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Transfer:
     """An exchange in a path.
 
@@ -112,7 +112,7 @@ class Transfer:
         return "buffer" in (self.sends_from, self.receives_into) or (codec is not None and codec.guard is not None)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Store:
     """An assignment at the end of a fused kernel. `target` is weight, grad, a state, saved.N or buffer.N. A state keeps
     its old elements where the new ones are not finite.
@@ -122,7 +122,7 @@ class Store:
     value: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class FusedKernel:
     """A generated function. It reads its operands, computes `lets` in order, and then writes `stores`.
 
@@ -142,7 +142,7 @@ class FusedKernel:
     near: Expression | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Operation:
     """One step of a path. `kind` is compute (run fused kernel `number`), start (start transfer `number`) or finish
     (wait for transfer `number`). `delayed` marks the finish of an exchange from an earlier iteration. `reason` says for
@@ -164,7 +164,7 @@ STAGES = ("start", "backward", "pre_step", "post_step", "deferred")
 """
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Path:
     """The operations of an iteration in which the predicates have these values.
 
@@ -185,7 +185,7 @@ class Path:
         return dict(self.stages).get(name, ())
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SavedValue:
     """A value that one fused kernel stores for a later one.
 
@@ -198,7 +198,7 @@ class SavedValue:
     after: int = -1
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class GradientExchange:
     """The first exchange of a body that begins with `grad = mean(grad, ...)`, or with its delayed form. It is not part
     of the paths: the runtime exchanges each bucket of gradients as soon as backward has computed it.
@@ -208,7 +208,7 @@ class GradientExchange:
     delay: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class PathBody:
     """The paths of one body of the program.
 
@@ -232,7 +232,7 @@ class PathBody:
     async_applies: tuple[Path, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Paths:
     bodies: tuple[PathBody, ...]
 

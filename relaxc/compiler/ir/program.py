@@ -7,25 +7,24 @@ a spec has its span.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from relaxc.compiler.syntax.source import Span
 from relaxc.protocol.message_layout import EXACT as EXACT_LAYOUT
 from relaxc.protocol.message_layout import Layout
 from relaxc.protocol.topology.topology import Topology
-from relaxc.records import dataclass
 
 # --- expressions
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Constant:
     """A number that is known when the spec is compiled. It is computed in f64 and rounded once, where it is used."""
 
     value: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Read:
     """The value of a name: weight, grad, lr, t, workers, rank, a let or a state; in a codec `x`, `index`, a let, a
     field, or the name behind `receive near`."""
@@ -34,7 +33,7 @@ class Read:
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Optimizer:
     """`optimizer.NAME`: a state of the user's optimizer for this parameter (a tensor), or a setting of its param_group
     (a number)."""
@@ -44,7 +43,7 @@ class Optimizer:
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SelfWeight:
     """`own(T)`: the worker's own weight in the mixing matrix of a topology, in this round."""
 
@@ -52,7 +51,7 @@ class SelfWeight:
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Apply:
     """An elementwise function: + - * / ^ neg < <= > >= == != and or not, or one of ELEMENTWISE in
     compiler/spec/builtins.py. compiler/numerics/functions.py defines them."""
@@ -62,7 +61,7 @@ class Apply:
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Reduce:
     """In a codec, the min, max, sum, mean or norm of a block; in an algorithm, the norm of this parameter's tensor.
     protocol/message_layout.py defines the order of the sums."""
@@ -72,19 +71,19 @@ class Reduce:
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StochasticRound:
     """floor(argument + u) with a random u from [0, 1) for each element (protocol/random_numbers.py)."""
 
     argument: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SharedRandomMask:
     """`chosen` in a codec: 1 at one random element of each block, the same one on all workers, and 0 elsewhere."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Transform:
     """In a codec: the cosine transform `dct` of a block, seen as a matrix with rows of `side` elements, or its inverse
     `idct` (protocol/dct.py)."""
@@ -94,7 +93,7 @@ class Transform:
     side: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Encode:
     """The encoded message of `value`. `encoding_id` is as in Exchange."""
 
@@ -104,7 +103,7 @@ class Encode:
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Decode:
     """The decoded value of `message`, which is an Encode or a Read of a let that is one. A codec with `near` uses the
     encoded value itself as the decode reference."""
@@ -113,7 +112,7 @@ class Decode:
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Exchange:
     """Communication of one value between workers.
 
@@ -161,13 +160,13 @@ Expression = (
 # --- codecs
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class CodecLet:
     name: str
     value: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Send:
     """The value of field number `field` of the layout. Behind this step, the name stands for the value at the
     receiver."""
@@ -177,7 +176,7 @@ class Send:
     value: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class DecodeCheck:
     """The `guard` of a codec with `near`: `passes` tells the receiver for each block whether it was decoded correctly.
 
@@ -190,7 +189,7 @@ class DecodeCheck:
     updates: tuple[CodecLet, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Codec:
     """A codec with the values of its arguments. `text` is its full form, `minmax(bits = 8, block = 512, ...)`.
 
@@ -248,7 +247,7 @@ EXACT = Codec("exact", EXACT_LAYOUT, (Send(0, "value", Read("x")),), Read("value
 # --- statements
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class State:
     """A value that lasts across iterations, with its initial value. `shape` is the text of a Shape."""
 
@@ -258,14 +257,14 @@ class State:
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Let:
     name: str
     value: Expression
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Assign:
     """An assignment to weight, grad or a state. `x += e` has become `x = x + e`."""
 
@@ -274,14 +273,14 @@ class Assign:
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Step:
     """The step of the user's optimizer for this parameter."""
 
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Every:
     """A block that runs in some iterations.
 
@@ -298,7 +297,7 @@ class Every:
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Phase:
     """A block that runs while the number of earlier runs of the enclosing block is in [first, end). An `end` of None
     means for ever."""
@@ -311,7 +310,7 @@ class Phase:
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class After:
     """A block that runs `delay` iterations after it was reached, with the lets of that earlier iteration.
 
@@ -341,7 +340,7 @@ Selector = tuple[object, ...] | None
 ("<", "ndim", 2), ("==", "dtype", "f32"). None matches every parameter. protocol/parameters.py evaluates it."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Body:
     """The program of the parameters that `selector` matches and no earlier body does. Names of lets are unique in a
     body.
@@ -365,7 +364,7 @@ class Body:
         return (self.title, use) if runs else (self.title,)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Program:
     bodies: tuple[Body, ...]
 

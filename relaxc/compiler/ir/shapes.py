@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from enum import IntEnum
 
 from relaxc.compiler.ir.program import (
@@ -22,7 +23,6 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.spec.builtins import READABLE
-from relaxc.records import dataclass
 
 
 class Shape(IntEnum):
@@ -42,7 +42,7 @@ class Shape(IntEnum):
         return ("number", "cell", "tensor", "code")[self]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ValueType:
     """`known_at_step` tells that the value is not known before optimizer.step(): it depends on the learning rate, or on
     a setting or state of the user's optimizer."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from relaxc.compiler.ir.paths import FINITE, STORED
 from relaxc.compiler.ir.program import (
@@ -37,13 +37,12 @@ from relaxc.compiler.ir.program import (
 from relaxc.compiler.passes.normalize import NormalForm
 from relaxc.compiler.passes.steps import BackwardBoundary, Block, EncodeStep, ExchangeStep, Item, NormStep, all_items
 from relaxc.compiler.syntax.source import Span
-from relaxc.records import dataclass
 
 LARGEST = sys.float_info.max
 AFTER_STEP, AFTER_BACKWARD = "@after_step", "@after_backward"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StoreEvent:
     """`value` is stored to weight, grad or a state."""
 
@@ -51,7 +50,7 @@ class StoreEvent:
     value: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StartExchange:
     """Exchange `number` sends `value`. Where the spec encodes explicitly, `message` is the encoded `value`."""
 
@@ -60,7 +59,7 @@ class StartExchange:
     message: str | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SaveForLater:
     """`value` is saved for the `after` block `block`, in saved value `number`."""
 
@@ -69,7 +68,7 @@ class SaveForLater:
     block: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class EnterDelayed:
     """The `after` block `block` runs, with the results of `exchanges`, which an earlier iteration started."""
 
@@ -77,12 +76,12 @@ class EnterDelayed:
     exchanges: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class OptimizerStepped:
     """The user's optimizer has stepped."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class BackwardReturned:
     """`backward()` has returned."""
 

@@ -16,13 +16,13 @@ Generated names: `exchange.N` is the result of exchange N, `coded.C` the decoded
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from relaxc.compiler.ir.program import After, Assign, Codec, Every, Exchange, Expression, Let, Phase, Step
 from relaxc.compiler.syntax.source import Span
-from relaxc.records import dataclass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class EncodeStep:
     """Encode `value`; the encoded message is called `name`."""
 
@@ -33,7 +33,7 @@ class EncodeStep:
     span: Span | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ExchangeStep:
     """Start exchange `number` of `value`, or of the encoded `message`; the other one is None."""
 
@@ -42,7 +42,7 @@ class ExchangeStep:
     message: str | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class NormStep:
     """Compute a norm; `value` is a Reduce."""
 
@@ -50,13 +50,13 @@ class NormStep:
     value: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class BackwardBoundary:
     """The end of the work that is done before `backward()` returns. It comes after the last assignment to `grad`.
     Later items read `grad` as the user's loop has left it, for example after gradient clipping."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class CapturedValues:
     """Values that an `after` block takes from the iteration that started it."""
 
@@ -75,7 +75,7 @@ class CapturedValues:
         return frozenset([*self.numbers, *(n for n, _ in self.saved), *results, *(let.name for let in self.lets)])
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Block:
     """An `every`, `phase` or `after`. `predicate` is the index of its predicate. Only an `after` has
     `captured` values."""

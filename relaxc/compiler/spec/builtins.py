@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from enum import Enum
 
 from relaxc.protocol.collectives.routes import ROUTES
 from relaxc.protocol.topology import registry
-from relaxc.records import dataclass
 
 
 class Where(Enum):
@@ -22,7 +22,7 @@ class Where(Enum):
 IN_ALGORITHM = frozenset({Where.ALGORITHM, Where.HEADER, Where.INITIAL})
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Function:
     """`arities` maps each place where the function is allowed to the smallest and largest number of its arguments.
     `keywords` are further arguments, given by name."""

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Diagnostic
 from relaxc.compiler.syntax.source import Source, Span
 from relaxc.protocol.topology.topology import Topology
-from relaxc.records import dataclass
 
 
 class Feedback(StrEnum):
@@ -27,7 +26,7 @@ Value = int | float | str
 """The value of a param. A string is a word such as `stochastic`, or the text of an expression."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class CodecUse:
     """A codec with all its arguments in the order of its parameters: minmax(8, block = 512, rounding = nearest).
 
@@ -46,7 +45,7 @@ class CodecUse:
         return f"{self.name}({', '.join(f'{k} = {v}' for k, v in self.arguments)})" if self.arguments else self.name
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Period:
     """The period of `every n`, `every geometric(n)` or `every staggered(n)`; `how` is number, geometric or staggered.
 
@@ -58,7 +57,7 @@ class Period:
     span: Span = field(compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Async:
     """The delay `async`: a result is applied when it has arrived. With `async(max = n)` it is awaited after n
     iterations, which are `max_staleness`; 0 stands for no limit."""
@@ -72,7 +71,7 @@ class Async:
 ArgumentValue = int | float | str | CodecUse | Topology | Feedback | Period | Async | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Argument:
     """The value of one parameter in a use of an algorithm.
 
@@ -87,7 +86,7 @@ class Argument:
     span: Span = field(compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class FileNames:
     """The params and codecs of a file, which the bodies of its algorithms may name. The value of a param with an error
     is None."""
@@ -96,7 +95,7 @@ class FileNames:
     codecs: Mapping[str, tree.Codec]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Use:
     """One `relax` statement: an algorithm with its arguments, for the model parameters that `selector` matches and no
     earlier use does.
@@ -114,7 +113,7 @@ class Use:
     names: FileNames = field(compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Cluster:
     """The network in `cluster { ... }`. `bandwidth` (between nodes) and `inner` (within a node) are in bits per second,
     `latency` is in seconds, `per_machine` is the local size, `loss` the share of the packets that is lost. A value that
@@ -133,7 +132,7 @@ AUTO_CONNECTIONS = 0
 """Stands for `connections = auto`."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Spec:
     """A checked file.
 

@@ -16,11 +16,11 @@ from __future__ import annotations
 
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from enum import StrEnum
 
 from relaxc.compiler.syntax.source import Source, Span
 from relaxc.errors import RelaxError
-from relaxc.records import dataclass
 
 
 class Severity(StrEnum):
@@ -28,7 +28,7 @@ class Severity(StrEnum):
     WARNING = "warning"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Label:
     """A span of the text with an optional remark. The first label of a diagnostic is the main one."""
 
@@ -36,7 +36,7 @@ class Label:
     text: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Diagnostic:
     code: str
     message: str
@@ -113,7 +113,7 @@ def _json_label(label: Label) -> dict[str, object]:
 # --- text
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Painter:
     """Adds terminal colors where `enabled`. `main_color` marks the header and the main label."""
 
@@ -180,7 +180,7 @@ def _by_line(labels: list[Label]) -> list[tuple[int, list[Label]]]:
 # --- one line of source
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Window:
     """The visible part of a source line.
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.collector import truncated
 from relaxc.compiler.syntax.source import Source
-from relaxc.records import dataclass
 
 WIDTH = 100
 """A longer statement gets one line for each clause."""
@@ -107,7 +107,7 @@ def number(value: float) -> str:
 # --- rows
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Row:
     """A line of the new text, which stands for `start` to `end` of the old text.
 
@@ -274,7 +274,7 @@ def _codec_statement(s: tree.CodecStatement) -> str:
 # --- comments and blank lines
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class OutputLine:
     """A row or comment in its final place. `spaced` tells that the old text has a blank line before it."""
 

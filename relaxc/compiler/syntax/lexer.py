@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from math import isinf
 from typing import NamedTuple
 
@@ -11,7 +12,6 @@ from relaxc.compiler.syntax.collector import MAX_SHOWN, truncated
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Label
 from relaxc.compiler.syntax.source import Source, Span
 from relaxc.compiler.syntax.tree import Comment
-from relaxc.records import dataclass
 
 FORBIDDEN = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ufeff\ufffd\ud800-\udfff]+")
 """Invisible characters, and U+FFFD, which stands for bytes that are not UTF-8. They are errors even in comments."""
@@ -47,7 +47,7 @@ class Token(NamedTuple):
     end: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Vocabulary:
     """The terminals of the grammar. `pattern` matches any token; `literals` maps the text of keywords and symbols to
     their type; tokens of the types `ignored` (blanks) are dropped."""

@@ -11,6 +11,7 @@ import hashlib
 import io
 import sys
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from functools import cache
 from itertools import islice, pairwise
 from typing import Any
@@ -25,7 +26,6 @@ from relaxc.compiler.syntax.lexer import MAX_ERRORS, Token, Vocabulary, forbidde
 from relaxc.compiler.syntax.source import Source, Span
 from relaxc.compiler.syntax.tree import Comment, Expression, File
 from relaxc.compiler.syntax.tree_builder import MAX_DEPTH, RECURSION_LIMIT, USUAL_DEPTH, Builder, depth
-from relaxc.records import dataclass
 
 OPTIONS: dict[str, Any] = {
     "parser": "lalr", "lexer": "basic", "start": ["item", "expr"], "keep_all_tokens": True, "maybe_placeholders": False,
@@ -66,7 +66,7 @@ def _raise_errors(errors: list[Diagnostic]) -> None:
 # --- the parser of the grammar
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Parser:
     """lark's parser with its vocabulary. `text_of` maps the type of a keyword or symbol to its text."""
 
@@ -105,7 +105,7 @@ def _lark() -> lark.Lark:
 # --- pieces of a file
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Piece:
     """The tokens of one item, and the token behind them: the first one of the next item or the end of the file."""
 

@@ -5,13 +5,12 @@ Spans are ignored when nodes are compared, so that parse(format(file)) == file.
 
 from __future__ import annotations
 
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from relaxc.compiler.syntax.source import Source, Span
-from relaxc.records import dataclass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Node:
     span: Span = field(compare=False, repr=False)
 
@@ -19,7 +18,7 @@ class Node:
 # --- expressions
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Number(Node):
     """A number without a unit. `text` is its spelling in the file, so that the formatter keeps `1e-8`."""
 
@@ -27,7 +26,7 @@ class Number(Node):
     text: str = field(compare=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Quantity(Node):
     """A number with a unit: 8bit, 1%, 5ms, 100Mbps. `value` is in that unit."""
 
@@ -35,17 +34,17 @@ class Quantity(Node):
     unit: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class String(Node):
     value: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Name(Node):
     name: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Member(Node):
     """`optimizer.weight_decay`"""
 
@@ -53,20 +52,20 @@ class Member(Node):
     name: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Keyword(Node):
     name: str
     value: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Call(Node):
     function: str
     arguments: tuple[Expression, ...]
     keywords: tuple[Keyword, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Unary(Node):
     """`operator` is "-" or "not"."""
 
@@ -74,7 +73,7 @@ class Unary(Node):
     operand: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Binary(Node):
     """`operator` is one of + - * / ^ and or < <= > >= == !="""
 
@@ -89,19 +88,19 @@ Expression = Number | Quantity | String | Name | Member | Call | Unary | Binary
 # --- statements of an algorithm
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class State(Node):
     name: str
     value: Expression | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Let(Node):
     name: str
     value: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Assign(Node):
     """`operator` is one of = += -= *= /="""
 
@@ -110,24 +109,24 @@ class Assign(Node):
     value: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Step(Node):
     pass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Every(Node):
     period: Expression
     body: tuple[Statement, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class After(Node):
     delay: Expression
     body: tuple[Statement, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Phase(Node):
     name: str
     length: Expression | None
@@ -140,7 +139,7 @@ Statement = State | Let | Assign | Step | Every | After | Phase
 # --- statements of a codec
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Per(Node):
     """`per block(512)`, `per tensor`, `per chunk`"""
 
@@ -148,7 +147,7 @@ class Per(Node):
     size: Expression | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Wire(Node):
     """The type of a sent field: `f32`, `uint(bits)`, `top(part, codec)`. `width` is the first argument, `values` the
     second."""
@@ -158,20 +157,20 @@ class Wire(Node):
     values: Expression | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Send(Node):
     name: str
     wire: Wire
     value: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Receive(Node):
     near: str | None
     value: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Guard(Node):
     value: Expression
 
@@ -182,7 +181,7 @@ CodecStatement = Per | State | Let | Send | Receive | Guard | Assign
 # --- items of a file
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Parameter(Node):
     """A parameter of an algorithm or codec, with its default."""
 
@@ -190,25 +189,25 @@ class Parameter(Node):
     default: Expression | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Param(Node):
     name: str
     value: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Clause(Node):
     key: str
     key_span: Span = field(compare=False, repr=False)
     value: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Cluster(Node):
     clauses: tuple[Clause, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Relax(Node):
     """`relax gradients for ... { ... }` (algorithm is None) or `relax with choco { ... }` (quantity is None).
 
@@ -222,14 +221,14 @@ class Relax(Node):
     clauses: tuple[Clause, ...] | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Algorithm(Node):
     name: str
     parameters: tuple[Parameter, ...]
     body: tuple[Statement, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Codec(Node):
     name: str
     parameters: tuple[Parameter, ...]
@@ -239,7 +238,7 @@ class Codec(Node):
 Item = Param | Cluster | Relax | Algorithm | Codec
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Comment(Node):
     """`text` starts with `#`. `own_line` is false for a comment behind code."""
 
@@ -247,7 +246,7 @@ class Comment(Node):
     own_line: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class File:
     source: Source = field(compare=False, repr=False)
     items: tuple[Item, ...]

@@ -10,6 +10,7 @@ With a single node nothing is encoded. The leader of a chunk is then its owner, 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from relaxc.protocol.collectives.operations import (
     NUMBERS,
@@ -22,7 +23,6 @@ from relaxc.protocol.collectives.operations import (
     Run,
     Send,
 )
-from relaxc.records import dataclass
 
 CONTRIBUTION, NODE_SUM, ENCODED_SUM, RESULT = range(4)
 """Stages of a message: a worker's values, the sum of a node, the encoded sum, the encoded result."""
@@ -68,7 +68,7 @@ def _kernel(name: str, inputs: str, **properties: bool) -> Kernel:
     return Kernel(name, inputs, **(defaults | properties))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _Position:
     """The position of a worker among the nodes.
 

@@ -12,15 +12,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import NamedTuple
-
-from relaxc.records import dataclass
 
 NUMBERS = "numbers"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Kernel:
     """A fused computation on the blocks of one chunk.
 
@@ -76,7 +74,7 @@ class Kernel:
         return "decode" if self.decodes else "encode" if self.contributes else "reduce"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Message:
     """A message about one chunk. Together with the rank that made it, it identifies a buffer."""
 
@@ -93,7 +91,7 @@ class Message:
         return self.kind == NUMBERS
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Run:
     """Run a kernel on a chunk."""
 
@@ -107,7 +105,7 @@ class Run:
     """For each input, the message with the blocks that were sent again."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Send:
     """Send a message to `peer`. "values" are the blocks of this worker's message that failed the check at `peer`."""
 
@@ -117,7 +115,7 @@ class Send:
     tag: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Receive:
     """Wait for a message from `peer`. It was made by `made_by`, which may be another rank."""
 
@@ -138,7 +136,7 @@ class SendCount(NamedTuple):
     across: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Route:
     """How a mean or sum is exchanged."""
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import lru_cache
 from math import fsum, prod
 from typing import Any, cast
@@ -23,7 +24,6 @@ from relaxc.protocol.random_numbers import permutation
 from relaxc.protocol.topology import graphs
 from relaxc.protocol.topology.graphs import Edge, Edges
 from relaxc.protocol.topology.topology import Topology
-from relaxc.records import dataclass
 
 Row = tuple[tuple[int, float], ...]
 """The nonzero entries of a row of W, as (rank, weight) in rank order. The worker itself is always included."""
@@ -37,7 +37,7 @@ SHUFFLE = 2
 """Separates the random numbers of `shuffled` from others with the same seed."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class TopologyKind:
     """The properties of a topology. The functions of this module with the same names explain them."""
 

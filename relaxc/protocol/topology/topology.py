@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
-
-from relaxc.records import dataclass
 
 FROM_FILE = ("edges", "arrows")
 """Topologies whose arguments are the lines of a file."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Topology:
     """A topology such as `ring` or `lazy(ring)`."""
 

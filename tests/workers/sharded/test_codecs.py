@@ -14,7 +14,7 @@ from pool import Pool
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
-LIBRARY = Path(__file__).parents[2] / "specs"
+LIBRARY = Path(__file__).parents[3] / "specs"
 SHAPES = [(64, 64), (2, 2048)]
 """Half of the rows are whole codec blocks."""
 

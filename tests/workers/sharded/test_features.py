@@ -272,6 +272,6 @@ ASYNCHRONOUS = ("adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bi
 
 @pytest.mark.slow
 def test_the_library(pool: Pool) -> None:
-    names = sorted(path.stem for path in (Path(__file__).parents[2] / "specs").glob("*.relax"))
+    names = sorted(path.stem for path in (Path(__file__).parents[3] / "specs").glob("*.relax"))
     refused = sorted(["dgc RX0426", *(f"{name} RX0427" for name in ASYNCHRONOUS)])
     assert pool.run(library, 4, names, timeout=1000) == [refused] * 4

@@ -59,7 +59,7 @@ SPECS = {
 
 
 LIBRARY = ("async_bytegrad", "adpsgd", "swarm", "swarm_8bit")
-SPECS |= {name: (Path(__file__).parents[2] / "specs" / f"{name}.relax").read_text() for name in LIBRARY}
+SPECS |= {name: (Path(__file__).parents[3] / "specs" / f"{name}.relax").read_text() for name in LIBRARY}
 
 
 def first_weight(p: Parameter) -> np.ndarray[Any, Any]:
