@@ -1,7 +1,32 @@
-"""The logger `relaxc`, through which a run says what it does."""
+"""The logger `relaxc`, through which a run says what it does (docs/how-to/read-the-log.md).
+
+relaxc adds no handler and sets no level, so an application's configuration of `logging` alone decides where the lines
+go. Only while no handler would receive a line, it is written to stderr. `logging.lastResort` does the same, but drops
+the level INFO.
+"""
 
 from __future__ import annotations
 
 import logging
+import sys
+from typing import Any
 
-logger = logging.getLogger("relaxc")
+
+class _VisibleByDefault(logging.LoggerAdapter[logging.Logger]):
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        if self.logger.hasHandlers():
+            kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1  # the record names the caller, not this method
+            self.logger.log(level, msg, *args, **kwargs)
+        elif self._shows(level):
+            handler = logging.StreamHandler(sys.stderr)  # a new one each time, since an application may replace stderr
+            handler.setFormatter(logging.Formatter("%(name)s: %(message)s"))
+            handler.handle(self.logger.makeRecord(self.logger.name, level, "", 0, msg, args, None))
+
+    def _shows(self, level: int) -> bool:
+        """Whether a line of `level` goes to stderr. The root logger's default level, WARNING, is nobody's choice."""
+        is_chosen = self.logger.level != logging.NOTSET or logging.root.level != logging.WARNING
+        lowest = self.logger.getEffectiveLevel() if is_chosen else logging.INFO
+        return level >= lowest and level > self.logger.manager.disable and not self.logger.disabled
+
+
+logger = _VisibleByDefault(logging.getLogger("relaxc"))
