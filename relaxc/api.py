@@ -23,24 +23,37 @@ def compile(
     spec: str | Path, *, model: nn.Module | None = None, sample: Any = None, settings: Mapping[str, Any] | None = None,
     network: str | None = None, workers: int | None = None, shards: int = 1, target: str | None = None,
 ) -> Plan:  # fmt: skip
-    """Compile a spec, and return the plan: `plan.attach(model, optimizer)`.
+    """Compile a spec into a plan.
 
-    `spec` is the path of a file, the name of a spec of the library such as "bytegrad", or the text of a spec (a string
-    with a space or a line end). `settings` replace the values of its params.
+    With a `sample`, the model is run and timed, and left unchanged. If `network` and `workers` are known too, the sizes
+    of the buckets are optimized for them. Measured times differ between processes, and so do the plans: compile once
+    with a sample, and `load` this plan on all workers.
 
-    With a `model`, the plan has kernels for the dtypes of this model, and fits no other one. With a `sample` of its
-    input (a tuple of positional arguments, or a mapping of named ones), the model is run and timed, and left as it was.
-    If there is also a `network`, such as "1Gbps, 200us", and a number of `workers`, the sizes of buckets are optimized
-    for them; the spec's own `cluster` can give both. Measured times differ between processes, and so do the plans:
-    compile once with a sample, and `load` this plan on all workers. If you will call `fully_shard` on the model later,
-    `shards` is the number of ranks that share one replica.
+    Args:
+        spec: The path of a file, the name of a spec of the library such as "bytegrad", or the text of a spec (a string
+            with a space or a line end).
+        model: The model to compile for. The plan then has kernels for this model's dtypes, and fits no other model.
+        sample: An input of the model: a tensor, a tuple of positional arguments, or a mapping of named arguments.
+        settings: Values that replace the defaults of the spec's params, by name.
+        network: The bandwidth and the latency, such as "1Gbps, 200us". Default: the spec's `cluster`.
+        workers: The number of workers to optimize for. Default: the number in the spec's `cluster`.
+        shards: The number of ranks that share one replica, if you will call `fully_shard` on the model later.
+        target: The devices to compile kernels for: "cpu", "cuda" or "cpu,cuda". Default: the device of the model.
+            `attach` compiles any missing kernels.
 
-    `target` says what kernels are compiled for: "cpu", "cuda" or "cpu,cuda" (default: the device of the model).
-    `attach` compiles what is missing.
+    Returns:
+        The plan. Call `plan.attach(model, optimizer)` to train with it.
 
-    Raise SpecError for mistakes in the spec, RelaxError (RX0112) for an unknown name, ModelError (RX04) if the model,
-    the sample or the network don't fit, BuildError (RX05) without a working compiler, and OSError if a file can't be
-    read.
+    Raises:
+        SpecError: The spec has mistakes.
+        RelaxError: (RX0112) There is no spec of this name.
+        ModelError: (RX04) The model, the sample or the network doesn't fit.
+        BuildError: (RX05) There is no working compiler.
+        OSError: A file can't be read.
+
+    Example:
+        >>> plan = relaxc.compile("relax gradients { compress = 8bit }")
+        >>> relaxed = plan.attach(model, optimizer)
     """
     from relaxc import pipeline, plan_builder
     from relaxc.build.torch_flags import import_torch
@@ -73,9 +86,19 @@ def compile(
 
 
 def load(folder: str | Path) -> Plan:
-    """Load the plan in `folder`, which `relaxc compile -o folder` wrote.
+    """Load a compiled plan. This works without the compiler's dependencies.
 
-    Raise BuildError (RX05) if there is no plan, if it is damaged, or if another version of relaxc wrote it.
+    Args:
+        folder: The folder that `relaxc compile -o FOLDER` wrote.
+
+    Returns:
+        The plan. Call `plan.attach(model, optimizer)` to train with it.
+
+    Raises:
+        BuildError: (RX05) There is no plan, the plan is damaged, or another version of relaxc wrote it.
+
+    Example:
+        >>> relaxed = relaxc.load("plan").attach(model, optimizer)
     """
     from relaxc.build.torch_flags import import_torch
 
@@ -121,7 +144,7 @@ def _measure(model: nn.Module | None, sample: Any) -> Profile:
         raise ModelError("RX0421", "there is a sample, but no model to call with it", "give the model too")
     if uses_fsdp(model):
         raise ModelError(
-            "RX0422", "the model is sharded, so its times are those of several processes",
+            "RX0422", "the model is sharded, so its times depend on several processes",
             "compile before fully_shard, with shards=n",
         )  # fmt: skip
     profile = trace(model, sample)

@@ -43,7 +43,7 @@ class Membership:
         self, store: Any, *, min_workers: int = 1, silent: float = 10.0, timeout: timedelta | float | None = None,
         backend: str = "gloo", name: str | None = None,
     ) -> None:  # fmt: skip
-        """`store` has the keys of this run only. The other arguments are those of `membership`."""
+        """`store` has the keys of this run only. The other arguments are the arguments of `membership`."""
         self.iteration = 0
         """How many iterations this worker has finished. The attached plan writes it after each. Set it before attach if
         the model comes from a checkpoint: that is used if no worker has the weights of the run any more."""
@@ -74,12 +74,30 @@ class Membership:
 
     @property
     def store(self) -> Any:
-        """The keys of this run in the TCPStore."""
+        """The store of the run.
+
+        Returns:
+            A `torch.distributed.Store` with the keys of this run only.
+
+        Example:
+            >>> membership.store.set("best_loss", "0.25")
+        """
         return self._store.store
 
     @property
     def view(self) -> View:
-        """The current view. Raises ExchangeError RX0600 if this process has not joined yet."""
+        """The current view.
+
+        Returns:
+            The view's `number`, which each change increases, and its `members` in the order of their ranks.
+
+        Raises:
+            ExchangeError: (RX0600) This process has not joined the run yet.
+
+        Example:
+            >>> membership.view.number
+            1
+        """
         if not self._current.view.number:
             raise ExchangeError(
                 "RX0600", "this process has not joined the run yet",
@@ -89,35 +107,73 @@ class Membership:
 
     @property
     def rank(self) -> int:
-        """This worker's rank in the current view."""
+        """This worker's rank, which may change when workers fail or join.
+
+        Returns:
+            The rank in the current view.
+
+        Raises:
+            ExchangeError: (RX0600) This process has not joined the run yet.
+
+        Example:
+            >>> torch.save(model.state_dict(), f"model{membership.rank}.pt")
+        """
         rank = self.view.rank(self._member.id)
         assert rank is not None
         return rank
 
     @property
     def workers(self) -> int:
-        """The number of workers of the current view."""
+        """The number of workers, which changes when workers fail or join.
+
+        Returns:
+            The number of members of the current view.
+
+        Raises:
+            ExchangeError: (RX0600) This process has not joined the run yet.
+
+        Example:
+            >>> samples_per_worker = 256 // membership.workers
+        """
         return len(self.view.members)
 
     @property
     def change_requested(self) -> bool:
-        """Whether the current view has ended, because a member has failed or a process wants to join. It is only a
-        flag, which the training thread reads before each iteration and while it waits."""
+        """Whether the current view has ended, because a member has failed or a process wants to join.
+
+        Returns:
+            A flag, which the training thread reads before each iteration and while it waits.
+
+        Example:
+            >>> membership.change_requested
+            False
+        """
         return self._current.has_ended
 
     def change(self, iteration: int | None = None) -> View:
-        """Join the run, or end the current view. Blocks until the next view has formed.
+        """Join the run, or end the current view, and wait until the next view has formed. An attached plan calls it.
 
-        Before it returns, torch.distributed's default process group is replaced by one of the new members. All groups
-        that were made on the old one must be given up before the call.
+        The default process group of torch.distributed is replaced by a group of the new members. Give up all groups
+        that were made from the old group before the call. If a member fails before the plan is attached in the new
+        view, call this method again.
 
-        `iteration` is the number of iterations that this worker has finished. It is None if the worker lacks the state
-        of the run: a process that joins without a checkpoint, or that has received only a part of the state. If a
-        member fails before the plan is attached in the new view, call this again.
+        Args:
+            iteration: The number of iterations that this worker has finished. None if the worker lacks the state of the
+                run: it joins without a checkpoint, or has received only a part of the state.
 
-        Raises ExchangeError if the run can't continue: RX0604 if the store is lost, RX0650 if there are fewer than
-        `min_workers` until the timeout, RX0651 if no worker has the state of the run any more, RX0652 if this worker
-        can't connect to the others.
+        Returns:
+            The new view.
+
+        Raises:
+            ExchangeError: RX0600 if `init_process_group` was called, RX0604 if the store is lost, RX0650 if there are
+                fewer than `min_workers` until the timeout, RX0651 if no worker has the state of the run any more,
+                RX0652 if this worker can't connect to the others.
+
+        Example:
+            >>> membership = relaxc.membership(address, run="without a plan")
+            >>> len(membership.change().members)
+            1
+            >>> membership.close()
         """
         if dist.is_initialized() and not self._current.view.number:
             raise ExchangeError(
@@ -165,17 +221,37 @@ class Membership:
         sys.excepthook = hook  # torch would add "[rank0]: " to each line of a traceback, once for each view
 
     def set_abort_callback(self, abort: Callable[[], None]) -> None:
-        """Call `abort` when a member of the current view is lost or has left it, possibly from another thread."""
+        """Set the function that aborts the connections of the current view. An attached plan sets its own function.
+
+        Args:
+            abort: Called when a member of the view is lost or has left it, possibly from another thread.
+
+        Example:
+            >>> membership.set_abort_callback(lambda: print("a member is gone"))
+        """
         self._current.abort_connections = abort
 
     def lost_and_waiting_ranks(self) -> tuple[set[int], set[int]]:
-        """The ranks of the current view that are lost, and the ranks that wait for the next view."""
+        """Look up the members that have left the current view.
+
+        Returns:
+            The ranks that are lost, and the ranks that wait for the next view.
+
+        Example:
+            >>> membership.lost_and_waiting_ranks()
+            (set(), set())
+        """
         tally = Tally(self.view, self._store.read_log(self.view.number))
         ranks = {member.id: rank for rank, member in enumerate(self.view.members)}
         return {ranks[id] for id in ranks if id in tally.lost}, {ranks[id] for id in ranks if id in tally.reports}
 
     def close(self) -> None:
-        """Leave the run. The others continue without this worker."""
+        """Leave the run. The others continue without this worker. `relaxed.detach()` calls this method.
+
+        Example:
+            >>> membership = relaxc.membership(address, run="short")
+            >>> membership.close()
+        """
         self._watcher.stop()
         if self._current.view.number:
             self._store.append(self._current.view.number, Lost(self._member.id, self._member.id, "it has left the run"))
@@ -210,18 +286,28 @@ def membership(
 ) -> Membership:  # fmt: skip
     """Take part in a run whose workers may fail and join. Call it instead of `init_process_group`.
 
-    Returns at once. `plan.attach(..., membership=)` joins the run when this worker is ready to train.
+    It returns at once. `plan.attach(..., membership=)` joins the run when this worker is ready to train.
 
     Args:
-        address: `host:port` of the run's store: that of `torchrun --rdzv-endpoint`, or of `relaxc store`.
+        address: `host:port` of the run's store: the address in `torchrun --rdzv-endpoint`, or of `relaxc store`.
         min_workers: The run begins with so many workers, and waits while it has fewer. The same on all workers.
-        silent: Seconds without an answer after which a worker is excluded. One that is slow, but answers, never is.
+        silent: Seconds without an answer after which a worker is excluded. A slow worker that answers is not excluded.
         timeout: Seconds for any other wait, for example for `min_workers`. Default: 5 minutes.
         run: The name of the run, if the store serves several, one after the other or at the same time.
         backend: The backend of the process groups, as for `init_process_group`.
 
+    Returns:
+        The membership to pass to `attach`.
+
     Raises:
         ExchangeError: RX0604 if the store can't be reached within `timeout`, RX0653 for wrong arguments.
+
+    Example:
+        >>> membership = relaxc.membership(address)  # such as "host0:29400"
+        >>> relaxed = plan.attach(model, optimizer, membership=membership)
+        >>> while relaxed.iterations < 3:
+        ...     train_step()
+        >>> relaxed.detach()
     """
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal():

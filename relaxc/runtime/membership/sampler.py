@@ -14,25 +14,34 @@ from relaxc.runtime.membership.membership import Membership
 class ElasticBatchSampler(Sampler[list[int]]):
     """The `batch_sampler` of a DataLoader for a run with a membership.
 
-    `batch_size` is that of all workers together. They divide each batch among themselves, so that the batch, and with
-    it the learning rate that suits it, stays the same when their number changes. The iteration of the run says which
-    samples are next: a worker that joins goes on where the others are.
+    The workers divide each batch among themselves. So the batch, and the learning rate that suits it, stay the same
+    when the number of workers changes. The iteration of the run determines the next samples: a worker that joins goes
+    on where the others are.
 
-    It never ends. Create the iterator after `attach`, and end the loop by `relaxed.iterations`.
+    The sampler never ends. Create the iterator after `attach`, and end the loop by `relaxed.iterations`. All workers
+    pass the same arguments.
+
+    Args:
+        data: The dataset. Only its length is used.
+        batch_size: The number of samples in one batch of all workers together.
+        membership: The result of `relaxc.membership()`.
+        seed: The seed of the order of the samples.
+        batches_per_iteration: How many batches the loop accumulates for one step of the optimizer.
+
+    Raises:
+        ExchangeError: (RX0653) During the iteration, if there are more workers than samples in a batch.
+
+    Example:
+        >>> sampler = relaxc.ElasticBatchSampler(dataset, 16, membership)
+        >>> loader = torch.utils.data.DataLoader(dataset, batch_sampler=sampler)
+        >>> x, y = next(iter(loader))
+        >>> len(x) * membership.workers
+        16
     """
 
     def __init__(
         self, data: Sized, batch_size: int, membership: Membership, seed: int = 0, batches_per_iteration: int = 1
     ) -> None:
-        """Make a sampler. All workers pass the same arguments.
-
-        Args:
-            data: The dataset, of which only the length is used.
-            batch_size: The samples of all workers together in one batch.
-            membership: The result of `relaxc.membership()`.
-            seed: The seed of the order of the samples.
-            batches_per_iteration: How many batches the loop accumulates for one step of the optimizer.
-        """
         self._samples, self._batch_size, self._membership, self._seed = len(data), batch_size, membership, seed
         self._per_iteration = batches_per_iteration
         self._order: tuple[int, list[int]] = (-1, [])
