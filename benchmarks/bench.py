@@ -23,7 +23,7 @@ SCALARS = [0.01] * 4
 
 
 class Callbacks:
-    """What the runtime calls when it waits or fails. Kernels alone never wait."""
+    """The methods that the runtime calls when it waits or fails. Kernels alone never wait."""
 
     def on_wait(self, _seconds: float) -> None: ...
 

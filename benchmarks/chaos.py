@@ -163,7 +163,7 @@ def figures(seconds: float) -> list[Figure]:
         ]
     if importlib.util.find_spec("torchft") is not None:
         ours, theirs = runs["processes"][0], with_torchft(seconds)
-        result.append(Figure("steps with faults / those of torchft", 1, ours.rate / theirs.rate))
+        result.append(Figure("steps with faults / steps of torchft", 1, ours.rate / theirs.rate))
     return result
 
 

@@ -220,7 +220,7 @@ def top(x: Tensor) -> tuple[Tensor, ...]:
 
 
 def compiled(formula: Formula, arguments: Sequence[Tensor], results: Sequence[Tensor]) -> Callable[[], None]:
-    """Compile the formula, which then writes to `results`. Raise what the compiler or the first run raises."""
+    """Compile the formula, which then writes to `results`. Errors of the compiler or the first run pass through."""
 
     def write(inputs: Sequence[Tensor], outputs: Sequence[Tensor]) -> None:
         for target, value in zip(outputs, formula(*inputs), strict=True):

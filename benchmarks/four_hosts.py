@@ -1,7 +1,7 @@
 """Trains a character transformer of 3 million parameters on four hosts, at 100 Mbit/s and 1 Gbit/s.
 
-For each way to exchange it measures the exposed time, which is what the exchange adds to a step, and the held-out loss
-after the same number of samples.
+For each way to exchange it measures the exposed time, which is the time that the exchange adds to a step, and the
+held-out loss after the same number of samples.
 
 The ways run in groups, each with the baselines that it is compared with: with all ways in one process, their threads
 would take time from each other. In a group they take turns of two periods of steps. The second period is timed, so that
@@ -133,7 +133,7 @@ class Run:
 
 
 def mean_of_workers(seconds: float) -> float:
-    """The mean over all workers. A single one may have been faster at the cost of those that share its core."""
+    """The mean over all workers. A single one may have been faster at the cost of the workers that share its core."""
     total = torch.tensor(seconds, dtype=torch.float64)
     dist.all_reduce(total)
     return total.item() / dist.get_world_size()
@@ -210,7 +210,7 @@ def relative_exposed(results: Results, name: str, baseline: str) -> float:
 
 
 def every_step(groups: Sequence[Results], baseline: str, at: str) -> Figure:
-    """The best spec among those that train as well as the baseline. Each is compared with the baseline in its own
+    """The best of the specs that train as well as the baseline. Each is compared with the baseline in its own
     group."""
     ratios = [
         (relative_exposed(results, name, baseline), name)

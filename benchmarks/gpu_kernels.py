@@ -1,6 +1,6 @@
 """Compares generated CUDA kernels with a copy of the same tensor on the same GPU.
 
-The table has the speed relative to the copy (`x copy`), and the bandwidth relative to that of the copy. Both are
+The table has the speed relative to the copy (`x copy`), and the bandwidth relative to the copy's bandwidth. Both are
 medians over rounds. The exit status is 1 if a kernel for 8 bits has less than TARGET of the bandwidth.
 
     python -m benchmarks.gpu_kernels [--elements 25000000] [--rounds 15]

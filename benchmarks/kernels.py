@@ -37,8 +37,8 @@ COMPILED, EAGER, MANY_TENSORS = 1.0, 10.0, 3.0
 """Targets: the speed relative to torch.compile and to eager PyTorch, and the time for many small tensors relative to a
 single one with as many elements."""
 SHARE = 1.7 / 2
-"""Target for two threads: this share of what they could reach. That is twice the speed of one thread, or the speed at
-which two threads copy memory, if that is less."""
+"""Target for two threads: this share of the reachable speed. This speed is twice the speed of one thread, or the speed
+at which two threads copy memory, if that is less."""
 MULTIPLE = 102_400
 """A multiple of all block sizes, because the formulas can't handle a shorter last block."""
 TENSORS, SMALL = 100, 64

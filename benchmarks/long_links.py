@@ -26,7 +26,7 @@ LAYERS, WIDTH = 185, 150
 NEAR, FAR, LOSSY = Link(200, 0.02), Link(200, 0.025), Link(200, 0.025, 0.0002)
 WRAPS, ROUNDS, STEPS = 5, 6, 2
 PART = "LONG_LINKS_PART"
-"""The variable that tells the workers what to time: "start" or "step"."""
+"""The variable that tells the workers which part to time: "start" or "step"."""
 FOUR_BITS = "relax gradients { compress = 4bit }"
 SEVERAL = "cluster { connections = 8 }\nrelax gradients"
 

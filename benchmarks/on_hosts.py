@@ -34,7 +34,7 @@ def pin_to_a_core(rank: int) -> None:
 
 def run_workers(hosts: Hosts, script: str, arguments: Sequence[str], per_host: int = 1) -> dict[str, Any]:
     """Run `python script --worker ARGUMENTS` on every host, and return the JSON object that worker 0 prints as its last
-    line. Raise WorkerFailed if a worker fails."""
+    line. Raises WorkerFailed if a worker fails."""
     port = hosts.free_port()
     command = [sys.executable, script, "--worker", *arguments]
     workers = [start_worker(hosts, rank, port, command, per_host) for rank in range(hosts.count * per_host)]

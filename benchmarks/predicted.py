@@ -100,7 +100,7 @@ def median_of(times: int, size: int, job: Callable[[int], object]) -> float:
     seconds = []
     for _ in range(times):
         dist.barrier()
-        job(size)  # uses up what the limiter lets pass at once
+        job(size)  # uses up the limiter's burst
         start = time.perf_counter()
         for _ in range(count):
             job(size)

@@ -1,7 +1,7 @@
 """Trains a sharded model on two hosts at 100 Mbit/s, with two shards on each, and compares plans with PyTorch's HSDP.
 
-All ways take turns in one run. Times are those of a step, and figures are medians over rounds. The peak of memory is
-measured in a run for each way, on top of what the process needs without a model.
+All ways take turns in one run. Times are per step, and figures are medians over rounds. The peak of memory is
+measured in a run for each way, on top of the memory that the process needs without a model.
 """
 
 import argparse
@@ -140,7 +140,7 @@ def figures() -> list[Figure]:
             for name, target in (("relax gradients", 1.05), ("8bit", 0.45), ("4bit", 0.35))
         ),
         Figure(
-            f"{MEGABITS} Mbit/s, what the exchange adds to a step: updates / HSDP", 0.15,
+            f"{MEGABITS} Mbit/s, exposed time: updates / HSDP", 0.15,
             max(times["updates"] - times[ALONE], 0) / (times[HSDP] - times[ALONE]), at_most=True,
         ),
         Figure(

@@ -1,7 +1,7 @@
 """Compares sparseloco with `relax updates { compress = 4bit }`, which exchange once in a period of local training.
 
-- Bytes: what an element of sparseloco takes in a message, relative to a position and a value of 32 bits each.
-- Exposed time: what the exchange adds to a step on four hosts with links of 20 Mbit/s, with the same period.
+- Bytes: the size of an element of sparseloco in a message, relative to a position and a value of 32 bits each.
+- Exposed time: the time that the exchange adds to a step on four hosts with links of 20 Mbit/s, with the same period.
 """
 
 import argparse

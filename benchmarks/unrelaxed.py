@@ -1,4 +1,4 @@
-"""Measures what an attached plan costs if it relaxes nothing, relative to DistributedDataParallel.
+"""Measures the cost of an attached plan that relaxes nothing, relative to DistributedDataParallel.
 
 2 and 4 processes on loopback train a model of 108 tensors and 20.3 MB, in turn with `relax gradients {}` and with
 DistributedDataParallel, once with gradient_as_bucket_view and once without. A figure is the median ratio of
@@ -70,7 +70,7 @@ def ratios(as_view: bool) -> list[float]:
     baseline, ours = parallel(copy.deepcopy(module), x, as_view), attached(module, x, as_view)
     results = []
     for pair in range(PAIRS + WARM_UP):
-        if pair % 2:  # each goes first equally often, since the first one changes what is in the caches
+        if pair % 2:  # each goes first equally often, since the first one changes the contents of the caches
             ddp, relaxed = timed(baseline), timed(ours)
         else:
             relaxed, ddp = timed(ours), timed(baseline)

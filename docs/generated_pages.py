@@ -56,7 +56,7 @@ def specs() -> str:
     rows = [f"| [{p.stem}](#{p.stem.replace('_', '-')}) | {first_sentence(p)} | {efficiency(p)} |" for p in paths]
     intro = """# The library of specs
 
-`relaxc explain NAME` prints what a spec does, and `relaxc new mine --from NAME` copies one to start from.
+`relaxc explain NAME` describes a spec, and `relaxc new mine --from NAME` copies one to start from.
 [Choose a spec](../../how-to/choose-a-spec.md) helps to find the right one.
 
 The efficiency is the number of steps that DDP needs for the same held-out loss, divided by the steps taken. It was
@@ -116,7 +116,7 @@ def comment_and_source(path: Path) -> tuple[str, str]:
 
 
 def escaped(text: str) -> str:
-    """Plain text as Markdown. What stands in backticks stays code."""
+    """Plain text as Markdown. Text in backticks stays code."""
     return CODE_OR_SPECIAL.sub(lambda match: match[0] if len(match[0]) > 1 else f"\\{match[0]}", text)
 
 

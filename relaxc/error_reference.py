@@ -41,7 +41,7 @@ def read_entries() -> dict[str, ErrorEntry]:
 
 
 def find_entry(code: str) -> ErrorEntry:
-    """The entry of `code`. Raise UsageError if there is none, with the most similar code."""
+    """The entry of `code`. Raises UsageError if there is none, with the most similar code."""
     from difflib import get_close_matches
 
     entries = read_entries()

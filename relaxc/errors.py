@@ -7,7 +7,7 @@ from __future__ import annotations
 
 
 class RelaxError(Exception):
-    """An error with a code, a sentence that says what is wrong, and `help`, which says what to do.
+    """An error with a code, a sentence that states the problem, and `help`, which says what to do.
 
     `relaxc explain CODE` explains each code.
     """

@@ -1,4 +1,4 @@
-"""The logger `relaxc`, through which a run says what it does (docs/how-to/read-the-log.md).
+"""The logger `relaxc`, through which a run reports its events (docs/how-to/read-the-log.md).
 
 relaxc adds no handler and sets no level, so an application's configuration of `logging` alone decides where the lines
 go. Only while no handler would receive a line, it is written to stderr. `logging.lastResort` does the same, but drops

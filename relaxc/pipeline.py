@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 def read_spec(name: str) -> Source:
     """The spec in the file `name`, or the spec of the library with this name.
 
-    Raise RelaxError (RX0112) for a name that neither has, with the most similar one of the library, OSError if a file
+    Raises RelaxError (RX0112) for a name that neither has, with the most similar one of the library, OSError if a file
     can't be read, ValueError if it is not text.
     """
     from relaxc.resources import folder, spec_path
@@ -46,20 +46,20 @@ def read_spec(name: str) -> Source:
 def to_spec(source: Source, settings: Mapping[str, str]) -> Spec:
     """Parse and check a spec. `settings` replace the values of its params.
 
-    Raise SpecError with all mistakes of the first stage that finds one.
+    Raises SpecError with all mistakes of the first stage that finds one.
     """
     return check(parse(source), settings)
 
 
 def to_checked(spec: Spec) -> CheckedProgram:
-    """The program of a spec with its types, and the warnings about it. Raise SpecError if it can't work."""
+    """The program of a spec with its types, and the warnings about it. Raises SpecError if it can't work."""
     return check_program(spec)
 
 
 def with_worker_counts(checked: CheckedProgram, workers: Sequence[int]) -> CheckedProgram:
     """`checked` with the warnings that apply to these numbers of workers.
 
-    Raise SpecError if the program can't run on one of them.
+    Raises SpecError if the program can't run on one of them.
     """
     from dataclasses import replace
 
@@ -78,14 +78,14 @@ def to_program(spec: Spec) -> Program:
 
 
 def to_paths(program: Program) -> Paths:
-    """Straight-line code for each combination of blocks. Raise SpecError if there are too many combinations."""
+    """Straight-line code for each combination of blocks. Raises SpecError if there are too many combinations."""
     from relaxc.compiler.passes.build_paths import to_paths as passes
 
     return passes(program)
 
 
 def try_paths(program: Program) -> None:
-    """Raise the SpecError that `to_paths` would raise.
+    """Raises the SpecError that `to_paths` would raise.
 
     `relaxc check` calls this. Only programs with blocks or encoded messages can fail, and the others skip the passes.
     """
@@ -100,7 +100,7 @@ def try_paths(program: Program) -> None:
 
 
 def to_manifest(checked: CheckedProgram, name: str) -> Manifest:
-    """The manifest of the plan for any model, without compiling kernels. Raise SpecError."""
+    """The manifest of the plan for any model, without compiling kernels. Raises SpecError."""
     from relaxc.compiler.codegen.plan import emit
 
     return emit(
@@ -109,6 +109,6 @@ def to_manifest(checked: CheckedProgram, name: str) -> Manifest:
 
 
 def manifest_of(source: Source, settings: Mapping[str, str], name: str, workers: int | None = None) -> Manifest:
-    """The manifest of a spec's plan. Raise SpecError, also if the program can't run on this number of workers."""
+    """The manifest of a spec's plan. Raises SpecError, also if the program can't run on this number of workers."""
     checked = to_checked(to_spec(source, settings))
     return to_manifest(checked if workers is None else with_worker_counts(checked, [workers]), name)

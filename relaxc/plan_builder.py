@@ -50,12 +50,12 @@ def build(
 ) -> Path:
     """The folder of the plan in the cache, which is built if it is not there.
 
-    `parameters` are those of a model, if the plan is for one model. `profile` has the model's measured times. With a
-    profile and a `cluster`, a network and a number of workers, the plan's buckets are optimized for them. `targets` are
-    the processors that kernels are compiled for (default: this one). `report` gets a line about each file that is
+    `parameters` are a model's parameters, if the plan is for one model. `profile` has the model's measured times. With
+    a profile and a `cluster`, a network and a number of workers, the plan's buckets are optimized for them. `targets`
+    are the processors that kernels are compiled for (default: this one). `report` gets a line about each file that is
     built.
 
-    Raise SpecError, ModelError (RX0401) if no statement governs one of the parameters, and BuildError (RX05) if there
+    Raises SpecError, ModelError (RX0401) if no statement governs one of the parameters, and BuildError (RX05) if there
     is no working compiler.
     """
     compiled_for = targets or Targets()
@@ -117,7 +117,7 @@ def _write_plan(
 
 
 def _connections(spec: Spec, network: Network | None) -> int:
-    """The TCP connections between two workers. Raise ModelError (RX0443) if `auto` needs a network that is missing."""
+    """The TCP connections between two workers. Raises ModelError (RX0443) if `auto` needs a network that is missing."""
     if spec.connections != AUTO_CONNECTIONS:
         return spec.connections
     if network is None or not network.connections:
@@ -147,7 +147,7 @@ def _compile(sources: Sources, targets: Targets, report: Report | None, folder: 
 def deliver(built: Path, folder: Path, carry_runtime: bool = False) -> None:
     """Copy the plan `built`, a folder in the cache, to `folder`.
 
-    With `carry_runtime` the plan contains the compiled runtime, for hosts without a compiler. Raise BuildError (RX05)
+    With `carry_runtime` the plan contains the compiled runtime, for hosts without a compiler. Raises BuildError (RX05)
     if the folder can't be written.
     """
     files: dict[str, bytes | Path] = {path.name: path for path in built.iterdir() if path.name != cache.LISTING}

@@ -19,7 +19,7 @@ class MissingResource(UsageError):
 
 
 def folder(name: str) -> Path:
-    """The path of the folder `name`, one of FOLDERS. Raise MissingResource if it does not exist."""
+    """The path of the folder `name`, one of FOLDERS. Raises MissingResource if it does not exist."""
     candidates = (PACKAGE / "_share" / name, PACKAGE.parent / name)
     for candidate in candidates:
         if candidate.is_dir():

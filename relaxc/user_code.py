@@ -20,7 +20,7 @@ NAMED = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*")
 def import_object(option: str) -> Any:
     """Import the object `package.module:name`.
 
-    Raise ImportError, AttributeError, and whatever the user's module raises.
+    Raises ImportError, AttributeError, and whatever the user's module raises.
     """
     module_name, _, name = option.partition(":")
     if "" not in sys.path and str(Path.cwd()) not in sys.path:
@@ -41,8 +41,8 @@ def describe(error: BaseException) -> str:
 def user_line(error: BaseException) -> str:
     """The innermost line of the user's code in the traceback, as ` (file:line)`. Empty if there is none.
 
-    Lines of torch, relaxc and Python's standard library don't count. If the exception has no other line, those that
-    caused it are searched.
+    Lines of torch, relaxc and Python's standard library don't count. If the exception has no other line, the exceptions
+    that caused it are searched.
     """
     if isinstance(error, SyntaxError) and error.filename:
         return f" ({error.filename}:{error.lineno})"

@@ -108,7 +108,8 @@ def measure(run: Run, text: str | None, network: str) -> dict[str, object]:
 
 
 def figures(network: str, results: dict[str, dict]) -> list[Figure]:
-    """Train what `results` lacks for a network, save each result at once, and compare the pick with the others."""
+    """Train the specs that `results` lacks for a network, save each result at once, and compare the pick with the
+    others."""
     specs, runs, seconds = contenders(network, results), results.setdefault(network, {}), {}
     for name, text in {**specs, "DDP": None}.items():
         run = Run(name, TASK, steps_of(name)) if text else Run(DDP, TASK)

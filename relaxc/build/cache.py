@@ -62,7 +62,7 @@ def get_or_build(kind: str, key: str, build: Build, *, what: str, report: Report
 
     If several processes ask for the same entry, one builds it and the others wait. `what` describes the entry in
     progress lines and errors. Raises BuildError: RX0504 if the cache can't be written, RX0505 if another process
-    holds the lock for too long, and what `build` raises.
+    holds the lock for too long. Errors of `build` pass through.
     """
     if entry := lookup(kind, key):
         return entry

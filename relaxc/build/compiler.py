@@ -167,7 +167,7 @@ def _architecture(macros: dict[str, str]) -> str:
 
 
 def this_cpu() -> Cpu:
-    """This machine's processor: the flags of /proc/cpuinfo, and those that the compiler detects if there is one."""
+    """This machine's processor: the flags of /proc/cpuinfo, and the flags that the compiler detects if there is one."""
     cpu = cpu_from_system()
     try:
         detected = find().cpu

@@ -55,7 +55,8 @@ def find_cached_runtime(torch: TorchFlags | None = None, sources: Sources | None
 
 
 def runtime_identity(torch: TorchFlags | None = None, sources: Sources | None = None) -> str:
-    """Return a hash of what a runtime library has to fit: relaxc's sources, torch, Python and the architecture."""
+    """Return a hash of everything that a runtime library has to fit: relaxc's sources, torch, Python and the
+    architecture."""
     return cache.key_of([(torch or torch_flags()).binary, (sources or Sources.read()).digest])
 
 

@@ -72,7 +72,7 @@ def start_worker(hosts: Hosts, rank: int, port: int, command: Sequence[str], per
 
 
 def events(workers: Sequence[Worker]) -> Iterator[Event]:
-    """Yield the events of worker 0 until all workers have ended. Raise WorkerFailed if one fails."""
+    """Yield the events of worker 0 until all workers have ended. Raises WorkerFailed if one fails."""
     for line in lines(workers):
         event = from_line(line)
         if event is not None:
@@ -80,7 +80,7 @@ def events(workers: Sequence[Worker]) -> Iterator[Event]:
 
 
 def lines(workers: Sequence[Worker]) -> Iterator[str]:
-    """Yield the lines of worker 0 until all workers have ended. Raise WorkerFailed if one fails."""
+    """Yield the lines of worker 0 until all workers have ended. Raises WorkerFailed if one fails."""
     yield from _output(workers)
     _finish(workers)
 
@@ -107,7 +107,7 @@ def _output(workers: Sequence[Worker]) -> Iterator[str]:
 
 
 def _check(workers: Sequence[Worker], silent: float, limit: float) -> None:
-    """Raise WorkerFailed if a worker has failed, or if there was no output for longer than `limit` seconds."""
+    """Raises WorkerFailed if a worker has failed, or if there was no output for longer than `limit` seconds."""
     if _failed(workers):
         time.sleep(GRACE)
         raise _cause(_failed(workers))
@@ -134,7 +134,7 @@ def _exit_reason(status: int) -> str:
 
 
 def _finish(workers: Sequence[Worker]) -> None:
-    """Wait until all workers have ended. Raise WorkerFailed if one fails."""
+    """Wait until all workers have ended. Raises WorkerFailed if one fails."""
     since = time.monotonic()
     while any(worker.process.poll() is None for worker in workers):
         _check(workers, time.monotonic() - since, SILENCE)

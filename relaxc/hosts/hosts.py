@@ -63,7 +63,7 @@ def interface_traffic(interface: str, process: int | None = None) -> Traffic:
 
 INTERFACE = "eth0"
 FIRST_ADDRESS = IPv4Address("10.77.0.1")
-"""The address of host 0, as in switch.cpp. The other hosts have those after it."""
+"""The address of host 0, as in switch.cpp. The other hosts have the following addresses."""
 ENTRY, SWITCH = (Path(__file__).with_name(name) for name in ("in_host.py", "switch.cpp"))
 SWITCH_FLAGS = ("-std=c++17", "-O2")
 NEEDED = "; it takes root, in a container also CAP_SYS_ADMIN, CAP_NET_ADMIN and /dev/net/tun"
@@ -93,7 +93,7 @@ class Link:
     def parse(cls, text: str, congestion_control: str = CUBIC) -> "Link":
         """Read a link from text such as "200Mbps, 25ms, 0.02%", as `--network` takes it.
 
-        Raise ModelError (RX0440) where the text is wrong, UsageError where it describes more than a link.
+        Raises ModelError (RX0440) where the text is wrong, UsageError where it describes more than a link.
         """
         values = parse_measures(text)
         if more := [name for name in values if name not in ("bandwidth", "latency", "loss")]:
@@ -200,7 +200,7 @@ def _last_line(text: str) -> str:
 
 @contextmanager
 def _in_background(arguments: Sequence[str], problem: str) -> "Iterator[subprocess.Popen[str]]":
-    """Run in_host.py until the context ends. Raise Unavailable if it doesn't print "ready"."""
+    """Run in_host.py until the context ends. Raises Unavailable if it doesn't print "ready"."""
     process = _start(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     with process:
         try:
@@ -220,7 +220,7 @@ def _hold_namespaces(flags: str, parents: Sequence[str] = ()) -> "AbstractContex
 
 
 def _switch_program() -> Path:
-    """The compiled switch. Raise Unavailable if there is no compiler."""
+    """The compiled switch. Raises Unavailable if there is no compiler."""
     try:
         compiler = find()
         key = cache.key_of([SWITCH.read_bytes(), compiler.version, *SWITCH_FLAGS])
@@ -247,7 +247,7 @@ def _switch(
 def linked_hosts(count: int, link: Link) -> Iterator[Hosts]:
     """Create hosts that are connected by a switch, each with a link of its own.
 
-    Raise Unavailable if this machine does not allow it.
+    Raises Unavailable if this machine does not allow it.
     """
     if not sys.platform.startswith("linux"):
         raise Unavailable("no network namespaces on this system")

@@ -96,7 +96,7 @@ struct RouteRequest {
 };
 
 // Sets the congestion control of all connections to other hosts. The route may choose any, while the namespace's own setting
-// takes only those that the machine allows to everybody.
+// takes only the algorithms that the machine allows to everybody.
 void set_congestion_control(int interface_index, const std::string& name) {
   RouteRequest request;
   request.route.rtm_family = AF_INET;

@@ -172,7 +172,7 @@ def connection_shares(seconds: float) -> Shares:
 
 
 def segments() -> tuple[int, int]:
-    """The TCP segments that this machine has sent so far, and those of them that it has sent again."""
+    """The TCP segments that this machine has sent so far, and how many of them it has sent again."""
     names, values = (
         line.split() for line in Path("/proc/net/snmp").read_text().splitlines() if line.startswith("Tcp:")
     )

@@ -1,4 +1,4 @@
-"""Chooses the pairs of workers whose link is measured, and those that are measured at the same time."""
+"""Chooses the pairs of workers whose link is measured, and which pairs are measured at the same time."""
 
 from __future__ import annotations
 

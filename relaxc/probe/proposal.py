@@ -37,7 +37,8 @@ def costs(network: Network, workers: int) -> list[list[float]]:
 
 
 def fast_groups(cost: Sequence[Sequence[float]]) -> int:
-    """The n for which the fast links are exactly those within groups of n successive workers. 0 if there is none."""
+    """The n for which the fast links are exactly the links within groups of n successive workers. 0 if there is
+    none."""
     workers = len(cost)
     links = [cost[i][j] for i in range(workers) for j in range(i)]
     border = sqrt(min(links) * max(links))
@@ -51,7 +52,7 @@ def fast_groups(cost: Sequence[Sequence[float]]) -> int:
 def _hierarchy(local_size: int) -> list[str]:
     inner = f"inner = {local_size}"
     return [
-        f"the fast links are those within groups of {local_size} successive workers, so most data should use them:",
+        f"the fast links are within groups of {local_size} successive workers, so most data should use them:",
         f"  route = hierarchy({inner}) for a mean, topology = hierarchy(ring, {inner}) for a mix",
     ]
 

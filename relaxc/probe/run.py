@@ -96,7 +96,7 @@ def _gather(value: Any) -> list[Any]:
 
 
 def _from_rank_0(network: MeasuredNetwork) -> MeasuredNetwork:
-    """The network of rank 0. Those of other workers may differ by rounding."""
+    """The network of rank 0. The other workers' results may differ by rounding."""
     values = [network]
     dist.broadcast_object_list(values)
     return values[0]

@@ -1,4 +1,5 @@
-"""What all workers must compute alike, bit for bit: message layouts, random numbers, ownership, routes and topologies.
+"""Computations that must be bit-equal on all workers: message layouts, random numbers, ownership, routes and
+topologies.
 
 This package imports nothing else of relaxc.
 """

@@ -44,7 +44,7 @@ def cosine(turn: int, length: int) -> float:
 
 
 def _cosine_of_quarter(turn: int, length: int) -> float:
-    """For turn <= length. Uses the power series of the cosine up to pi / 4, and that of the sine above."""
+    """For turn <= length. Uses the power series of the cosine up to pi / 4, and the series of the sine above."""
     by_sine = 2 * turn > length
     angle = math.pi * float(length - turn if by_sine else turn) / float(2 * length)
     square, result = angle * angle, 1.0

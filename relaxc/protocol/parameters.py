@@ -31,7 +31,7 @@ class Parameter:
     random numbers depend on it."""
     name: str
     shape: tuple[int, ...]
-    """The shape of what this worker has: the whole parameter, or a part if it is sharded."""
+    """The shape of this worker's tensor: the whole parameter, or a part if it is sharded."""
     dtype: str
     unsharded_shape: tuple[int, ...] | None = None
     """The shape of the whole parameter if it is sharded, else None."""

@@ -23,7 +23,7 @@ as all powers of scalars do."""
 
 
 def evaluate(expression: Any, names: Mapping[str, float]) -> float:
-    """Evaluate an expression. Raise KeyError for an unknown name, ValueError for an invalid expression."""
+    """Evaluate an expression. Raises KeyError for an unknown name, ValueError for an invalid expression."""
     if isinstance(expression, str):
         return float(names[expression])
     if isinstance(expression, int | float):

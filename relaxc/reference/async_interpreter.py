@@ -179,7 +179,8 @@ class AsyncInterpreter:
             self.mailbox.put(instance, w)
 
     def _postpone(self, let: Let, scope: Scope) -> None:
-        """Send what a let exchanges, and store the other values that it reads. Its own value needs the result."""
+        """Send the values that a let exchanges, and store the other values that it reads. Its own value needs the
+        result."""
         results: dict[str, Values] = {}
         value = self.interpreter._replace_exchanges(let.value, scope, results)  # noqa: SLF001
         block = self._blocks(scope).awaited[let.name]

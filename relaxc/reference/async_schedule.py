@@ -126,7 +126,7 @@ class Mailbox:
     def receive(
         self, exchange: Exchange, parameter: Parameter, start: AsyncRound, peers: Peers | None, residuals: Residuals
     ) -> Array:
-        """The result of an exchange on one worker. Raise ValueError if a message has not been sent yet."""
+        """The result of an exchange on one worker. Raises ValueError if a message has not been sent yet."""
         if not self.is_complete(exchange, parameter.number, start.worker, start.round, peers):
             raise ValueError(f"worker {start.worker} applies round {start.round}, which not all its peers have started")
         row = self.row(exchange, start.worker, start.round, peers)

@@ -1,4 +1,4 @@
-"""What the interpreter stores for a parameter, and what statements see in one iteration."""
+"""The values that the interpreter stores for a parameter, and the values that statements see in one iteration."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class OptimizerModel(Protocol):
 class DelayedLets:
     """The lets of an `after` block that waits to be applied in iteration `due`.
 
-    `round` and `has_gradient` are those of the iteration in which the exchange started.
+    `round` and `has_gradient` belong to the iteration in which the exchange started.
     """
 
     due: int

@@ -3,7 +3,7 @@
 The definitions below are for n workers. x_w is the value of worker w.
 
 **Without a codec.** A sum is x_0 + x_1 + ... in rank order, and a mean is the sum times 1 / n. `mix` and `push` add
-what a worker receives from its neighbours and its own value, in rank order, each times its weight in the topology.
+a worker's own value and its neighbours' values, in rank order, each times its weight in the topology.
 Weights and 1 / n are rounded once to the type in which the parameter is computed.
 
 **With a codec, encoded once.** In a mix, in the exchange of an encoded message, and in a mean on the route `gather`,
@@ -18,16 +18,17 @@ add in the order of nodes. On a single node nothing is encoded.
 
 **Error feedback.** An encoder adds its residual r to the value, v = x + r, and sends encode(v). Its new residual is the
 compression error, v - decode(encode(v)). With `feedback = worker` workers do so with their own values. With `both`,
-those who encode a sum do so, too. A residual keeps its old elements where the new ones are not finite.
+the workers that encode a sum do so, too. A residual keeps its old elements where the new ones are not finite.
 
 **Low rank** (PowerSGD, Vogels et al. 2019). M_w = x_w + r_w is a matrix (protocol/low_rank.py), and Q has a few
 columns. P is the mean of M_w Q, with its columns made orthonormal; Q becomes the mean of M_w' P. The mean is P Q', and
 the residual of each worker M_w - P Q'. The next exchange starts with this Q, divided by a power of two to stay in the
 range of numbers. If Q would be zero or not finite, the old one stays.
 
-**Relay** (RelaySGD, Vogels et al. 2021), over a tree. A worker sends to each neighbour its own value plus what it
-received from its other neighbours in the last iteration. It receives the sum of all messages, plus its own value. So
-the value of each worker reaches every other one, after as many iterations as there are links between them, minus one.
+**Relay** (RelaySGD, Vogels et al. 2021), over a tree. A worker sends to each neighbour its own value plus the messages
+that it received from its other neighbours in the last iteration. It receives the sum of all messages, plus its own
+value. So the value of each worker reaches every other one, after as many iterations as there are links between them,
+minus one.
 """
 
 from __future__ import annotations
@@ -61,8 +62,8 @@ RelayMemory = list[dict[int, Array]]
 class Residuals:
     """The compression errors of one exchange and parameter, for error feedback.
 
-    `worker` has those of each worker's own value, and `owner` those of the owners of chunks, one for each element.
-    `states` are the states of the workers' codecs. `factor` is the Q of a low-rank exchange.
+    `worker` has the residuals of each worker's own value, and `owner` the residuals of the owners of chunks, one for
+    each element. `states` are the states of the workers' codecs. `factor` is the Q of a low-rank exchange.
     """
 
     worker: list[Array]
@@ -92,7 +93,7 @@ class Encoded:
     """A message: `input` is the value that was encoded, and `message` the bytes.
 
     The value starts at element `first` of its parameter. `shared` are the keys of random numbers that all workers
-    share. `states` are those of the sender's codec, which change with the messages that it receives.
+    share. `states` belong to the sender's codec, and change with the messages that it receives.
     """
 
     codec: Codec
@@ -103,7 +104,7 @@ class Encoded:
     shared: tuple[int, int] = NO_KEYS
 
     def decoded(self, near: Array | None = None) -> Array:
-        """The value that a receiver decodes whose own value is `near` (default: that of the sender)."""
+        """The value that a receiver decodes whose own value is `near` (default: the sender's value)."""
         if near is None or self.codec.near is None:
             return self._default_decoded.copy()
         return self._decode(decode_reference(self.codec, self.message, near, self.input))
@@ -121,8 +122,8 @@ class ExchangeInstance:
     """An exchange of one parameter in one iteration.
 
     `values` are tensors or encoded messages, one for each worker. `rows` are the weights of a mix or push. Worker w
-    without a gradient (`has_gradient[w]` is false) sends zeros and keeps its residual. `memory` is that of a relay, and
-    changes.
+    without a gradient (`has_gradient[w]` is false) sends zeros and keeps its residual. `memory` holds the last messages
+    of a relay, and is updated.
     """
 
     exchange: Exchange
@@ -297,7 +298,7 @@ def _total(instance: ExchangeInstance, terms: Sequence[Array]) -> Array:
 
 
 def _gather(instance: ExchangeInstance, worker: int, messages: Sequence[Encoded]) -> Array:
-    """Decode and add the messages for `worker`. Its codec follows those of its peers."""
+    """Decode and add the messages for `worker`. Its codec updates its states with each message of a peer."""
     own = messages[worker]
     for peer, _ in instance.row(worker):
         if peer != worker:
@@ -329,7 +330,7 @@ def _reduce_by_nodes(instance: ExchangeInstance, owner: int, at: slice) -> bytes
 
 
 def _reduce_on_ring(instance: ExchangeInstance, owner: int, at: slice) -> bytes:
-    """The chunk starts behind its owner, and each worker adds its part, up to the owner."""
+    """The chunk starts at the worker after its owner, and each worker adds its part, up to the owner."""
     feedback, last = instance.exchange.feedback, instance.workers - 1
     received: list[Array] = []
     for hop in range(last):
@@ -354,7 +355,7 @@ class Relay:
     memory: RelayMemory
 
     def last_message(self, worker: int, peer: int) -> Array:
-        """What `worker` received from `peer` in the last iteration."""
+        """The message that `worker` received from `peer` in the last iteration."""
         return self.memory[worker].setdefault(peer, np.zeros_like(self.values[worker]))
 
     def run(self) -> list[Array]:
@@ -404,7 +405,7 @@ def run_low_rank(instance: ExchangeInstance) -> list[Array]:
 
 
 def orthonormal(p: Array) -> Array:
-    """Orthonormal columns with the span of those of `p`. All are NaN if an element of `p` is not finite."""
+    """Orthonormal columns that span the column space of `p`. All are NaN if an element of `p` is not finite."""
     if not np.isfinite(p).all():
         return np.full_like(p, np.nan)
     columns: Array = np.linalg.qr(p)[0]

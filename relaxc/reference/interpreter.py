@@ -3,7 +3,7 @@
 Everything else is compared with this module: generated kernels, routes, compiler passes and real workers have to give
 the same bits. `relaxc simulate` runs on it, too. The code is written to be read, so it does nothing quickly.
 
-**Workers and parameters.** A program says what one iteration does to one parameter on one worker. Each worker has, for
+**Workers and parameters.** A program describes one iteration for one parameter on one worker. Each worker has, for
 each parameter, a weight, a gradient and the states that the program declares. Different parameters never influence each
 other. A tensor is a flat numpy array of f32, or of f64 for f64 parameters. Weights and gradients are rounded to the
 parameter's dtype when they are assigned.
@@ -121,7 +121,7 @@ class Interpreter:
     """Runs `program` on `workers` simulated workers, for a model with `parameters`.
 
     All workers start with `weights`, an array for each parameter (default: zeros). `optimizer` stands for the user's
-    optimizer in `step`, `lr` and `optimizer.NAME`; without one, `step` changes nothing. `seed` is that of random
+    optimizer in `step`, `lr` and `optimizer.NAME`; without one, `step` changes nothing. `seed` is the seed of random
     codecs, topologies and periods. `local_size` is the number of workers of a node, for hierarchies that leave it open.
 
     `max_norm` is the norm to which the training loop clips each worker's gradients (default: no clipping).
@@ -132,8 +132,8 @@ class Interpreter:
     (default: all). Several interpreters with one member each, and with the same `mailbox`, `arrivals` and `residuals`,
     are workers that run at different speeds (replay.py).
 
-    `residuals` has the compression errors that encoders remember, and `relay_memory` what relays have received, both by
-    (encoding id, parameter).
+    `residuals` has the compression errors that encoders remember, and `relay_memory` the messages that relays have
+    received, both by (encoding id, parameter).
     """
 
     def __init__(

@@ -41,7 +41,7 @@ class _RouteWorker:
     """One worker of an exchange.
 
     `messages` has the messages that it made or received, by (maker, message). `input` is the value that it encoded
-    itself, and `states` are those of its codec.
+    itself, and `states` belong to its codec.
     """
 
     def __init__(self, instance: ExchangeInstance, rank: int) -> None:

@@ -73,7 +73,7 @@ class Record:
             self._ended_in.setdefault((worker, event.t), []).append(event)
 
     def started(self, exchange: AsyncRound) -> None:
-        """Raise ValueError if the recorded run did not start this exchange in the same iteration."""
+        """Raises ValueError if the recorded run did not start this exchange in the same iteration."""
         if self._started.get(self._key(exchange)) != exchange.since:
             raise ValueError(f"worker {exchange.worker} started round {exchange.round} in another iteration")
 
@@ -111,8 +111,8 @@ class Record:
 def read_record(path: str | Path, workers: int) -> Record:
     """Read the event logs in the folder `path`, one for each worker.
 
-    Raise ValueError if a worker waited for its exchanges between two iterations, for `consensus()` or a checkpoint. The
-    interpreter can't replay that.
+    Raises ValueError if a worker waited for its exchanges between two iterations, for `consensus()` or a checkpoint.
+    The interpreter can't replay that.
     """
     decoder = msgspec.json.Decoder(Event)
     logs = []
@@ -143,7 +143,7 @@ def replay(
     `gradient(worker, iteration, weights)` returns its gradients. Return the weights of each worker after each of its
     iterations.
 
-    Raise ValueError if the record is of another program.
+    Raises ValueError if the record is of another program.
     """
     mailbox = Mailbox(workers, seed)
     interpreters = [
@@ -220,7 +220,7 @@ class Workers:
     def advance(self, worker: int, grads: Sequence[Array | None]) -> list[Array | None]:
         """Run one iteration of `worker` with the gradients of its backward pass. Return its `.grad`.
 
-        Raise ValueError if the arrival model applies an exchange that a peer has not started yet.
+        Raises ValueError if the arrival model applies an exchange that a peer has not started yet.
         """
         everyone: list[Sequence[Array | None]] = [[None] * len(grads) for _ in self.interpreters]
         everyone[worker] = grads

@@ -43,7 +43,7 @@ class EncodedBatch:
         return Encoded(self.codec, self.input[worker], message, {}, self.first, self.shared)
 
     def decoded(self, senders: Array | None = None) -> Rows:
-        """The value that each worker decodes, of its own message or of that of `senders[worker]`."""
+        """The value that each worker decodes from its own message, or from the message of `senders[worker]`."""
         messages = self.messages if senders is None else self.messages[senders]
         return decode_all(self.codec, messages, self.input, self.first, self.shared)
 
@@ -199,7 +199,7 @@ class VectorizedExchange:
         return self._encode(self.values, codec, slice(0, self.values.shape[1]))
 
     def _mix(self, messages: EncodedBatch, decoded: Rows | None, senders: Array, weights: Array) -> Rows:
-        """Add on each worker what it receives, in rank order.
+        """Add on each worker the values that it receives, in rank order.
 
         `senders` has a column for the first sender of each worker, one for the second, and so on; -1 means no more.
         """

@@ -20,7 +20,7 @@ KINDS = (*PICTURES, ".html", ".json")
 
 
 def check_output(path: Path) -> None:
-    """Raise UsageError if `path` can't be written after the training, ModelError (RX0453) without matplotlib."""
+    """Raises UsageError if `path` can't be written after the training, ModelError (RX0453) without matplotlib."""
     if path.suffix not in KINDS:
         raise UsageError(f"-o takes a name that ends with {', '.join(KINDS)}, but got {str(path)!r}")
     if not path.resolve().parent.is_dir():
@@ -30,7 +30,7 @@ def check_output(path: Path) -> None:
 
 
 def write(path: Path, curves: Sequence[Curve], lines: Sequence[str], title: str) -> None:
-    """Write the curves and the conclusions in `lines`. Raise UsageError if `path` can't be written."""
+    """Write the curves and the conclusions in `lines`. Raises UsageError if `path` can't be written."""
     try:
         path.write_bytes(encode(path.suffix, curves, lines, title))
     except OSError as error:

@@ -125,7 +125,7 @@ class LoadedTask:
 def load_task(option: str, workers: int, seed: int) -> LoadedTask:
     """Make the task that `option` names: `text`, `quadratic`, or a callable `package.module:name`.
 
-    Raise UsageError for another form of `option`, and ModelError (RX0451, RX0452) if the user's code fails, with its
+    Raises UsageError for another form of `option`, and ModelError (RX0451, RX0452) if the user's code fails, with its
     line, or returns something else than a task.
     """
     module, colon, name = SHIPPED.get(option, option).partition(":")
@@ -156,7 +156,7 @@ def _make(module: str, name: str, workers: int, seed: int) -> Any:
 
 
 def call_user_code(what: str, call: Callable[[], T]) -> T:
-    """Call the user's code. Raise ModelError (RX0451) with the user's line if it fails."""
+    """Call the user's code. Raises ModelError (RX0451) with the user's line if it fails."""
     try:
         return call()
     except (ModelError, UsageError):

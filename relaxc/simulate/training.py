@@ -56,7 +56,7 @@ def train(
     """Train `task` for a number of iterations, or until the loss is not finite.
 
     `rate` replaces the task's learning rate. `local_size` is the number of workers of a node, for hierarchies that
-    leave it open. Raise ModelError (RX0450, RX0451, RX0452).
+    leave it open. Raises ModelError (RX0450, RX0451, RX0452).
     """
     steps = weights_by_iteration(program, task, workers, iterations, seed, rate, local_size)
     every = max(1, iterations // LOSS_POINTS)

@@ -1,4 +1,4 @@
-"""GossipGraD (Daily et al. 2018): each worker steps with the mean of its own gradient and that of a peer."""
+"""GossipGraD (Daily et al. 2018): each worker steps with the mean of its own gradient and a peer's gradient."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """0/1 Adam (Lu et al. 2022, algorithm 1), v refreshed before it divides.
 
-u sums what a worker moved since t', the last exchange. In T_u: u is averaged in one bit, m = mean(u) / sum of the
+u sums a worker's steps since t', the last exchange. In T_u: u is averaged in one bit, m = mean(u) / sum of the
 learning rates, x = x(t') - mean(u) / sqrt(v + eps). The k-th of T_v is followed by the next after 2^floor(k / kappa).
 """
 

@@ -1,1 +1,1 @@
-"""Check that a program makes sense, and find out what it does without running it. typecheck.py is the entry."""
+"""Check that a program makes sense, and find out its properties without running it. typecheck.py is the entry."""

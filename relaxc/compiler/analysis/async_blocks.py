@@ -1,4 +1,4 @@
-"""Find the exchanges that each `after async` starts: those whose results its block reads.
+"""Find the exchanges that each `after async` starts: the exchanges whose results its block reads.
 
 An asynchronous exchange starts only if the previous one of the same block has been applied. Each worker decides this
 for itself, so nothing outside of the block may depend on the exchange (asynchronous.py checks that).
@@ -15,7 +15,7 @@ from relaxc.compiler.ir.program import After, Encode, Exchange, Expression, Let,
 
 @dataclass(frozen=True)
 class AsyncBlocks:
-    """What belongs to which `after async`, by the number of its block."""
+    """The exchanges and lets that belong to each `after async`, by the number of its block."""
 
     exchanges: dict[int, int] = field(default_factory=dict)
     """By the encoding id of the exchange."""
@@ -79,7 +79,7 @@ def _add_exchange(e: Exchange, block: int, lets: Mapping[str, Let], blocks: Asyn
 
 
 def _add_lets(lets: Iterable[Let], blocks: AsyncBlocks) -> None:
-    """`lets` are in text order, so that each one finds those that it reads."""
+    """`lets` are in text order, so that each let comes after the lets that it reads."""
     for let in lets:
         for e in outside_exchanges(let.value):
             match e:

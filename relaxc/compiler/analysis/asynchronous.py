@@ -3,7 +3,7 @@
 An asynchronous exchange starts only if the previous one of its block has been applied, and each worker applies a result
 when it arrives. So workers run such a block in different iterations and not equally often. Therefore
 
-- only the block itself may read what its exchange sends and receives;
+- only the block itself may read the values that its exchange sends and receives;
 - the exchange may not depend on the result of another one that is in flight;
 - the block may not contain anything that workers do together, or in every iteration.
 """

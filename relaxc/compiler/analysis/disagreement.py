@@ -44,7 +44,7 @@ def check_consensus(typed: TypedBody, report: Report) -> None:
         _report_no_consensus(typed, span, report)
     elif directed(topology) or (changes(topology) and max_laplacian_eigenvalue(topology) > LAZY_PAIRS):
         report.warn("RX0375", f"replicas may diverge over {topology}", span,
-                    "corrections for the neighbours of one round don't fit those of the next"
+                    "corrections for the neighbours of one round don't fit the next round"
                     if changes(topology) else "its mixing matrix is not symmetric",
                     "use a topology that never changes and whose links go both ways, such as lazy(ring)")  # fmt: skip
     else:
@@ -55,7 +55,7 @@ def _check_smallest_eigenvalue(typed: TypedBody, topology: Topology, bound: floa
     """Compare the bound with the smallest eigenvalue that the topology has for any number of workers."""
     smallest = 1 - max_laplacian_eigenvalue(topology)
     if smallest < bound + EIGENVALUE_TOLERANCE:
-        label = f"W needs eigenvalues above {bound:.3g}, and those of {topology} can be as small as {smallest:.3g}"
+        label = f"W needs eigenvalues above {bound:.3g}, and {topology} can have one as small as {smallest:.3g}"
         report.warn("RX0370", f"replicas may never reach consensus over {topology}", span_of_mix(typed, topology),
                     label, help_for(topology, bound))  # fmt: skip
 

@@ -85,7 +85,7 @@ def state_variables(body: Body) -> tuple[str, ...]:
 def iteration(body: Body, phase: str, blocks: frozenset[int], eigenvalue: complex, t: float | None = None) -> Iteration:
     """Return the recurrence of an iteration of `phase` in which `blocks` run, in iteration `t` if the body reads it.
 
-    Raise NonlinearBody.
+    Raises NonlinearBody.
     """
     evaluation = _Evaluation(phase, blocks, eigenvalue, {"t": Value(number=t)} if t is not None else {})
     for name in state_variables(body):
@@ -98,7 +98,7 @@ def block_period(body: Body, phase: str) -> list[frozenset[int]]:
     """Return the blocks that run in each iteration of a cycle, after which all of them run as in the beginning. A block
     with a random period counts as one that always runs.
 
-    Raise NonlinearBody for a period that is not constant, and for a cycle of more than MAX_CYCLE iterations.
+    Raises NonlinearBody for a period that is not constant, and for a cycle of more than MAX_CYCLE iterations.
     """
     statements = tuple(s for s in body.statements if not isinstance(s, Phase) or s.name == phase)
     length = _cycle_length(statements, 1)

@@ -1,7 +1,7 @@
 """Find out if differences between workers and compression errors die out.
 
-The body is a linear recurrence (linear_recurrence.py). This module pushes it once, with each input, and follows what
-remains of the push in the weights. Plain Python is fast enough, since the matrices have one row for each state.
+The body is a linear recurrence (linear_recurrence.py). This module pushes it once, with each input, and follows how
+much of the push remains in the weights. Plain Python is fast enough, since the matrices have one row for each state.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ errors decays."""
 
 
 class Stability(Enum):
-    """What becomes of a difference: it dies out, keeps its size, or grows."""
+    """How a difference between workers develops: it dies out, keeps its size, or grows."""
 
     SETTLES = 0
     STAYS = 1
@@ -58,7 +58,7 @@ def mixing_topology(body: Body) -> Topology | None:
 
 
 def stability(body: Body, eigenvalue: complex) -> Stability | None:
-    """What becomes of a difference in an eigenvector of W with this eigenvalue. The worst phase of the body counts;
+    """How a difference develops in an eigenvector of W with this eigenvalue. The worst phase of the body counts;
     phases without a mix don't. None if it can't be computed."""
     if reads_time(body):
         return None

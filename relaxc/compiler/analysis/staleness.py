@@ -53,7 +53,7 @@ class DelayedBlock:
 def delayed_blocks(
     statements: tuple[Statement, ...], interval: float = 1, staggered: bool = False
 ) -> Iterator[DelayedBlock]:
-    """The `after` blocks of a body. Those inside of another `after` are left out."""
+    """The `after` blocks of a body. Blocks inside another `after` are left out."""
     for statement in statements:
         match statement:
             case After():

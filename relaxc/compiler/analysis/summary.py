@@ -31,8 +31,8 @@ from relaxc.compiler.ir.replication import replication_facts
 @dataclass(frozen=True)
 class BodySummary:
     replication: str
-    """What weights are at the end of an iteration: replicated (equal on all workers, to the bit), runs (equal after
-    each run of some block), or local. Of several phases, the worst one counts."""
+    """How the weights agree at the end of an iteration: replicated (equal on all workers, to the bit), runs (equal
+    after each run of some block), or local. Of several phases, the worst one counts."""
     by_phase: tuple[tuple[str, str], ...]
     """The name of each phase, and whether weights are replicated or local in it."""
     staleness: int

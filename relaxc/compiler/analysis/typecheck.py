@@ -33,14 +33,14 @@ class CheckedProgram:
     facts: tuple[BodySummary, ...]
     """One for each body of the program."""
     warnings: tuple[Diagnostic, ...]
-    """Those of the spec, too."""
+    """The warnings about the program and about its spec."""
 
 
 def check_program(spec: Spec) -> CheckedProgram:
     """Lower `spec` and check each use of an algorithm. Algorithms and codecs that the file defines but doesn't use are
     checked with their default arguments.
 
-    Raise SpecError with all errors in text order. Bodies are checked only if lowering has found no error.
+    Raises SpecError with all errors in text order. Bodies are checked only if lowering has found no error.
     """
     report = Report(warnings=list(spec.warnings))
     program = lower_uses(spec.uses, report)

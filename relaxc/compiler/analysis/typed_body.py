@@ -39,7 +39,7 @@ class TypedBody:
 
     @property
     def statements(self) -> list[Statement]:
-        """All statements in text order, those inside of blocks too."""
+        """All statements in text order, including the statements inside blocks."""
         return list(flattened(self.body.statements))
 
     def in_phase(self, phase: str) -> list[Statement]:
@@ -103,7 +103,7 @@ def type_body(body: Body) -> TypedBody:
 
 
 def values(statement: Statement) -> tuple[Expression, ...]:
-    """The expressions of a statement, without those of the statements in its block."""
+    """The expressions of a statement, not including the statements in its block."""
     match statement:
         case Let(value=value) | Assign(value=value):
             return (value,)

@@ -26,7 +26,7 @@ from relaxc.protocol.topology.topology import Topology
 
 
 def check_worker_counts(program: Program, counts: Sequence[int]) -> tuple[Diagnostic, ...]:
-    """Return the warnings for these numbers of workers. Raise SpecError if there are errors."""
+    """Return the warnings for these numbers of workers. Raises SpecError if there are errors."""
     report = Report()
     for body in program.bodies:
         typed = type_body(body)

@@ -1,6 +1,6 @@
 """Checks the body of an algorithm without its arguments: names, functions, and the order of its statements.
 
-arguments.py checks what depends on the arguments of a use, and relaxc/compiler/analysis/ what depends on types.
+arguments.py has the checks that depend on the arguments of a use, and relaxc/compiler/analysis/ the checks of types.
 """
 
 from __future__ import annotations
@@ -389,7 +389,7 @@ class _BodyChecker:
         span = Span(e.span.source, e.span.start, e.span.start + len(name))
         label, help_ = "", did_you_mean(name, FUNCTIONS)
         if name in PERIODS:
-            label, help_ = "this is a period", f"use it behind `every`: every {name}(8) {{ ... }}"
+            label, help_ = "this is a period", f"use it after `every`: every {name}(8) {{ ... }}"
         elif name in self.definitions.algorithms or library.is_algorithm(name):
             label, help_ = "this is an algorithm", "an algorithm can't call another one; copy its statements"
         elif name in TOPOLOGIES:

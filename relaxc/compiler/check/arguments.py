@@ -19,7 +19,7 @@ from relaxc.compiler.syntax.formatter import short_text
 
 
 def check_values(use: Use, report: Report) -> None:
-    """Report what is wrong in the body for these arguments."""
+    """Report the mistakes that these arguments cause in the body."""
     by_name = {argument.name: argument for argument in use.arguments}
     for site in sites(use.definition.body):
         arguments = [by_name[name] for name in dict.fromkeys(names_in(site.value)) if name in by_name]

@@ -20,9 +20,9 @@ from relaxc.compiler.syntax.source import Span
 
 
 def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
-    """The checked spec. `settings` maps names of params to the text of values that replace those in the file (`--set`).
+    """The checked spec. `settings` maps names of params to values as text, which replace the file's values (`--set`).
 
-    Raise SpecError with all errors (RX01 names, RX02 values, RX03 combinations), in text order.
+    Raises SpecError with all errors (RX01 names, RX02 values, RX03 combinations), in text order.
     """
     report = Report()
     params = read_params(file, settings or {}, report)

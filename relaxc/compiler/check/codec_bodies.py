@@ -1,6 +1,6 @@
 """Checks the body of a codec without its arguments: its statements, names and functions.
 
-relaxc/compiler/lowering/codecs.py checks what depends on the arguments.
+relaxc/compiler/lowering/codecs.py has the checks that depend on the arguments.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ NAMES_HELP = "a codec can read x, index and its parameters, and in `receive near
 @dataclass(slots=True)
 class Variable:
     """A name that the codec can read. `kind` is parameter, let, field, state, input (x and index) or own value (the
-    name behind `receive near`)."""
+    name after `receive near`)."""
 
     kind: str
     span: Span
@@ -54,8 +54,8 @@ class _CodecChecker:
     report: Report
     variables: dict[str, Variable] = field(default_factory=dict)
     has_per: bool = False
-    behind_receive: bool = False
-    """Statements behind `receive` run at the receiver."""
+    after_receive: bool = False
+    """Statements after `receive` run at the receiver."""
 
     def check(self) -> None:
         parameters = self.definition.parameters
@@ -91,23 +91,23 @@ class _CodecChecker:
         self.check_once([s for s in body if isinstance(s, tree.Per)], "per")
         self.check_once(guards, "guard")
         if receives:
-            self.check_behind_receive(body[body.index(receives[-1]) + 1 :], has_guard=bool(guards))
+            self.check_after_receive(body[body.index(receives[-1]) + 1 :], has_guard=bool(guards))
         for state in [s for s in body if isinstance(s, tree.State) and not guards]:
             self.report.error("RX0368", "a codec with a state needs a guard", state.span,
                               "the state changes only after a guard", "write a guard, or use a constant")  # fmt: skip
         for guard in guards:
             self.check_guard(guard, decodes_near=any(s.near is not None for s in receives))
 
-    def check_behind_receive(self, statements: Sequence[tree.CodecStatement], has_guard: bool) -> None:
-        """Behind `receive`, a codec with a guard has lets, the guard and new values of states; others have nothing."""
+    def check_after_receive(self, statements: Sequence[tree.CodecStatement], has_guard: bool) -> None:
+        """After `receive`, a codec with a guard has lets, the guard and new values of states; others have nothing."""
         if statements and not has_guard:
-            self.report.error("RX0230", "a statement behind `receive`", statements[-1].span, "", "write `receive` last")
+            self.report.error("RX0230", "a statement after `receive`", statements[-1].span, "", "write `receive` last")
         elif has_guard and not any(isinstance(s, tree.Guard) for s in statements):
             last = self.definition.body[-1]
-            self.report.error("RX0230", "a statement behind `guard`", last.span, "", "write `guard` behind `receive`")
+            self.report.error("RX0230", "a statement after `guard`", last.span, "", "write `guard` after `receive`")
         for s in statements if has_guard else ():
             if not isinstance(s, tree.Let | tree.Guard | tree.Assign):
-                self.report.error("RX0230", "a statement behind `receive`", s.span, "",
+                self.report.error("RX0230", "a statement after `receive`", s.span, "",
                                   "only `let`, `guard` and new values of states can follow it")  # fmt: skip
 
     def check_guard(self, guard: tree.Guard, decodes_near: bool) -> None:
@@ -132,7 +132,7 @@ class _CodecChecker:
                 self.per(s)
             case tree.Let():
                 self.expression(s.value)
-                if self.behind_receive:
+                if self.after_receive:
                     self.check_no_input(s.value)
                 self.define(s.name, name_span(s, "let"), "let")
             case tree.Send():
@@ -141,7 +141,7 @@ class _CodecChecker:
                 self.define(s.name, name_span(s, "send"), "field")
             case tree.Receive():
                 self.receive(s)
-                self.behind_receive = True
+                self.after_receive = True
             case tree.Guard():
                 self.expression(s.value)
                 self.check_no_input(s.value)
@@ -175,8 +175,8 @@ class _CodecChecker:
 
     def assign(self, s: tree.Assign) -> None:
         variable = self.variables.get(s.name)
-        if variable is None or variable.kind != "state" or s.operator != "=" or not self.behind_receive:
-            help_ = "a codec can only set its states, with `=` behind `receive`: state reach = 0 ... reach = ..."
+        if variable is None or variable.kind != "state" or s.operator != "=" or not self.after_receive:
+            help_ = "a codec can only set its states, with `=` after `receive`: state reach = 0 ... reach = ..."
             self.report.error("RX0230", "this assignment is not allowed in a codec", s.span, "", help_)
         self.expression(s.value)
         self.check_no_input(s.value)

@@ -24,7 +24,7 @@ COMPENSATED_DELAY = "gradients_late"
 @dataclass(frozen=True)
 class Range:
     """The numbers from `least` up to, but not including, `below`. If `open_`, `least` is not included either.
-    `reason` says what a number outside of the range would do."""
+    `reason` describes the effect of a number outside the range."""
 
     least: float
     below: float

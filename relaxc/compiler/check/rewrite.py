@@ -49,7 +49,7 @@ def _is_auto(clause: tree.Clause | None) -> bool:
 
 
 def edited(file: tree.File, edits: Edits) -> tree.File:
-    """Apply `edits` to a syntax tree. Spans still refer to the old text, so diagnostics show what the user wrote.
+    """Apply `edits` to a syntax tree. Spans still refer to the old text, so diagnostics show the user's text.
 
     Raises:
         SpecError: If a new value is no expression.

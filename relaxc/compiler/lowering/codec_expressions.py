@@ -24,7 +24,7 @@ from relaxc.protocol import scalar_expressions
 from relaxc.protocol.dct import LARGEST_SIDE
 
 DEFAULT_BLOCK = 512
-"""The block size of a codec without `per`. It decides how the work is divided, not what is sent."""
+"""The block size of a codec without `per`. It decides how the work is divided, and doesn't change the message."""
 
 
 class Mistake(Exception):

@@ -1,7 +1,7 @@
 """Lower a codec with its arguments to an ir.Codec.
 
-check/codec_bodies.py has already checked the definition. Here are the errors that depend on arguments, and on what the
-receiver can compute: fields, constants, and lets that depend only on these.
+check/codec_bodies.py has already checked the definition. Here are the errors that depend on arguments, and on the
+values that the receiver has: fields, constants, and lets that depend only on these.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from relaxc.protocol.message_layout import LARGEST_BLOCK, Field, Layout, WireTyp
 
 
 def lower_codec(use: CodecUse) -> Codec:
-    """Return the codec. Raise SpecError with all of its errors (RX0231, RX0232, RX0234 to RX0238, RX0368)."""
+    """Return the codec. Raises SpecError with all of its errors (RX0231, RX0232, RX0234 to RX0238, RX0368)."""
     return _CodecLowering(use).codec()
 
 
@@ -191,7 +191,7 @@ class _CodecLowering(CodecExpressions):
             raise Mistake("RX0232", statement.span, "a guard has one value per block, not one per element", help)
         lets = self.lets_for((value,))
         if {name for e in (value, *(let.value for let in lets)) for name in reads(e)} & set(self.states):
-            help = "compare what was sent with the receiver's value"
+            help = "compare the fields of the message with the receiver's value"
             raise Mistake("RX0368", statement.span, "a guard can't depend on a state", help)
         self.check = value
 

@@ -17,7 +17,7 @@ from relaxc.compiler.syntax.collector import Report
 
 
 def lower(spec: Spec) -> Program:
-    """Return the program of `spec`. Raise SpecError with all errors in text order."""
+    """Return the program of `spec`. Raises SpecError with all errors in text order."""
     report = Report()
     program = lower_uses(spec.uses, report)
     report.finish()

@@ -1,1 +1,1 @@
-"""The functions of the language and codecs in numpy. They define what kernels have to compute, to the bit."""
+"""The functions of the language and codecs in numpy. They define the results of kernels, to the bit."""

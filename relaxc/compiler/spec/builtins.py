@@ -10,7 +10,7 @@ from relaxc.protocol.topology import registry
 
 
 class Where(Enum):
-    """The place of an expression, which decides what it may name. The value is its name in messages."""
+    """The place of an expression, which decides which names it may use. The value is its name in messages."""
 
     CONSTANT = "a constant"
     ALGORITHM = "an algorithm"

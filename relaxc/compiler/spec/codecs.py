@@ -53,7 +53,7 @@ def decodes_near(use: CodecUse) -> bool:
 
 
 def read_codec(e: tree.Expression, names: FileNames, report: Report) -> CodecUse | None:
-    """The codec that a folded expression names. Codecs of the file come before those of the library.
+    """The codec that a folded expression names. Codecs of the file come before codecs of the library.
 
     Return None for `none`, and after an error, which is reported.
     """

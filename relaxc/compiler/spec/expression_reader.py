@@ -55,7 +55,7 @@ class ValueReader:
         return cls(use.names, {argument.name: argument for argument in use.arguments}, report)
 
     def number_named(self, name: str) -> float | None:
-        """The number that a param or parameter stands for; None for other names, such as those of states."""
+        """The number that a param or parameter stands for; None for other names, such as the names of states."""
         value = self.constants.get(name)
         return None if value is None else number_of(value)
 
@@ -170,7 +170,7 @@ class ValueReader:
         return self._constant_period("number", value)
 
     def written_period(self, e: tree.Expression) -> Period | None:
-        """The period behind `every` in a body. Its number may depend on t and states."""
+        """The period after `every` in a body. Its number may depend on t and states."""
         if isinstance(e, tree.Name) and e.name in self.arguments and self.arguments[e.name].kind == "period":
             return self.period(e)
         if isinstance(e, tree.Call) and e.function in PERIODS:

@@ -20,7 +20,7 @@ Named = tree.Algorithm | tree.Codec | tree.State | tree.Let | tree.Send | tree.P
 
 
 def name_span(node: Named, keyword: str) -> Span:
-    """The span of the name that a definition gives, which stands behind `keyword`."""
+    """The span of the name that a definition gives, which stands after `keyword`."""
     source = node.span.source
     start = source.text.index(node.name, node.span.start + len(keyword))
     return Span(source, start, start + len(node.name))
@@ -36,7 +36,7 @@ def parameter_spans(parameters: Sequence[tree.Parameter]) -> Iterator[Span]:
 class ParamTable:
     """The params of a file by name, with their values and spans. The value of a param with an error is None.
 
-    `used` are the params that some expression names, `overridden` those that `--set` gives.
+    `used` are the params that some expression names, `overridden` the params that `--set` gives.
     """
 
     values: dict[str, tree.Expression | None] = field(default_factory=dict)
@@ -79,7 +79,7 @@ def names_in(e: tree.Expression) -> Iterator[str]:
 
 
 def read_params(file: tree.File, settings: Mapping[str, str], report: Report) -> ParamTable:
-    """The params of `file`. `settings` maps names to the text of values that replace those in the file (`--set`)."""
+    """The params of `file`. `settings` maps names to values as text, which replace the file's values (`--set`)."""
     table = ParamTable()
     params = [item for item in file.items if isinstance(item, tree.Param)]
     names = [param.name for param in params]

@@ -1,4 +1,4 @@
-"""Checks the selector behind `for` and normalizes it.
+"""Checks the selector after `for` and normalizes it.
 
 The result combines these tests with `and`, `or` and `not`: a String, which tests the name; a comparison of Name("ndim")
 or Name("numel") with a Number; `==` or `!=` of Name("dtype") and the Name of a dtype. The field is always on the left.

@@ -75,7 +75,7 @@ ArgumentValue = int | float | str | CodecUse | Topology | Feedback | Period | As
 class Argument:
     """The value of one parameter in a use of an algorithm.
 
-    `kind` is what the body uses the parameter for, and tells the type of `value`: number (int or float), codec
+    `kind` says how the body uses the parameter, and tells the type of `value`: number (int or float), codec
     (CodecUse, or None for `none`), topology, feedback, route (a string: auto or a name of
     protocol/collectives/routes.py), period, or delay (an int of iterations, or Async).
     """
@@ -101,8 +101,8 @@ class Use:
     earlier use does.
 
     `arguments` has one argument for each parameter that the body of `definition` names. `relax gradients` and its like
-    are uses of the algorithms in specs/knobs/. `title` is the formatted statement on one line. `names` are those of the
-    file that defines the algorithm.
+    are uses of the algorithms in specs/knobs/. `title` is the formatted statement on one line. `names` are the
+    definitions in the algorithm's file.
     """
 
     span: Span = field(compare=False, repr=False)

@@ -54,7 +54,7 @@ class Report:
             self.notes = previous
 
     def finish(self) -> tuple[Diagnostic, ...]:
-        """Return the warnings. Raise SpecError with the errors, followed by the warnings, if there are errors."""
+        """Return the warnings. Raises SpecError with the errors, followed by the warnings, if there are errors."""
         warnings = limited(_in_text_order(self.warnings), "warnings")
         if self.errors:
             raise SpecError([*limited(_in_text_order(self.errors), "errors"), *warnings])

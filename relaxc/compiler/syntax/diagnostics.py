@@ -1,7 +1,7 @@
 """Diagnostics: as data, as text for people and as JSON for tools.
 
 The first digits of a code name its group: RX00 syntax, RX01 clauses and names, RX02 values, RX03 combinations, RX04
-model, RX05 build, RX06 running. `message` says what is wrong, in lower case and without a full stop; `help` says what
+model, RX05 build, RX06 running. `message` states the mistake, in lower case and without a full stop; `help` says what
 to do.
 
 error[RX0201]: no 7bit codec
@@ -184,8 +184,8 @@ def _by_line(labels: list[Label]) -> list[tuple[int, list[Label]]]:
 class Window:
     """The visible part of a source line.
 
-    `line` is the whole line and `line_start` its offset in the source; `line[first:last]` is visible; `text` is what is
-    printed.
+    `line` is the whole line and `line_start` its offset in the source; `line[first:last]` is visible; `text` is the
+    printed text.
     """
 
     line: str

@@ -287,8 +287,8 @@ class OutputLine:
 
 def _with_comments(file: tree.File, rows: list[Row]) -> Iterator[OutputLine]:
     """The rows in order, each with its comments above it and at its end, then the comments at the end of the file."""
-    above, behind, after_last = _assign_comments(file.comments, rows)
-    for row, comments, row_end in zip(rows, above, behind, strict=True):
+    above, trailing, after_last = _assign_comments(file.comments, rows)
+    for row, comments, row_end in zip(rows, above, trailing, strict=True):
         level = row.level + row.closes
         for comment in [*comments, *row_end[:-1]]:
             yield OutputLine(INDENT * level + comment.text, _is_spaced(file.source, comment.span.start))
@@ -301,20 +301,20 @@ def _with_comments(file: tree.File, rows: list[Row]) -> Iterator[OutputLine]:
 def _assign_comments(
     comments: Sequence[tree.Comment], rows: list[Row]
 ) -> tuple[list[list[tree.Comment]], list[list[tree.Comment]], list[tree.Comment]]:
-    """The comments above each row, those behind each row, and those after the last row; all in text order."""
+    """The comments above each row, at the end of each row, and after the last row; all in text order."""
     above: list[list[tree.Comment]] = [[] for _ in range(len(rows) + 1)]
-    behind: list[list[tree.Comment]] = [[] for _ in rows]
+    trailing: list[list[tree.Comment]] = [[] for _ in rows]
     started = 0  # the number of rows that start before the comment
     for comment in comments:
         while started < len(rows) and rows[started].start <= comment.span.start:
             started += 1
         if not comment.own_line and started:
-            behind[started - 1].append(comment)
+            trailing[started - 1].append(comment)
         elif started and comment.span.start < rows[started - 1].end:
             above[started - 1].append(comment)
         else:
             above[started].append(comment)
-    return above[:-1], behind, above[-1]
+    return above[:-1], trailing, above[-1]
 
 
 def _is_spaced(source: Source, start: int) -> bool:

@@ -19,7 +19,7 @@ FORBIDDEN = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-
 MALFORMED_TOKENS = (
     r'|(?P<UNCLOSED>"[^\r\n]*)|(?P<MALFORMED>\.?\d(?:[eE][+-]|[\w.%])*)|(?P<UNKNOWN>(?:[^\W\d]|[^\x00-\x7f])+|.)'
 )
-"""Tried after all tokens of the grammar: a string without its end, a number with letters behind it, anything else."""
+"""Tried after all tokens of the grammar: a string without its end, a number with letters after it, anything else."""
 
 UNKNOWN_HELP = {
     "'": 'write strings in double quotes: "..."',

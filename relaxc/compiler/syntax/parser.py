@@ -36,7 +36,7 @@ CLOSING = {"RBRACE": "LBRACE", "RPAR": "LPAR"}
 
 
 def parse(source: Source) -> File:
-    """The syntax tree of a file. Raise SpecError (RX00) with all its syntax errors, in text order."""
+    """The syntax tree of a file. Raises SpecError (RX00) with all its syntax errors, in text order."""
     errors: list[Diagnostic] = list(islice(forbidden_characters(source), MAX_ERRORS))
     comments: list[Comment] = []
     tokens = tokenize(source, _parser().vocabulary, 0, errors, comments)
@@ -50,7 +50,7 @@ def parse(source: Source) -> File:
 
 
 def parse_expression(source: Source, start: int = 0) -> Expression:
-    """The expression from offset `start` to the end of the text. Raise SpecError (RX00)."""
+    """The expression from offset `start` to the end of the text. Raises SpecError (RX00)."""
     errors: list[Diagnostic] = list(islice(forbidden_characters(source), MAX_ERRORS))
     tokens = tokenize(source, _parser().vocabulary, start, errors, [])
     expression: Expression = _parse_piece("expr", source, Piece(tokens, _end(source)), errors)
@@ -107,7 +107,7 @@ def _lark() -> lark.Lark:
 
 @dataclass(frozen=True)
 class Piece:
-    """The tokens of one item, and the token behind them: the first one of the next item or the end of the file."""
+    """The tokens of one item, and the token after them: the first one of the next item or the end of the file."""
 
     tokens: list[Token]
     next: Token
@@ -292,11 +292,11 @@ def _separate_unit_help(piece: Piece, token: Token) -> str | None:
     before = piece.before(token)
     for number, unit in (before[-2:], [*before[-1:], token]) if len(before) > 1 else ():
         if number.type == "NUMBER" and unit.text in UNITS:
-            return f"write a unit right behind its number: {number.text}{unit.text.removesuffix('s') or 's'}"
+            return f"write a unit right after its number: {number.text}{unit.text.removesuffix('s') or 's'}"
     return None
 
 
-# --- what could stand in the place of an error
+# --- the tokens that could stand in the place of an error
 
 PHRASES: tuple[tuple[frozenset[str], str], ...] = (
     (frozenset({"RELAX", "PARAM", "ALGORITHM", "CODEC", "CLUSTER"}), "a statement such as `relax gradients`"),

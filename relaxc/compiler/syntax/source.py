@@ -24,7 +24,7 @@ class Source:
         return line, offset - (self.text.rfind("\n", 0, offset) + 1) + 1
 
     def line(self, number: int) -> str:
-        """The text of line `number`, counted from 1, without its line end; empty behind the last line."""
+        """The text of line `number`, counted from 1, without its line end; empty after the last line."""
         lines = _lines(self.text)
         return lines[number - 1].rstrip("\r") if number <= len(lines) else ""
 

@@ -240,7 +240,7 @@ Item = Param | Cluster | Relax | Algorithm | Codec
 
 @dataclass(frozen=True)
 class Comment(Node):
-    """`text` starts with `#`. `own_line` is false for a comment behind code."""
+    """`text` starts with `#`. `own_line` is false for a comment after code."""
 
     text: str
     own_line: bool

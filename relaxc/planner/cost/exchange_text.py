@@ -23,8 +23,8 @@ UNCOMPRESSED_WITH_NEIGHBOURS = (
     "each worker adds the values of its neighbours and its own in rank order with their weights",
 )
 RELAY = (
-    "each worker sends to each neighbour its own value plus what its other neighbours sent in the previous round",
-    "each worker adds what its neighbours sent to its own value; other values arrive one round later for each hop",
+    "each worker sends to each neighbour its own value plus its other neighbours' messages in the previous round",
+    "each worker adds its neighbours' messages to its own value; other values arrive one round later for each hop",
 )
 WITH_ALL = (
     "each worker sends its encoded message ({code}) to all other workers",
@@ -37,7 +37,7 @@ SCALARS_WITH_NEIGHBOURS = (
 
 
 def describe_exchange(body: Body, sent: Sent) -> tuple[str, ...]:
-    """Describe who sends what to whom, and when."""
+    """Describe the messages of an exchange: their senders, contents, receivers and times."""
     code = "" if sent.codec is None else sent.codec.text
     sentences = tuple(sentence.format(code=code) for sentence in _sentences(body, sent))
     return (*sentences, *_describe_nodes(sent.exchange.route)) if sent.codec is not None else sentences

@@ -21,8 +21,9 @@ RING_WINDOW = 2 << 20
 def all_reduce_cost(network: Network, workers: int) -> LinearCost:
     """The cost of an uncompressed all-reduce by the bytes of its buffer.
 
-    It is the measured cost, or else that of Gloo's ring: 2 (n - 1) steps over its slowest link. Each step takes a round
-    trip, because the sender waits until the receiver is ready. In a round trip at most RING_WINDOW bytes are sent.
+    It is the measured cost, or else the cost of Gloo's ring: 2 (n - 1) steps over its slowest link. Each step takes a
+    round trip, because the sender waits until the receiver is ready. In a round trip at most RING_WINDOW bytes are
+    sent.
     """
     if workers == 1:
         return LinearCost(0.0, 0.0)
@@ -48,7 +49,7 @@ NOT_SHARED = SharedLinks()
 
 
 def shared_links(exchange: ExchangePlan | None, workers: int, rank: int, per_machine: int) -> SharedLinks:
-    """Without an exchange, for messages from everyone to everyone. Raise KeyError for an unknown route."""
+    """Without an exchange, for messages from everyone to everyone. Raises KeyError for an unknown route."""
     if per_machine == 1:
         return NOT_SHARED
     if exchange is None:

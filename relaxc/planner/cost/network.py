@@ -54,7 +54,7 @@ class Network:
     """The share of the packets between nodes that is lost."""
     connections: Mapping[int, float] = field(default_factory=dict)
     """By number of TCP connections between two workers, the time of a byte relative to one connection. Empty where it
-    is unknown; other costs are those of one connection."""
+    is unknown; other costs assume one connection."""
 
     def between(self, sender: int, receiver: int) -> LinearCost:
         if (sender, receiver) in self.pairs:
@@ -104,7 +104,7 @@ NUMBERS_OF_CONNECTIONS = (1, 2, 4, 8)
 def tcp_seconds_per_byte(loss: float, latency: float) -> float:
     """The least time of a byte over one TCP connection that loses packets, however fast the link is.
 
-    `latency` is the time in seconds in one direction. The limit is that of CUBIC (RFC 9438, section 5.1, and for short
+    `latency` is the time in seconds in one direction. The limit holds for CUBIC (RFC 9438, section 5.1, and for short
     links the formula of Mathis et al., 1997). BBR has no such limit.
     """
     if loss == 0:

@@ -51,7 +51,7 @@ def encode_network(network: Network) -> bytes:
 
 
 def write_network(path: Path, network: Network) -> None:
-    """Write the file atomically. Raise UsageError where it can't be written."""
+    """Write the file atomically. Raises UsageError where it can't be written."""
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         try:
@@ -64,7 +64,7 @@ def write_network(path: Path, network: Network) -> None:
 
 
 def read_network(path: Path) -> Network:
-    """Raise ModelError (RX0441) where the file can't be read or is not a valid network."""
+    """Raises ModelError (RX0441) where the file can't be read or is not a valid network."""
     try:
         raw = path.read_bytes()
     except OSError as error:
@@ -99,7 +99,7 @@ def decode_network(raw: bytes, path: Path) -> Network:
 
 
 def require_workers(network: Network, workers: int) -> None:
-    """Raise ModelError (RX0442) where `network` has another number of workers, or where nodes would not be full."""
+    """Raises ModelError (RX0442) where `network` has another number of workers, or where nodes would not be full."""
     if (problem := wrong_workers(workers, network.per_machine)) is not None:
         raise ModelError("RX0442", problem, "give a positive multiple of per_machine")
     if network.workers is None or network.workers == workers:

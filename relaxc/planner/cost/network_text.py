@@ -41,7 +41,7 @@ def parse_network(text: str) -> Network:
     In "10Gbps, 50us, 0.02%, inner=100Gbps, per_machine=4, workers=16" only the bandwidth is required. The second value
     is the latency, the third one the share of lost packets. `inner` is the bandwidth within a node.
 
-    Raise ModelError: RX0440 where the text is wrong, RX0441 where the file is.
+    Raises ModelError: RX0440 where the text is wrong, RX0441 where the file is.
     """
     name = text.strip()
     if name.endswith(".json") or (name and Path(name).exists()):
@@ -61,7 +61,7 @@ def parse_network(text: str) -> Network:
 def parse_measures(text: str) -> dict[str, float]:
     """The values in the text of a network, by their names in KEYS: bits per second, seconds, shares and counts.
 
-    Raise ModelError RX0440.
+    Raises ModelError RX0440.
     """
     values: dict[str, float] = {}
     for part in text.split(","):

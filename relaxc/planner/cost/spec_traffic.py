@@ -58,7 +58,7 @@ SAMPLED_ROUNDS = 64
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """An exchange with what it sends."""
+    """An exchange and the encoding and frequency of its messages."""
 
     exchange: Exchange
     codec: Codec | None
@@ -255,7 +255,7 @@ class MemoryBytes:
 
 
 def memory_bytes(body: Body, paths: PathBody, workers: int, elements: int = MILLION) -> MemoryBytes:
-    """The memory for f32 parameters with `elements` in total. `paths` are those of `body`.
+    """The memory for f32 parameters with `elements` in total. `paths` are the paths of `body`.
 
     Each exchange in the text has its own buffers, also in different phases.
     """
@@ -287,7 +287,7 @@ def is_with_neighbours(sent: Sent) -> bool:
 
 
 def _message_bytes(sent: Sent, workers: int, elements: int) -> float:
-    """The bytes of the messages that a worker keeps, its own and those of others."""
+    """The bytes of the messages that a worker keeps, both sent and received."""
     if sent.cell:
         return 0
     if sent.codec is None:

@@ -1,4 +1,4 @@
-"""Says what would make long messages faster on a link that loses packets: more connections, or other TCP settings."""
+"""Recommends more connections or other TCP settings for long messages on a link that loses packets."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A discrete-event simulator for the threads of one worker, which share its cores.
 
-A thread is a generator. It yields what it needs next: `Compute`, some seconds of a core, or an `Event` to wait for. If
+A thread is a generator. It yields its next request: `Compute`, some seconds of a core, or an `Event` to wait for. If
 more threads compute than there are cores, they all become slower by the same factor.
 """
 
@@ -52,7 +52,7 @@ class _Task:
 
 
 class Simulator:
-    """`spans` records what the threads did, in the order in which it ended."""
+    """`spans` records the activities of the threads, in the order in which they ended."""
 
     def __init__(self, cores: int) -> None:
         self.now = 0.0

@@ -40,7 +40,7 @@ def predict(
     `cores` is the number of cores of the worker. With one core, computation, codecs and the copies of messages take
     turns. For a plan with phases the prediction is for the last phase.
 
-    Raise ModelError (RX0401) where no statement governs a parameter.
+    Raises ModelError (RX0401) where no statement governs a parameter.
     """
     return Forecast(manifest, profile, workers, rank, network.per_machine).over(network, cores)
 
@@ -122,7 +122,7 @@ class _Iterations(NamedTuple):
 
 
 def simulated_iterations(manifest: Manifest, workers: int) -> _Iterations:
-    """How many iterations a prediction simulates: those that are counted have each exchange of a period."""
+    """How many iterations a prediction simulates. The counted iterations include each exchange of a period."""
     programs = [body.program for body in manifest.bodies if body.program is not None]
     all_periods = [period for program in programs for period in periods(program, workers)]
     delays = [body.gradient.delay for body in manifest.bodies if body.gradient is not None]

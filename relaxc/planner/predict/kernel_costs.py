@@ -21,7 +21,7 @@ UNCOMPRESSED = "exact"
 
 @dataclass(frozen=True, slots=True)
 class KernelCost:
-    """The seconds in which a kernel decodes, and those in which it encodes."""
+    """The seconds that a kernel spends on decoding and on encoding."""
 
     decode: float
     encode: float

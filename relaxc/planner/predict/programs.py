@@ -1,4 +1,4 @@
-"""Simulates the exchanges of programs: control flow, fused kernels, and what is in flight."""
+"""Simulates the exchanges of programs: control flow, fused kernels, and exchanges in flight."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ class AsyncExchange:
 
 
 class LockstepGroup:
-    """Parameters that take the same path in every iteration. `flow` and `path` are those of the current iteration."""
+    """Parameters that take the same path in every iteration. `flow` and `path` belong to the current iteration."""
 
     def __init__(
         self, program: ProgramPlan, buckets: Sequence[ProgramBucket], offsets: StaggerOffsets,

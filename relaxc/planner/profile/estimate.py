@@ -86,7 +86,7 @@ def profile_without_sample(model: nn.Module, live: Live, rates: Rates) -> Profil
     """Estimate the profile of a forward with one row of input.
 
     A weight takes two operations per element and is read once; backward takes twice as long as forward, and the step
-    moves three times the bytes of the weights. Raise ModelError (RX0421) where torch.fx can't follow the model.
+    moves three times the bytes of the weights. Raises ModelError (RX0421) where torch.fx can't follow the model.
     """
     readers = first_readers(model, live)
     needed, forward = {}, 0.0

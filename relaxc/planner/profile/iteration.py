@@ -36,7 +36,7 @@ class Iteration:
 def run_iteration(
     model: nn.Module, sample: Sample, loss: Callable[[Any], torch.Tensor], live: Live, clock: Clock
 ) -> Iteration:
-    """Run and time one iteration. Raise whatever the model or the loss raises. Gradients stay in `.grad`."""
+    """Run and time one iteration. Errors of the model or the loss pass through. Gradients stay in `.grad`."""
     for parameter in live.values():
         parameter.grad = None
     ready: dict[str, Any] = {}
@@ -112,7 +112,7 @@ def is_one_compiled_backward(loss: torch.Tensor, live: Live) -> bool:
 def default_loss(output: Any) -> torch.Tensor:
     """The output's own `loss`, or else the sum of the means of all outputs that require a gradient.
 
-    Raise ModelError (RX0424) where no output requires one.
+    Raises ModelError (RX0424) where no output requires one.
     """
     own = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", None)
     if isinstance(own, torch.Tensor) and own.requires_grad:

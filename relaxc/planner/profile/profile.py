@@ -79,14 +79,14 @@ def encode(profile: Profile) -> bytes:
 
 
 def decode(raw: bytes) -> Profile:
-    """Raise msgspec.DecodeError (or its subclass ValidationError) where `raw` is not a profile of this version."""
+    """Raises msgspec.DecodeError (or its subclass ValidationError) where `raw` is not a profile of this version."""
     return msgspec.json.decode(raw, type=Profile)
 
 
 def read_profile(folder: Path) -> Profile | None:
     """Read the profile of the plan in `folder`. Return None where the plan was compiled without a sample.
 
-    Raise BuildError (RX0512) where the file is damaged.
+    Raises BuildError (RX0512) where the file is damaged.
     """
     path = folder / PROFILE
     try:
@@ -108,7 +108,7 @@ LATE = (
 
 
 def describe(profile: Profile) -> tuple[str, ...]:
-    """Describe a profile in lines of text: its times, what prevents overlap, and the gradients that are ready last."""
+    """Describe a profile in lines of text: its times, obstacles to overlap, and the gradients that are ready last."""
     return tuple(_lines(profile))
 
 

@@ -17,7 +17,7 @@ from relaxc.planner.profile.weight_reads import Live, Read, Reads, compiled_modu
 
 
 def record_forward(model: nn.Module, sample: Sample, live: Live, clock: Clock) -> Reads:
-    """Run one forward with a hook on each module and on each function of torch. Raise whatever the model raises.
+    """Run one forward with a hook on each module and on each function of torch. Errors of the model pass through.
 
     Compiled modules run uncompiled. All weights of a compiled module count as read when it is called, because a
     compiled function takes all its weights at once.

@@ -65,7 +65,7 @@ def parse_sample(text: str) -> Sample:
     numbers; integer tensors hold numbers from 0 to below the bound, which is 2 by default. The numbers are the same
     each time. `package.module:batch` names the arguments, or a function that returns them.
 
-    Raise ModelError: RX0421 where the named object fails, RX0423 where the text has neither form.
+    Raises ModelError: RX0421 where the named object fails, RX0423 where the text has neither form.
     """
     if NAMED.fullmatch(text.strip()):
         return as_sample(_import_sample(text.strip()))

@@ -31,7 +31,7 @@ class _Tracer(fx.Tracer):
 def first_readers(model: nn.Module, live: Live) -> dict[str, str]:
     """Map each weight to the module that first reads it, in the order of these reads.
 
-    Arguments of forward that have a default take it. Raise ModelError (RX0421) where torch.fx can't follow the model.
+    Arguments of forward that have a default take it. Raises ModelError (RX0421) where torch.fx can't follow the model.
     """
     try:
         with preserve_attributes(model):

@@ -38,7 +38,7 @@ def trace(
 
     Args:
         model: is left as it was, with its weights, gradients and buffers.
-        sample: what the model is called with: a tuple of arguments, a mapping of keyword arguments, or one tensor.
+        sample: the input of the model: a tuple of arguments, a mapping of keyword arguments, or one tensor.
             None gives an estimate from the sizes of the weights.
         loss: computes the loss from the model's output. The default is the output's own `loss`, or else the sum of
             the means of its tensors.

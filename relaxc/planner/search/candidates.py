@@ -131,5 +131,5 @@ def compiled_if_valid(
 
 
 def check_edits(source: Source, edits: Edits, settings: Mapping[str, str], workers: int) -> None:
-    """Raise SpecError, with positions in `source`, if the edited spec is wrong for this number of workers."""
+    """Raises SpecError, with positions in `source`, if the edited spec is wrong for this number of workers."""
     pipeline.with_worker_counts(pipeline.to_checked(check(edited(parse(source), edits), settings)), [workers])

@@ -1,4 +1,4 @@
-"""Chooses what a spec leaves open: the codec of each `compress = auto`, and each `route = auto` (the default)."""
+"""Chooses the open settings of a spec: the codec of each `compress = auto`, and each `route = auto` (the default)."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def is_open(source: Source) -> bool:
 
 
 def cluster_of(source: Source, settings: Mapping[str, str]) -> Cluster | None:
-    """Return the cluster of a spec that may leave codecs open. Raise SpecError."""
+    """Return the cluster of a spec that may leave codecs open. Raises SpecError."""
     file = parse(source)
     return check(edited(file, _edits(dict.fromkeys(open_codecs(file), CODECS[0]))), settings).cluster
 
@@ -124,7 +124,7 @@ def _edits(codecs: Mapping[int, str]) -> Edits:
 
 
 def _smallest_codec(source: Source, numbers: list[int], settings: Mapping[str, str], workers: int) -> str:
-    """Return the last of CODECS that all these statements accept. Raise SpecError if there is none."""
+    """Return the last of CODECS that all these statements accept. Raises SpecError if there is none."""
     errors = []
     for codec in reversed(CODECS):
         try:

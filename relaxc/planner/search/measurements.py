@@ -18,7 +18,7 @@ from relaxc.compiler.syntax.source import Source
 from relaxc.resources import MissingResource, folder
 
 DDP = "allreduce"
-"""The spec that computes what DistributedDataParallel does."""
+"""The spec that computes the same results as DistributedDataParallel."""
 ALONE = "alone"
 """Stands for one worker with its own batch and no exchange."""
 
@@ -75,7 +75,7 @@ class Table:
 
 @cache
 def shipped() -> Table:
-    """Read the table that comes with the library. Raise MissingResource if the installation lacks it."""
+    """Read the table that comes with the library. Raises MissingResource if the installation lacks it."""
     path = folder("specs") / "efficiency.json"
     if not path.is_file():
         raise MissingResource(f"the table of measured efficiencies, {path}, is missing: install relaxc again")

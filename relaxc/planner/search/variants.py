@@ -121,7 +121,7 @@ def _edits(statements: Sequence[tree.Relax], last: int, knobs: Mapping[str, str]
 def parse_grid(options: Sequence[str]) -> dict[str, tuple[str, ...]]:
     """Parse options `--grid NAME=V1,V2`. A comma in parentheses belongs to the value.
 
-    Raise UsageError for an option without values.
+    Raises UsageError for an option without values.
     """
     grid = {}
     for option in options:

@@ -3,7 +3,7 @@
 A route gives each worker a list of phases, and each phase is a list of operations in order. All workers have the same
 number of phases, and a message is received in a later phase than the one in which it is sent. The exchange queue runs
 several pieces in rounds of phases, so this rule keeps workers from waiting for each other in a circle.
-compiler/ir/verifier.py checks it.
+The tests check this rule for every route with tests/support/route_verifier.py.
 
 Two messages between the same two workers in the same direction have different tags.
 """
@@ -43,7 +43,7 @@ class Kernel:
     averages: bool
     residual: bool
     owner: bool
-    """Whether the residual and the dither key are those of the chunk's owner (for the mean), not of the worker."""
+    """Whether the residual and the dither key belong to the chunk's owner (for the mean), not to the worker."""
     decodes: bool = False
     contributes: bool = False
     """Whether it encodes the contribution of this worker or node. `feedback = worker` applies to this kernel."""

@@ -1,4 +1,4 @@
-"""Routes as data: what each worker computes, sends and receives for one piece, phase by phase.
+"""Routes as data: the kernels, sends and receives of each worker for one piece, phase by phase.
 
 For a mean or sum a piece is cut into one chunk per worker; chunk c is owned by rank c (protocol/ownership.py). A route
 is a function of the rank and the number of workers that returns phases (operations.py). The interpreter, the verifier
@@ -119,7 +119,7 @@ _HIERARCHY_WITH_INNER = re.compile(r"hierarchy\(inner = (\d+)\)")
 
 
 def route_of(name: str) -> Route:
-    """The route with this name, such as `all` or `hierarchy(inner = 4)`. Raise KeyError for an unknown route."""
+    """The route with this name, such as `all` or `hierarchy(inner = 4)`. Raises KeyError for an unknown route."""
     match = _HIERARCHY_WITH_INNER.fullmatch(name)
     return ROUTES[name] if match is None else hierarchy(int(match[1]))
 
@@ -197,8 +197,8 @@ def gather_phases(
     return tuple(send), tuple(check), tuple(resend), (*receive_again, Run("gather", 0, inputs, resent=resent_blocks))
 
 
-# --- relay (RelaySGD, Vogels et al. 2021): over a tree, each worker sends each neighbour its own value plus what its
-# other neighbours sent in the round before
+# --- relay (RelaySGD, Vogels et al. 2021): over a tree, each worker sends each neighbour its own value plus its other
+# neighbours' messages in the round before
 
 
 def relay_kernels() -> tuple[Kernel, ...]:

@@ -23,7 +23,7 @@ def edges_of_text(text: str) -> tuple[Edge, ...]:
     """Parse a file of edges into the arguments of a Topology `edges`.
 
     Each line is `i j` or `i j weight`, with ranks from 0; `#` starts a comment. An edge counts in both directions.
-    Either all edges have a weight or none has. Raise EdgesError.
+    Either all edges have a weight or none has. Raises EdgesError.
     """
     edges, lines = edges_and_lines(text)
     _check_repeated(edges, lines)
@@ -32,7 +32,7 @@ def edges_of_text(text: str) -> tuple[Edge, ...]:
 
 
 def edges_and_lines(text: str) -> tuple[list[Edge], list[int]]:
-    """Parse edges or arrows, each with the number of its line. Raise EdgesError."""
+    """Parse edges or arrows, each with the number of its line. Raises EdgesError."""
     edges: list[Edge] = []
     lines: list[int] = []
     for line, content in enumerate(text.splitlines(), start=1):
@@ -97,7 +97,7 @@ def arrows_of_text(text: str) -> tuple[Edge, ...]:
     """Parse a file of arrows into the arguments of a Topology `arrows`.
 
     Each line is `i j` or `i j weight`; `#` starts a comment. Worker i sends this share of its value to worker j. Either
-    all arrows have a weight or none has. Raise EdgesError.
+    all arrows have a weight or none has. Raises EdgesError.
     """
     arrows, lines = edges_and_lines(text)
     _check_repeated_arrows(arrows, lines)

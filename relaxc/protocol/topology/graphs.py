@@ -1,7 +1,7 @@
 """The edges of each topology by number of workers and round.
 
 An edge (i, j) with i < j is undirected. An arrow (i, j) is directed: worker i receives from worker j. A worker without
-an edge keeps its own value. The exponential graphs are those of Ying et al. 2021; shift_one comes from Bagua.
+an edge keeps its own value. The exponential graphs come from Ying et al. 2021; shift_one comes from Bagua.
 """
 
 from __future__ import annotations

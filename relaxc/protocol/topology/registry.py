@@ -1,13 +1,13 @@
 """The table of topologies: the mixing matrix W of each round, its period, and the supported numbers of workers.
 
-In a mix, worker i computes the sum of W[i, j] * value_j. All matrices are column stochastic, and all except those of
-`arrows` are doubly stochastic. The weights are
+In a mix, worker i computes the sum of W[i, j] * value_j. All matrices are column stochastic, and all are doubly
+stochastic, except with `arrows`. The weights are
 
-- those of the file for `edges` and `arrows`, if it has any;
+- read from the file for `edges` and `arrows`, if it has any;
 - equal for all neighbours of `exponential` and `one_peer_exponential`, which are directed (Ying et al. 2021);
 - Metropolis-Hastings weights otherwise: W[i, j] = 1 / (1 + max(degree i, degree j)), so 1/2 for a pair.
 
-`ready_pairs` matches its pairs at run time. Its matrix here is that of the graph whose neighbours may be matched.
+`ready_pairs` matches its pairs at run time. Its matrix here belongs to the graph whose neighbours may be matched.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ class TopologyKind:
     directed: bool = False
     doubly_stochastic: Callable[[Arguments], bool] = lambda arguments: True
     max_laplacian_eigenvalue: float = 2.0
-    """The least upper bound over all numbers of workers. Of a topology with an inner one, the factor to that of the
-    inner topology."""
+    """The least upper bound over all numbers of workers. For a topology with an inner topology, it is a factor on the
+    inner topology's bound."""
     min_laplacian_eigenvalue_bound: float = 0.0
     """With an inner topology, the bound is at least this value."""
     has_inner: bool = False
@@ -126,7 +126,7 @@ def _remainder(weights: dict[int, float]) -> float:
     return max(0.0, 1 - fsum(weights.values()))
 
 
-# --- topologies with arguments: edges, arrows, and those with an inner topology
+# --- topologies with arguments: edges, arrows, and topologies with an inner topology
 
 
 def _edges(edges: Arguments, workers: int, round: int, seed: int) -> Rows:
@@ -417,7 +417,7 @@ def unsupported_size(topology: Topology, workers: int) -> str | None:
 def rows(topology: Topology, workers: int, round: int, seed: int) -> Rows:
     """The mixing matrix of a round, row by row. Only random topologies use the seed.
 
-    Raise ValueError where the number of workers is not supported.
+    Raises ValueError where the number of workers is not supported.
     """
     length = period(topology, workers)
     return _rows(topology, workers, round, seed) if length is None else _rows(topology, workers, round % length, 0)

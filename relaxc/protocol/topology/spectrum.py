@@ -86,7 +86,8 @@ def _mean_square(product: NDArray[Any]) -> float:
 
 
 def smallest_eigenvalue(topology: Topology, workers: int) -> float:
-    """The smallest eigenvalue of W over all rounds, in [-1, 1]. For a directed topology, that of (W + W') / 2."""
+    """The smallest eigenvalue of W over all rounds, in [-1, 1]. For a directed topology, W is replaced by (W + W') /
+    2."""
     import numpy as np
 
     matrices = (matrix(topology, workers, round, 0) for round in range(base_period(topology, workers)))

@@ -96,7 +96,8 @@ def scaled_signs(x: Tensor) -> Tensor:
 
 
 def two_means(x: Tensor, block: int = 512) -> Tensor:
-    """Signs times one of two magnitudes: the mean of those above the mean magnitude, or of the others, in bf16."""
+    """Signs times one of two magnitudes: the mean of the magnitudes above the mean magnitude, or of the others, in
+    bf16."""
 
     def code(part: Tensor, _: Tensor) -> Tensor:
         size = part.abs()

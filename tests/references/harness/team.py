@@ -1,4 +1,4 @@
-"""The problem that specs and their references both train, the simulated workers, and what a reference is given.
+"""The problem that specs and their references both train, the simulated workers, and the inputs of a reference.
 
 Nothing here or in the references comes from relaxc: they are plain torch in float64, written from the papers' update
 rules. The test passes the random numbers and configuration of a run as `Given`: mixing matrices, random bits, seeded
