@@ -61,9 +61,9 @@ def compile(
     import_torch()
     from relaxc.build.targets import targets_of
     from relaxc.planner.profile.profile import with_shards
+    from relaxc.runtime.model.parameters import read_parameters
     from relaxc.runtime.plan import open_plan
     from relaxc.runtime.setup.device_kernels import targets_for
-    from relaxc.runtime.setup.model_parameters import read_parameters
 
     source = read_source(spec)
     texts = {name: str(value) for name, value in (settings or {}).items()}
@@ -138,7 +138,7 @@ def _measure(model: nn.Module | None, sample: Any) -> Profile:
     from relaxc.errors import ModelError
     from relaxc.planner.profile.profile import describe as describe_profile
     from relaxc.planner.profile.tracer import trace
-    from relaxc.runtime.exchange.sharded_parameter import uses_fsdp
+    from relaxc.runtime.model.sharded_parameter import uses_fsdp
 
     if model is None:
         raise ModelError("RX0421", "there is a sample, but no model to call with it", "give the model too")

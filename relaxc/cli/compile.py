@@ -98,7 +98,7 @@ def _read_model(options: Namespace) -> Sequence[Parameter] | None:
     if options.model is None:
         return None
     from relaxc.cli.model_option import load_model
-    from relaxc.runtime.setup.model_parameters import read_parameters
+    from relaxc.runtime.model.parameters import read_parameters
 
     return read_parameters(load_model(options.model)).parameters
 
@@ -109,7 +109,7 @@ def _measure_model(options: Namespace) -> tuple[Sequence[Parameter], Profile]:
     from relaxc.planner.profile.profile import with_shards
     from relaxc.planner.profile.sample import parse_sample
     from relaxc.planner.profile.tracer import trace
-    from relaxc.runtime.setup.model_parameters import read_parameters
+    from relaxc.runtime.model.parameters import read_parameters
 
     model = load_model(options.model)
     return read_parameters(model).parameters, with_shards(trace(model, parse_sample(options.sample)), options.shards)

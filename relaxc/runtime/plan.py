@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -16,14 +17,17 @@ from torch import nn
 
 from relaxc.build.plan_directory import MANIFEST, read_plan, usable_library
 from relaxc.build.runtime_library import carried_runtime, load_runtime
-from relaxc.errors import BuildError, RelaxError
+from relaxc.errors import BuildError, ExchangeError, RelaxError
 from relaxc.manifest import Manifest, decode
-from relaxc.runtime.context import AttachContext
+from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
+from relaxc.runtime.loop.attachment import Attachment
 from relaxc.runtime.membership.membership import Membership
+from relaxc.runtime.membership.progress import Progress
+from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.session import AttachedPlan
-from relaxc.runtime.setup.arguments import check_arguments
+from relaxc.runtime.setup.arguments import AttachOptions, check_arguments
 from relaxc.runtime.setup.consistency import report_refusal
-from relaxc.runtime.setup.device_kernels import has_kernels
+from relaxc.runtime.setup.device_kernels import has_kernels, load_kernels
 from relaxc.runtime.setup.groups import join_workers
 from relaxc.runtime.setup.next_view import join_run
 from relaxc.runtime.setup.sharding import process_group
@@ -83,16 +87,21 @@ class Plan:
         If it raises, the model is unchanged.
         """
         optimizers = check_arguments(model, optimizer, scaler, check_every)
-        group = process_group(group)
-        runtime = self._load_runtime()  # the build may take minutes, in which no other worker should wait
-        context = AttachContext(
-            self.manifest, self.folder, self.library, runtime, model, optimizers, scaler, check_every, group, timeout,
-            membership, tuple(state), gradient_as_bucket_view,
-        )  # fmt: skip
-        messages = join_run(context) if membership is not None else _join_group(context)
-        for message in messages if context.groups.rank == 0 else ():
+        training = TrainingObjects(model, optimizers, scaler, tuple(state))
+        options = AttachOptions(process_group(group), timeout, check_every, membership, gradient_as_bucket_view)
+        if group is not None and membership is not None:
+            raise ExchangeError(
+                "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
+            )
+        runtime, progress = self._load_runtime(), Progress()  # in the minutes of a build no other worker should wait
+        if membership is None:
+            checked, scheduled, connection = self._join_group(runtime, training, options)
+        else:
+            checked = self._check_model(runtime, training, options)
+            scheduled, connection = join_run(checked, options, progress)
+        for message in (*checked.warnings, *scheduled.warnings) if connection.groups.rank == 0 else ():
             warnings.warn(message, stacklevel=2)
-        return AttachedPlan(context)
+        return AttachedPlan(Attachment(checked, scheduled, connection, options, progress))
 
     def _load_runtime(self) -> ModuleType | BuildError:
         try:
@@ -100,19 +109,26 @@ class Plan:
         except BuildError as error:
             return error  # raised once the other workers can be told
 
+    def _check_model(
+        self, runtime: ModuleType | BuildError, training: TrainingObjects, options: AttachOptions
+    ) -> CheckedModel:
+        if isinstance(runtime, BuildError):
+            raise runtime
+        load = partial(load_kernels, runtime, self.manifest, self.folder, self.library)
+        return check_model(self.manifest, training, options, load)
 
-def _join_group(context: AttachContext) -> list[str]:
-    """Attach together with all workers of the user's process group. Return warnings for the user."""
-    context.groups = join_workers(context.compiled, context.group, context.timeout)
-    try:
-        if isinstance(context.runtime, BuildError):
-            raise context.runtime
-        messages = [*check_model(context), *prepare(context, context.groups.rank, context.groups.workers)]
-    except RelaxError as error:
-        report_refusal(context.groups, error)
-        raise
-    connect(context)
-    return messages
+    def _join_group(
+        self, runtime: ModuleType | BuildError, training: TrainingObjects, options: AttachOptions
+    ) -> tuple[CheckedModel, ScheduledPlan, Connection]:
+        """Run the three steps of attach together with all workers of the user's process group."""
+        groups = join_workers(self.manifest, options.group, options.timeout)
+        try:
+            checked = self._check_model(runtime, training, options)
+            scheduled = prepare(checked, groups.rank, groups.workers, options.group)
+        except RelaxError as error:
+            report_refusal(groups, error)
+            raise
+        return checked, scheduled, connect(checked, scheduled, options, groups)
 
 
 def load(folder: str | Path) -> Plan:

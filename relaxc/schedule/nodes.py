@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from relaxc.manifest import BodyPlan, ExchangePlan, Manifest, ProgramPlan
-from relaxc.protocol.collectives.routes import route_with_local_size
+from relaxc.protocol.collectives.routes import route_of, route_with_local_size
 from relaxc.protocol.topology.registry import topology_with_local_size
 from relaxc.protocol.topology.topology import from_plain, to_plain
 
@@ -42,3 +42,9 @@ def _topology(plain: Any, local_size: int) -> Any:
     topology = from_plain(plain)
     complete = topology_with_local_size(topology, local_size)
     return plain if complete == topology else to_plain(complete)
+
+
+def local_sizes_of(manifest: Manifest) -> list[int]:
+    """The local size in each hierarchical mean or sum."""
+    routes = [route_of(e.route) for body in manifest.bodies for e in body.exchanges if e.route]
+    return [route.local_size for route in routes if route.name == "hierarchy"]

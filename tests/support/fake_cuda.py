@@ -11,9 +11,13 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 from relaxc.build.cuda_kernels import CUDA_SOURCE
+from relaxc.manifest import Manifest
 from relaxc.resources import folder
+from relaxc.runtime.attach_results import LoadedKernels
 from relaxc.runtime.plan import Plan
 from relaxc.runtime.setup import device_kernels
 
@@ -58,8 +62,11 @@ def _compile(arguments: list[str], library: Path) -> None:
 @contextmanager
 def fake_nccl(driver: str, image: bytes) -> Iterator[None]:
     """Plans that are attached in this context use the fake device."""
-    device_kernels.fake_device = device_kernels.FakeDevice(driver, image)
-    try:
+
+    def load_kernels(runtime: Any, manifest: Manifest, _folder: Any, _library: Any, device: Any) -> LoadedKernels:
+        launches = [runtime.LaunchPlan(**device_kernels._launch(launch)) for launch in manifest.launches]
+        loaded = (runtime.Driver(driver), device, 0, image) if launches else (None, device, 0, b"")
+        return LoadedKernels(runtime, None, runtime.DeviceLibrary(*loaded, launches))
+
+    with patch("relaxc.runtime.plan.load_kernels", load_kernels):
         yield
-    finally:
-        device_kernels.fake_device = None

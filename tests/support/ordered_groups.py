@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -58,8 +59,5 @@ def fake_nccl(library: Path, *, blocks: bool = True) -> Iterator[list[dist.Proce
         made.append(group)
         return group
 
-    nccl.make_fake_group = make
-    try:
+    with patch.multiple(nccl, _make_nccl_group=make, _has_nccl=lambda *_: True):
         yield made
-    finally:
-        nccl.make_fake_group = None

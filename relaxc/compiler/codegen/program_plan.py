@@ -155,7 +155,7 @@ def label(kernel: FusedKernel) -> str:
 # An exact message of f32 weights is a copy of the weights, so the memory of the weights itself can be sent. Nothing may
 # write it before the message has left. This holds for exchanges that start after the optimizer's step: only fused
 # kernels write weights from there on, which the paths show. (The user's loop may not change weights between the step
-# and the deferred stage; runtime/execution/iteration.py raises an error if it does.)
+# and the deferred stage; runtime/loop/iteration.py raises an error if it does.)
 
 
 def sends_weight_in_place(body: PathBody, number: int) -> bool:

@@ -11,7 +11,7 @@ from torch import nn
 
 from relaxc.errors import ExchangeError
 from relaxc.runtime.comm.process_groups import ProcessGroups
-from relaxc.runtime.exchange.sharded_parameter import local_part
+from relaxc.runtime.model.sharded_parameter import local_part
 
 ELEMENTS_PER_MESSAGE = 1 << 22
 

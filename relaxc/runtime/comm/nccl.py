@@ -8,7 +8,6 @@ messages about which parameters had a gradient, which the CPU reads.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from types import ModuleType
@@ -23,11 +22,6 @@ from relaxc.runtime.comm.process_groups import BACKEND_TIMEOUT_FACTOR, ProcessGr
 
 POLL_INTERVAL = 0.002
 """Seconds."""
-MakeGroup = Callable[[Store, int, int, timedelta], dist.ProcessGroup]
-"""Makes a process group from its store, rank, number of workers and timeout."""
-
-make_fake_group: MakeGroup | None = None
-"""Set by tests only: makes groups that follow NCCL's rules on the CPU. All plans then use them."""
 
 
 @dataclass(frozen=True)
@@ -50,8 +44,10 @@ def uses_nccl(manifest: Manifest, users_group: dist.ProcessGroup | None, device:
     exchanges = [*_gradient_exchanges(manifest), *_program_exchanges(manifest)]
     if not exchanges or any(map(_has_decode_check, exchanges)):
         return False
-    if make_fake_group is not None:
-        return True
+    return _has_nccl(users_group, device)
+
+
+def _has_nccl(users_group: dist.ProcessGroup | None, device: torch.device) -> bool:
     return device.type == "cuda" and dist.is_nccl_available() and _backend_name(users_group, device) == "nccl"
 
 
@@ -104,7 +100,7 @@ def _channel(
     if not is_used:
         return runtime.Channel(gloo)
     store, limit = PrefixStore(f"nccl/{name}", groups.store), BACKEND_TIMEOUT_FACTOR * groups.timeout
-    nccl = (make_fake_group or _make_nccl_group)(store, groups.rank, groups.workers, limit)
+    nccl = _make_nccl_group(store, groups.rank, groups.workers, limit)
     ones = torch.ones(1, device=device)  # NCCL connects in the first collective call
     _wait(nccl.allreduce([ones]), groups)
     if ones.item() != groups.workers:

@@ -16,8 +16,8 @@ from relaxc.errors import ModelError
 from relaxc.manifest import FusedKernelPlan, KernelPlan, ProgramPlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange.buffers import CODEC, BucketState, FlatBuffer, real_type
-from relaxc.runtime.exchange.gradient_source import GradientSource
-from relaxc.runtime.exchange.sharded_parameter import local_part
+from relaxc.runtime.model.gradient_source import GradientSource
+from relaxc.runtime.model.sharded_parameter import local_part
 from relaxc.schedule.buckets import Bucket
 from relaxc.schedule.pieces import Range
 

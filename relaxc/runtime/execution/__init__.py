@@ -1,1 +1,1 @@
-"""Runs the stages of an iteration."""
+"""Runs the programs of a plan, stage by stage."""

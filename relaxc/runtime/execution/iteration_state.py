@@ -11,10 +11,10 @@ from enum import Enum
 
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.runtime.asynchronous.async_exchange import STAGES
-from relaxc.runtime.exchange.gradient_source import GradientSource
 from relaxc.runtime.execution.executor import DeferredWork, Executor
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
+from relaxc.runtime.model.gradient_source import GradientSource
 
 
 class Stage(Enum):

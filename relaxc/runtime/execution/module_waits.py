@@ -13,8 +13,8 @@ from torch import nn
 
 from relaxc.errors import ExchangeError
 from relaxc.manifest import Manifest
-from relaxc.runtime.exchange.sharded_parameter import is_sharded
 from relaxc.runtime.execution.iteration_state import IterationState
+from relaxc.runtime.model.sharded_parameter import is_sharded
 from relaxc.schedule.module_waits import can_defer_by_bucket, weight_readers
 
 

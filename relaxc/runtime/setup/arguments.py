@@ -3,12 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from relaxc.errors import ExchangeError
+from relaxc.runtime.membership.membership import Membership
+
+
+@dataclass(frozen=True)
+class AttachOptions:
+    """The arguments of `plan.attach` that say how the workers train together."""
+
+    group: dist.ProcessGroup | None
+    """The user's process group, whose members exchange gradients and weights. None stands for all processes."""
+    timeout: timedelta | float | None
+    """The user's limit for waits, in seconds."""
+    check_every: int
+    membership: Membership | None
+    """None if the run ends when a worker fails."""
+    gradient_as_bucket_view: bool
 
 
 def check_arguments(model: Any, optimizer: Any, scaler: Any, check_every: Any) -> tuple[torch.optim.Optimizer, ...]:

@@ -15,13 +15,14 @@ from torch._C._distributed_c10d import Store  # not exported to type checkers
 
 from relaxc import version
 from relaxc.errors import ExchangeError, RelaxError
+from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
 from relaxc.runtime.comm.averaging import digest, tensors_of
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
-from relaxc.runtime.context import AttachContext
-from relaxc.runtime.setup.nodes import local_sizes_of
+from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.optimizer_checks import optimizer_facts
 from relaxc.runtime.setup.sharding import PASS_REPLICAS, part_facts
 from relaxc.schedule.actions import Piece
+from relaxc.schedule.nodes import local_sizes_of
 
 RUN = "run"
 """The key of the store with the facts of a run."""
@@ -39,13 +40,19 @@ class Comparison(NamedTuple):
     """The longest one-way delay between a worker and the store, in seconds."""
 
 
-def compare_workers(context: AttachContext) -> Comparison:
+def compare_workers(
+    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups, uses_nccl: bool
+) -> Comparison:
     """Raise ExchangeError (RX0601) on every worker if two of them differ, and name the first difference."""
-    facts = _model_facts(context) | _schedule_facts(context)
-    messages = _message_sizes([*context.schedule.pieces, *context.program_schedule.pieces])
-    values = digest(tensors_of(context.model)) if context.membership is None else ""  # else the state is handed over
-    answer = {"facts": facts, "spec": context.manifest.spec, "values": values, "latency": context.groups.latency}
-    answers = _gather(context.groups, answer | messages)
+    is_handed_over = options.membership is not None  # the state then becomes one worker's, so it may differ
+    optimizers = (
+        {} if is_handed_over else optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
+    )
+    facts = model_facts(checked, options.check_every) | _schedule_facts(scheduled, uses_nccl) | optimizers
+    messages = _message_sizes([*scheduled.schedule.pieces, *scheduled.program_schedule.pieces])
+    values = "" if is_handed_over else digest(tensors_of(checked.training.model))
+    answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
+    answers = _gather(groups, answer | messages)
     _raise_refusals(answers)
     _compare_facts([answer["facts"] for answer in answers], [answer["spec"] for answer in answers])
     _compare_messages(answers)
@@ -64,30 +71,30 @@ def _gather(groups: ProcessGroups, answer: Mapping[str, Any]) -> list[Any]:
         raise connection_lost(groups.rank, error) from error
 
 
-def _model_facts(context: AttachContext) -> dict[str, Any]:
+def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
     """What a worker knows before it communicates with the others."""
-    parameters = context.parameters
+    parameters, training = checked.parameters, checked.training
     return {
         "version of relaxc": version.__version__,
         "version of torch": str(torch.__version__),
-        "plan": context.compiled.hash[:12],
-        "argument of attach": [f"check_every = {context.check_every}", f"scaler = {context.scaler is not None}"],
+        "plan": checked.compiled.hash[:12],
+        "argument of attach": [f"check_every = {check_every}", f"scaler = {training.scaler is not None}"],
         PART: part_facts(parameters),
         "parameter": [
             f"{p.name} {p.dtype}{list(p.shape)} stride {list(t.stride())}"
             for p, t in zip(parameters.parameters, parameters.local, strict=True)
         ],
         "frozen parameter": [f"{name} {t.dtype}{list(t.shape)}" for name, t in parameters.frozen],
-        "buffer": [f"{name} {b.dtype}{list(b.shape)}" for name, b in context.model.named_buffers()],
+        "buffer": [f"{name} {b.dtype}{list(b.shape)}" for name, b in training.model.named_buffers()],
     }
 
 
-def _schedule_facts(context: AttachContext) -> dict[str, Any]:
-    parameters, schedule, programs = context.parameters, context.schedule, context.program_schedule
+def _schedule_facts(scheduled: ScheduledPlan, uses_nccl: bool) -> dict[str, Any]:
+    parameters, schedule, programs = scheduled.parameters, scheduled.schedule, scheduled.program_schedule
     settings = []
-    if sizes := local_sizes_of(context.manifest):
+    if sizes := local_sizes_of(scheduled.manifest):
         settings.append(f"workers of a machine = {', '.join(map(str, sizes))}")
-    if context.uses_nccl:
+    if uses_nccl:
         settings.append("messages = over NCCL")
     return {
         "setting": settings,
@@ -96,7 +103,6 @@ def _schedule_facts(context: AttachContext) -> dict[str, Any]:
             f"{p.name} {group.optimizer}.{group.group}"
             for p, group in zip(parameters.parameters, programs.groups, strict=True)
         ],
-        **(optimizer_facts(context) if context.membership is None else {}),  # otherwise they become those of one worker
         "bucket of a program": [f"{b.dtype} {list(b.parameters)}" for b in programs.buckets],
         "all-reduce of a program": [str(size) for size in programs.dense],
     }
@@ -115,15 +121,15 @@ def _message_sizes(pieces: Iterable[Piece]) -> dict[str, dict[int, list[tuple[in
     return {kind: {peer: sorted(messages) for peer, messages in peers.items()} for kind, peers in sizes.items()}
 
 
-def record_run(context: AttachContext, store: Store) -> None:
+def record_run(facts: Facts, store: Store) -> None:
     """Record what the workers of a run have in common, for processes that join later."""
-    store.set(RUN, msgspec.json.encode(_model_facts(context)).decode())
+    store.set(RUN, msgspec.json.encode(facts).decode())
 
 
-def compare_with_run(context: AttachContext, store: Store) -> None:
+def compare_with_run(facts: Facts, store: Store) -> None:
     """Raise ExchangeError (RX0601) if this process differs from the run that it is about to join. The run goes on."""
     run = msgspec.json.decode(store.get(RUN)) if store.check([RUN]) else {}
-    for what, value in _model_facts(context).items() if run else ():
+    for what, value in facts.items() if run else ():
         difference = _difference(run.get(what), value)
         if difference:
             raise ExchangeError(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -14,33 +14,24 @@ from relaxc.build.targets import Targets
 from relaxc.errors import BuildError, ModelError
 from relaxc.manifest import FieldPlan, LaunchPlan, Manifest
 from relaxc.protocol.message_layout import FLOAT_BYTES
-from relaxc.runtime.context import AttachContext
-from relaxc.runtime.setup.model_parameters import ModelParameters
+from relaxc.runtime.attach_results import LoadedKernels
+from relaxc.runtime.model.parameters import ModelParameters
 
 UPDATE = "install NVIDIA's driver for this GPU, or train on the CPU with model.cpu()"
 
 
-class FakeDevice(NamedTuple):
-    """A CUDA driver of the tests, whose memory is the host's, and the image that it loads in place of a cubin."""
+def load_kernels(
+    runtime: ModuleType, manifest: Manifest, folder: Path | None, library: Path | None, device: torch.device
+) -> LoadedKernels:
+    """Load the kernels of the plan in `folder`. `library` is the file with its kernels for a CPU, if that is known.
 
-    driver: str
-    image: bytes
-
-
-fake_device: FakeDevice | None = None
-"""Set by tests only: every attach then uses that driver, with tensors on the CPU."""
-
-
-def load_kernels(context: AttachContext) -> None:
-    """Raise BuildError (RX05) if there are no kernels for the model's device, and they can't be built."""
-    device = context.parameters.device
-    if fake_device is not None or device.type != "cpu":
-        context.library = None
-        context.device_library = device_library(context.runtime, context.folder, context.compiled, device)
-        return
-    context.device_library = None
-    if context.library is None and context.folder is not None and has_kernels(context.compiled):
-        context.library = usable_library(context.folder, context.compiled)
+    Raises BuildError (RX05) if there are no kernels for the device, and they can't be built.
+    """
+    if device.type != "cpu":
+        return LoadedKernels(runtime, None, device_library(runtime, folder, manifest, device))
+    if library is None and folder is not None and has_kernels(manifest):
+        library = usable_library(folder, manifest)
+    return LoadedKernels(runtime, None if library is None else str(library), None)
 
 
 def has_kernels(manifest: Manifest) -> bool:
@@ -63,17 +54,15 @@ def device_library(runtime: ModuleType, folder: Path | None, plan: Manifest, dev
     """
     if not plan.launches:
         return runtime.DeviceLibrary(None, device, 0, b"", [])
-    driver = _driver(runtime, fake_device.driver if fake_device is not None else "")
+    driver = _driver(runtime)
     launches = [runtime.LaunchPlan(**_launch(launch)) for launch in plan.launches]
-    if fake_device is not None:
-        return runtime.DeviceLibrary(driver, device, 0, fake_device.image, launches)
     assert folder is not None, "a plan without its files"
     return _load(runtime, driver, torch.device("cuda", device.index or 0), launches, folder, plan)
 
 
-def _driver(runtime: ModuleType, path: str) -> Any:
+def _driver(runtime: ModuleType) -> Any:
     try:
-        return runtime.Driver(path)
+        return runtime.Driver("")
     except runtime.DriverError as error:
         raise BuildError("RX0535", f"the model is on a GPU, and {_one_line(error)}", UPDATE) from error
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -11,8 +12,9 @@ from torch._C._distributed_c10d import PrefixStore  # torch.distributed doesn't 
 from relaxc.runtime.asynchronous.async_exchange import AsyncExchange
 from relaxc.runtime.asynchronous.async_exchanges import AsyncExchanges
 from relaxc.runtime.asynchronous.matchmaking import Matchmaker
-from relaxc.runtime.comm.process_groups import BACKEND_TIMEOUT_FACTOR, join_group
-from relaxc.runtime.context import AttachContext
+from relaxc.runtime.attach_results import CheckedModel, LoadedKernels, ScheduledPlan
+from relaxc.runtime.comm.failure import FailureMonitor
+from relaxc.runtime.comm.process_groups import BACKEND_TIMEOUT_FACTOR, ProcessGroups, join_group
 from relaxc.runtime.exchange.buffers import make_memory
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.low_rank import start_factors
@@ -22,26 +24,46 @@ from relaxc.runtime.execution.iteration_state import IterationState
 from relaxc.runtime.execution.lockstep_group import LockstepGroup, Settings, Worker
 from relaxc.runtime.execution.module_waits import find_waits
 from relaxc.runtime.execution.programs import ProgramRuntime
-from relaxc.runtime.setup.optimizer_groups import OptimizerGroup
+from relaxc.runtime.membership.membership import Membership
+from relaxc.runtime.model.gradient_source import GradientSource
+from relaxc.runtime.model.optimizer_groups import OptimizerGroup
 from relaxc.schedule.buckets import Bucket
 
 
-def make_programs(context: AttachContext, channel: Any) -> ProgramRuntime | None:
+def make_programs(
+    checked: CheckedModel,
+    scheduled: ScheduledPlan,
+    sources: Sequence[GradientSource],
+    groups: ProcessGroups,
+    failures: FailureMonitor,
+    channel: Any,
+    pipeline_depth: int,
+    membership: Membership | None,
+) -> ProgramRuntime | None:
     """Return None if no parameter has a program. `channel` is the runtime's Channel of synchronous exchanges."""
-    if not context.program_schedule.buckets:
+    if not scheduled.program_schedule.buckets:
         return None
-    manifest, rank, workers = context.manifest, context.groups.rank, context.groups.workers
-    engine = _make_program_engine(context, channel)
+    manifest, rank, workers = scheduled.manifest, groups.rank, groups.workers
+    training, runtime = checked.training, checked.kernels.runtime
+    make_engine = partial(_make_program_engine, checked.kernels, groups, manifest.seed, failures)
+    engine = make_engine(channel)
     transfers = TransferCache(engine, workers, rank, manifest.piece_bytes, manifest.few_piece_bytes)
     buckets: dict[tuple[int, OptimizerGroup], list[BoundBucket]] = {}
-    for number, bucket in enumerate(context.program_schedule.buckets):
-        bound = _bind(context, engine, number, bucket)
+    for number, bucket in enumerate(scheduled.program_schedule.buckets):
+        bound = _bind(checked, scheduled, sources, engine, number, bucket)
         transfers.add(bound)
         buckets.setdefault((bucket.body, _group_of(bucket)), []).append(bound)
-    executor, exchanges = Executor(engine, transfers), _AsyncExchangeMaker(context, transfers)
+
+    def async_engine(group: Any) -> Any:
+        return make_engine(runtime.Channel(group, pipeline_depth=pipeline_depth), tolerates_failures=True)
+
+    executor, exchanges = (
+        Executor(engine, transfers),
+        _AsyncExchangeMaker(groups, failures, membership, transfers, async_engine),
+    )
     lockstep_groups: dict[int, list[LockstepGroup]] = {}
     for (_body, group), members in buckets.items():
-        settings = Settings(context.optimizers[group.optimizer], group.group)
+        settings = Settings(training.optimizers[group.optimizer], group.group)
         lockstep = LockstepGroup(members[0].program, members, settings, Worker(rank, workers, manifest.seed))
         for block, offset in group.stagger_offsets:
             lockstep.control.start_staggered(block, offset)
@@ -49,10 +71,10 @@ def make_programs(context: AttachContext, channel: Any) -> ProgramRuntime | None
         lockstep_groups.setdefault(group.optimizer, []).append(lockstep)
     states = [
         IterationState(lockstep_groups[n], executor) if n in lockstep_groups else None
-        for n in range(len(context.optimizers))
+        for n in range(len(training.optimizers))
     ]
-    programs = ProgramRuntime(engine, transfers, states, context.scaler, exchanges.all())
-    programs.waits = find_waits(manifest, context.model, programs.iteration_states)
+    programs = ProgramRuntime(engine, transfers, states, training.scaler, exchanges.all())
+    programs.waits = find_waits(manifest, training.model, programs.iteration_states)
     if programs.async_exchanges is not None:
         exchanges_gradients = any(body.gradient is not None for body in manifest.bodies)
         programs.async_exchanges.set_has_sync_exchanges(exchanges_gradients or programs.is_synchronous)
@@ -61,13 +83,13 @@ def make_programs(context: AttachContext, channel: Any) -> ProgramRuntime | None
     return programs
 
 
-def _make_program_engine(context: AttachContext, channel: Any, **settings: bool) -> Any:
+def _make_program_engine(
+    kernels: LoadedKernels, groups: ProcessGroups, seed: int, failures: FailureMonitor, channel: Any, **settings: bool
+) -> Any:
     """The C++ runtime's ProgramEngine, which runs kernels and exchanges of programs."""
-    library: Path | None = context.library
-    return context.runtime.ProgramEngine(
-        channel, context.groups.rank, context.groups.workers, context.manifest.seed,
-        None if library is None else str(library), context.failures, device=context.device_library, **settings,
-    )  # fmt: skip
+    return kernels.runtime.ProgramEngine(
+        channel, groups.rank, groups.workers, seed, kernels.library, failures, device=kernels.device_library, **settings
+    )
 
 
 def _group_of(bucket: Bucket) -> OptimizerGroup:
@@ -75,16 +97,23 @@ def _group_of(bucket: Bucket) -> OptimizerGroup:
     return bucket.group
 
 
-def _bind(context: AttachContext, engine: Any, number: int, bucket: Bucket) -> BoundBucket:
-    program = context.manifest.bodies[bucket.body].program
+def _bind(
+    checked: CheckedModel,
+    scheduled: ScheduledPlan,
+    sources: Sequence[GradientSource],
+    engine: Any,
+    number: int,
+    bucket: Bucket,
+) -> BoundBucket:
+    program = scheduled.manifest.bodies[bucket.body].program
     assert program is not None
-    parameters, groups = context.parameters, context.groups
-    memory = make_memory(program, bucket, parameters.parameters, groups.workers, groups.rank, parameters.device)
+    parameters, schedule = scheduled.parameters, scheduled.schedule
+    memory = make_memory(program, bucket, parameters.parameters, schedule.workers, schedule.rank, parameters.device)
     members = tuple(parameters.parameters[p] for p in bucket.parameters)
-    start_factors(program, memory, members, context.manifest.seed)
-    sources = {p: context.sources[p] for p in bucket.parameters}
-    optimizer = context.optimizers[_group_of(bucket).optimizer]
-    return BoundBucket(number, bucket, program, members, sources, memory, optimizer, context.runtime, engine)
+    start_factors(program, memory, members, scheduled.manifest.seed)
+    own = {p: sources[p] for p in bucket.parameters}
+    optimizer = checked.training.optimizers[_group_of(bucket).optimizer]
+    return BoundBucket(number, bucket, program, members, own, memory, optimizer, checked.kernels.runtime, engine)
 
 
 class _AsyncExchangeMaker:
@@ -93,13 +122,21 @@ class _AsyncExchangeMaker:
     Each exchange has a process group of its own.
     """
 
-    def __init__(self, context: AttachContext, transfers: TransferCache) -> None:
-        self._context, self._transfers, groups = context, transfers, context.groups
+    def __init__(
+        self,
+        groups: ProcessGroups,
+        failures: FailureMonitor,
+        membership: Membership | None,
+        transfers: TransferCache,
+        make_engine: Callable[[Any], Any],
+    ) -> None:
+        """`make_engine` makes the engine of one exchange from its process group."""
+        self._groups, self._failures, self._transfers, self._make_engine = groups, failures, transfers, make_engine
         self._exchanges: list[AsyncExchange] = []
-        if context.membership is None:
+        if membership is None:
             store = PrefixStore("asynchronous", groups.store)
         else:  # `groups.store` fails as soon as the view ends, but this worker completes its iteration
-            store = PrefixStore(f"asynchronous/{context.membership.view.number}", context.membership.store)
+            store = PrefixStore(f"asynchronous/{membership.view.number}", membership.store)
         self._matchmaker = Matchmaker(store, groups.rank, groups.workers, groups.timeout.total_seconds())
 
     def make(self, group: LockstepGroup) -> dict[int, AsyncExchange]:
@@ -107,17 +144,16 @@ class _AsyncExchangeMaker:
         return {block: self._exchange(group, block) for block in blocks}
 
     def _exchange(self, group: LockstepGroup, block: int) -> AsyncExchange:
-        channel = self._context.runtime.Channel(self._process_group(), pipeline_depth=self._context.pipeline_depth)
-        engine = _make_program_engine(self._context, channel, tolerates_failures=True)
+        engine = self._make_engine(self._process_group())
         exchange = AsyncExchange(
             group.program, block, group.buckets, group.peer_schedules, engine, self._transfers, self._matchmaker,
-            self._context.failures,
+            self._failures,
         )  # fmt: skip
         self._exchanges.append(exchange)
         return exchange
 
     def _process_group(self) -> Any:
-        groups = self._context.groups
+        groups = self._groups
         if groups.workers == 1:
             return None
         name, limit = f"async-exchange/{len(self._exchanges)}", BACKEND_TIMEOUT_FACTOR * groups.timeout
@@ -126,4 +162,4 @@ class _AsyncExchangeMaker:
     def all(self) -> AsyncExchanges | None:
         if not self._exchanges:
             return None
-        return AsyncExchanges(self._exchanges, self._matchmaker, self._context.groups, self._context.failures)
+        return AsyncExchanges(self._exchanges, self._matchmaker, self._groups, self._failures)

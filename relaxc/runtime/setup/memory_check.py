@@ -9,19 +9,19 @@ import torch
 from relaxc.errors import ModelError
 from relaxc.manifest import SCRATCH_LIMIT, LaunchPlan, Manifest
 from relaxc.protocol.parameters import ITEM_BYTES
-from relaxc.runtime.context import AttachContext
+from relaxc.runtime.attach_results import ScheduledPlan
 from relaxc.runtime.exchange.buffers import BucketState, make_memory
-from relaxc.runtime.setup.model_parameters import ModelParameters
+from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.schedule.gradients import residual_of
 from relaxc.units import format_bytes
 
 META = torch.device("meta")
 
 
-def check_memory(context: AttachContext) -> None:
+def check_memory(scheduled: ScheduledPlan) -> None:
     """Raise ModelError (RX0425) if a GPU has too little free memory for the plan."""
-    needed = bytes_needed(context) + scratch_needed(context.manifest, context.parameters)
-    refuse_full(needed, context.parameters.device)
+    needed = bytes_needed(scheduled) + scratch_needed(scheduled.manifest, scheduled.parameters)
+    refuse_full(needed, scheduled.parameters.device)
 
 
 def refuse_full(needed: int, device: torch.device) -> None:
@@ -41,21 +41,21 @@ def no_room(needed: int, free: int, device: torch.device) -> ModelError:
     )
 
 
-def bytes_needed(context: AttachContext) -> int:
+def bytes_needed(scheduled: ScheduledPlan) -> int:
     """Bytes of buffers, residuals, states and the messages of the first round.
 
     The messages that say which parameters were used stay in the memory of the host.
     """
-    used_parameters = len(context.schedule.buckets)
-    gradients = (piece for piece in context.schedule.pieces if piece.bucket != used_parameters)
-    messages = sum(sum(piece.buffers) for piece in (*gradients, *context.program_schedule.pieces))
-    return messages + sum(_gradient_bytes(context)) + sum(_program_bytes(context))
+    used_parameters = len(scheduled.schedule.buckets)
+    gradients = (piece for piece in scheduled.schedule.pieces if piece.bucket != used_parameters)
+    messages = sum(sum(piece.buffers) for piece in (*gradients, *scheduled.program_schedule.pieces))
+    return messages + sum(_gradient_bytes(scheduled)) + sum(_program_bytes(scheduled))
 
 
-def _gradient_bytes(context: AttachContext) -> Iterator[int]:
-    schedule = context.schedule
-    for parameter, body in zip(context.parameters.parameters, schedule.bodies, strict=True):
-        gradient = context.manifest.bodies[body].gradient
+def _gradient_bytes(scheduled: ScheduledPlan) -> Iterator[int]:
+    schedule = scheduled.schedule
+    for parameter, body in zip(scheduled.parameters.parameters, schedule.bodies, strict=True):
+        gradient = scheduled.manifest.bodies[body].gradient
         if gradient is None:
             continue
         if gradient.exchange.codec is None or gradient.delay:
@@ -64,13 +64,13 @@ def _gradient_bytes(context: AttachContext) -> Iterator[int]:
         yield (residual.worker + residual.owner[1] - residual.owner[0]) * (8 if parameter.dtype == "f64" else 4)
 
 
-def _program_bytes(context: AttachContext) -> Iterator[int]:
-    schedule = context.schedule
-    for bucket in context.program_schedule.buckets:
-        program = context.manifest.bodies[bucket.body].program
+def _program_bytes(scheduled: ScheduledPlan) -> Iterator[int]:
+    schedule = scheduled.schedule
+    for bucket in scheduled.program_schedule.buckets:
+        program = scheduled.manifest.bodies[bucket.body].program
         assert program is not None
         yield state_bytes(
-            make_memory(program, bucket, context.parameters.parameters, schedule.workers, schedule.rank, META)
+            make_memory(program, bucket, scheduled.parameters.parameters, schedule.workers, schedule.rank, META)
         )
 
 

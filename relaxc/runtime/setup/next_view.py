@@ -2,78 +2,78 @@
 
 from __future__ import annotations
 
-from relaxc.errors import BuildError, ExchangeError
+from functools import partial
+
+from relaxc.errors import ExchangeError
+from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.comm.failure import first_line
 from relaxc.runtime.comm.objects import encode
 from relaxc.runtime.comm.process_groups import CollectiveError
-from relaxc.runtime.comm.view_monitor import LOST_WORKER_CODES
-from relaxc.runtime.context import AttachContext
 from relaxc.runtime.membership.end_of_run import CONNECTED, announce
 from relaxc.runtime.membership.membership import Membership
-from relaxc.runtime.setup.consistency import compare_with_run, record_run
+from relaxc.runtime.membership.progress import Progress
+from relaxc.runtime.membership.view_monitor import LOST_WORKER_CODES
+from relaxc.runtime.setup.arguments import AttachOptions
+from relaxc.runtime.setup.consistency import compare_with_run, model_facts, record_run
 from relaxc.runtime.setup.groups import join_workers
-from relaxc.runtime.setup.steps import check_model, connect, prepare
+from relaxc.runtime.setup.steps import connect, prepare
 from relaxc.runtime.setup.worker_counts import refuse_worker_counts
 from relaxc.runtime.state.carried_state import CarriedState
-from relaxc.runtime.state.state_transfer import copy_settings
+from relaxc.runtime.state.handover import Handover
 
 MAX_FAILURES = 5
 """How often attach may fail again with the same members. A lost worker isn't the cause then."""
 
 
-def join_run(context: AttachContext) -> list[str]:
-    """Attach this process to a run that may have begun without it. Return warnings for the user.
+def join_run(checked: CheckedModel, options: AttachOptions, progress: Progress) -> tuple[ScheduledPlan, Connection]:
+    """Attach this process to a run that may have begun without it.
 
     All steps that need no other worker come first, because the members wait while a process joins.
     """
-    if context.group is not None:
-        raise ExchangeError(
-            "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
-        )
-    if isinstance(context.runtime, BuildError):
-        raise context.runtime
-    assert context.membership is not None
-    messages = check_model(context)
-    least = context.membership.min_workers
-    refuse_worker_counts(context.compiled, least)
-    prepare(context, 0, least)  # a mistake ends this process alone
-    encode(copy_settings(context))  # refuses values that can't be sent to another worker
-    compare_with_run(context, context.membership.store)
-    messages += join_next_view(context, None)
-    if context.groups.rank == 0:
-        record_run(context, context.membership.store)
-    return messages
+    assert options.membership is not None
+    least, facts = options.membership.min_workers, model_facts(checked, options.check_every)
+    refuse_worker_counts(checked.compiled, least)
+    prepare(checked, 0, least)  # a mistake ends this process alone
+    encode(checked.training.copy_settings())  # refuses values that can't be sent to another worker
+    compare_with_run(facts, options.membership.store)
+    scheduled, connection = join_next_view(checked, options, progress, None)
+    if connection.groups.rank == 0:
+        record_run(facts, options.membership.store)
+    return scheduled, connection
 
 
-def join_next_view(context: AttachContext, carried: CarriedState | None) -> list[str]:
-    """Join the run, or go on with its next members. Return warnings for the user.
+def join_next_view(
+    checked: CheckedModel, options: AttachOptions, progress: Progress, carried: CarriedState | None
+) -> tuple[ScheduledPlan, Connection]:
+    """Join the run, or go on with its next members. `progress` becomes the progress of the run.
 
     `carried` is this worker's state from the previous view, or None if it lacks the state of the run. If a member fails
     meanwhile, the others start over with the view after it.
 
     Raise ExchangeError if the run can't continue, and the errors of attach.
     """
-    membership = context.membership
+    membership = options.membership
     assert membership is not None
     members, failures = None, 0
     while True:
-        membership.change((membership.iteration or None) if carried is None else context.progress.iterations)
+        membership.change((membership.iteration or None) if carried is None else progress.iterations)
         failures = failures + 1 if membership.view.members == members else 0
         members = membership.view.members
         try:
-            context.groups = join_workers(context.compiled, None, context.timeout)
-            membership.set_abort_callback(context.groups.abort)
-            messages = prepare(context, context.groups.rank, context.groups.workers)
-            connect(context, carried)
+            groups = join_workers(checked.compiled, None, options.timeout)
+            membership.set_abort_callback(groups.abort)
+            scheduled = prepare(checked, groups.rank, groups.workers)
+            start_handover = partial(Handover, checked.training, scheduled, groups, membership, progress, carried)
+            connection = connect(checked, scheduled, options, groups, start_handover)
         except (CollectiveError, ExchangeError) as error:
             if isinstance(error, ExchangeError) and error.code not in LOST_WORKER_CODES:
                 raise
             if failures == MAX_FAILURES:
                 raise _not_connected(membership, error) from error
         else:
-            membership.iteration = context.progress.iterations
+            membership.iteration = progress.iterations
             announce(membership, CONNECTED)
-            return messages
+            return scheduled, connection
 
 
 def _not_connected(membership: Membership, error: Exception) -> ExchangeError:

@@ -7,12 +7,11 @@ of a node follow one another, as torchrun numbers them.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 
 import torch.distributed as dist
 
 from relaxc.errors import ExchangeError
-from relaxc.manifest import ExchangePlan, Manifest
+from relaxc.manifest import Manifest
 from relaxc.protocol.collectives.routes import route_of
 from relaxc.schedule.nodes import manifest_with_local_size
 
@@ -27,7 +26,7 @@ def resolve_nodes(manifest: Manifest, rank: int, workers: int, group: dist.Proce
     """
     if _is_open(manifest):
         manifest = manifest_with_local_size(manifest, _local_size(rank, workers, group))
-    for exchange in _exchanges(manifest):
+    for exchange in (exchange for body in manifest.bodies for exchange in body.exchanges):
         reason = route_of(exchange.route).unsupported_size(workers) if exchange.route else None
         if reason is not None:
             raise ExchangeError(
@@ -41,12 +40,6 @@ def local_size_warnings(manifest: Manifest) -> list[str]:
     if not _is_open(manifest) or LOCAL_SIZE in os.environ:
         return []
     return [f"{LOCAL_SIZE} is not set, so each worker counts as a node: use torchrun, or write hierarchy(inner = n)"]
-
-
-def local_sizes_of(manifest: Manifest) -> list[int]:
-    """The local size in each hierarchical mean or sum."""
-    routes = [route_of(e.route) for e in _exchanges(manifest) if e.route]
-    return [route.local_size for route in routes if route.name == "hierarchy"]
 
 
 def _local_size(rank: int, workers: int, group: dist.ProcessGroup | None) -> int:
@@ -66,10 +59,6 @@ def _local_size(rank: int, workers: int, group: dist.ProcessGroup | None) -> int
             f"number the workers node by node, {size} on each, or write hierarchy(inner = n)",
         )  # fmt: skip
     return size
-
-
-def _exchanges(manifest: Manifest) -> Iterator[ExchangePlan]:
-    return (exchange for body in manifest.bodies for exchange in body.exchanges)
 
 
 def _is_open(manifest: Manifest) -> bool:

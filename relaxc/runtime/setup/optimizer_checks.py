@@ -2,34 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 
 from relaxc.errors import ModelError
+from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import assign
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.runtime.comm.averaging import fingerprint
-from relaxc.runtime.context import AttachContext
-from relaxc.runtime.exchange.sharded_parameter import is_sharded, local_part
-from relaxc.runtime.setup.remedies import or_plain_delay
+from relaxc.runtime.model.optimizer_groups import optimizer_settings
+from relaxc.runtime.model.parameters import ModelParameters
+from relaxc.runtime.model.sharded_parameter import is_sharded, local_part
+from relaxc.runtime.remedies import or_plain_delay
 
 SAMPLE = 1024
 """Elements of a state that are compared. A worker that has loaded another checkpoint, or none, differs in these."""
 
 
-def check_optimizers(context: AttachContext) -> list[str]:
+def check_optimizers(
+    manifest: Manifest, model: ModelParameters, optimizers: Sequence[torch.optim.Optimizer]
+) -> list[str]:
     """Return warnings for the user.
 
     Raise ModelError: RX0419 for an optimizer that communicates itself, RX0429 for one of another model.
     """
-    trained = {id(p) for p in context.parameters.tensors}
-    known = trained | {id(p) for _, p in context.parameters.frozen}
-    bodies = context.compiled.bodies
+    trained = {id(p) for p in model.tensors}
+    known = trained | {id(p) for _, p in model.frozen}
+    bodies = manifest.bodies
     gradients_alone = all(body.program is None for body in bodies)
     messages = []
-    for optimizer in context.optimizers:
+    for optimizer in optimizers:
         name = type(optimizer).__name__
         if _communicates(optimizer) and not gradients_alone:
             raise ModelError(
@@ -49,19 +53,21 @@ def check_optimizers(context: AttachContext) -> list[str]:
             )  # fmt: skip
         if any(p.requires_grad and id(p) not in known for p in parameters):
             messages.append(f"{name} also has parameters of another model, whose gradients this plan doesn't exchange")
-    return messages + momentum_warnings(_groups_with_prediction(context))
+    return messages + momentum_warnings(_groups_with_prediction(manifest, model, optimizers))
 
 
-def _groups_with_prediction(context: AttachContext) -> list[tuple[torch.optim.Optimizer, dict[str, Any]]]:
+def _groups_with_prediction(
+    manifest: Manifest, model: ModelParameters, optimizers: Sequence[torch.optim.Optimizer]
+) -> list[tuple[torch.optim.Optimizer, dict[str, Any]]]:
     """Return the parameter groups that have a parameter with a compensated delay, each with its optimizer."""
-    bodies, parameters = context.compiled.bodies, context.parameters
-    numbers = assign([body.selector for body in bodies], parameters.parameters)
+    bodies = manifest.bodies
+    numbers = assign([body.selector for body in bodies], model.parameters)
     predicted = {
         id(tensor)
-        for tensor, number in zip(parameters.tensors, numbers, strict=True)
+        for tensor, number in zip(model.tensors, numbers, strict=True)
         if number is not None and bodies[number].compensates_delay
     }
-    groups = [(optimizer, group) for optimizer in context.optimizers for group in optimizer.param_groups]
+    groups = [(optimizer, group) for optimizer in optimizers for group in optimizer.param_groups]
     return [(optimizer, group) for optimizer, group in groups if not predicted.isdisjoint(map(id, group["params"]))]
 
 
@@ -74,33 +80,19 @@ def _communicates(optimizer: torch.optim.Optimizer) -> bool:
     return any(c.__module__.startswith("torch.distributed.optim") for c in type(optimizer).__mro__)
 
 
-def optimizer_facts(context: AttachContext) -> dict[str, list[str]]:
+def optimizer_facts(
+    manifest: Manifest, model: ModelParameters, optimizers: Sequence[torch.optim.Optimizer]
+) -> dict[str, list[str]]:
     """What must be equal on all workers, for weights that stay equal: settings, and states from a checkpoint."""
-    if any(body.replication != "replicated" for body in context.manifest.bodies):
+    if any(body.replication != "replicated" for body in manifest.bodies):
         return {}
-    names = {id(t): p.name for p, t in zip(context.parameters.parameters, context.parameters.tensors, strict=True)}
+    names = {id(t): p.name for p, t in zip(model.parameters, model.tensors, strict=True)}
     states = []
-    for optimizer in context.optimizers:
+    for optimizer in optimizers:
         for parameter, state in optimizer.state.items():
             if id(parameter) in names:
                 states.append(f"{names[id(parameter)]}: {_summary(state)}")
-    return {"setting of an optimizer": optimizer_settings(context.optimizers), "state of an optimizer": sorted(states)}
-
-
-def optimizer_settings(optimizers: Sequence[torch.optim.Optimizer]) -> list[str]:
-    """For each parameter group its numbers, such as the learning rate, in one line."""
-    return [
-        f"{', '.join(f'{key} = {value}' for key, value in _numbers(group))} (optimizer {number}, group {index})"
-        for number, optimizer in enumerate(optimizers)
-        for index, group in enumerate(optimizer.param_groups)
-    ]
-
-
-def _numbers(group: dict[str, Any]) -> Iterator[tuple[str, Any]]:
-    for key, value in group.items():
-        plain = value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value
-        if key != "params" and isinstance(plain, bool | int | float | tuple):
-            yield key, plain
+    return {"setting of an optimizer": optimizer_settings(optimizers), "state of an optimizer": sorted(states)}
 
 
 def _summary(state: dict[str, Any]) -> str:

@@ -3,35 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import torch
 
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.manifest import BodyPlan, Manifest, ProgramPlan
+from relaxc.runtime.attach_results import ScheduledPrograms
 from relaxc.runtime.exchange.peers import PeerSchedule
-from relaxc.runtime.setup.model_parameters import ModelParameters
-from relaxc.runtime.setup.optimizer_groups import OptimizerGroup, find_groups, reads_settings, refuse_settings
-from relaxc.runtime.setup.remedies import or_plain_delay
+from relaxc.runtime.model.optimizer_groups import OptimizerGroup, find_groups, reads_settings, refuse_settings
+from relaxc.runtime.model.parameters import ModelParameters
+from relaxc.runtime.remedies import or_plain_delay
 from relaxc.runtime.setup.worker_counts import refuse_topologies
-from relaxc.schedule.actions import Piece
 from relaxc.schedule.buckets import Bucket, program_buckets
 from relaxc.schedule.gradients import Schedule
 from relaxc.schedule.transfers import TransferSchedule, schedule_transfer
 
 LARGEST_BLOCK = 2**31 - 2**13
 """The most elements of one codec block: kernels count them in 32 bits, and may count past the last one."""
-
-
-@dataclass(frozen=True)
-class ScheduledPrograms:
-    """`groups` has the optimizer group of each parameter, `pieces` the messages of the first round, and `dense` the
-    bytes of each all-reduce."""
-
-    groups: tuple[OptimizerGroup, ...]
-    buckets: tuple[Bucket, ...]
-    pieces: tuple[Piece, ...]
-    dense: tuple[int, ...]
 
 
 def schedule_programs(

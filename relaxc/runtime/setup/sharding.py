@@ -5,14 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 import torch.distributed as dist
+from torch import nn
 
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.manifest import ProgramPlan
+from relaxc.manifest import Manifest, ProgramPlan
 from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import from_plain
-from relaxc.runtime.context import AttachContext
-from relaxc.runtime.exchange.sharded_parameter import is_sharded, part_of, uses_fsdp
-from relaxc.runtime.setup.model_parameters import ModelParameters
+from relaxc.runtime.model.parameters import ModelParameters
+from relaxc.runtime.model.sharded_parameter import is_sharded, part_of, uses_fsdp
+from relaxc.runtime.setup.arguments import AttachOptions
 
 PASS_REPLICAS = 'shard the model over mesh["shard"], and pass group=mesh["replicate"]'
 
@@ -32,33 +33,33 @@ def process_group(group: Any) -> dist.ProcessGroup | None:
     return group.get_group()  # type: ignore[no-any-return]
 
 
-def check_sharding(context: AttachContext) -> None:
+def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParameters, options: AttachOptions) -> None:
     """Raise ModelError if the model is sharded in a way that the plan or the run can't serve.
 
     RX0403: the ranks of a replica are several workers, or FSDP doesn't average all gradients over them. RX0426: the
     plan uses norms. RX0427: it is asynchronous. RX0428: the run has a membership.
     """
-    named = [(p.name, t) for p, t in zip(context.parameters.parameters, context.parameters.tensors, strict=True)]
+    named = [(p.name, t) for p, t in zip(parameters.parameters, parameters.tensors, strict=True)]
     sharded = [(name, tensor) for name, tensor in named if is_sharded(tensor)]
     if not sharded:
         return
-    if context.membership is not None:
+    if options.membership is not None:
         raise ModelError(
             "RX0428", "in a run with a membership, a new worker gets the whole model from one other worker, which has "
             "only a part of this sharded model",
             "leave out `membership`, and restart the run from a checkpoint if a worker fails",
         )  # fmt: skip
-    other_workers = set(dist.get_process_group_ranks(context.group)) - {dist.get_rank()}
+    other_workers = set(dist.get_process_group_ranks(options.group)) - {dist.get_rank()}
     for name, tensor in sharded:
         _check_ranks(name, tensor, other_workers)
-    if len(sharded) < len(named) and uses_fsdp(context.model):
+    if len(sharded) < len(named) and uses_fsdp(model):
         name = next(name for name, tensor in named if not is_sharded(tensor))
         raise ModelError(
             "RX0403", f"parameter {name} is not sharded and others are, so its gradient would not be averaged over the "
             "ranks of a replica",
             'call fully_shard(model, mesh=mesh["shard"]) on the whole model, after its layers',
         )  # fmt: skip
-    for program in (body.program for body in context.compiled.bodies if body.program is not None):
+    for program in (body.program for body in manifest.bodies if body.program is not None):
         _check_program(program, sharded[0][0])
 
 

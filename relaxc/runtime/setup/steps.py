@@ -1,4 +1,4 @@
-"""The steps of `plan.attach` that fill an AttachContext.
+"""The three steps of `plan.attach`. attach_results.py has their results.
 
 `check_model` needs no other worker. `prepare` depends on this worker's rank and the number of workers, and `connect`
 belongs to one set of connected workers: both are repeated when the members of the run change.
@@ -6,103 +6,121 @@ belongs to one set of connected workers: both are repeated when the members of t
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
 from torch import nn
 
+from relaxc.manifest import Manifest
+from relaxc.runtime.attach_results import CheckedModel, Connection, LoadedKernels, ScheduledPlan
 from relaxc.runtime.comm.averaging import broadcast_model
 from relaxc.runtime.comm.failure import FailureMonitor
-from relaxc.runtime.comm.nccl import gloo_channels, nccl_channels
-from relaxc.runtime.comm.process_groups import CollectiveError, connection_lost
-from relaxc.runtime.comm.view_monitor import ViewMonitor
-from relaxc.runtime.context import AttachContext
-from relaxc.runtime.exchange.gradient_source import GradientSource
-from relaxc.runtime.exchange.sharded_parameter import ShardedParameter, drop_gathered_weights, is_sharded
+from relaxc.runtime.comm.nccl import gloo_channels, nccl_channels, uses_nccl
+from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
+from relaxc.runtime.membership.view_monitor import ViewMonitor
+from relaxc.runtime.model.gradient_source import GradientSource
+from relaxc.runtime.model.parameters import read_parameters, refuse_other_model
+from relaxc.runtime.model.registry import refuse_attached
+from relaxc.runtime.model.sharded_parameter import ShardedParameter, drop_gathered_weights, is_sharded
+from relaxc.runtime.model.training_objects import TrainingObjects
+from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.consistency import compare_workers
-from relaxc.runtime.setup.device_kernels import load_kernels
 from relaxc.runtime.setup.make_engine import make_engine
 from relaxc.runtime.setup.make_programs import make_programs
 from relaxc.runtime.setup.memory_check import check_memory
-from relaxc.runtime.setup.model_parameters import read_parameters, refuse_other_model
 from relaxc.runtime.setup.nodes import local_size_warnings, resolve_nodes
 from relaxc.runtime.setup.optimizer_checks import check_optimizers
 from relaxc.runtime.setup.program_schedule import schedule_programs
-from relaxc.runtime.setup.registry import refuse_attached
 from relaxc.runtime.setup.sharding import check_sharding
 from relaxc.runtime.setup.worker_counts import mixing_warnings, world_size_warnings
-from relaxc.runtime.state.carried_state import CarriedState, restore_state
 from relaxc.runtime.state.handover import Handover
 from relaxc.schedule.gradients import make_schedule, unused_bodies
 from relaxc.schedule.pieces import pipeline_depth
 
 
-def check_model(context: AttachContext) -> list[str]:
-    """Read the parameters of the model, and load the kernels for its device. Return warnings for the user.
+def check_model(
+    compiled: Manifest,
+    training: TrainingObjects,
+    options: AttachOptions,
+    load_kernels: Callable[[torch.device], LoadedKernels],
+) -> CheckedModel:
+    """Read the parameters of the model, and load the kernels for its device.
 
-    Raise ModelError or BuildError if the plan can't serve the model.
+    Raises ModelError or BuildError if the plan can't serve the model.
     """
-    drop_gathered_weights(context.model)  # else an evaluation before attach hides the sharded parameters
-    context.parameters = read_parameters(context.model)
-    refuse_attached(context.parameters.tensors)
-    check_sharding(context)
-    refuse_other_model(context.compiled, context.parameters)
-    messages = [*context.compiled.cautions, *check_optimizers(context)]
-    load_kernels(context)
-    return messages
+    drop_gathered_weights(training.model)  # else an evaluation before attach hides the sharded parameters
+    parameters = read_parameters(training.model)
+    refuse_attached(parameters.tensors)
+    check_sharding(compiled, training.model, parameters, options)
+    refuse_other_model(compiled, parameters)
+    warnings = (*compiled.cautions, *check_optimizers(compiled, parameters, training.optimizers))
+    return CheckedModel(compiled, training, parameters, load_kernels(parameters.device), warnings)
 
 
-def prepare(context: AttachContext, rank: int, workers: int) -> list[str]:
-    """Schedule the plan for this number of workers. Return warnings for the user.
+def prepare(checked: CheckedModel, rank: int, workers: int, group: dist.ProcessGroup | None = None) -> ScheduledPlan:
+    """Schedule the plan for this number of workers. `group` has the workers, if they are not all processes.
 
-    Raise ModelError or ExchangeError if the plan can't serve it.
+    Raises ModelError or ExchangeError if the plan can't serve this number.
     """
-    context.manifest = manifest = resolve_nodes(context.compiled, rank, workers, context.group)
-    context.schedule = make_schedule(manifest, context.parameters.parameters, workers, rank)
-    context.program_schedule = schedule_programs(manifest, context.parameters, context.schedule, context.optimizers)
-    mixing = mixing_warnings(manifest, workers)
-    check_memory(context)
+    manifest, parameters = resolve_nodes(checked.compiled, rank, workers, group), checked.parameters
+    schedule = make_schedule(manifest, parameters.parameters, workers, rank)
+    program_schedule = schedule_programs(manifest, parameters, schedule, checked.training.optimizers)
     # Warn only about selectors with a name, which may be misspelled. It is normal for a shape to match no parameter.
-    unused = [body for body in unused_bodies(manifest, context.schedule.bodies) if '"' in body.statement]
-    return [
+    unused = [body for body in unused_bodies(manifest, schedule.bodies) if '"' in body.statement]
+    warnings = (
         *(f"`{body.statement}` governs no parameter of this model" for body in unused),
-        *local_size_warnings(context.compiled),
-        *mixing,
+        *local_size_warnings(checked.compiled),
+        *mixing_warnings(manifest, workers),
         *world_size_warnings(manifest, workers),
-    ]
-
-
-def connect(context: AttachContext, carried: CarriedState | None = None) -> None:
-    """Compare the plan with the other workers' and make the engines that exchange gradients and weights.
-
-    `carried` is this worker's state from the previous view, if the members of the run have changed.
-    """
-    models_are_equal, max_latency = compare_workers(context)
-    context.pipeline_depth = pipeline_depth(max_latency)
-    channels = gloo_channels(context.runtime, context.groups, context.pipeline_depth)
-    handover = None if context.membership is None else Handover(context, carried)
-    if handover is None and not models_are_equal:
-        try:
-            broadcast_model(context.model, context.groups)
-        except CollectiveError as error:
-            raise connection_lost(context.groups.rank, error) from error
-    if context.uses_nccl:
-        channels = nccl_channels(context.runtime, context.manifest, context.groups, context.parameters.device)
-    context.failures = (
-        FailureMonitor(context.groups)
-        if context.membership is None
-        else ViewMonitor(context.groups, context.membership)
     )
-    context.sources = tuple(_source(context, tensor) for tensor in context.parameters.tensors)
-    context.gradients = make_engine(context, channels.gradients)
-    context.programs = make_programs(context, channels.programs)
-    if handover is not None:
-        restore_state(context, handover.complete())
-        handover.catch_up()
+    scheduled = ScheduledPlan(manifest, parameters, schedule, program_schedule, warnings)
+    check_memory(scheduled)
+    return scheduled
 
 
-def _source(context: AttachContext, parameter: nn.Parameter) -> GradientSource:
+def connect(
+    checked: CheckedModel,
+    scheduled: ScheduledPlan,
+    options: AttachOptions,
+    groups: ProcessGroups,
+    start_handover: Callable[[], Handover] | None = None,
+) -> Connection:
+    """Compare the plan with the other workers' plans, and make the engines that exchange gradients and weights.
+
+    In a run with a membership, `start_handover` brings all members to the same state. In other runs all workers get
+    the weights of rank 0.
+    """
+    runtime, parameters, membership = checked.kernels.runtime, checked.parameters, options.membership
+    # FSDP uses NCCL itself, and two NCCL groups whose messages start in different orders may wait for each other.
+    nccl = not parameters.sharded and uses_nccl(scheduled.manifest, options.group, parameters.device)
+    models_are_equal, max_latency = compare_workers(checked, scheduled, options, groups, nccl)
+    depth = pipeline_depth(max_latency)
+    handover = None if start_handover is None else start_handover()
+    if not models_are_equal:
+        try:
+            broadcast_model(checked.training.model, groups)
+        except CollectiveError as error:
+            raise connection_lost(groups.rank, error) from error
+    channels = (
+        nccl_channels(runtime, scheduled.manifest, groups, parameters.device)
+        if nccl
+        else gloo_channels(runtime, groups, depth)
+    )
+    failures = FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership)
+    sources = tuple(_source(runtime, tensor, options.gradient_as_bucket_view) for tensor in parameters.tensors)
+    gradients = make_engine(scheduled, checked.kernels, sources, channels.gradients)
+    programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, depth, membership)
+    connection = Connection(groups, failures, sources, gradients, programs, nccl, depth)
+    return connection if handover is None else handover.restore(connection)
+
+
+def _source(runtime: Any, parameter: nn.Parameter, as_bucket_view: bool) -> GradientSource:
     """The C++ runtime's access to a parameter."""
     source: GradientSource
     if is_sharded(parameter):
-        source = context.runtime.ShardedSource(ShardedParameter(parameter))
+        source = runtime.ShardedSource(ShardedParameter(parameter))
     else:
-        source = context.runtime.AutogradSource(parameter, context.gradient_as_bucket_view)
+        source = runtime.AutogradSource(parameter, as_bucket_view)
     return source

@@ -12,10 +12,11 @@ from dataclasses import dataclass, field, replace
 import torch
 
 from relaxc.manifest import ProgramPlan
-from relaxc.runtime.context import AttachContext
+from relaxc.runtime.attach_results import Connection
 from relaxc.runtime.execution.iteration_state import IterationState
 from relaxc.runtime.execution.lockstep_group import LockstepGroup, starts_exchange
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
+from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.state.program_state import RESIDUAL_KINDS, control_prefix, entries
 
 IN_FLIGHT = ("saved", "buffer")
@@ -46,25 +47,25 @@ class CarriedState:
         return {key: t for key, t in self.tensors.items() if key.partition("/")[0] not in {"residual", *RESIDUAL_KINDS}}
 
 
-def collect(context: AttachContext) -> CarriedState:
+def collect(parameters: ModelParameters, connection: Connection) -> CarriedState:
     """Called when the engines have stopped. Tensors may share the memory of the old buffers."""
-    engine = context.gradients.engine
+    engine = connection.gradients.engine
     state = CarriedState(backwards=engine.iterations)
-    for parameter, residuals in zip(context.parameters.parameters, context.gradients.residuals, strict=True):
+    for parameter, residuals in zip(parameters.parameters, connection.gradients.residuals, strict=True):
         if residuals.worker is not None:
             state.tensors[f"residual/{parameter.name}"] = residuals.worker / engine.scale
         if residuals.owner is not None:
             state.owned[f"owner/{parameter.name}"] = residuals.first, residuals.owner / engine.scale
-    if context.programs is None:
+    if connection.programs is None:
         return state
-    for entry in entries(context.programs):
+    for entry in entries(connection.programs):
         if entry.of_owner:
             state.owned[entry.key] = entry.first, entry.view
         elif entry.key.partition("/")[0] not in IN_FLIGHT:
             state.tensors[entry.key] = entry.view
-    for iteration in context.programs.iteration_states:
+    for iteration in connection.programs.iteration_states:
         state.control.update(_control(iteration))
-    return replace(state, has_lost_a_round=any(map(_has_lost_a_round, context.programs.iteration_states)))
+    return replace(state, has_lost_a_round=any(map(_has_lost_a_round, connection.programs.iteration_states)))
 
 
 def _has_lost_a_round(iteration: IterationState) -> bool:
@@ -106,22 +107,22 @@ def _control(iteration: IterationState) -> Iterator[tuple[str, dict[str, float]]
         yield control_prefix(group), {key: value for key, value in scalars.items() if not key.startswith(DELAYED)}
 
 
-def restore_state(context: AttachContext, state: CarriedState) -> None:
+def restore_state(parameters: ModelParameters, connection: Connection, state: CarriedState) -> None:
     """Put a state into the new engines, before they start. An owner keeps the residuals of what it still owns."""
-    context.gradients.engine.restore(state.backwards, [])
+    connection.gradients.engine.restore(state.backwards, [])
     with torch.no_grad():
-        for parameter, residuals in zip(context.parameters.parameters, context.gradients.residuals, strict=True):
+        for parameter, residuals in zip(parameters.parameters, connection.gradients.residuals, strict=True):
             _copy(state.tensors.get(f"residual/{parameter.name}"), residuals.worker)
             if residuals.owner is not None:
                 _copy_owned(state.owned.get(f"owner/{parameter.name}"), residuals.first, residuals.owner)
-        if context.programs is None:
+        if connection.programs is None:
             return
-        for entry in entries(context.programs):
+        for entry in entries(connection.programs):
             if entry.of_owner:
                 _copy_owned(state.owned.get(entry.key), entry.first, entry.view)
             else:
                 _copy(state.tensors.get(entry.key), entry.view)
-    for group in context.programs.lockstep_groups if state.control else ():
+    for group in connection.programs.lockstep_groups if state.control else ():
         scalars = state.control.get(control_prefix(group))
         if scalars is None:  # its staggered offset, which depends on the number of workers, has divided a group
             group.t = int(next(iter(state.control.values()))["t"])

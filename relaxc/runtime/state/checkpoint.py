@@ -26,10 +26,10 @@ from relaxc.errors import ExchangeError
 from relaxc.manifest import BodyPlan, Manifest
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange.gradient_engine import GradientEngine
-from relaxc.runtime.setup.nodes import local_sizes_of
 from relaxc.runtime.state.program_state import PROGRAM_KINDS, ProgramState
 from relaxc.runtime.state.saved_state import LOCAL_SIZES, STATE_DICT, SavedState, another_plan
 from relaxc.schedule.gradients import Schedule, residual_of
+from relaxc.schedule.nodes import local_sizes_of
 from relaxc.schedule.residual_holders import residual_shares
 
 State = dict[str, Any]

@@ -11,16 +11,26 @@ counters, the settings of its optimizers, and the user's shared objects.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 
 from relaxc.manifest import BodyPlan
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import average, broadcast_model
 from relaxc.runtime.comm.objects import broadcast_object
-from relaxc.runtime.context import AttachContext, Progress
-from relaxc.runtime.state.carried_state import CarriedState, skip_iterations
-from relaxc.runtime.state.state_transfer import common_state, receive_state, send_state, set_settings
+from relaxc.runtime.comm.process_groups import ProcessGroups
+from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.membership.membership import Membership
+from relaxc.runtime.membership.progress import Progress
+from relaxc.runtime.model.training_objects import TrainingObjects
+from relaxc.runtime.state.carried_state import CarriedState, restore_state, skip_iterations
+from relaxc.runtime.state.state_transfer import (
+    StateSender,
+    copy_state,
+    receive_state,
+)
 
 
 class Status(NamedTuple):
@@ -40,66 +50,94 @@ class Status(NamedTuple):
 class Handover:
     """The handover of one view. All members create it together."""
 
-    def __init__(self, context: AttachContext, carried: CarriedState | None) -> None:
+    def __init__(
+        self,
+        training: TrainingObjects,
+        scheduled: ScheduledPlan,
+        groups: ProcessGroups,
+        membership: Membership,
+        progress: Progress,
+        carried: CarriedState | None,
+    ) -> None:
         """`carried` is this worker's state from the previous view, or None if the worker has just joined."""
-        groups, membership = context.groups, context.membership
-        assert membership is not None
+        self._training, self._scheduled, self._groups, self._progress = training, scheduled, groups, progress
         has_lost_a_round = carried is not None and carried.has_lost_a_round
-        status = Status(carried is not None, list(context.progress.last_result), membership.iteration, has_lost_a_round)
+        status = Status(carried is not None, list(progress.last_result), membership.iteration, has_lost_a_round)
         statuses = [Status(*each) for each in groups.gather(status)]
         best = max(statuses)
         if not best.has_state:
-            carried, context.progress = CarriedState(), Progress(membership.iteration)
+            carried = CarriedState()
+            progress.take_over(Progress(membership.iteration))
             if best.iterations == 0:
-                broadcast_model(context.model, groups)
-        self._context, self._donor = context, statuses.index(best)
+                broadcast_model(training.model, groups)
+        self._donor = statuses.index(best)
         behind = [rank for rank, each in enumerate(statuses) if each.is_behind(best)]
         if any(each.has_lost_a_round for each in statuses):
             behind = [rank for rank in range(groups.workers) if rank != self._donor]
         is_donor = groups.rank == self._donor
         common = broadcast_object(
-            common_state(context, carried) if carried is not None and is_donor else None, self._donor, groups
+            self._common_state(carried) if carried is not None and is_donor else None, self._donor, groups
         )
+        self._sender = None
         if carried is not None and is_donor and behind:
-            send_state(context, carried, behind)
-        set_settings(context, common)
+            state = copy_state(training, scheduled.parameters, carried, behind)
+            self._sender = StateSender(state, behind, groups, training, progress)
+            self._sender.start()
+        training.set_settings(common)
         self._common = common
         self._carried = None if groups.rank in behind else carried
         self._latest: dict[str, Any] | None = None
         """What the donor has changed while this worker received its state."""
         self._restart_mixes()
 
-    def complete(self) -> CarriedState:
+    def _common_state(self, carried: CarriedState) -> dict[str, Any]:
+        """The donor's counters and settings, which all workers take over."""
+        counters = {"progress": vars(self._progress), "control": carried.control, "backwards": carried.backwards}
+        return counters | self._training.copy_settings()
+
+    def restore(self, connection: Connection) -> Connection:
+        """Put the state of the run into the new engines of `connection`, and return the connection to train with."""
+        restore_state(self._scheduled.parameters, connection, self._complete())
+        if connection.programs is None:
+            return connection
+        self._catch_up(connection.programs)
+        if self._sender is None:
+            return connection
+        return replace(connection, pre_iteration_hook=partial(self._sender.record_iterations, connection.programs))
+
+    def _complete(self) -> CarriedState:
         """Return this worker's part of the plan's state. If it lacks the state of the run, wait for it."""
         if self._carried is None:
-            self._carried, self._latest = receive_state(self._context, self._donor)
-        self._context.progress = Progress(**self._common["progress"])
+            self._carried, self._latest = receive_state(
+                self._training, self._scheduled.parameters, self._donor, self._groups
+            )
+        self._progress.take_over(Progress(**self._common["progress"]))
         return replace(self._carried, control=self._common["control"], backwards=self._common["backwards"])
 
-    def catch_up(self) -> None:
+    def _catch_up(self, programs: ProgramRuntime) -> None:
         """Skip the iterations without an exchange that the donor has made while this worker received its state."""
-        context, latest = self._context, self._latest
-        if latest is None or context.programs is None or any(b.gradient is not None for b in context.manifest.bodies):
+        latest = self._latest
+        if latest is None or any(b.gradient is not None for b in self._scheduled.manifest.bodies):
             return
-        if latest["iterations"] and skip_iterations(context.programs.lockstep_groups, latest["iterations"]):
-            context.progress.iterations += latest["iterations"]
-            set_settings(context, latest)
+        if latest["iterations"] and skip_iterations(programs.lockstep_groups, latest["iterations"]):
+            self._progress.iterations += latest["iterations"]
+            self._training.set_settings(latest)
 
     def _restart_mixes(self) -> None:
         """Reset all states of programs that exchange with neighbours, because they may depend on the old ones.
 
         The affected weights are averaged first, because the initial states assume equal weights on all workers.
         """
-        context = self._context
-        bodies = [context.manifest.bodies[body] for body in context.schedule.bodies]
-        parameters = zip(context.parameters.parameters, context.parameters.tensors, bodies, strict=True)
+        scheduled = self._scheduled
+        bodies = [scheduled.manifest.bodies[body] for body in scheduled.schedule.bodies]
+        parameters = zip(scheduled.parameters.parameters, scheduled.parameters.tensors, bodies, strict=True)
         restarted = {
             parameter.name: tensor.data for parameter, tensor, body in parameters if _depends_on_neighbours(body)
         }
         if restarted:
-            carried = self.complete()
+            carried = self._complete()
             with torch.no_grad():
-                average(list(restarted.values()), context.groups)
+                average(list(restarted.values()), self._groups)
             kept = {key: tensor for key, tensor in carried.tensors.items() if key.split("/", 2)[-1] not in restarted}
             self._carried = replace(carried, tensors=kept)
 

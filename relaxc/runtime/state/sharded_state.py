@@ -17,8 +17,8 @@ import torch
 
 from relaxc.errors import ExchangeError
 from relaxc.protocol.parameters import Parameter
-from relaxc.runtime.exchange.gradient_source import GradientSource
-from relaxc.runtime.exchange.sharded_parameter import is_sharded, local_part, part_of
+from relaxc.runtime.model.gradient_source import GradientSource
+from relaxc.runtime.model.sharded_parameter import is_sharded, local_part, part_of
 
 KINDS_OF_BLOCKS = frozenset({"owner", "owned", "codec", "factor"})
 """The kinds of keys whose values belong to the blocks of a part."""

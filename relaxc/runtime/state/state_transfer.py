@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import threading
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,12 +9,16 @@ from contextlib import suppress
 from typing import Any
 
 import torch
+from torch import nn
 from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
 from relaxc.runtime.comm.averaging import bytes_of, digest
 from relaxc.runtime.comm.objects import encode, receive, receive_object, send, send_object
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups
-from relaxc.runtime.context import AttachContext
+from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.membership.progress import Progress
+from relaxc.runtime.model.parameters import ModelParameters
+from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.state.carried_state import CarriedState
 from relaxc.units import format_bytes
 
@@ -25,52 +28,14 @@ LARGE = 100_000_000
 """Bytes. The sender warns of a larger state, since other workers may wait for it."""
 
 
-# --- what all workers take over
-
-
-def common_state(context: AttachContext, carried: CarriedState) -> dict[str, Any]:
-    """The donor's counters and settings."""
-    return {
-        "progress": vars(context.progress), "control": carried.control, "backwards": carried.backwards,
-        **copy_settings(context),
-    }  # fmt: skip
-
-
-def copy_settings(context: AttachContext) -> dict[str, Any]:
-    """Copy the settings of the optimizers and the states of the shared objects. A loop may change both at any step."""
-    settings = [
-        [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
-        for optimizer in context.optimizers
-    ]
-    return copy.deepcopy({"settings": settings, "shared": [item.state_dict() for item in _shared(context)]})
-
-
-def _shared(context: AttachContext) -> tuple[Any, ...]:
-    return context.shared if context.scaler is None else (context.scaler, *context.shared)
-
-
-def set_settings(context: AttachContext, common: Mapping[str, Any]) -> None:
-    """Take over the settings of the optimizers and the states of the shared objects."""
-    for optimizer, groups in zip(context.optimizers, common["settings"], strict=True):
-        for group, settings in zip(optimizer.param_groups, groups, strict=True):
-            for key, value in settings.items():
-                if isinstance(group.get(key), torch.Tensor):
-                    group[key].copy_(value)
-                else:
-                    group[key] = value
-    for item, state in zip(_shared(context), common["shared"], strict=True):
-        item.load_state_dict(state)
-
-
-# --- all state
-
-
-def send_state(context: AttachContext, carried: CarriedState, ranks: Sequence[int]) -> None:
-    """Copy the state of this worker, and send it to `ranks` in a thread. Warn if it is large."""
+def copy_state(
+    training: TrainingObjects, parameters: ModelParameters, carried: CarriedState, ranks: Sequence[int]
+) -> dict[str, Any]:
+    """Copy the state of this worker, which `ranks` will take over. Warn if it is large."""
     state = {
-        "frozen": [t.detach() for t in _frozen(context)],
-        "trained": [t.detach().to("cpu", copy=True) for t in _trained(context)],
-        "optimizers": [_copy(optimizer.state_dict()["state"]) for optimizer in context.optimizers],
+        "frozen": [t.detach() for t in _frozen(training.model, parameters)],
+        "trained": [t.detach().to("cpu", copy=True) for t in _trained(parameters)],
+        "optimizers": [_copy(optimizer.state_dict()["state"]) for optimizer in training.optimizers],
         "plan": carried.without_residuals(),  # the old engine's memory, which nothing else uses
     }
     encode(_without_data(state))  # an error in the thread would only make the receiver wait
@@ -81,31 +46,37 @@ def send_state(context: AttachContext, carried: CarriedState, ranks: Sequence[in
             "need all workers wait for it",
             stacklevel=2,
         )
-    _Sender(context, state, ranks).start()
+    return state
 
 
-class _Sender(threading.Thread):
+class StateSender(threading.Thread):
     """Sends the state, then the number of iterations that this worker has made meanwhile, and its new settings."""
 
-    def __init__(self, context: AttachContext, state: Mapping[str, Any], ranks: Sequence[int]) -> None:
+    def __init__(
+        self,
+        state: Mapping[str, Any],
+        ranks: Sequence[int],
+        groups: ProcessGroups,
+        training: TrainingObjects,
+        progress: Progress,
+    ) -> None:
         super().__init__(name="relaxc state", daemon=True)
-        self._attach_context, self._groups, self._state, self._ranks = context, context.groups, state, ranks
-        self._first = context.progress.iterations
+        self._state, self._ranks, self._groups = state, ranks, groups
+        self._training, self._progress, self._first = training, progress, progress.iterations
         self._latest: dict[str, Any] = {"iterations": 0}
-        context.pre_iteration_hook = self._record
+        self._records = True
 
-    def _record(self) -> None:
-        """Record how many iterations the receiver may skip: those before the first synchronous exchange."""
-        context = self._attach_context
-        if not self.is_alive() or context.programs is None or context.programs.transfers.any_started:
-            context.pre_iteration_hook = None
-        else:
-            self._latest = {"iterations": context.progress.iterations - self._first, **copy_settings(context)}
+    def record_iterations(self, programs: ProgramRuntime) -> None:
+        """Record how many iterations the receiver may skip: the iterations before the first synchronous exchange."""
+        self._records = self._records and self.is_alive() and not programs.transfers.any_started
+        if self._records:
+            self._latest = {"iterations": self._progress.iterations - self._first, **self._training.copy_settings()}
 
     def run(self) -> None:
+        state, self._state = self._state, {}  # the copy is freed when the thread ends
         with suppress(CollectiveError, AttributeError):  # the view has ended, and its groups are closed
             for rank in self._ranks:
-                _send(self._state, rank, self._groups)
+                _send(state, rank, self._groups)
                 send_object(self._latest, rank, self._groups)
 
 
@@ -120,7 +91,9 @@ def _send(state: Mapping[str, Any], rank: int, groups: ProcessGroups) -> None:
             send(piece, rank, groups)
 
 
-def receive_state(context: AttachContext, rank: int) -> tuple[CarriedState, dict[str, Any]]:
+def receive_state(
+    training: TrainingObjects, parameters: ModelParameters, rank: int, groups: ProcessGroups
+) -> tuple[CarriedState, dict[str, Any]]:
     """Take over the state of worker `rank`.
 
     Return the plan's part of it. The second result has the number of `iterations` that the sender has made meanwhile,
@@ -128,8 +101,7 @@ def receive_state(context: AttachContext, rank: int) -> tuple[CarriedState, dict
 
     Raise CollectiveError if the view ends before. Then nothing has changed.
     """
-    groups = context.groups
-    send_object([digest([t]) for t in _frozen(context)], rank, groups)
+    send_object([digest([t]) for t in _frozen(training.model, parameters)], rank, groups)
     leaves, structure = tree_flatten(receive_object(rank, groups))
     for number, leaf in enumerate(leaves):
         if isinstance(leaf, torch.Tensor):
@@ -139,20 +111,22 @@ def receive_state(context: AttachContext, rank: int) -> tuple[CarriedState, dict
     latest = receive_object(rank, groups)
     state = tree_unflatten(leaves, structure)
     with torch.no_grad():
-        for tensor, value in zip(_frozen(context) + _trained(context), state["frozen"] + state["trained"], strict=True):
+        for tensor, value in zip(
+            _frozen(training.model, parameters) + _trained(parameters), state["frozen"] + state["trained"], strict=True
+        ):
             if value is not None:
                 tensor.copy_(value)
-    for optimizer, values in zip(context.optimizers, state["optimizers"], strict=True):
+    for optimizer, values in zip(training.optimizers, state["optimizers"], strict=True):
         optimizer.load_state_dict({**optimizer.state_dict(), "state": values})
     return CarriedState(state["plan"]), latest
 
 
-def _frozen(context: AttachContext) -> list[torch.Tensor]:
-    return [*(p.data for _, p in context.parameters.frozen), *context.model.buffers()]
+def _frozen(model: nn.Module, parameters: ModelParameters) -> list[torch.Tensor]:
+    return [*(p.data for _, p in parameters.frozen), *model.buffers()]
 
 
-def _trained(context: AttachContext) -> list[torch.Tensor]:
-    return [p.data for p in context.parameters.tensors]
+def _trained(parameters: ModelParameters) -> list[torch.Tensor]:
+    return [p.data for p in parameters.tensors]
 
 
 def _without_data(value: Any) -> Any:

@@ -247,7 +247,7 @@ def wander(job, log):
         log("step", number=number, **relaxed.stats())
         time.sleep(0.05)
     with relaxed.consensus():
-        log("consensus", weight=model.bias[0].item(), workers=relaxed._consensus.groups.workers)
+        log("consensus", weight=model.bias[0].item(), workers=relaxed._attachment.consensus.groups.workers)
     relaxed.detach()
     log("stats", **relaxed.stats())
 
@@ -323,8 +323,8 @@ def die_amid_a_round(job):
 
 def leave_a_round(job):
     """End this worker's wait for the first bucket of a round from iteration `at` on, as a failure elsewhere may do."""
-    from relaxc.runtime.comm.view_monitor import ViewMonitor
     from relaxc.runtime.exchange.transfers import TransferCache
+    from relaxc.runtime.membership.view_monitor import ViewMonitor
 
     monitors, connect, wait = [], ViewMonitor.__init__, TransferCache.wait
 

@@ -18,8 +18,8 @@ PLACES = {
     "connecting": "relaxc.runtime.comm.group_addresses._read_all",
     "handover": "relaxc.runtime.state.handover.broadcast_object",
     "every": "relaxc.runtime.session.AttachedPlan.every",
-    "consensus": "relaxc.runtime.session.AttachedPlan._enter_consensus",
-    "clipping": "relaxc.runtime.execution.replicated_gradients.average",
+    "consensus": "relaxc.runtime.loop.attachment.Attachment.enter_consensus",
+    "clipping": "relaxc.runtime.loop.replicated_gradients.average",
     "detach": "relaxc.runtime.session.AttachedPlan.detach",
 }
 """The functions before which a worker can send itself a signal."""

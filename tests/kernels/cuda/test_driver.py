@@ -4,8 +4,8 @@ GPU."""
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -30,12 +30,12 @@ from relaxc.errors import BuildError, ModelError, RelaxError
 from relaxc.protocol.message_layout import Field
 from relaxc.protocol.parameters import Parameter
 from relaxc.resources import folder
+from relaxc.runtime.attach_results import ScheduledPlan, ScheduledPrograms
 from relaxc.runtime.exchange.buffers import make_memory
+from relaxc.runtime.model.parameters import read_parameters
 from relaxc.runtime.plan import Plan, open_plan
 from relaxc.runtime.setup import device_kernels as devices
 from relaxc.runtime.setup import memory_check
-from relaxc.runtime.setup.model_parameters import read_parameters
-from relaxc.runtime.setup.program_schedule import ScheduledPrograms
 from relaxc.schedule.gradients import make_schedule
 
 CUDA0 = torch.device("cuda", 0)
@@ -131,7 +131,8 @@ def test_a_plan_for_gpus_serves_a_model_on_the_cpu(monkeypatch: pytest.MonkeyPat
 
 
 def with_driver(monkeypatch: pytest.MonkeyPatch, driver: str, **settings: object) -> None:
-    monkeypatch.setattr(devices, "fake_device", devices.FakeDevice(driver, b"nothing\0"))
+    runtime = load_runtime(None)
+    monkeypatch.setattr(runtime, "Driver", partial(lambda load, _path: load(driver), runtime.Driver))
     for name, value in settings.items():
         monkeypatch.setenv(f"FAKE_CUDA_{name}", str(value))
 
@@ -256,10 +257,7 @@ def test_memory_for_a_plan_of_gradients() -> None:
     for text, bytes in wanted.items():
         plan = relaxc.compile(text, model=model)
         schedule = make_schedule(plan.manifest, read.parameters, 1, 0)
-        context: Any = SimpleNamespace(
-            manifest=plan.manifest, parameters=read, schedule=schedule, program_schedule=nothing
-        )
-        assert memory_check.bytes_needed(context) == bytes, text
+        assert memory_check.bytes_needed(ScheduledPlan(plan.manifest, read, schedule, nothing)) == bytes, text
 
 
 def test_scratch_memory_of_kernels() -> None:

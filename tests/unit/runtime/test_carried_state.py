@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from loops import plan
 
-from relaxc.runtime.context import Progress
+from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.state.carried_state import changes_states_at_start
 
 

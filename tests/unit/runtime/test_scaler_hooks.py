@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.scaler_hooks import ScalerHooks
+from relaxc.runtime.loop.scaler_hooks import ScalerHooks
 
 
 class Loop:

@@ -43,7 +43,7 @@ def trained(rank: int, workers: int, spec: str, buckets: tuple[tuple[str, ...], 
         optimizer.step()
         optimizer.zero_grad()
     relaxed.complete()
-    count = len({bucket.parameters for bucket in (*relaxed._context.schedule.buckets, *_sites(relaxed))})
+    count = len({bucket.parameters for bucket in (*relaxed._attachment.scheduled.schedule.buckets, *_sites(relaxed))})
     relaxed.detach()
     return [p.detach().flatten().tolist() for p in net.parameters()], count
 

@@ -3,7 +3,6 @@ backward."""
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import manual_plans as by_hand
@@ -13,9 +12,10 @@ from pool import Pool
 
 from relaxc.build.runtime_library import load_runtime
 from relaxc.manifest import Manifest
+from relaxc.runtime.attach_results import LoadedKernels, ScheduledPlan, ScheduledPrograms
 from relaxc.runtime.comm.process_groups import make_groups
+from relaxc.runtime.model.parameters import read_parameters
 from relaxc.runtime.setup.make_engine import make_engine
-from relaxc.runtime.setup.model_parameters import read_parameters
 from relaxc.schedule.gradients import make_schedule
 
 pytestmark = pytest.mark.timeout(600)  # the first test may build the runtime
@@ -55,11 +55,11 @@ def engine_for(manifest: Manifest, model: torch.nn.Module) -> tuple[Any, Any]:
     schedule = make_schedule(manifest, read.parameters, groups.workers, groups.rank)
     runtime = load_runtime()
     channel = runtime.Channel(groups.gradients)
-    context: Any = SimpleNamespace(
-        runtime=runtime, library=by_hand.library(), device_library=None, manifest=manifest, parameters=read,
-        schedule=schedule, groups=groups, sources=[runtime.AutogradSource(tensor) for tensor in read.tensors],
-    )  # fmt: skip
-    return make_engine(context, channel).engine, schedule
+    scheduled = ScheduledPlan(manifest, read, schedule, ScheduledPrograms((), (), (), ()))
+    sources = [runtime.AutogradSource(tensor) for tensor in read.tensors]
+    return make_engine(
+        scheduled, LoadedKernels(runtime, str(by_hand.library()), None), sources, channel
+    ).engine, schedule
 
 
 def exchanged(rank: int, workers: int, manifest: Manifest) -> dict[str, Any]:

@@ -141,14 +141,14 @@ def limits(rank: int, workers: int, library: str) -> list[float]:
     """The timeouts of the groups, as multiples of the timeout of attach."""
     seen = []
     with ordered_groups.fake_nccl(Path(library)):
-        make = groups_in_order.make_fake_group
+        make = groups_in_order._make_nccl_group
         assert make is not None
 
         def watched(store: Store, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:
             seen.append(limit.total_seconds() / 30)
             return make(store, rank, workers, limit)
 
-        groups_in_order.make_fake_group = watched
+        groups_in_order._make_nccl_group = watched
         model = loops.mlp()
         loops.plan(TWO_QUEUES).attach(model, loops.sgd(model), timeout=30).detach()
     return seen

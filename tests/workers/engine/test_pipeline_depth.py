@@ -38,7 +38,7 @@ def train(rank: int, workers: int, spec: str, latency: float) -> tuple[int, list
         backward(model, rank, iteration)
         optimizer.step()
     relaxed.detach()
-    return relaxed._context.pipeline_depth, [p.detach().numpy().tobytes() for p in model.values()]
+    return relaxed._attachment.connection.pipeline_depth, [p.detach().numpy().tobytes() for p in model.values()]
 
 
 @pytest.mark.parametrize("spec", [loops.CODED, "relax gradients { compress = 8bit, route = ring }", "moniqua"])

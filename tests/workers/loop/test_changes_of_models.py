@@ -14,7 +14,7 @@ from torch import nn
 
 import relaxc
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.runtime.execution import misuse_checks
+from relaxc.runtime.loop import misuse_checks
 
 GRADIENTS = "relax gradients"
 LOCAL = "relax with local_sgd { period = 2 }"
@@ -33,7 +33,7 @@ def wrapped(_rank: int, _workers: int) -> None:
     model = loops.mlp()
     inner = loops.sgd(model)
     relaxed = loops.plan(GRADIENTS).attach(model, Wrapper(inner, "optimizer"))
-    assert relaxed._context.optimizers == (inner,)
+    assert relaxed._attachment.checked.training.optimizers == (inner,)
     relaxed.detach()
     with pytest.raises(ExchangeError, match="RX0607: Wrapper wraps an optimizer"):
         loops.plan(GRADIENTS).attach(model, Wrapper(inner, "inner"))

@@ -139,7 +139,7 @@ def failed(rank: int, workers: int) -> None:
     loops.step(model, optimizer, rank, 0)
     relaxed.complete()
     own = everything(model)
-    inside = relaxed._consensus
+    inside = relaxed._attachment.consensus
     average = inside._average
 
     def broken() -> None:

@@ -48,7 +48,7 @@ def coded_as_interpreted(rank: int, workers: int) -> None:
     from relaxc import pipeline
     from relaxc.compiler.syntax.source import Source
     from relaxc.reference.interpreter import Interpreter
-    from relaxc.runtime.setup.model_parameters import read_parameters
+    from relaxc.runtime.model.parameters import read_parameters
 
     program = pipeline.to_program(pipeline.to_spec(Source("spec", loops.CODED), {}))
     model = loops.mlp()
@@ -146,7 +146,7 @@ def own_memory(rank: int, workers: int) -> None:
     loops.backward(model, rank, 2)
     assert [p.grad.data_ptr() for p in model.parameters()] == [g.data_ptr() for g in own]
     assert where
-    assert sum(t.numel() for bucket in relaxed._context.gradients.flat for t in bucket) == 0
+    assert sum(t.numel() for bucket in relaxed._attachment.connection.gradients.flat for t in bucket) == 0
     relaxed.detach()
 
 

@@ -40,7 +40,7 @@ def profiled(rank: int, workers: int, spec: str, path: str) -> None:
         return
     found = read_timeline(Path(path))
     assert (found.kind, found.workers, found.rank, found.iterations) == ("measured", workers, 0, 4)
-    timeline, schedule = found.timeline, relaxed._context.schedule
+    timeline, schedule = found.timeline, relaxed._attachment.scheduled.schedule
     assert 0 < timeline.alone <= timeline.iteration
     labels = [s.label for s in sorted(timeline.spans, key=lambda s: s.start) if s.lane == "compute"]
     assert [x for x in dict.fromkeys(labels) if x in ("forward", "backward", "step")] == ["forward", "backward", "step"]

@@ -1,7 +1,7 @@
 """What a plan does in each iteration of the training loop, in its order.
 
 The engine (runtime/engine/gradient_reducer.cpp) exchanges gradients while backward() runs, and calls `backward_done` at
-its end. The hooks on the model and the optimizers (relaxc/runtime/hooks.py) call the other methods of `Iteration`.
+its end. The hooks on the model and the optimizers (relaxc/runtime/loop/hooks.py) call the other methods of `Iteration`.
 """
 
 from __future__ import annotations
@@ -15,14 +15,15 @@ from torch._compile import _disable_dynamo
 
 from relaxc.errors import ExchangeError
 from relaxc.manifest import BodyPlan
-from relaxc.runtime.context import AttachContext
-from relaxc.runtime.exchange.gradient_source import GradientSource
-from relaxc.runtime.exchange.sharded_parameter import drop_gathered_weights
-from relaxc.runtime.execution.dropped_gradients import DroppedGradients
-from relaxc.runtime.execution.join import Join
-from relaxc.runtime.execution.misuse_checks import ForwardChecks, ReplicaCheck, StepChecks
-from relaxc.runtime.execution.replicated_gradients import ReplicatedGradients
-from relaxc.runtime.setup.remedies import or_plain_delay
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.loop.dropped_gradients import DroppedGradients
+from relaxc.runtime.loop.join import Join
+from relaxc.runtime.loop.misuse_checks import ForwardChecks, ReplicaCheck, StepChecks
+from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
+from relaxc.runtime.model.gradient_source import GradientSource
+from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
+from relaxc.runtime.model.training_objects import TrainingObjects
+from relaxc.runtime.remedies import or_plain_delay
 
 Closure = Callable[[], Any]
 
@@ -39,23 +40,27 @@ class Iteration:
     Each method calls the misuse checks first, then `join`, then the programs.
     """
 
-    def __init__(self, context: AttachContext, in_consensus: Callable[[], bool]) -> None:
-        self._in_consensus = in_consensus
+    def __init__(self, training: TrainingObjects, check_every: int, in_consensus: Callable[[], bool]) -> None:
+        self._training, self._check_every, self._in_consensus = training, check_every, in_consensus
         self.paused = False
         """Whether consensus() or swap() has replaced the weights. No iteration of a program starts then."""
-        self.connect(context)
 
-    def connect(self, context: AttachContext) -> None:
-        """Use the engines and the workers of `context`. Called again when the members of the run have changed."""
-        self._engine, self._programs = context.gradients.engine, context.programs
-        self._sources, self._model, self._bodies = context.sources, context.model, context.manifest.bodies
-        self._replicated_gradients = ReplicatedGradients(context)
-        self.join = Join(context, self._replicated_gradients)
-        self.dropped_gradients = [DroppedGradients(context, n) for n in range(len(context.optimizers))]
-        self._forward_checks = ForwardChecks(context)
-        self._step_checks = [StepChecks(context, n, self._in_consensus) for n in range(len(context.optimizers))]
-        self._replica_check = ReplicaCheck(context)
-        self._hidden: list[list[tuple[GradientSource, torch.Tensor | None]]] = [[] for _ in context.optimizers]
+    def connect(self, scheduled: ScheduledPlan, connection: Connection) -> None:
+        """Use the engines and the workers of `connection`. Called first, and after each change of the members."""
+        training = self._training
+        self._engine, self._programs = connection.gradients.engine, connection.programs
+        self._sources, self._model, self._bodies = connection.sources, training.model, scheduled.manifest.bodies
+        self._replicated_gradients = ReplicatedGradients(training, scheduled, connection)
+        self.join = Join(scheduled, connection, self._replicated_gradients)
+        self.dropped_gradients = [
+            DroppedGradients(scheduled, connection, training.scaler, n) for n in range(len(training.optimizers))
+        ]
+        self._forward_checks = ForwardChecks(training, scheduled, connection)
+        self._step_checks = [
+            StepChecks(training, scheduled, connection, n, self._in_consensus) for n in range(len(training.optimizers))
+        ]
+        self._replica_check = ReplicaCheck(training, scheduled, connection, self._check_every)
+        self._hidden: list[list[tuple[GradientSource, torch.Tensor | None]]] = [[] for _ in training.optimizers]
         """By optimizer, the gradients that its running step must not see."""
         if self._programs is not None:
             self._programs.announce_step = self._announce_step

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from relaxc.runtime.context import AttachContext
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.execution.programs import ProgramRuntime
 
 COUNTERS = (
@@ -14,20 +14,20 @@ COUNTERS = (
 """The keys whose values only grow while a plan is attached."""
 
 
-def stats_of(context: AttachContext) -> dict[str, float | int]:
-    engine, schedule = context.gradients.engine, context.schedule
+def stats_of(scheduled: ScheduledPlan, connection: Connection) -> dict[str, float | int]:
+    engine, schedule = connection.gradients.engine, scheduled.schedule
     counters = engine.counters()
     stats = {
         **counters,
         "iterations": engine.iterations,
-        "staleness": max((body.staleness for body in context.manifest.bodies), default=0),
+        "staleness": max((body.staleness for body in scheduled.manifest.bodies), default=0),
         "predicted_bytes_per_iteration": schedule.sent_bytes,
         "predicted_wire_bytes_per_iteration": schedule.wire_bytes,
         "predicted_bytes": schedule.sent_bytes * counters["exchanges"],
         "buckets": len(schedule.buckets),
         "workers": schedule.workers,
     }
-    return stats if context.programs is None else _with_programs(stats, context.programs)
+    return stats if connection.programs is None else _with_programs(stats, connection.programs)
 
 
 def _with_programs(stats: dict[str, Any], programs: ProgramRuntime) -> dict[str, Any]:
@@ -48,14 +48,14 @@ def _with_programs(stats: dict[str, Any], programs: ProgramRuntime) -> dict[str,
     }
 
 
-def residual_norms(context: AttachContext) -> dict[str, float]:
+def residual_norms(scheduled: ScheduledPlan, connection: Connection) -> dict[str, float]:
     """Parameters without a residual are left out."""
-    context.gradients.engine.drain()
-    squares: dict[str, list[float]] = {p.name: [] for p in context.parameters.parameters}
-    for parameter, residuals in zip(context.parameters.parameters, context.gradients.residuals, strict=True):
+    connection.gradients.engine.drain()
+    squares: dict[str, list[float]] = {p.name: [] for p in scheduled.parameters.parameters}
+    for parameter, residuals in zip(scheduled.parameters.parameters, connection.gradients.residuals, strict=True):
         squares[parameter.name] += [t.norm().item() ** 2 for t in (residuals.worker, residuals.owner) if t is not None]
-    if context.programs is not None:
-        context.programs.drain()
-        for name, residual in context.programs.residuals():
+    if connection.programs is not None:
+        connection.programs.drain()
+        for name, residual in connection.programs.residuals():
             squares[name].append(residual.norm().item() ** 2)
     return {name: float(sum(values) ** 0.5) for name, values in squares.items() if values}

@@ -12,20 +12,24 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.errors import ExchangeError, ModelError
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import check_replicas
-from relaxc.runtime.context import AttachContext
-from relaxc.runtime.exchange.sharded_parameter import is_sharded
-from relaxc.runtime.setup.model_parameters import refuse_under_ddp
-from relaxc.runtime.setup.optimizer_checks import optimizer_settings
-from relaxc.runtime.setup.remedies import or_plain_delay
+from relaxc.runtime.model.optimizer_groups import optimizer_settings
+from relaxc.runtime.model.parameters import refuse_under_ddp
+from relaxc.runtime.model.sharded_parameter import is_sharded
+from relaxc.runtime.model.training_objects import TrainingObjects
+from relaxc.runtime.remedies import or_plain_delay
 
 
 class ForwardChecks:
     """Before each forward of the whole model."""
 
-    def __init__(self, context: AttachContext) -> None:
-        self._warn_of_autocast = context.scaler is None and _keeps_scaled_state(context)
-        self._engine, self._places = context.gradients.engine, list(_places(context.model, context.parameters.tensors))
+    def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
+        self._warn_of_autocast = training.scaler is None and _keeps_scaled_state(scheduled, connection)
+        self._engine, self._places = (
+            connection.gradients.engine,
+            list(_places(training.model, scheduled.parameters.tensors)),
+        )
 
     def pre_forward(self, module: nn.Module) -> None:
         """Raise ModelError (RX0403) if DistributedDataParallel wraps the model or (RX0413) if a parameter was replaced,
@@ -91,10 +95,10 @@ def _places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place
                 yield module._modules, name, child, f"module {path}{name}"  # noqa: SLF001
 
 
-def _keeps_scaled_state(context: AttachContext) -> bool:
+def _keeps_scaled_state(scheduled: ScheduledPlan, connection: Connection) -> bool:
     """Whether states made of scaled gradients are used in later iterations."""
-    gradients = [body.gradient for body in context.manifest.bodies if body.gradient is not None]
-    programs = context.programs is not None and context.programs.exchange_in_backward
+    gradients = [body.gradient for body in scheduled.manifest.bodies if body.gradient is not None]
+    programs = connection.programs is not None and connection.programs.exchange_in_backward
     return programs or any(gradient.is_remembered for gradient in gradients)
 
 
@@ -111,18 +115,25 @@ def _uses_fp16_autocast(module: nn.Module) -> bool:
 class StepChecks:
     """Before each step of one optimizer."""
 
-    def __init__(self, context: AttachContext, number: int, in_consensus: Callable[[], bool]) -> None:
-        optimizer = context.optimizers[number]
-        self._engine, self._model, self._in_consensus = context.gradients.engine, context.model, in_consensus
-        self._sources = {id(source.parameter): source for source in context.sources}
+    def __init__(
+        self,
+        training: TrainingObjects,
+        scheduled: ScheduledPlan,
+        connection: Connection,
+        number: int,
+        in_consensus: Callable[[], bool],
+    ) -> None:
+        optimizer = training.optimizers[number]
+        self._engine, self._model, self._in_consensus = connection.gradients.engine, training.model, in_consensus
+        self._sources = {id(source.parameter): source for source in connection.sources}
         self._known = {
             *self._sources,
-            *(id(t) for _, t in context.parameters.frozen),
+            *(id(t) for _, t in scheduled.parameters.frozen),
             *map(id, parameters_of(optimizer)),
         }
-        self._bodies = context.manifest.bodies
-        self._alone = context.groups.workers == 1
-        self._has_program = context.programs is not None and context.programs.by_optimizer[number] is not None
+        self._bodies = scheduled.manifest.bodies
+        self._alone = connection.groups.workers == 1
+        self._has_program = connection.programs is not None and connection.programs.by_optimizer[number] is not None
         self._group_sizes = _group_sizes(optimizer)
         self._iterations = self._previous_iterations = self._engine.iterations
 
@@ -206,30 +217,35 @@ class ReplicaCheck:
     """Checks what keeps replicas equal: the optimizers' settings now and then, and the weights themselves after every
     `check_every`-th iteration."""
 
-    def __init__(self, context: AttachContext) -> None:
-        self._context, self._engine = context, context.gradients.engine
-        self._parameters = context.weights_with("replicated")
-        names = {id(t): p.name for p, t in zip(context.parameters.parameters, context.parameters.local, strict=True)}
+    def __init__(
+        self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection, check_every: int
+    ) -> None:
+        self._optimizers, self._check_every = training.optimizers, check_every
+        self._groups, self._failures, self._engine = connection.groups, connection.failures, connection.gradients.engine
+        self._parameters = scheduled.weights_with("replicated")
+        names = {
+            id(t): p.name for p, t in zip(scheduled.parameters.parameters, scheduled.parameters.local, strict=True)
+        }
         self._names = [names[id(p)] for p in self._parameters]
-        if context.check_every and not self._parameters:
+        if check_every and not self._parameters:
             warnings.warn("check_every has no effect: by this plan all replicas may differ", stacklevel=5)
 
     def post_step(self, complete: Callable[[], None]) -> None:
         """Raise ExchangeError (RX0605) if a setting or a parameter differs. All workers call this after the same
         step."""
         iterations = self._engine.iterations
-        if not self._parameters or self._context.groups.workers == 1:
+        if not self._parameters or self._groups.workers == 1:
             return
-        with self._context.failures.diagnose_failures(iterations - 1):
+        with self._failures.diagnose_failures(iterations - 1):
             if iterations % SETTINGS_INTERVAL == 0:
                 self._compare_settings(iterations)
-            if self._context.check_every and iterations % self._context.check_every == 0:
+            if self._check_every and iterations % self._check_every == 0:
                 complete()
-                check_replicas(self._names, self._parameters, self._context.groups, iterations)
+                check_replicas(self._names, self._parameters, self._groups, iterations)
 
     def _compare_settings(self, iterations: int) -> None:
         """A scheduler that follows each worker's own loss gives the workers different learning rates."""
-        groups, settings = self._context.groups, optimizer_settings(self._context.optimizers)
+        groups, settings = self._groups, optimizer_settings(self._optimizers)
         hashes = groups.gather_tensors(torch.tensor([crc32("\n".join(settings).encode())], device="cpu"))
         if len({int(h) for h in hashes}) == 1:
             return

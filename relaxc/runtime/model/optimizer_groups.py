@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,8 +12,8 @@ from relaxc.errors import ModelError
 from relaxc.manifest import BodyPlan, Manifest, PathPlan, ProgramPlan
 from relaxc.protocol.parameters import elements_before
 from relaxc.protocol.scalar_expressions import names
-from relaxc.runtime.setup.model_parameters import ModelParameters
-from relaxc.runtime.setup.remedies import or_plain_delay
+from relaxc.runtime.model.parameters import ModelParameters
+from relaxc.runtime.remedies import or_plain_delay
 from relaxc.schedule.buckets import stagger_offsets
 
 USED_BY_STEP = ("weight_decay", "momentum")
@@ -108,3 +108,19 @@ def reads_settings(program: ProgramPlan) -> bool:
     expressions += [value for path in program.paths for _, value in path.numbers]
     expressions += [value for path in program.paths for _, _, value in path.captures]
     return any(name == "lr" or name.startswith("optimizer.") for e in expressions for name in names(e))
+
+
+def optimizer_settings(optimizers: Sequence[torch.optim.Optimizer]) -> list[str]:
+    """For each parameter group its numbers, such as the learning rate, in one line."""
+    return [
+        f"{', '.join(f'{key} = {value}' for key, value in _numbers(group))} (optimizer {number}, group {index})"
+        for number, optimizer in enumerate(optimizers)
+        for index, group in enumerate(optimizer.param_groups)
+    ]
+
+
+def _numbers(group: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    for key, value in group.items():
+        plain = value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value
+        if key != "params" and isinstance(plain, bool | int | float | tuple):
+            yield key, plain

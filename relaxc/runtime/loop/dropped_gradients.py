@@ -6,10 +6,11 @@ Dropped gradients still affect later steps, through error feedback or a delay.
 from __future__ import annotations
 
 import warnings
+from typing import Any
 
 import torch
 
-from relaxc.runtime.context import AttachContext
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
 
 
 class DroppedGradients:
@@ -18,16 +19,16 @@ class DroppedGradients:
     `source` is None if no gradient of this optimizer has error feedback or a delay.
     """
 
-    def __init__(self, context: AttachContext, optimizer_index: int) -> None:
-        gradients = [context.manifest.bodies[body].gradient for body in context.schedule.bodies]
-        optimizer_of = [group.optimizer for group in context.program_schedule.groups]
+    def __init__(self, scheduled: ScheduledPlan, connection: Connection, scaler: Any, optimizer_index: int) -> None:
+        gradients = [scheduled.manifest.bodies[body].gradient for body in scheduled.schedule.bodies]
+        optimizer_of = [group.optimizer for group in scheduled.program_schedule.groups]
         watched = [
-            p for p, gradient in zip(context.parameters.parameters, gradients, strict=True)
+            p for p, gradient in zip(scheduled.parameters.parameters, gradients, strict=True)
             if gradient is not None and gradient.is_remembered and optimizer_of[p.number] == optimizer_index
         ]  # fmt: skip
         self._name = watched[-1].name if watched else ""
-        self.source = context.sources[watched[-1].number] if watched else None
-        self._engine, self._scaler = context.gradients.engine, context.scaler
+        self.source = connection.sources[watched[-1].number] if watched else None
+        self._engine, self._scaler = connection.gradients.engine, scaler
         self._exchanged, self._scale = False, 1.0
         """Whether the gradient was exchanged since the last step, and with which loss scale."""
 

@@ -11,9 +11,9 @@ from __future__ import annotations
 import torch
 
 from relaxc.errors import ExchangeError
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import broadcast
-from relaxc.runtime.context import AttachContext
-from relaxc.runtime.execution.replicated_gradients import ReplicatedGradients
+from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 
 DONE, BACKWARD, STEP = 0, 1, 2
 """Events. STEP + n is a step of optimizer n."""
@@ -22,11 +22,13 @@ DONE, BACKWARD, STEP = 0, 1, 2
 class Join:
     """The state of AttachedPlan.join(). Outside of it `active` is False, and the events have no effect."""
 
-    def __init__(self, context: AttachContext, replicated_gradients: ReplicatedGradients) -> None:
+    def __init__(
+        self, scheduled: ScheduledPlan, connection: Connection, replicated_gradients: ReplicatedGradients
+    ) -> None:
         self._replicated_gradients = replicated_gradients
-        self._groups, self._programs, self._sources = context.groups, context.programs, context.sources
-        self._replicated = context.weights_with("replicated")
-        self._exchanges_gradients = any(body.gradient is not None for body in context.manifest.bodies)
+        self._groups, self._programs, self._sources = connection.groups, connection.programs, connection.sources
+        self._replicated = scheduled.weights_with("replicated")
+        self._exchanges_gradients = any(body.gradient is not None for body in scheduled.manifest.bodies)
         self.active = False
         self._announced_backward = False
         self._last_rank = -1

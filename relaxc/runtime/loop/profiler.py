@@ -12,7 +12,8 @@ from torch._compile import _disable_dynamo
 from torch.profiler import ProfilerActivity, profile, record_function
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.context import AttachContext
+from relaxc.runtime.attach_results import ScheduledPlan
+from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.schedule.gradients import first_program_bucket
 from relaxc.schedule.measured_timeline import BACKWARD, BEGIN, BETWEEN, MARK, PREFIX, STEP, Range, timeline_of
 from relaxc.schedule.timeline import TimelineFile, write_timeline
@@ -21,15 +22,15 @@ from relaxc.schedule.timeline import TimelineFile, write_timeline
 class Profiling:
     """Marks the phases of each iteration in the profile, and stops the profiler after `iterations` of them."""
 
-    def __init__(self, context: AttachContext, iterations: int) -> None:
-        self._context, self._remaining = context, iterations
+    def __init__(self, training: TrainingObjects, iterations: int) -> None:
+        self._training, self._remaining = training, iterations
         self._profiler = profile(activities=[ProfilerActivity.CPU])
         self._stepped = True
         self._running = False
         self._hooks: list[Any] = []
 
     def start(self) -> None:
-        model, optimizers = self._context.model, self._context.optimizers
+        model, optimizers = self._training.model, self._training.optimizers
         self._hooks = [
             model.register_forward_pre_hook(self._before_forward, prepend=True),
             model.register_forward_hook(self._after_forward),
@@ -89,11 +90,13 @@ class Profiling:
 
 
 @contextmanager
-def profiled(context: AttachContext, path: Path, iterations: int, rank: int) -> Iterator[None]:
+def profiled(
+    training: TrainingObjects, scheduled: ScheduledPlan, path: Path, iterations: int, rank: int
+) -> Iterator[None]:
     """See AttachedPlan.profile."""
     if iterations < 1:
         raise ExchangeError("RX0640", f"a profile of {iterations} iterations", "give a number of at least 1")
-    if context.groups.rank != rank:
+    if scheduled.schedule.rank != rank:
         yield
         return
     if torch._C._autograd._profiler_enabled():  # noqa: SLF001 - no public way to it
@@ -102,7 +105,7 @@ def profiled(context: AttachContext, path: Path, iterations: int, rank: int) -> 
             "torch's profiler is running already, and only one can run",
             "stop it first",
         )
-    profiling = Profiling(context, iterations)
+    profiling = Profiling(training, iterations)
     profiling.start()
     try:
         yield
@@ -111,13 +114,13 @@ def profiled(context: AttachContext, path: Path, iterations: int, rank: int) -> 
             profiling.stop()
         raise
     profiling.stop()
-    write_timeline(path, _measured(context, profiling.ranges()))
+    write_timeline(path, _measured(scheduled, profiling.ranges()))
 
 
-def _measured(context: AttachContext, ranges: Sequence[Range]) -> TimelineFile:
-    manifest, schedule = context.manifest, context.schedule
+def _measured(scheduled: ScheduledPlan, ranges: Sequence[Range]) -> TimelineFile:
+    manifest, schedule = scheduled.manifest, scheduled.schedule
     try:
-        timeline, count = timeline_of(ranges, first_program_bucket(schedule), _varies(context))
+        timeline, count = timeline_of(ranges, first_program_bucket(schedule), _varies(scheduled))
     except ValueError:
         raise ExchangeError(
             "RX0640", "the block of profile() has no complete iteration",
@@ -126,6 +129,6 @@ def _measured(context: AttachContext, ranges: Sequence[Range]) -> TimelineFile:
     return TimelineFile(timeline, "measured", manifest.spec, manifest.hash, schedule.workers, schedule.rank, count)
 
 
-def _varies(context: AttachContext) -> bool:
+def _varies(scheduled: ScheduledPlan) -> bool:
     """Whether iterations differ in what they exchange."""
-    return any(b.program is not None and b.program.control for b in context.manifest.bodies)
+    return any(b.program is not None and b.program.control for b in scheduled.manifest.bodies)

@@ -13,9 +13,11 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from relaxc.errors import ModelError
-from relaxc.runtime.context import AttachContext
-from relaxc.runtime.execution.iteration import Iteration
-from relaxc.runtime.scaler_hooks import ScalerHooks
+from relaxc.runtime.attach_results import CheckedModel
+from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.loop.elastic_iteration import ElasticIteration
+from relaxc.runtime.loop.iteration import Iteration
+from relaxc.runtime.loop.scaler_hooks import ScalerHooks
 
 Step = tuple[tuple[Any, ...], dict[str, Any]]
 """The arguments of a step. The first is the optimizer."""
@@ -86,38 +88,37 @@ class StepHooks:
         return False
 
 
-def register_hooks(context: AttachContext, iteration: Iteration) -> list[Any]:
+def register_hooks(checked: CheckedModel, programs: ProgramRuntime | None, iteration: Iteration) -> list[Any]:
     """Return the handles that remove the hooks.
 
     Those before a forward run before all others, such as those by which FSDP gathers the weights. The last one that is
     registered with `prepend` runs first.
     """
-    model, handles = context.model, []
-    if context.programs is not None:
+    training, model, handles = checked.training, checked.training.model, []
+    follows_all_steps = programs is not None or isinstance(iteration, ElasticIteration)
+    if programs is not None:
         for module in model.modules():
             deferred, load = ModuleHook(iteration.complete_deferred), ModuleHook(iteration.before_load)
             handles.append(module.register_state_dict_pre_hook(deferred))  # type: ignore[no-untyped-call]
             handles.append(module.register_load_state_dict_pre_hook(load))  # type: ignore[no-untyped-call]
-        if context.programs.waits is not None:
+        if programs.waits is not None:
             handles.append(model.register_forward_hook(ModuleHook(iteration.post_forward), always_call=True))
-            readers = context.programs.waits.modules
+            readers = programs.waits.modules
             handles += [
                 m.register_forward_pre_hook(ModuleHook(iteration.wait_for_module), prepend=True) for m in readers
             ]
-    if context.programs is not None or context.membership is not None:
+    if follows_all_steps:
         handles += register_module_hooks(model, iteration)
     handles.append(model.register_forward_pre_hook(ModuleHook(iteration.pre_forward), prepend=True))
-    step_hooks = [StepHooks(iteration, number) for number in range(len(context.optimizers))]
-    for hooks, optimizer in zip(step_hooks, context.optimizers, strict=True):
+    step_hooks = [StepHooks(iteration, number) for number in range(len(training.optimizers))]
+    for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
         handles.append(optimizer.register_step_pre_hook(hooks.before))
         handles.append(optimizer.register_step_post_hook(hooks.after))
-    if context.scaler is not None and (context.programs is not None or context.membership is not None):
-        handles += ScalerHooks(context.scaler, context.optimizers, weak_call(iteration.skipped_step)).handles
-    if context.programs is not None or any(
-        b.gradient is not None and b.gradient.delay for b in context.manifest.bodies
-    ):
-        handles.append(_refuse_other_optimizers(context, step_hooks))
-    return handles + [_refuse_unfrozen(name, p) for name, p in context.parameters.frozen if p.is_floating_point()]
+    if training.scaler is not None and follows_all_steps:
+        handles += ScalerHooks(training.scaler, training.optimizers, weak_call(iteration.skipped_step)).handles
+    if programs is not None or any(b.gradient is not None and b.gradient.delay for b in checked.compiled.bodies):
+        handles.append(_refuse_other_optimizers(checked, step_hooks))
+    return handles + [_refuse_unfrozen(name, p) for name, p in checked.parameters.frozen if p.is_floating_point()]
 
 
 def register_gradient_hooks(iteration: Iteration) -> list[Any]:
@@ -129,20 +130,20 @@ def register_gradient_hooks(iteration: Iteration) -> list[Any]:
     ]
 
 
-def _refuse_other_optimizers(context: AttachContext, step_hooks: Sequence[StepHooks]) -> Any:
+def _refuse_other_optimizers(checked: CheckedModel, step_hooks: Sequence[StepHooks]) -> Any:
     """Register a global hook that raises RX0432 if an optimizer that was not passed to attach updates the model.
 
     The plan's step hooks would not run for such an optimizer.
     """
-    alive = weakref.ref(context)
+    alive = weakref.ref(checked)
 
     def refuse(optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
-        context = alive()
-        if context is None:
+        checked = alive()
+        if checked is None:
             return  # the hook can't remove itself, because torch iterates over all hooks here
-        if optimizer in context.optimizers or any(hooks.running for hooks in step_hooks):
+        if optimizer in checked.training.optimizers or any(hooks.running for hooks in step_hooks):
             return  # a wrapper's step calls that of the optimizer within it
-        trained = {id(p) for p in context.parameters.tensors}
+        trained = {id(p) for p in checked.parameters.tensors}
         if any(id(p) in trained for group in optimizer.param_groups for p in group["params"]):
             raise ModelError(
                 "RX0432",

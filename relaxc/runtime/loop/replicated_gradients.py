@@ -9,24 +9,25 @@ from __future__ import annotations
 
 import torch
 
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import average, checksum
-from relaxc.runtime.context import AttachContext
-from relaxc.runtime.exchange.gradient_source import GradientSource
+from relaxc.runtime.model.gradient_source import GradientSource
+from relaxc.runtime.model.training_objects import TrainingObjects
 
 
 class ReplicatedGradients:
     """`active` is False if the gradients of all parameters are replicated, or of none. Then no step needs a message."""
 
-    def __init__(self, context: AttachContext) -> None:
-        self._groups, self._scaler = context.groups, context.scaler
-        self._failures, self._engine = context.failures, context.gradients.engine
-        self._replicated: list[list[GradientSource]] = [[] for _ in context.optimizers]
-        self._local: list[list[GradientSource]] = [[] for _ in context.optimizers]
+    def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
+        self._groups, self._scaler = connection.groups, training.scaler
+        self._failures, self._engine = connection.failures, connection.gradients.engine
+        self._replicated: list[list[GradientSource]] = [[] for _ in training.optimizers]
+        self._local: list[list[GradientSource]] = [[] for _ in training.optimizers]
         """By optimizer."""
-        numbers = (group.optimizer for group in context.program_schedule.groups)
-        for source, body, number in zip(context.sources, context.schedule.bodies, numbers, strict=True):
+        numbers = (group.optimizer for group in scheduled.program_schedule.groups)
+        for source, body, number in zip(connection.sources, scheduled.schedule.bodies, numbers, strict=True):
             if number >= 0:
-                replicated = context.manifest.bodies[body].has_replicated_gradient
+                replicated = scheduled.manifest.bodies[body].has_replicated_gradient
                 (self._replicated if replicated else self._local)[number].append(source)
         self.active = self._groups.workers > 1 and any(self._replicated) and any(self._local)
 

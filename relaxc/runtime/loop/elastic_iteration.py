@@ -10,9 +10,11 @@ from torch import nn
 from torch._compile import _disable_dynamo
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.context import AttachContext
-from relaxc.runtime.execution.iteration import Closure, Iteration
-from relaxc.runtime.state.state_transfer import copy_settings, set_settings
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.loop.iteration import Closure, Iteration
+from relaxc.runtime.membership.membership import Membership
+from relaxc.runtime.membership.progress import Progress
+from relaxc.runtime.model.training_objects import TrainingObjects
 
 MAX_STEPS_PER_ITERATION = 100
 """How often the other optimizers may step before the last one does. The view can't change in that time."""
@@ -28,29 +30,37 @@ class ElasticIteration(Iteration):
     """
 
     def __init__(
-        self, context: AttachContext, in_consensus: Callable[[], bool], change_view: Callable[[], None]
+        self,
+        training: TrainingObjects,
+        check_every: int,
+        in_consensus: Callable[[], bool],
+        membership: Membership,
+        progress: Progress,
+        change_view: Callable[[], None],
     ) -> None:
-        assert context.membership is not None
-        self._membership = context.membership
-        self._context, self._change_view = context, change_view
-        self._exchanges_gradients = any(body.gradient is not None for body in context.manifest.bodies)
+        super().__init__(training, check_every, in_consensus)
+        self._membership, self._progress, self._change_view = membership, progress, change_view
         self._between_iterations = True
         """Whether no training forward has run since the last iteration ended."""
         self._stepped: list[int] = []
         """The optimizers that have made a step in this iteration."""
         self._earlier_settings: dict[str, Any] | None = None
         """In a left-out iteration, the settings from before the loop steps its scheduler."""
-        super().__init__(context, in_consensus)
+
+    def connect(self, scheduled: ScheduledPlan, connection: Connection) -> None:
+        super().connect(scheduled, connection)
+        self._failures, self._pre_iteration_hook = connection.failures, connection.pre_iteration_hook
+        self._exchanges_gradients = any(body.gradient is not None for body in scheduled.manifest.bodies)
 
     @property
     def left_out(self) -> bool:
-        return self._context.failures.view_ended
+        return self._failures.view_ended
 
     def _run(self, event: Callable[..., Any], *arguments: Any) -> Any:
         """Call an event of the plan, unless this iteration is left out."""
         result = None
         if not self.left_out:
-            with self._context.failures.suppress_lost_worker():
+            with self._failures.suppress_lost_worker():
                 result = event(*arguments)
         if self.left_out:
             self._engine.enabled = False  # backward() goes on without exchanges
@@ -74,11 +84,11 @@ class ElasticIteration(Iteration):
         if self._stepped:
             self._check_steps()
         if self._earlier_settings is not None:
-            set_settings(self._context, self._earlier_settings)
+            self._training.set_settings(self._earlier_settings)
         if self.left_out or self._membership.change_requested:
             self._change_view()
-        if self._context.pre_iteration_hook is not None:
-            self._context.pre_iteration_hook()
+        if self._pre_iteration_hook is not None:
+            self._pre_iteration_hook()
         self._between_iterations, self._stepped, self._earlier_settings = False, [], None
 
     def _check_steps(self) -> None:
@@ -86,7 +96,7 @@ class ElasticIteration(Iteration):
 
         A worker that joins begins at the top of its loop, so the view must not change anywhere else.
         """
-        if missing := set(range(len(self._context.optimizers))) - set(self._stepped):
+        if missing := set(range(len(self._training.optimizers))) - set(self._stepped):
             raise ExchangeError(
                 "RX0617", f"optimizer {min(missing)} made no step in the last iteration of a run with a membership",
                 "step all optimizers in each iteration, and give them to attach in the order of their steps",
@@ -130,7 +140,7 @@ class ElasticIteration(Iteration):
     def post_step(self, number: int) -> None:
         self._restore_gradients(number)
         if self._exchanges_gradients and not self.left_out:
-            self._context.progress.add_results(self._membership.view.number, 1)
+            self._progress.add_results(self._membership.view.number, 1)
         self._run(super().post_step, number)
         self._finish_step(number)
 
@@ -143,8 +153,8 @@ class ElasticIteration(Iteration):
     def _finish_step(self, number: int) -> None:
         self._stepped.append(number)
         if self.left_out and self._earlier_settings is None:
-            self._earlier_settings = copy_settings(self._context)
-        if number == len(self._context.optimizers) - 1:
+            self._earlier_settings = self._training.copy_settings()
+        if number == len(self._training.optimizers) - 1:
             self._end_iteration()
         elif len(self._stepped) > MAX_STEPS_PER_ITERATION:
             self._check_steps()
@@ -154,5 +164,5 @@ class ElasticIteration(Iteration):
         if self.left_out:
             self._membership.left_out_count += 1
         else:
-            self._context.progress.iterations += 1
-            self._membership.iteration = self._context.progress.iterations
+            self._progress.iterations += 1
+            self._membership.iteration = self._progress.iterations

@@ -13,7 +13,7 @@ from torch import nn
 from relaxc.errors import ModelError
 from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter, plain_name
-from relaxc.runtime.exchange.sharded_parameter import is_sharded, local_part
+from relaxc.runtime.model.sharded_parameter import is_sharded, local_part
 
 DTYPES = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16", torch.float64: "f64"}
 

@@ -1,0 +1,92 @@
+"""The results of the three steps of `plan.attach` (setup/steps.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from relaxc.manifest import Manifest
+from relaxc.runtime.comm.failure import FailureMonitor
+from relaxc.runtime.comm.process_groups import ProcessGroups
+from relaxc.runtime.exchange.gradient_engine import GradientEngine
+from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.model.gradient_source import GradientSource
+from relaxc.runtime.model.optimizer_groups import OptimizerGroup
+from relaxc.runtime.model.parameters import ModelParameters
+from relaxc.runtime.model.training_objects import TrainingObjects
+from relaxc.schedule.actions import Piece
+from relaxc.schedule.buckets import Bucket
+from relaxc.schedule.gradients import Schedule
+
+
+@dataclass(frozen=True)
+class LoadedKernels:
+    """The C++ runtime, and the plan's kernels for the device of the model."""
+
+    runtime: Any
+    """The module of the C++ runtime."""
+    library: str | None
+    """The path of the kernels for a CPU. None if there are none, or if the model is on another device."""
+    device_library: Any
+    """The runtime's library of kernels for a GPU. None for a CPU."""
+
+
+@dataclass(frozen=True)
+class CheckedModel:
+    """The result of `check_model`: a model that the plan can serve. It doesn't depend on other workers."""
+
+    compiled: Manifest
+    """The manifest as the plan has it."""
+    training: TrainingObjects
+    parameters: ModelParameters
+    kernels: LoadedKernels
+    warnings: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class ScheduledPrograms:
+    """`groups` has the optimizer group of each parameter, `pieces` the messages of the first round, and `dense` the
+    bytes of each all-reduce."""
+
+    groups: tuple[OptimizerGroup, ...]
+    buckets: tuple[Bucket, ...]
+    pieces: tuple[Piece, ...]
+    dense: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class ScheduledPlan:
+    """The result of `prepare`: the buckets and messages of one rank among a number of workers."""
+
+    manifest: Manifest
+    """The compiled manifest, with the local size written in wherever the spec leaves it open."""
+    parameters: ModelParameters
+    schedule: Schedule
+    program_schedule: ScheduledPrograms
+    warnings: tuple[str, ...] = ()
+
+    def weights_with(self, *replications: str) -> list[torch.Tensor]:
+        """The local weights that are replicated between workers in one of these ways after an iteration."""
+        bodies = zip(self.schedule.bodies, self.parameters.local, strict=True)
+        return [tensor for body, tensor in bodies if self.manifest.bodies[body].replication in replications]
+
+
+@dataclass(frozen=True)
+class Connection:
+    """The result of `connect`: the objects that exchange values with one set of connected workers."""
+
+    groups: ProcessGroups
+    failures: FailureMonitor
+    sources: tuple[GradientSource, ...]
+    """By parameter."""
+    gradients: GradientEngine
+    programs: ProgramRuntime | None
+    """None if no parameter has a program."""
+    uses_nccl: bool
+    pipeline_depth: int
+    """How many pieces a worker sends ahead over Gloo. The number is the same on all workers."""
+    pre_iteration_hook: Callable[[], None] | None = None
+    """Called before each iteration, if this worker sends its state to another one."""

@@ -1,0 +1,1 @@
+"""Follows the user's training loop: hooks, the events of an iteration, and checks for mistakes."""

@@ -1,0 +1,201 @@
+"""The life of an attached plan: its start, each change of the members, and its end."""
+
+from __future__ import annotations
+
+import warnings
+import weakref
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
+from relaxc.runtime.comm.averaging import Consensus
+from relaxc.runtime.comm.failure import FailureMonitor
+from relaxc.runtime.comm.process_groups import CollectiveError
+from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.loop.elastic_iteration import ElasticIteration
+from relaxc.runtime.loop.hooks import register_gradient_hooks, register_hooks, weak_call
+from relaxc.runtime.loop.iteration import Iteration
+from relaxc.runtime.loop.stats import COUNTERS, stats_of
+from relaxc.runtime.membership.end_of_run import finish
+from relaxc.runtime.membership.progress import Progress
+from relaxc.runtime.model.registry import register, unregister
+from relaxc.runtime.setup.arguments import AttachOptions
+from relaxc.runtime.setup.next_view import join_next_view
+from relaxc.runtime.state.carried_state import collect
+
+
+class Attachment:
+    """Owns the results of the steps of attach, the hooks on the user's objects, and the threads that exchange.
+
+    `scheduled` and `connection` are replaced when the members of the run change.
+    """
+
+    def __init__(
+        self,
+        checked: CheckedModel,
+        scheduled: ScheduledPlan,
+        connection: Connection,
+        options: AttachOptions,
+        progress: Progress,
+    ) -> None:
+        self.checked, self.scheduled, self.connection = checked, scheduled, connection
+        self.options, self.progress, training = options, progress, checked.training
+        self._earlier_stats: dict[str, float | int] = {}
+        """The counters of the views that have ended."""
+        self._exchanges = True
+        # If the spec lets any parameter differ between workers, average all: the loop may have made the rest differ.
+        differ = scheduled.weights_with("local", "runs")
+        self.consensus = Consensus(training.model, checked.parameters.local if differ else (), connection.groups)
+        consensus, check_every = self.consensus, options.check_every
+        self.iteration: Iteration
+        if options.membership is None:
+            self.iteration = Iteration(training, check_every, lambda: consensus.depth > 0)
+        else:
+            self.iteration = ElasticIteration(
+                training, check_every, lambda: consensus.depth > 0, options.membership, progress, self._change_view
+            )
+        self.iteration.connect(scheduled, connection)
+        self._handles = register_hooks(checked, connection.programs, self.iteration)
+        self._gradient_handles = register_gradient_hooks(self.iteration)
+        self._keep_alive = register(self, training.model, checked.parameters.tensors)
+        try:
+            self._start()
+        except BaseException:
+            self._remove_hooks()
+            raise
+
+    @property
+    def _programs(self) -> ProgramRuntime | None:
+        return self.connection.programs
+
+    @property
+    def _engine(self) -> Any:
+        return self.connection.gradients.engine
+
+    @property
+    def _failures(self) -> FailureMonitor:
+        return self.connection.failures
+
+    @property
+    def is_detached(self) -> bool:
+        return not self._finalizer.alive
+
+    @property
+    def exchanges_in_backward(self) -> bool:
+        """Whether backward() exchanges gradients: not within no_sync()."""
+        return self._exchanges
+
+    @exchanges_in_backward.setter
+    def exchanges_in_backward(self, enabled: bool) -> None:
+        self._exchanges = self._engine.enabled = enabled
+
+    def _start(self) -> None:
+        """Start the engines. They must not hold this object, which would keep an unused model alive."""
+        scaler, programs = self.checked.training.scaler, self._programs
+        self._engine.enabled = self._exchanges
+        if scaler is not None:
+            self._engine.set_loss_scale(scaler.get_scale)
+        self._failures.start()
+        self._engine.start(self._failures)
+        self._engine.set_on_backward(weak_call(self.iteration.backward_done))
+        queues = [programs.async_exchanges, programs.engine] if programs is not None else []
+        self._finalizer = weakref.finalize(self, _stop, self._engine, queues, self._failures)
+        if programs is not None:
+            if programs.async_exchanges is not None:
+                programs.async_exchanges.start()
+            with torch.no_grad(), self._failures.suppress_lost_worker():
+                programs.start()
+
+    def _change_view(self) -> None:
+        """Leave the view of the members, and go on with the next one. Called between two iterations."""
+        membership, counters = self.options.membership, self.stats()
+        assert membership is not None
+        self._earlier_stats = {name: counters[name] for name in COUNTERS if name in counters}
+        if not self._failures.view_ended:
+            with self._failures.suppress_lost_worker():
+                self._engine.drain()  # another worker may still wait for a message of the last iteration
+        self.connection.groups.abort()
+        self._finalizer()
+        if self.connection.programs is not None:
+            self.progress.add_results(membership.view.number, self.connection.programs.results)
+        carried = collect(self.checked.parameters, self.connection)
+        self.connection.groups.close()
+        for source in self.connection.sources:  # an exchange that was given up may still write to the gradients
+            source.grad = None
+        for handle in self._gradient_handles:
+            handle.remove()
+        self.scheduled, self.connection = join_next_view(self.checked, self.options, self.progress, carried)
+        self.consensus.groups = self.connection.groups
+        self.iteration.connect(self.scheduled, self.connection)
+        self._gradient_handles = register_gradient_hooks(self.iteration)
+        self._start()
+
+    def _remove_hooks(self) -> None:
+        unregister(self._keep_alive, self.checked.parameters.tensors)
+        for handle in (*self._handles, *self._gradient_handles):
+            handle.remove()
+
+    def enter_consensus(self, programs: ProgramRuntime | None) -> None:
+        """Average the replicas, after the asynchronous exchanges of `programs` have completed."""
+        if not self._failures.view_ended:
+            with self._failures.suppress_lost_worker(), self.report_failed_worker():
+                if programs is not None and programs.async_exchanges is not None:
+                    programs.quiesce()
+                    self.consensus.groups = programs.async_exchanges.groups
+                self.consensus.enter()
+                return
+        # A second attempt could wait in vain: other workers may have got the average and gone on.
+        warnings.warn(
+            "consensus() could not average, since the members change: it uses this worker's weights", stacklevel=4
+        )
+        self.consensus.enter(averages=False)
+
+    @contextmanager
+    def report_failed_worker(self) -> Iterator[None]:
+        """If a collective call fails, find out which worker has failed, and raise ExchangeError with its rank."""
+        try:
+            yield
+        except CollectiveError as error:
+            self._failures.on_failure(self._engine.iterations, -1, -1, str(error))
+
+    def stats(self) -> dict[str, float | int]:
+        """The counters of all views so far."""
+        stats = stats_of(self.scheduled, self.connection)
+        return {name: value + self._earlier_stats.get(name, 0) for name, value in stats.items()}
+
+    def detach(self) -> None:
+        """See AttachedPlan.detach."""
+        if not self._finalizer.alive:
+            return
+        membership = self.options.membership
+        try:
+            if not self._failures.view_ended:
+                with self._failures.suppress_lost_worker():
+                    self._drain()
+            if membership is not None:
+                finish(membership, self._change_view)
+        finally:
+            self._finalizer()
+            self.connection.groups.close()
+            self._remove_hooks()
+            if membership is not None:
+                membership.close()
+
+    def _drain(self) -> None:
+        self._engine.drain()
+        self.iteration.complete_deferred()
+        if self._programs is not None:
+            self._programs.quiesce()
+            self._programs.drain()
+
+
+def _stop(engine: Any, queues: Sequence[Any], failures: FailureMonitor) -> None:
+    engine.set_on_backward(None)
+    engine.stop()
+    for queue in queues:
+        if queue is not None:
+            queue.stop()
+    failures.stop()
