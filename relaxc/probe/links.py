@@ -142,7 +142,7 @@ def all_reduces(seconds: float) -> Times:
 
 
 Shares = dict[int, float]
-"""By number of TCP connections between two workers, the time of a message relative to one connection."""
+"""Maps a number of TCP connections between two workers to the time of a message relative to one connection."""
 
 
 def connection_shares(seconds: float) -> Shares:

@@ -18,7 +18,7 @@ class AsyncBlocks:
     """The exchanges and lets that belong to each `after async`, by the number of its block."""
 
     exchanges: dict[int, int] = field(default_factory=dict)
-    """By the encoding id of the exchange."""
+    """The block of each exchange, by the exchange's encoding id."""
     messages: dict[int, int] = field(default_factory=dict)
     """Encoded messages that these exchanges send, by encoding id."""
     encoded: dict[str, int] = field(default_factory=dict)

@@ -44,7 +44,7 @@ MAX_CYCLE = 2000
 """Iterations after which all blocks have to run as in the beginning."""
 
 Coefficients = Mapping[str, complex]
-"""By the name of an input, or of weight or a state at the start of the iteration."""
+"""The coefficient of each input, and of the weight and each state at the start of the iteration, by name."""
 
 
 class NonlinearBody(Exception):

@@ -35,7 +35,7 @@ NEAR_LOWEST = -0.9999
 BELOW_ALL = -2.0
 """Lower than any eigenvalue of a mixing matrix."""
 PRECISION = 1e-5
-"""Of the smallest eigenvalue that is stable."""
+"""The precision to which the smallest stable eigenvalue is computed."""
 FIRST_ITERATION, ERROR_CYCLES = 100, 64
 """Compression errors are tried from this iteration on, and followed for so many cycles."""
 REMAINING_ERROR = 0.1

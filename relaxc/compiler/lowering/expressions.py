@@ -100,7 +100,7 @@ class LocalNames:
     """States and lets in scope. Names are unique in a body: a second let `a`, in another block, becomes `a_2`."""
 
     block: dict[str, str] = field(default_factory=dict)
-    """By the name in the text, the name in the program."""
+    """Maps each name in the spec's text to its name in the program."""
     outer: LocalNames | None = None
     counts: dict[str, int] = field(
         default_factory=lambda: dict.fromkeys((*READABLE, "arrived", "coded", "own_coded", "residual"), 1)

@@ -45,7 +45,7 @@ class Network:
     reduce: LinearCost | None = None
     """An uncompressed all-reduce, where it was measured. Else it is estimated from `link`."""
     codec_costs: Mapping[str, CodecCost] = field(default_factory=dict)
-    """By the text of the codec with all its arguments. "exact" is the codec of uncompressed values."""
+    """The cost of each codec, by its text with all arguments. "exact" is the codec of uncompressed values."""
     source: str = ""
     """Where the network was described, for messages."""
     wire: LinearCost = LinearCost(0.0, 0.0)
@@ -53,8 +53,8 @@ class Network:
     loss: float = 0.0
     """The share of the packets between nodes that is lost."""
     connections: Mapping[int, float] = field(default_factory=dict)
-    """By number of TCP connections between two workers, the time of a byte relative to one connection. Empty where it
-    is unknown; other costs assume one connection."""
+    """Maps a number of TCP connections between two workers to the time of a byte, relative to one connection. Empty
+    where it is unknown; other costs assume one connection."""
 
     def between(self, sender: int, receiver: int) -> LinearCost:
         if (sender, receiver) in self.pairs:

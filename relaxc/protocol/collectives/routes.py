@@ -266,7 +266,8 @@ _GATHER = Route(
     whole=True,
 )
 ROUTES = {route.name: route for route in (_ALL, _RING, _GATHER, hierarchy(1))}
-"""By name. `hierarchy` stands for nodes with one worker until `route_with_local_size` fills in the number."""
+"""The routes by name. `hierarchy` stands for nodes with one worker until `route_with_local_size` fills in the
+number."""
 
 # --- the route of an exchange
 
