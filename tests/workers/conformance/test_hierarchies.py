@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from cases import pairs
 from pool import Pool, WorkerError
-from workers import test_conformance_of_gradients as plans
-from workers import test_conformance_of_programs as programs
+from workers.conformance import test_gradients as plans
+from workers.conformance import test_programs as programs
 
 from relaxc.protocol.collectives.hierarchical import hierarchy
 from relaxc.protocol.collectives.operations import Send
