@@ -58,7 +58,8 @@ class Plan:
     ) -> AttachedPlan:  # fmt: skip
         """Exchange gradients and weights of `model` as the plan says, from the next iteration on.
 
-        All workers of `group` (default: all processes) must call it. Parameters and buffers become those of rank 0.
+        All workers of `group` (default: all processes) must call it. Parameters and buffers are copied from rank 0.
+        If it raises an error, the model is unchanged.
 
         With a `membership`, the run goes on when workers fail, and takes them back. An iteration in which a worker is
         lost is left out: backward() returns, and the optimizer changes nothing. A worker that joins takes over the
@@ -79,12 +80,20 @@ class Plan:
                 memory and avoids a copy. It applies to gradients without a codec or a delay, and requires
                 `zero_grad(set_to_none=True)`. Hooks must not read `.grad` during backward().
 
+        Returns:
+            The attached plan, for checkpoints, evaluation and statistics.
+
         Raises:
             ModelError: (RX04) The plan can't serve this model.
             ExchangeError: (RX06) The workers differ in their plan, model or versions, or one of them is missing.
             BuildError: (RX05) The runtime or the kernels can't be built.
 
-        If it raises, the model is unchanged.
+        Example:
+            >>> relaxed = plan.attach(model, optimizer)
+            >>> for x, y in batches:
+            ...     optimizer.zero_grad()
+            ...     loss_fn(model(x), y).backward()
+            ...     optimizer.step()
         """
         optimizers = check_arguments(model, optimizer, scaler, check_every)
         training = TrainingObjects(model, optimizers, scaler, tuple(state))

@@ -27,7 +27,7 @@ from relaxc.runtime.state.plan_state import checkpoint, sharded_state
 class AttachedPlan:
     """A plan that exchanges the gradients and weights of a model while it trains.
 
-    When backward() returns, `.grad` is what the plan defines. Weights are complete when optimizer.step() returns;
+    When backward() returns, `.grad` has the plan's result. Weights are complete when optimizer.step() returns;
     with a plan that was compiled with a sample, when the model next reads them.
     Buffers, such as the running statistics of BatchNorm, are each worker's own, and averaged within `consensus()`.
 
@@ -47,7 +47,16 @@ class AttachedPlan:
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Accumulate gradients without an exchange. The next backward() outside exchanges their sum."""
+        """Accumulate gradients without an exchange. The next backward() outside the block exchanges their sum.
+
+        Example:
+            >>> with relaxed.no_sync():
+            ...     for x, y in batches[:-1]:
+            ...         loss_fn(model(x), y).backward()
+            >>> x, y = batches[-1]
+            >>> loss_fn(model(x), y).backward()
+            >>> optimizer.step()
+        """
         attachment = self._attachment
         before, attachment.exchanges_in_backward = attachment.exchanges_in_backward, False
         try:
@@ -59,12 +68,19 @@ class AttachedPlan:
     def consensus(self) -> Iterator[None]:
         """Replace the weights by their average over all workers, for evaluation and for saving a model.
 
-        Buffers are averaged, too; those that are not floating-point become those of rank 0. At the end of the block
+        Buffers are averaged, too; integer and Boolean buffers are copied from rank 0. At the end of the block
         each worker gets back its own weights and buffers. All workers must call it. Within the block optimizer.step()
         raises an error.
 
         If a run with a membership loses a worker before the average is complete, the block runs with this worker's own
         weights and buffers, after a warning.
+
+        Raises:
+            ExchangeError: (RX0617) It is called within `join()`.
+
+        Example:
+            >>> with relaxed.consensus(), torch.no_grad():
+            ...     losses = [loss_fn(model(x), y) for x, y in batches]
         """
         if self._attachment.iteration.join.active:
             raise ExchangeError(
@@ -85,9 +101,18 @@ class AttachedPlan:
 
     @contextmanager
     def swap(self) -> Iterator[None]:
-        """Put this around code that replaces the weights for a while, such as an evaluation with a running average.
+        """Pause the plan while your code replaces the weights, for example to evaluate a running average.
 
-        No iteration starts within the block, so nothing is exchanged that depends on the replaced weights.
+        No iteration starts within the block, so no exchange depends on the replaced weights.
+
+        Example:
+            >>> best = {name: value.clone() for name, value in model.state_dict().items()}
+            >>> train_step()
+            >>> with relaxed.swap(), torch.no_grad():
+            ...     current = {name: value.clone() for name, value in model.state_dict().items()}
+            ...     _ = model.load_state_dict(best)
+            ...     outputs = [model(x) for x, y in batches]
+            ...     _ = model.load_state_dict(current)
         """
         paused, programs = self._attachment.iteration.paused, self._programs
         if not paused:
@@ -104,15 +129,21 @@ class AttachedPlan:
 
     @contextmanager
     def join(self) -> Iterator[None]:
-        """Put this around a loop in which workers have different numbers of batches.
+        """Let workers have different numbers of batches in the loop within the block.
 
         A worker that has run out of batches takes part in the exchanges of the others, without gradients and without
         steps, until all have run out. Then parameters that are equal on all workers by the plan are copied from a
-        worker that trained to the end. Optimizer states are not.
+        worker that trained to the end. Optimizer states are not copied.
 
-        All workers must call it, also one without a batch. Each iteration costs an additional message of a few bytes.
+        All workers must call it, even a worker without a batch. Each iteration costs an extra message of a few bytes.
 
-        Raise ExchangeError (RX0617) in a run with a membership.
+        Raises:
+            ExchangeError: (RX0617) The run has a membership.
+
+        Example:
+            >>> with relaxed.join():
+            ...     for _ in range(2 + dist.get_rank()):
+            ...         train_step()
         """
         if self._attachment.options.membership is not None:
             raise ExchangeError(
@@ -134,11 +165,18 @@ class AttachedPlan:
 
     @property
     def iterations(self) -> int:
-        """How many iterations the run has finished, including those from before this worker joined.
+        """The progress of a run with a membership.
 
-        An iteration counts even if a GradScaler has skipped its step.
+        Returns:
+            How many iterations the run has finished, including the iterations before this worker joined. An iteration
+            counts even if a GradScaler has skipped its step.
 
-        Raise ExchangeError (RX0617) in a run without a membership.
+        Raises:
+            ExchangeError: (RX0617) The run has no membership.
+
+        Example:
+            >>> while relaxed.iterations < 3:  # attached with a membership
+            ...     train_step()
         """
         if self._attachment.options.membership is None:
             raise ExchangeError(
@@ -148,12 +186,27 @@ class AttachedPlan:
         return self._attachment.progress.iterations
 
     def every(self, period: int) -> bool:
-        """Whether the run has passed a multiple of `period` iterations since the last call with this period.
+        """Tell all workers of a run with a membership when to do periodic work, such as an evaluation.
 
-        All workers must call it after each step. They get the same answer, also where a worker has just joined or has
-        left out an iteration. So they can call consensus() or evaluate together.
+        All workers must call it after each step. They get the same answer, even if a worker has just joined or has
+        left out an iteration. So they can call consensus() together.
 
-        Raise ExchangeError (RX0617) in a run without a membership.
+        Args:
+            period: A number of iterations.
+
+        Returns:
+            Whether the run has passed a multiple of `period` since the last call with this period.
+
+        Raises:
+            ExchangeError: (RX0617) The run has no membership.
+
+        Example:
+            >>> while relaxed.iterations < 4:  # attached with a membership
+            ...     train_step()
+            ...     if relaxed.every(2):
+            ...         print(relaxed.iterations)
+            2
+            4
         """
         progress = self._attachment.progress
         if self.iterations // period == progress.asked.get(period, 0) // period:
@@ -167,19 +220,37 @@ class AttachedPlan:
         return True
 
     def complete(self) -> None:
-        """Complete the weights of the last iteration, which a plan that was compiled with a sample leaves to the next
-        forward of the model. state_dict() does this, too. Call it before other code reads or changes the weights."""
+        """Complete the weights of the last iteration. Call it before other code reads or changes the weights.
+
+        A plan that was compiled with a sample leaves this work to the model's next forward pass. state_dict()
+        completes the weights, too.
+
+        Raises:
+            ExchangeError: (RX06) An exchange has failed.
+
+        Example:
+            >>> train_step()
+            >>> relaxed.complete()
+            >>> norms = [p.norm() for p in model.parameters()]
+        """
         self._attachment.iteration.complete_deferred()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what the plan needs to continue from a checkpoint: residuals, states, and results in flight.
-
-        The dictionary is flat. Its keys name the parameter and the rank (runtime/state/checkpoint.py and
-        runtime/state/program_state.py); its values are tensors and numbers. Of a sharded model they are DTensors, for
-        torch.distributed.checkpoint.
+        """Return the plan's state for a checkpoint: residuals, states of algorithms, and results in flight.
 
         While the members of a run change, the plan has no complete state. The method then warns, and returns a
         dictionary that `load_state_dict` refuses.
+
+        Returns:
+            A flat dictionary of tensors and numbers, whose keys name the parameter and the rank. For a sharded model
+            the tensors are DTensors, for torch.distributed.checkpoint.
+
+        Raises:
+            ExchangeError: (RX06) An exchange has failed.
+
+        Example:
+            >>> train_step()
+            >>> torch.save(relaxed.state_dict(), f"relaxed{dist.get_rank()}.pt")
         """
         scheduled, connection = self._attachment.scheduled, self._attachment.connection
         if not self._failures.view_ended:
@@ -189,28 +260,43 @@ class AttachedPlan:
         return {INCOMPLETE: 1}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from the `state` that `state_dict()` returned on this rank.
+        """Continue from a checkpoint. With the same number of workers, training continues with the same bits.
 
-        With the same number of workers, training continues with the same bits. To continue with another number, pass
-        the union of the dictionaries of all ranks.
+        Args:
+            state: The result of `state_dict()` on this rank. To continue with another number of workers, pass the union
+                of the dictionaries of all ranks.
 
-        Raise ExchangeError (RX0606) if `state` belongs to another plan or model, or if a run with a membership has
-        begun to train.
+        Raises:
+            ExchangeError: (RX0606) `state` belongs to another plan or model, or a run with a membership has begun to
+                train.
+
+        Example:
+            >>> state = relaxed.state_dict()
+            >>> relaxed.load_state_dict(state)
         """
-        if (
-            self._attachment.options.membership is not None and self.iterations
-        ):  # a restarted worker would go back alone
+        # A restarted worker would go back alone.
+        if self._attachment.options.membership is not None and self.iterations:
             message = "with a membership, load_state_dict() can't be called after the run has begun to train"
             raise ExchangeError("RX0606", message, LOAD_BEFORE_ATTACH)
         scheduled, connection = self._attachment.scheduled, self._attachment.connection
         checkpoint(scheduled, connection).load(*sharded_state(scheduled, connection).to_local(state))
 
     def load_checkpoint(self, folder: str | Path, key: str = "relaxed") -> None:
-        """Continue from a checkpoint of torch.distributed.checkpoint, which has `state_dict()` under `key`.
+        """Continue from a checkpoint of torch.distributed.checkpoint. All processes must call it.
 
-        The numbers of workers and of shards may be others than those that saved it. All processes must call it.
+        The checkpoint may have been saved with other numbers of workers and shards.
 
-        Raise ExchangeError (RX0606) if the state belongs to another plan or model.
+        Args:
+            folder: The folder of the checkpoint.
+            key: The key under which the result of `state_dict()` was saved.
+
+        Raises:
+            ExchangeError: (RX0606) The state belongs to another plan or model.
+
+        Example:
+            >>> import torch.distributed.checkpoint as dcp
+            >>> metadata = dcp.save({"relaxed": relaxed.state_dict()}, checkpoint_id="checkpoint")
+            >>> relaxed.load_checkpoint("checkpoint")
         """
         schedule = self._attachment.scheduled.schedule
         sharding = sharded_state(self._attachment.scheduled, self._attachment.connection)
@@ -230,17 +316,34 @@ class AttachedPlan:
 
         A plan with asynchronous exchanges counts them in `started`, `applied` and `dropped`. `matching_seconds` is how
         long they waited for their peers, and `lost_workers` is the number of dead workers.
+
+        Returns:
+            The counters by name.
+
+        Example:
+            >>> train_step()
+            >>> relaxed.stats()["iterations"]
+            1
         """
         return self._attachment.stats()
 
     @contextmanager
     def record(self, path: str | Path) -> Iterator[None]:
-        """Write the events of this worker's asynchronous exchanges to `path/rankR.jsonl`.
+        """Record the events of this worker's asynchronous exchanges within the block.
 
         Each line has the event, the iteration and the peers. `relaxc.reference.replay` reads the files.
 
-        Raise ExchangeError (RX0626) if the plan has no asynchronous exchanges, is detached, or is recorded already;
-        BuildError (RX0520) if the file can't be written.
+        Args:
+            path: The folder in which rank R writes `rankR.jsonl`.
+
+        Raises:
+            ExchangeError: (RX0626) The plan has no asynchronous exchanges, is detached, or is being recorded already.
+            BuildError: (RX0520) The file can't be written.
+
+        Example:
+            >>> relaxed = relaxc.compile("adpsgd").attach(model, optimizer)
+            >>> with relaxed.record("events"):
+            ...     train_step()
         """
         exchanges = self._programs.async_exchanges if self._programs is not None else None
         if exchanges is None:
@@ -257,27 +360,52 @@ class AttachedPlan:
                 exchanges.event_log = None
 
     def profile(self, path: str | Path, iterations: int = 5, rank: int = 0) -> AbstractContextManager[None]:
-        """Profile the first `iterations` iterations of a loop on worker `rank`, and write their medians to `path`.
+        """Profile the first iterations of the loop within the block, and write their medians to a file.
 
-        `relaxc explain --measured` shows the file. The iterations take a little longer than usual, since torch's
-        profiler measures them.
+        The iterations take a little longer than usual, since torch's profiler measures them.
 
-        Raise ExchangeError (RX0640) if the plan is detached, if torch's profiler is running, or if the block has no
-        complete iteration; BuildError (RX0520) if the file can't be written.
+        Args:
+            path: The file to write. `relaxc explain --measured` shows it.
+            iterations: How many iterations to measure.
+            rank: The worker that measures.
+
+        Raises:
+            ExchangeError: (RX0640) The plan is detached, torch's profiler is running, or the block has no complete
+                iteration.
+            BuildError: (RX0520) The file can't be written.
+
+        Example:
+            >>> with relaxed.profile("measured.json", iterations=2):
+            ...     for _ in range(4):
+            ...         train_step()
         """
         if self._attachment.is_detached:
             raise ExchangeError("RX0640", "the plan has been detached", "profile iterations before detach()")
         return profiled(self._attachment.checked.training, self._attachment.scheduled, Path(path), iterations, rank)
 
     def residual_norms(self) -> dict[str, float]:
-        """Return for each parameter the Euclidean norm of the compression error that this worker will send later."""
+        """Return for each parameter the Euclidean norm of the compression error that this worker will send later.
+
+        Returns:
+            The norms by the name of the parameter.
+
+        Example:
+            >>> train_step()
+            >>> largest = max(relaxed.residual_norms().values(), default=0.0)
+        """
         return residual_norms(self._attachment.scheduled, self._attachment.connection)
 
     def detach(self) -> None:
         """Complete the weights, remove all hooks and leave the process groups. The model then trains alone.
 
-        Delayed results that are still in flight are dropped. All workers must call it after the same iteration. If an
-        exchange has failed, detach() raises that error once more, after it has removed the hooks. With a membership,
-        detach() waits until the other members have finished or are lost.
+        Delayed results that are still in flight are dropped. All workers must call it after the same iteration. With a
+        membership, detach() waits until the other members have finished or are lost.
+
+        Raises:
+            ExchangeError: (RX06) An exchange has failed. The hooks are removed before the error is raised.
+
+        Example:
+            >>> train_step()
+            >>> relaxed.detach()
         """
         self._attachment.detach()

@@ -33,8 +33,6 @@ def public_functions() -> Iterator[tuple[str, Any]]:
     """Yield the name and the object of each function, class, method and property that `relaxc.__all__` leads to."""
     for name in relaxc.__all__:
         value = getattr(relaxc, name)
-        if name in ("Plan", "AttachedPlan"):
-            continue
         if inspect.isfunction(value):
             yield name, value
         elif inspect.isclass(value):
