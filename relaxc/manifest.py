@@ -147,6 +147,11 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
     label: str
     sends_weight_in_place: bool = False
 
+    @property
+    def only_saves(self) -> bool:
+        """Whether the kernel writes nothing but saved values."""
+        return all(name.startswith("saved.") for name in self.writes)
+
 
 class OperationPlan(msgspec.Struct, frozen=True):
     """A step of a stage: `kind` is compute (fused kernel `number`), start or finish (transfer `number`).

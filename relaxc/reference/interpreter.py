@@ -268,6 +268,8 @@ class Interpreter:
                     pass
                 case Let(name=name, value=value):
                     scope.lets[name] = self._evaluate(value, scope)
+                case Assign(name="grad", value=Read(name="grad")):
+                    pass  # a missing gradient stays missing
                 case Assign(name=name, value=value):
                     self._assign(name, self._evaluate(value, scope), scope)
                 case Step():

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from typing import TypeGuard
 
 from relaxc.compiler.analysis.stability import min_stable_eigenvalue
 from relaxc.compiler.ir.paths import GradientExchange
@@ -103,12 +104,13 @@ def split_gradient_exchange(
     """Separate a leading exchange of gradients from the other statements. The runtime carries it out while backward
     runs, bucket by bucket.
 
-    It has the form `grad = mean(grad, ...)`, or `let a = mean(grad, ...)  after k { grad = a }`. Low-rank exchanges are
-    not separated, since they are two exchanges, one after the other.
+    It has the form `grad = mean(grad, ...)`, or `let a = mean(grad, ...)  after k { grad = a }`. Lowering gives this
+    form to all bodies with the same meaning (lowering/leading_mean.py). Low-rank exchanges are not separated, since
+    they are two exchanges, one after the other.
     """
     match statements:
-        case (Assign(name="grad", value=value), *rest) if _is_mean_of_gradient(value):
-            return _gradient_exchange(value, 0), tuple(rest)
+        case (Assign(name="grad", value=value), *rest) if is_mean_of_gradient(value):
+            return GradientExchange(value, 0), tuple(rest)
         case (
             Let(name=let, value=value),
             After(delay=delay, body=(Assign(name="grad", value=Read(name=read)),)),
@@ -116,14 +118,15 @@ def split_gradient_exchange(
         ) if (
             delay != ASYNC
             and read == let
-            and _is_mean_of_gradient(value)
+            and is_mean_of_gradient(value)
             and all(let not in reads(e) for e in expressions(tuple(rest)))
         ):
-            return _gradient_exchange(value, delay), tuple(rest)
+            return GradientExchange(value, delay), tuple(rest)
     return None, statements
 
 
-def _is_mean_of_gradient(e: Expression) -> bool:
+def is_mean_of_gradient(e: Expression) -> TypeGuard[Exchange]:
+    """Whether `e` is a mean of `grad` that can be the gradient exchange."""
     return (
         isinstance(e, Exchange)
         and e.kind == "mean"
@@ -131,8 +134,3 @@ def _is_mean_of_gradient(e: Expression) -> bool:
         and isinstance(e.value, Read)
         and e.value.name == "grad"
     )
-
-
-def _gradient_exchange(e: Expression, delay: int) -> GradientExchange:
-    assert isinstance(e, Exchange)
-    return GradientExchange(e, delay)

@@ -21,6 +21,7 @@ from relaxc.compiler.ir.program import (
     SelfWeight,
 )
 from relaxc.compiler.lowering.codecs import lower_codec
+from relaxc.compiler.lowering.leading_mean import simplified
 from relaxc.compiler.spec.builtins import AUTO, ELEMENTWISE, READABLE
 from relaxc.compiler.spec.codecs import rank_of
 from relaxc.compiler.spec.expression_reader import ValueReader
@@ -152,6 +153,8 @@ class Expressions:
         """The current scope. Statements enters and leaves scopes."""
         self.messages: set[str] = set()
         """The lets that are encoded messages."""
+        self.constants: dict[str, Constant] = {}
+        """The lets whose values are constants."""
         self.delayed: list[DelayedValue] = []
         """Delayed values of the current statement."""
         self.arguments = {argument.name: argument.span for argument in use.arguments}
@@ -214,6 +217,8 @@ class Expressions:
         if function == "/" and lowered[1] == Constant(0.0):
             self.report.error("RX0208", "division by zero", self.span_of(e))
             return INVALID
+        if function == "^" and isinstance(exponent := simplified(lowered[1], self.constants), Constant):
+            lowered = lowered[0], exponent  # a power with a constant exponent is rounded differently
         values = [a.value for a in lowered if isinstance(a, Constant)]
         if len(values) < len(lowered):
             return Apply(function, lowered, self.span_of(e))

@@ -9,6 +9,7 @@ from relaxc.compiler.ir.program import Body, Program, Selector, State
 from relaxc.compiler.ir.shapes import infer_types
 from relaxc.compiler.lowering.default_gamma import with_automatic_numbers
 from relaxc.compiler.lowering.expressions import Codecs, EncodingIds, Expressions
+from relaxc.compiler.lowering.leading_mean import with_leading_mean
 from relaxc.compiler.lowering.statements import Statements
 from relaxc.compiler.spec.params import name_span
 from relaxc.compiler.spec.spec import Spec, Use
@@ -34,7 +35,7 @@ def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Report) -
     use = with_automatic_numbers(use, codecs.lowered, report)
     expressions = Expressions(use, encoding_ids, codecs, report)
     states = tuple(_states(use, expressions))
-    statements = Statements(expressions).block(use.definition.body)
+    statements = with_leading_mean(Statements(expressions).block(use.definition.body))
     selector = None if use.selector is None else lower_selector(use.selector)
     is_own = use.definition.span.source is use.span.source
     title = name_span(use.definition, "algorithm") if is_own else None

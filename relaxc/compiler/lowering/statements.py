@@ -27,6 +27,7 @@ from relaxc.compiler.ir.program import (
     Step,
 )
 from relaxc.compiler.lowering.expressions import DelayedValue, Expressions
+from relaxc.compiler.lowering.leading_mean import simplified
 from relaxc.compiler.spec.expression_reader import wrong_period
 from relaxc.compiler.spec.spec import Async, Period
 from relaxc.compiler.syntax import tree
@@ -78,6 +79,8 @@ class Statements:
         name = self.expressions.names.bind(s.name)
         if isinstance(value, Encode):
             self.expressions.messages.add(name)
+        if isinstance(constant := simplified(value, self.expressions.constants), Constant):
+            self.expressions.constants[name] = constant
         return Let(name, value, self.expressions.span_of(s))
 
     def assign(self, s: tree.Assign) -> Iterator[Statement]:

@@ -189,6 +189,8 @@ class Specializer:
         match item:
             case Let(name=name, value=value):
                 self.let(name, name, value)
+            case Assign(name="grad", value=Read(name="grad")):
+                pass  # it only marks where backward() returns
             case Assign():
                 self.assign(item)
             case Step() if self.has_gradient:

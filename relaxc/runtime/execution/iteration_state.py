@@ -65,6 +65,15 @@ class IterationState:
         """Whether this iteration has operations in a stage."""
         return any(group.stage(stage) for group in self.lockstep_groups)
 
+    @property
+    def only_saves_in_backward(self) -> bool:
+        """Whether the backward stage only saves values for later stages, so that each backward pass may run it."""
+        return all(
+            operation.kind == "compute" and group.program.fused_kernels[operation.number].only_saves
+            for group in self.lockstep_groups
+            for operation in group.stage("backward")
+        )
+
     # --- the stages of an iteration. Each first runs those before it, if they are not done.
 
     def start(self) -> None:

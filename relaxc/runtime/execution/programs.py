@@ -137,6 +137,8 @@ class ProgramRuntime:
         """Run the backward stage on unscaled gradients, because program states must not depend on the loss scale."""
         if not state.has_work("backward"):
             return
+        if state.reached is Stage.BACKWARD_DONE and state.only_saves_in_backward:
+            state.reached = Stage.STARTED
         if state.reached is not Stage.STARTED:
             raise ExchangeError(
                 "RX0615", "a second backward() before optimizer.step(), and this program exchanges gradients in each",

@@ -52,7 +52,7 @@ def test_statements_after_a_native_mean_become_paths() -> None:
     assert [(name, len(operations)) for name, operations in made.paths[0].stages] == [("post_step", 1)]
 
 
-@pytest.mark.parametrize("first", ["grad = sum(grad)", "grad = mean(2 * grad)", "phase p { grad = mean(grad) }"])
+@pytest.mark.parametrize("first", ["grad = sum(grad)", "grad = mean(2 * grad)", "phase p for 9 { grad = mean(grad) }"])
 def test_any_other_exchange_of_gradients_is_generic(first: str) -> None:
     made = body(algorithm(f"{first}  step"))
     assert made.gradient is None

@@ -1,0 +1,155 @@
+"""Rewrite a body that replaces the gradient by its mean, so that it begins with `grad = mean(grad)`.
+
+Only that statement and its delayed form are the gradient exchange (compiler/analysis/summary.py), which keeps the dtype
+of the parameter and knows about missing gradients. All ways to write the statement must therefore become this one:
+
+    count += 1                      grad = mean(grad)
+    let raw = grad          ->      count = count + 1
+    let g = mean(raw)               step
+    grad = 1 * g
+    step
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import TypeGuard
+
+from relaxc.compiler.analysis.summary import is_mean_of_gradient
+from relaxc.compiler.ir.program import (
+    After,
+    Apply,
+    Assign,
+    Constant,
+    Exchange,
+    Expression,
+    Let,
+    Phase,
+    Read,
+    Statement,
+    Step,
+    exchanges,
+    expressions,
+    flattened,
+    reads,
+)
+from relaxc.protocol.scalar_expressions import evaluate
+
+GRAD = Read("grad")
+SHARE = Apply("/", (Constant(1.0), Read("workers")))
+"""A mean is the sum times this number. `sum(x) / workers` is rounded differently."""
+
+Lets = Mapping[str, Expression]
+"""The simplified value of each let."""
+
+
+def with_leading_mean(statements: tuple[Statement, ...]) -> tuple[Statement, ...]:
+    """Return the statements with the mean of the gradient first.
+
+    They are returned unchanged unless the first assignment to `grad` assigns that mean in each iteration, and no other
+    statement needs the worker's own gradient.
+    """
+    flat = tuple(inner for s in statements for inner in (s.body if _always_runs(s) else (s,)))
+    position = next((n for n, s in enumerate(flat) if _updates(s)), None)
+    if position is None:
+        return statements
+    before, update, after = flat[:position], flat[position], flat[position + 1 :]
+    lets = _simplified_lets(before, {})
+    mean = _assigned_value(update, lets)
+    if mean is None or not is_mean_of_gradient(mean):
+        return statements
+    names = [name for name, value in lets.items() if value == mean]
+    others = _without_unused_lets([s for s in before if not (isinstance(s, Let) and s.name in names)], after)
+    copies = [Let(name, GRAD, update.span) for name in names if name in _names_read((*others, *after))]
+    if "grad" in _names_read(others) or (copies and isinstance(update, After)):
+        return statements
+    if isinstance(update, After):
+        assignment = Assign("grad", Read(names[0], update.span), update.body[-1].span)
+        return (Let(names[0], mean, mean.span), replace(update, body=(assignment,)), *others, *after)
+    # The loop may clip `.grad` after the last assignment to it. A let keeps the mean from before, so it is read first.
+    if copies and not any(_assigns(s, "grad") for s in flattened(after)):
+        return (Assign("grad", mean, update.span), *copies, Assign("grad", GRAD, update.span), *others, *after)
+    return (Assign("grad", mean, update.span), *copies, *others, *after)
+
+
+def simplified(e: Expression, lets: Lets) -> Expression:
+    """`e` with the same bits, but without copies, constant conditions and operations that change nothing."""
+    match e:
+        case Read(name=name) if name in lets:
+            return lets[name]
+        case Exchange(value=value):
+            return replace(e, value=simplified(value, lets))
+        case Apply(function=function, arguments=arguments):
+            return _simplified_call(function, [simplified(a, lets) for a in arguments]) or e
+    return e
+
+
+def _simplified_call(function: str, arguments: Sequence[Expression]) -> Expression | None:
+    """A simpler expression for a function of simplified arguments, or None if there is none."""
+    constants = [a.value for a in arguments if isinstance(a, Constant)]
+    if len(constants) == len(arguments):
+        return Constant(evaluate((function, *constants), {}))
+    match function, arguments:
+        case "where", [Constant(value=condition), if_true, if_false]:
+            return if_true if condition else if_false
+        case ("*" | "/", [value, Constant(value=1.0)]) | ("*", [Constant(value=1.0), value]):
+            return value
+        case "-", [value, Constant(value=0.0)]:  # `x + 0` is not x for x = -0
+            return value
+        case "/", _ if tuple(arguments) == SHARE.arguments:
+            return SHARE
+        case "*", [Exchange() as total, _] | [_, Exchange() as total] if SHARE in arguments:
+            return replace(total, kind="mean") if total.kind == "sum" and total.codec is None else None
+    return None
+
+
+def _simplified_lets(statements: Sequence[Statement], outer: Lets) -> Lets:
+    lets = dict(outer)
+    for statement in statements:
+        if isinstance(statement, Let):
+            lets[statement.name] = simplified(statement.value, lets)
+    return lets
+
+
+def _assigned_value(statement: Statement, lets: Lets) -> Expression | None:
+    """The value that a statement assigns to `grad`, now or after a fixed delay. None if it does anything else."""
+    match statement:
+        case Assign(name="grad", value=value):
+            return simplified(value, lets)
+        case After(body=(*inner, Assign(name="grad", value=value)), asynchronous=False):
+            only_copies = all(isinstance(s, Let) for s in inner) and not any(exchanges(statement.body))
+            return simplified(value, _simplified_lets(inner, lets)) if only_copies else None
+    return None
+
+
+def _always_runs(statement: Statement) -> TypeGuard[Phase]:
+    """Whether this is a phase that lasts for the whole training, and has no phases of its own."""
+    return (
+        isinstance(statement, Phase)
+        and (statement.first, statement.end) == (0, None)
+        and not any(isinstance(inner, Phase) for inner in statement.body)
+    )
+
+
+def _updates(statement: Statement) -> bool:
+    """Whether a statement may change the gradient or the weight."""
+    return any(isinstance(s, Step) or _assigns(s, "grad") or _assigns(s, "weight") for s in flattened((statement,)))
+
+
+def _assigns(statement: Statement, name: str) -> bool:
+    return isinstance(statement, Assign) and statement.name == name
+
+
+def _names_read(statements: Sequence[Statement]) -> set[str]:
+    return {name for e in expressions(tuple(statements)) for name in reads(e)}
+
+
+def _without_unused_lets(statements: Sequence[Statement], later: Sequence[Statement]) -> list[Statement]:
+    kept: list[Statement] = []
+    needed = _names_read(later)
+    for statement in reversed(statements):
+        if not isinstance(statement, Let) or statement.name in needed:
+            kept.append(statement)
+            needed |= _names_read((statement,))
+    return kept[::-1]
