@@ -99,7 +99,11 @@ def measure() -> dict[str, float]:
     relaxed.detach()
     relaxed_uneven.detach()
     medians = {name: statistics.median(values) for name, values in rates.items()}
-    return {**medians, "exchanges": float(stats["applied"]), "waited": float(stats["exposed_seconds"])}
+    return {
+        **medians,
+        "exchanges": float(stats["applied"]),
+        "waited": float(stats["exposed_seconds"] - stats["control_seconds"]),
+    }
 
 
 def worker() -> None:

@@ -237,7 +237,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
 
     `replication` describes the weights after an iteration: `replicated` (equal on all workers), `local`, or `runs`
     (equal after each run of an `every` block). `staleness` is in iterations, -1 without a limit. For `min_eigenvalue`
-    see compiler/analysis/summary.py.
+    and `anchor` see compiler/analysis/summary.py.
     """
 
     selector: Any
@@ -247,6 +247,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
     replication: str
     staleness: int
     min_eigenvalue: float = -1.0
+    anchor: str | None = None
 
     @property
     def has_replicated_gradient(self) -> bool:

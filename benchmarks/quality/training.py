@@ -100,7 +100,7 @@ def _train(trainer: Trainer, plan: "relaxc.Plan") -> Outcome:
     relaxed = plan.attach(trainer.model, trainer.optimizer)
     for step in range(trainer.run.steps):
         trainer.step(step)
-    sent = torch.tensor(float(relaxed.stats()["bytes_sent"]))
+    sent = torch.tensor(float(relaxed.stats()["bytes_sent"] - relaxed.stats()["control_bytes"]))
     with relaxed.consensus():
         loss = trainer.held_out_loss()
     relaxed.detach()

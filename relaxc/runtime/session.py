@@ -65,39 +65,47 @@ class AttachedPlan:
             attachment.exchanges_in_backward = before
 
     @contextmanager
-    def consensus(self) -> Iterator[None]:
+    def consensus(self, *, exchange: bool = True) -> Iterator[None]:
         """Replace the weights by their average over all workers, for evaluation and for saving a model.
 
-        Buffers are averaged, too; integer and Boolean buffers are copied from rank 0. At the end of the block
-        each worker gets back its own weights and buffers. All workers must call it. Within the block optimizer.step()
-        raises an error.
+        The buffers of `state_dict()` are averaged, too; integer buffers become those of rank 0. At the end of the block
+        each worker gets back its own weights and buffers.
+
+        If the plan keeps the weights equal and no buffer has changed since attach, nothing is sent, and one worker may
+        call this method alone. Otherwise all workers must call it. They compare checksums, and send the tensors that
+        differ in their own dtype. The average is kept in host memory until the next step.
 
         If a run with a membership loses a worker before the average is complete, the block runs with this worker's own
         weights and buffers, after a warning.
 
+        Args:
+            exchange: If False, use the weights that all workers have in common, such as the anchor of DiLoCo, and this
+                worker's own buffers. Nothing is sent, so one worker may call it alone. See `has_common_weights`.
+
         Raises:
-            ExchangeError: (RX0617) It is called within `join()`.
+            ExchangeError: (RX0663) `exchange` is False and the plan has no common weights. (RX0664) The block has
+                changed weights that differ between workers. (RX0617) An exchange is needed within `join()`.
 
         Example:
             >>> with relaxed.consensus(), torch.no_grad():
             ...     losses = [loss_fn(model(x), y) for x, y in batches]
         """
-        if self._attachment.iteration.join.active:
-            raise ExchangeError(
-                "RX0617", "consensus() within join(): workers that have run out of batches can't take part",
-                "evaluate after the loop, or before join()",
-            )  # fmt: skip
-        with self._failures.collective_call("consensus()"), self.swap():
-            outermost = self._programs if self._attachment.consensus.depth == 0 else None
-            try:
-                self._attachment.enter_consensus(outermost)
-                try:
-                    yield
-                finally:
-                    self._attachment.consensus.leave()
-            finally:
-                if outermost is not None:
-                    outermost.resume_async()
+        with self.swap(), self._attachment.consensus(exchange):
+            yield
+
+    @property
+    def has_common_weights(self) -> bool:
+        """Whether `consensus(exchange=False)` works.
+
+        Returns:
+            True if the plan keeps the weights equal, or keeps a copy of them that is equal on all workers, as DiLoCo.
+
+        Example:
+            >>> if relaxed.has_common_weights and dist.get_rank() == 0:
+            ...     with relaxed.consensus(exchange=False):
+            ...         torch.save(model.state_dict(), "model.pt")
+        """
+        return self._attachment.iteration.consensus.without_anchor is None
 
     @contextmanager
     def swap(self) -> Iterator[None]:
@@ -307,10 +315,12 @@ class AttachedPlan:
 
         - `iterations`, `workers`, `buckets`.
         - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
-        - `bytes_sent`, and `predicted_bytes` by the plan. `predicted_bytes_per_iteration` and
+        - `bytes_sent`: all messages to other workers. `control_bytes` of them are not exchanges of the plan: they
+          belong to attach, `consensus()`, checks, `join()` and transfers of state.
+        - `predicted_bytes`: the plan's prediction for its exchanges. `predicted_bytes_per_iteration` and
           `predicted_wire_bytes_per_iteration` are of gradients.
         - `exchange_seconds`: an exchange was in flight. `kernel_seconds`: kernels ran. `exposed_seconds`: the training
-          loop waited.
+          loop waited, of which `control_seconds` for the messages of `control_bytes`.
         - `resent_blocks`: blocks that failed their decode check and were sent to this worker again, uncompressed.
         - `staleness`: the largest number of iterations between the start of an exchange and its result.
 

@@ -60,7 +60,7 @@ class Waits(torch.autograd.Function):
     def backward(ctx, grad):
         import time
 
-        while ctx.relaxed.stats()["bytes_sent"] == 0:
+        while ctx.relaxed.stats()["bytes_sent"] == ctx.relaxed.stats()["control_bytes"]:
             time.sleep(0.01)
         raise ZeroDivisionError
 

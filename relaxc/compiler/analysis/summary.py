@@ -26,7 +26,7 @@ from relaxc.compiler.ir.program import (
     reads,
     subexpressions,
 )
-from relaxc.compiler.ir.replication import replication_facts
+from relaxc.compiler.ir.replication import LOCAL, ReplicationFacts, replication_facts
 
 
 @dataclass(frozen=True)
@@ -44,6 +44,8 @@ class BodySummary:
     min_eigenvalue: float = -1.0
     """Differences between workers die out if all eigenvalues of the mixing matrix are above this, except for 1
     (stability.min_stable_eigenvalue)."""
+    anchor: str | None = None
+    """The state that holds the common weights of all workers while their own weights differ, as in DiLoCo."""
 
     @property
     def consensus(self) -> bool:
@@ -58,7 +60,21 @@ def summarize(body: Body) -> BodySummary:
     min_eigenvalue = min_stable_eigenvalue(body)
     if min_eigenvalue is None:
         min_eigenvalue = -1.0  # no mixing matrix may have -1: it would swap the values of two workers for ever
-    return BodySummary(facts.summary, by_phase, staleness(body), asynchronous, min_eigenvalue)
+    return BodySummary(facts.summary, by_phase, staleness(body), asynchronous, min_eigenvalue, _anchor(body, facts))
+
+
+def _anchor(body: Body, facts: ReplicationFacts) -> str | None:
+    """Return the state that starts as the weights, changes, and is always equal on all workers.
+
+    Of several such states, as with the anchor of the previous round, the anchor is the one that the weights are set
+    from.
+    """
+    assignments = [s for s in flattened(body.statements) if isinstance(s, Assign)]
+    copies = {s.name for s in body.states if isinstance(s.initial, Read) and s.initial.name == "weight"}
+    names = {s.name for s in assignments if s.name in copies and facts.states[s.name] < LOCAL}
+    if len(names) > 1:
+        names &= {name for s in assignments if s.name == "weight" for name in reads(s.value)}
+    return names.pop() if len(names) == 1 and facts.summary != "replicated" else None
 
 
 def staleness(body: Body) -> int:

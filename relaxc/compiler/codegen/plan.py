@@ -54,6 +54,9 @@ class BodyFacts(Protocol):
     @property
     def min_eigenvalue(self) -> float: ...
 
+    @property
+    def anchor(self) -> str | None: ...
+
 
 @dataclass(frozen=True)
 class Sources:
@@ -127,6 +130,7 @@ def _body(body: PathBody, facts: BodyFacts, kernels: Kernels) -> BodyPlan:
         replication=facts.replication,
         staleness=facts.staleness,
         min_eigenvalue=facts.min_eigenvalue,
+        anchor=facts.anchor,
     )
 
 

@@ -59,12 +59,14 @@ class ReplicationFacts:
     """`weight` is the replication of the weights at the end of an iteration, by phase of the body ("" for none).
 
     `replicated_after_block` tells that the weights are equal at least each time some block has run. `periods` is the
-    replication of the period of each `every`, by block number.
+    replication of the period of each `every`, by block number. `states` is the replication of each state in the worst
+    phase.
     """
 
     weight: dict[str, Replication] = field(default_factory=dict)
     replicated_after_block: bool = False
     periods: dict[int, Replication] = field(default_factory=dict)
+    states: Names = field(default_factory=dict)
 
     @property
     def summary(self) -> str:
@@ -82,6 +84,7 @@ def replication_facts(body: Body) -> ReplicationFacts:
         names[state.name] = replication_of(state.initial, names)
     for phase in phases_of(body.statements):
         names = _after_phase(body, phase, names, facts)
+    facts.states = {state.name: names[state.name] for state in body.states}
     return facts
 
 

@@ -41,10 +41,10 @@ def broadcast_object(value: Any, rank: int, groups: ProcessGroups) -> Any:
     """Return the `value` of worker `rank` on all workers. Collective."""
     encoded = encode(value) if groups.rank == rank else torch.empty(0, dtype=torch.uint8, device="cpu")
     size = torch.tensor([encoded.numel()], device="cpu")
-    groups.collective(groups.control.broadcast, size, rank)
+    groups.broadcast(size, rank)
     if groups.rank != rank:
         encoded = torch.empty(int(size), dtype=torch.uint8, device="cpu")
-    groups.collective(groups.control.broadcast, encoded, rank)
+    groups.broadcast(encoded, rank)
     return value if groups.rank == rank else decode(encoded)
 
 
@@ -61,10 +61,10 @@ def receive_object(rank: int, groups: ProcessGroups) -> Any:
 
 def send(tensor: torch.Tensor, rank: int, groups: ProcessGroups, tag: int = BYTES_TAG) -> None:
     """Send a tensor on the CPU. Raise CollectiveError if the connection fails."""
-    groups.collective(groups.control.send, [tensor], rank, tag)
+    groups.collective(groups.control.send, [tensor], rank, tag, sent=tensor.nbytes)
 
 
 def receive(tensor: torch.Tensor, rank: int, groups: ProcessGroups, tag: int = BYTES_TAG) -> torch.Tensor:
     """Receive into `tensor`, and return it. Raise CollectiveError if the connection fails."""
-    groups.collective(groups.control.recv, [tensor], rank, tag)
+    groups.collective(groups.control.recv, [tensor], rank, tag, sent=0)
     return tensor

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import json
 import os
+import threading
 import time
 import timeit
 import zlib
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -61,6 +62,16 @@ SIZE_BYTES, SHORT = 8, 8192
 """The first message of `ProcessGroups.gather` has the size of the value and its first bytes."""
 
 
+@dataclass
+class ControlTraffic:
+    """The bytes that this worker has sent over the group `control`, and the seconds that it has waited for them."""
+
+    bytes_sent: int = 0
+    exposed_seconds: float = 0.0
+    training_thread: int = field(default_factory=threading.get_ident)
+    """The waits of other threads don't hold up the training, so they don't count."""
+
+
 @dataclass(frozen=True)
 class ProcessGroups:
     """The Gloo groups of one attach, and this worker's place in them.
@@ -82,6 +93,7 @@ class ProcessGroups:
     more_gradients: Sequence[dist.ProcessGroup] = ()
     """Like `gradients`, for plans that spread each message over several connections."""
     more_programs: Sequence[dist.ProcessGroup] = ()
+    traffic: ControlTraffic = field(default_factory=ControlTraffic)
 
     def close(self) -> None:
         """Close the connections, if nothing else uses the groups. Other objects may still refer to this one."""
@@ -125,16 +137,37 @@ class ProcessGroups:
     def gather_tensors(self, tensor: torch.Tensor) -> list[torch.Tensor]:
         """The `tensor` of every worker, by rank. Shapes and dtypes must be equal."""
         result = [torch.empty_like(tensor) for _ in range(self.workers)]
-        self.collective(self.control.allgather, [result], [tensor])
+        self.collective(self.control.allgather, [result], [tensor], sent=(self.workers - 1) * tensor.nbytes)
         return result
 
-    def collective(self, call: Callable[..., dist.Work], *args: Any) -> None:
-        """Wait for `call(*args)`. Raises CollectiveError, which tells a failed worker from a mistake in a training
-        loop."""
+    def all_to_all(self, rows: torch.Tensor) -> torch.Tensor:
+        """Send row r of `rows` to rank r. Return the rows that this worker has received, by rank."""
+        result = torch.empty_like(rows)
+        call = getattr(self.control, "all_to_all_single", None) or self.control.alltoall_base  # the older name
+        self.collective(call, result, rows, [], [], sent=(self.workers - 1) * rows[0].nbytes)
+        return result
+
+    def broadcast(self, tensor: torch.Tensor, rank: int) -> None:
+        """Replace `tensor` by the tensor of worker `rank`."""
+        # Gloo sends along a binomial tree: each worker that has the tensor passes it on, at doubling distances.
+        place = (self.rank - rank) % self.workers
+        children = sum(place < 2**level < self.workers - place for level in range(self.workers.bit_length()))
+        self.collective(self.control.broadcast, tensor, rank, sent=children * tensor.nbytes)
+
+    def collective(self, call: Callable[..., dist.Work], *args: Any, sent: int) -> None:
+        """Wait for `call(*args)`, in which `sent` bytes leave this worker. All messages of `control` are counted here.
+
+        Raises CollectiveError, which tells a failed worker from a mistake in a training loop.
+        """
+        self.traffic.bytes_sent += sent
+        start = time.perf_counter()
         try:
             call(*args).wait()
         except RuntimeError as error:
             raise CollectiveError(str(error)) from error
+        finally:
+            if threading.get_ident() == self.traffic.training_thread:
+                self.traffic.exposed_seconds += time.perf_counter() - start
 
 
 def _abort(group: dist.ProcessGroup) -> None:

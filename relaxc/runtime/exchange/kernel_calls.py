@@ -17,6 +17,7 @@ from relaxc.manifest import FusedKernelPlan, KernelPlan, ProgramPlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange.buffers import CODEC, BucketState, FlatBuffer, real_type
 from relaxc.runtime.model.gradient_source import GradientSource
+from relaxc.runtime.model.plain_tensors import is_plain
 from relaxc.runtime.model.sharded_parameter import local_part
 from relaxc.schedule.buckets import Bucket
 from relaxc.schedule.pieces import Range
@@ -133,6 +134,8 @@ def optimizer_state(optimizer: torch.optim.Optimizer | None, source: GradientSou
     if state is None:
         return torch.zeros(tensor.numel(), dtype=tensor.dtype, device=tensor.device)
     value = local_part(torch.as_tensor(state)).detach()
+    if not is_plain(value):  # a quantized state, as torchao's optimizers keep
+        value = value.dequantize()
     if value.shape != tensor.shape or value.dtype != tensor.dtype or value.stride() != tensor.stride():
         converted = torch.empty_like(tensor).detach()
         value = converted.copy_(value.expand_as(tensor))

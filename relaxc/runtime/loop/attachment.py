@@ -10,11 +10,12 @@ from typing import Any
 
 import torch
 
+from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
-from relaxc.runtime.comm.averaging import Consensus
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.process_groups import CollectiveError
 from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.loop.consensus import Tensors
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.hooks import register_gradient_hooks, register_hooks, weak_call
 from relaxc.runtime.loop.iteration import Iteration
@@ -46,16 +47,12 @@ class Attachment:
         self._earlier_stats: dict[str, float | int] = {}
         """The counters of the views that have ended."""
         self._exchanges = True
-        # If the spec lets any parameter differ between workers, average all: the loop may have made the rest differ.
-        differ = scheduled.weights_with("local", "runs")
-        self.consensus = Consensus(training.model, checked.parameters.local if differ else (), connection.groups)
-        consensus, check_every = self.consensus, options.check_every
         self.iteration: Iteration
         if options.membership is None:
-            self.iteration = Iteration(training, check_every, lambda: consensus.depth > 0)
+            self.iteration = Iteration(training, options.check_every)
         else:
             self.iteration = ElasticIteration(
-                training, check_every, lambda: consensus.depth > 0, options.membership, progress, self._change_view
+                training, options.check_every, options.membership, progress, self._change_view
             )
         self.iteration.connect(scheduled, connection)
         self._handles = register_hooks(checked, connection.programs, self.iteration)
@@ -128,7 +125,6 @@ class Attachment:
         for handle in self._gradient_handles:
             handle.remove()
         self.scheduled, self.connection = join_next_view(self.checked, self.options, self.progress, carried)
-        self.consensus.groups = self.connection.groups
         self.iteration.connect(self.scheduled, self.connection)
         self._gradient_handles = register_gradient_hooks(self.iteration)
         self._start()
@@ -138,20 +134,42 @@ class Attachment:
         for handle in (*self._handles, *self._gradient_handles):
             handle.remove()
 
-    def enter_consensus(self, programs: ProgramRuntime | None) -> None:
-        """Average the replicas, after the asynchronous exchanges of `programs` have completed."""
+    @contextmanager
+    def consensus(self, exchange: bool) -> Iterator[None]:
+        """See AttachedPlan.consensus."""
+        consensus = self.iteration.consensus
+        if consensus.active:
+            yield
+        elif not exchange or not consensus.needs_exchange():
+            with consensus.replaced(consensus.common_weights(self._programs)):
+                yield
+        else:
+            try:
+                with self._failures.collective_call("consensus()"), consensus.replaced(self._average_replicas()):
+                    yield
+            finally:
+                if self._programs is not None:
+                    self._programs.resume_async()
+
+    def _average_replicas(self) -> Tensors:
+        """Return the average of the replicas, after all asynchronous exchanges have completed. Collective."""
+        if self.iteration.join.active:
+            raise ExchangeError(
+                "RX0617", "consensus() within join(): workers that have run out of batches can't take part",
+                "evaluate after the loop, or before join()",
+            )  # fmt: skip
+        programs, groups = self._programs, self.connection.groups
         if not self._failures.view_ended:
             with self._failures.suppress_lost_worker(), self.report_failed_worker():
                 if programs is not None and programs.async_exchanges is not None:
                     programs.quiesce()
-                    self.consensus.groups = programs.async_exchanges.groups
-                self.consensus.enter()
-                return
+                    groups = programs.async_exchanges.groups
+                return self.iteration.consensus.average(groups)
         # A second attempt could wait in vain: other workers may have got the average and gone on.
         warnings.warn(
-            "consensus() could not average, since the members change: it uses this worker's weights", stacklevel=4
+            "consensus() could not average, since the members change: it uses this worker's weights", stacklevel=6
         )
-        self.consensus.enter(averages=False)
+        return {}
 
     @contextmanager
     def report_failed_worker(self) -> Iterator[None]:
@@ -163,7 +181,10 @@ class Attachment:
 
     def stats(self) -> dict[str, float | int]:
         """The counters of all views so far."""
-        stats = stats_of(self.scheduled, self.connection)
+        stats, control = stats_of(self.scheduled, self.connection), self.connection.groups.traffic
+        stats["control_bytes"], stats["control_seconds"] = control.bytes_sent, control.exposed_seconds
+        stats["bytes_sent"] += control.bytes_sent
+        stats["exposed_seconds"] += control.exposed_seconds
         return {name: value + self._earlier_stats.get(name, 0) for name, value in stats.items()}
 
     def detach(self) -> None:

@@ -33,12 +33,11 @@ class ElasticIteration(Iteration):
         self,
         training: TrainingObjects,
         check_every: int,
-        in_consensus: Callable[[], bool],
         membership: Membership,
         progress: Progress,
         change_view: Callable[[], None],
     ) -> None:
-        super().__init__(training, check_every, in_consensus)
+        super().__init__(training, check_every)
         self._membership, self._progress, self._change_view = membership, progress, change_view
         self._between_iterations = True
         """Whether no training forward has run since the last iteration ended."""

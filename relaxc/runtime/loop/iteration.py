@@ -16,6 +16,7 @@ from torch._compile import _disable_dynamo
 from relaxc.errors import ExchangeError
 from relaxc.manifest import BodyPlan
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.loop.consensus import Consensus
 from relaxc.runtime.loop.dropped_gradients import DroppedGradients
 from relaxc.runtime.loop.join import Join
 from relaxc.runtime.loop.misuse_checks import ForwardChecks, ReplicaCheck, StepChecks
@@ -40,8 +41,8 @@ class Iteration:
     Each method calls the misuse checks first, then `join`, then the programs.
     """
 
-    def __init__(self, training: TrainingObjects, check_every: int, in_consensus: Callable[[], bool]) -> None:
-        self._training, self._check_every, self._in_consensus = training, check_every, in_consensus
+    def __init__(self, training: TrainingObjects, check_every: int) -> None:
+        self._training, self._check_every = training, check_every
         self.paused = False
         """Whether consensus() or swap() has replaced the weights. No iteration of a program starts then."""
 
@@ -51,13 +52,14 @@ class Iteration:
         self._engine, self._programs = connection.gradients.engine, connection.programs
         self._sources, self._model, self._bodies = connection.sources, training.model, scheduled.manifest.bodies
         self._replicated_gradients = ReplicatedGradients(training, scheduled, connection)
+        self.consensus = Consensus(training.model, scheduled)
         self.join = Join(scheduled, connection, self._replicated_gradients)
         self.dropped_gradients = [
             DroppedGradients(scheduled, connection, training.scaler, n) for n in range(len(training.optimizers))
         ]
         self._forward_checks = ForwardChecks(training, scheduled, connection)
         self._step_checks = [
-            StepChecks(training, scheduled, connection, n, self._in_consensus) for n in range(len(training.optimizers))
+            StepChecks(training, scheduled, connection, n, self.consensus) for n in range(len(training.optimizers))
         ]
         self._replica_check = ReplicaCheck(training, scheduled, connection, self._check_every)
         self._hidden: list[list[tuple[GradientSource, torch.Tensor | None]]] = [[] for _ in training.optimizers]
@@ -134,6 +136,7 @@ class Iteration:
             self._announce_step(number)
 
     def post_step(self, number: int) -> None:
+        self.consensus.forget()
         self._restore_gradients(number)
         if self._programs is not None:
             with torch.no_grad():

@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import check_replicas
+from relaxc.runtime.loop.consensus import Consensus
 from relaxc.runtime.model.optimizer_groups import optimizer_settings
 from relaxc.runtime.model.parameters import refuse_under_ddp
 from relaxc.runtime.model.sharded_parameter import is_sharded
@@ -121,10 +122,10 @@ class StepChecks:
         scheduled: ScheduledPlan,
         connection: Connection,
         number: int,
-        in_consensus: Callable[[], bool],
+        consensus: Consensus,
     ) -> None:
         optimizer = training.optimizers[number]
-        self._engine, self._model, self._in_consensus = connection.gradients.engine, training.model, in_consensus
+        self._engine, self._model, self._consensus = connection.gradients.engine, training.model, consensus
         self._sources = {id(source.parameter): source for source in connection.sources}
         self._known = {
             *self._sources,
@@ -139,7 +140,7 @@ class StepChecks:
 
     def pre_step(self, optimizer: torch.optim.Optimizer, has_closure: bool) -> None:
         """Raise ModelError (RX0409, RX0413, RX0418) or ExchangeError (RX0613, RX0614, RX0617)."""
-        if self._in_consensus():
+        if self._consensus.active:
             raise ExchangeError(
                 "RX0617", "optimizer.step() within relaxed.consensus(), which restores the weights at its end",
                 "train outside of it",

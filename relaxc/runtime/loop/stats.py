@@ -9,7 +9,8 @@ from relaxc.runtime.execution.programs import ProgramRuntime
 
 COUNTERS = (
     "bytes_sent", "exchange_seconds", "kernel_seconds", "exposed_seconds", "exchanges", "resent_blocks",
-    "predicted_bytes", "program_exchanges", "started", "applied", "dropped", "matching_seconds",
+    "predicted_bytes", "program_exchanges", "started", "applied", "dropped", "matching_seconds", "control_bytes",
+    "control_seconds",
 )  # fmt: skip
 """The keys whose values only grow while a plan is attached."""
 

@@ -13,6 +13,7 @@ from torch import nn
 from relaxc.errors import ModelError
 from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter, plain_name
+from relaxc.runtime.model.plain_tensors import is_plain
 from relaxc.runtime.model.sharded_parameter import is_sharded, local_part
 
 DTYPES = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16", torch.float64: "f64"}
@@ -53,7 +54,7 @@ def read_parameters(model: nn.Module) -> ModelParameters:
         if tensor.requires_grad:
             _refuse_layout(name, local_part(tensor))
     for name, buffer in model.named_buffers():
-        if buffer.layout == torch.strided and not dense(buffer):
+        if is_plain(buffer) and not dense(buffer):
             raise ModelError("RX0408", f"buffer {name} overlaps itself or has gaps in memory", "make it contiguous()")
     _refuse_several_devices([(name, local_part(tensor)) for name, tensor in named])
     _refuse_sparse_modules(model)
@@ -148,6 +149,11 @@ def _refuse_several_devices(named: Sequence[tuple[str, torch.Tensor]]) -> None:
 def _refuse_layout(name: str, tensor: torch.Tensor) -> None:
     if tensor.layout != torch.strided:
         raise ModelError("RX0406", f"parameter {name} is sparse", "use a dense parameter")
+    if not is_plain(tensor):
+        raise ModelError(
+            "RX0463", f"the trained parameter {name} is a {type(tensor).__name__}, whose elements no kernel can read",
+            "freeze it, as QLoRA does, or train an ordinary tensor",
+        )  # fmt: skip
     if tensor.dtype not in DTYPES:
         raise ModelError(
             "RX0407",

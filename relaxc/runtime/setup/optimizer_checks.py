@@ -14,7 +14,7 @@ from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.runtime.comm.averaging import fingerprint
 from relaxc.runtime.model.optimizer_groups import optimizer_settings
 from relaxc.runtime.model.parameters import ModelParameters
-from relaxc.runtime.model.sharded_parameter import is_sharded, local_part
+from relaxc.runtime.model.plain_tensors import is_plain, plain_parts
 from relaxc.runtime.remedies import or_plain_delay
 
 SAMPLE = 1024
@@ -73,7 +73,7 @@ def _groups_with_prediction(
 
 def _is_freed(parameter: torch.Tensor) -> bool:
     """Whether the memory was freed, as that of gathered weights is."""
-    return not is_sharded(parameter) and parameter.numel() > 0 and parameter.untyped_storage().size() == 0
+    return is_plain(parameter) and parameter.numel() > 0 and parameter.untyped_storage().size() == 0
 
 
 def _communicates(optimizer: torch.optim.Optimizer) -> bool:
@@ -99,5 +99,5 @@ def _summary(state: dict[str, Any]) -> str:
     tensors = {key: value for key, value in state.items() if isinstance(value, torch.Tensor) and value.numel()}
     if not tensors:
         return "empty"
-    samples = fingerprint([local_part(value).detach().reshape(-1)[:SAMPLE] for value in tensors.values()])
+    samples = fingerprint([plain_parts(value)[0].reshape(-1)[:SAMPLE] for value in tensors.values()])
     return ", ".join(f"{key} {int(sample[0]) & 0xFFFFFFFF:08x}" for key, sample in zip(tensors, samples, strict=True))

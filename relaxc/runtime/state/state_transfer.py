@@ -13,11 +13,12 @@ from torch import nn
 from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
 from relaxc.runtime.comm.averaging import bytes_of, digest
-from relaxc.runtime.comm.objects import encode, receive, receive_object, send, send_object
+from relaxc.runtime.comm.objects import decode, encode, receive, receive_object, send, send_object
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.runtime.execution.programs import ProgramRuntime
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.parameters import ModelParameters
+from relaxc.runtime.model.plain_tensors import is_plain, plain_parts
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.state.carried_state import CarriedState
 from relaxc.units import format_bytes
@@ -104,7 +105,7 @@ def receive_state(
     send_object([digest([t]) for t in _frozen(training.model, parameters)], rank, groups)
     leaves, structure = tree_flatten(receive_object(rank, groups))
     for number, leaf in enumerate(leaves):
-        if isinstance(leaf, torch.Tensor):
+        if isinstance(leaf, torch.Tensor) and leaf.is_meta:
             leaves[number] = torch.empty(leaf.shape, dtype=leaf.dtype, device="cpu")
             for piece in _pieces(leaves[number]):
                 receive(piece, rank, groups)
@@ -122,7 +123,8 @@ def receive_state(
 
 
 def _frozen(model: nn.Module, parameters: ModelParameters) -> list[torch.Tensor]:
-    return [*(p.data for _, p in parameters.frozen), *model.buffers()]
+    tensors = [*(p for _, p in parameters.frozen), *model.buffers()]
+    return [part for tensor in tensors for part in plain_parts(tensor)]
 
 
 def _trained(parameters: ModelParameters) -> list[torch.Tensor]:
@@ -130,15 +132,21 @@ def _trained(parameters: ModelParameters) -> list[torch.Tensor]:
 
 
 def _without_data(value: Any) -> Any:
-    return tree_map_only(torch.Tensor, lambda tensor: tensor.to("meta"), value)
+    """Leave out the values of plain tensors, which follow in pieces. A tensor subclass travels within the object."""
+    return tree_map_only(torch.Tensor, lambda tensor: tensor.to("meta") if is_plain(tensor) else tensor, value)
 
 
 def _copy(value: Any) -> Any:
-    return tree_map_only(torch.Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), value)
+    return tree_map_only(torch.Tensor, _copy_tensor, value)
+
+
+def _copy_tensor(tensor: torch.Tensor) -> torch.Tensor:
+    # The subclasses of torchao ignore `copy=True`, and have no clone().
+    return tensor.detach().to("cpu", copy=True) if is_plain(tensor) else decode(encode(tensor))
 
 
 def _tensors(value: Any) -> list[torch.Tensor]:
-    return [leaf for leaf in tree_flatten(value)[0] if isinstance(leaf, torch.Tensor)]
+    return [leaf for leaf in tree_flatten(value)[0] if isinstance(leaf, torch.Tensor) and is_plain(leaf)]
 
 
 def _pieces(tensor: torch.Tensor) -> Iterator[torch.Tensor]:

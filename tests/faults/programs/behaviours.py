@@ -247,7 +247,7 @@ def wander(job, log):
         log("step", number=number, **relaxed.stats())
         time.sleep(0.05)
     with relaxed.consensus():
-        log("consensus", weight=model.bias[0].item(), workers=relaxed._attachment.consensus.groups.workers)
+        log("consensus", weight=model.bias[0].item(), workers=relaxed._programs.async_exchanges.groups.workers)
     relaxed.detach()
     log("stats", **relaxed.stats())
 

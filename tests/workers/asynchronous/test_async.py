@@ -85,7 +85,7 @@ def test_consensus_is_the_mean_after_any_number_of_steps(pool: Pool, spec: str, 
     added = sum(steps[rank] * (rank + 1.0) for rank in range(workers)) / workers
     for means, _, stats in found:
         assert means == pytest.approx([added, 2 * added], rel=1e-5)
-        assert stats["exposed_seconds"] == 0  # training has not waited
+        assert stats["exposed_seconds"] == pytest.approx(stats["control_seconds"])  # training has not waited
         assert stats["started"] - stats["applied"] in (0, 1)
     assert sum(last for _, last, _ in found) / workers == pytest.approx(2 * added, rel=1e-5)
     assert min(stats["applied"] for _, _, stats in found) >= 1
@@ -127,7 +127,7 @@ def test_a_slow_worker_does_not_slow_the_others(pool: Pool) -> None:
     slow, fast = found[3], found[:3]
     for steps, stats in fast:
         assert steps > 2.5 * slow[0]
-        assert stats["exposed_seconds"] == 0
+        assert stats["exposed_seconds"] == pytest.approx(stats["control_seconds"])
         assert stats["applied"] > slow[1]["applied"]
     assert slow[1]["applied"] >= 2
 
@@ -368,7 +368,7 @@ def waits_at_the_limit(rank: int, workers: int) -> float:
         if rank == 0 and t == 2:
             store.set("at the limit", "")
         step(weights, optimizer, rank)
-    exposed = relaxed.stats()["exposed_seconds"]
+    exposed = relaxed.stats()["exposed_seconds"] - relaxed.stats()["control_seconds"]
     relaxed.detach()
     return exposed
 

@@ -26,7 +26,7 @@ def moved(rank: int, workers: int) -> None:
         return relaxed.stats()
 
     stats = step()
-    assert stats["resent_blocks"] == 0 and stats["bytes_sent"] == stats["predicted_bytes"] > 0
+    assert stats["resent_blocks"] == 0 and stats["bytes_sent"] - stats["control_bytes"] == stats["predicted_bytes"] > 0
     with torch.no_grad():
         if rank == 0:
             model[0][2 * 512 + 7] = 5.0
@@ -36,7 +36,7 @@ def moved(rank: int, workers: int) -> None:
     peers = workers - 1
     assert stats["resent_blocks"] == 2 * (peers if rank == 0 else 1)
     again = (512 + 100) * 4 * (peers if rank == 0 else 1)
-    assert stats["bytes_sent"] == stats["predicted_bytes"] + again
+    assert stats["bytes_sent"] - stats["control_bytes"] == stats["predicted_bytes"] + again
     torch.testing.assert_close(model[0][2 * 512 + 7].item(), 5.0 / workers, rtol=0, atol=0.004)
     torch.testing.assert_close(model[0][-1].item(), -3.0 / workers, rtol=0, atol=0.004)
     relaxed.detach()

@@ -113,7 +113,11 @@ def train(rank: int, workers: int, spec: str) -> tuple[list[dict[str, Any]], dic
     state = {k: v.double().numpy() for k, v in relaxed.state_dict().items() if isinstance(v, torch.Tensor)}
     stats = relaxed.stats()
     relaxed.detach()
-    return results, state, (stats["bytes_sent"], stats["predicted_bytes_per_iteration"], stats["exchanges"])
+    return (
+        results,
+        state,
+        (stats["bytes_sent"] - stats["control_bytes"], stats["predicted_bytes_per_iteration"], stats["exchanges"]),
+    )
 
 
 def rounded(values: np.ndarray[Any, Any] | None, dtype: str) -> np.ndarray[Any, Any] | None:

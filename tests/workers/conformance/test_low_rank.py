@@ -92,7 +92,7 @@ def train(rank: int, workers: int, spec: str) -> Any:
         made.append([model[p.name].detach().double().contiguous().numpy().flatten() for p in PARAMETERS])
     stats = relaxed.stats()
     relaxed.detach()
-    return made, stats["bytes_sent"], stats["predicted_bytes"]
+    return made, stats["bytes_sent"] - stats["control_bytes"], stats["predicted_bytes"]
 
 
 class Descent:

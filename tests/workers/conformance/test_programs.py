@@ -323,7 +323,7 @@ def train(
     relaxed.complete()
     stats = relaxed.stats()
     relaxed.detach()
-    return seen, state, (stats["bytes_sent"], stats["predicted_bytes"], stats["resent_blocks"])
+    return seen, state, (stats["bytes_sent"] - stats["control_bytes"], stats["predicted_bytes"], stats["resent_blocks"])
 
 
 class Sgd:

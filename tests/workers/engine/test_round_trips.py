@@ -21,9 +21,9 @@ def counted(counts: dict[str, int], name: str) -> Iterator[None]:
     original = ProcessGroups.collective
     counts[name] = 0
 
-    def collective(groups: ProcessGroups, *arguments: Any) -> None:
+    def collective(groups: ProcessGroups, *arguments: Any, sent: int) -> None:
         counts[name] += 1
-        original(groups, *arguments)
+        original(groups, *arguments, sent=sent)
 
     ProcessGroups.collective = collective  # type: ignore[method-assign]
     try:

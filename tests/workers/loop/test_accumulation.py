@@ -30,7 +30,7 @@ def accumulated(rank: int, workers: int, spec: str, to_none: bool) -> None:
     relaxed.detach()
     stats = relaxed.stats()
     assert stats["iterations"] == stats["exchanges"] == 3, "exchanged more than once per iteration"
-    assert stats["bytes_sent"] == 3 * stats["predicted_bytes_per_iteration"]
+    assert stats["bytes_sent"] - stats["control_bytes"] == 3 * stats["predicted_bytes_per_iteration"]
 
 
 @pytest.mark.parametrize("to_none", [True, False])

@@ -109,7 +109,7 @@ def test_a_mistake_within_join_is_not_called_a_failed_worker(pool: Pool) -> None
 
 def grown_buffer(rank: int, workers: int) -> None:
     model = loops.mlp()
-    model.register_buffer("positions", torch.arange(2.0 + 3 * rank), persistent=False)
+    model.register_buffer("positions", torch.arange(2.0 + 3 * rank))
     model.register_buffer("mean", torch.full((2,), float(rank)))
     model.positions = torch.arange(2.0)
     optimizer = loops.sgd(model)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import copy
+import warnings
 from typing import Any
+from unittest.mock import patch
 
 import loops
 import pytest
@@ -11,7 +14,7 @@ from pool import Pool
 from torch import nn
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.comm.process_groups import CollectiveError
+from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups
 
 CHOCO = "relax with choco { compress = 1bit }"
 AHEAD = "relax with dpsgd { topology = ring }"
@@ -131,34 +134,183 @@ def test_training_within_consensus_is_refused(pool: Pool) -> None:
     pool.run(refused_within, 2)
 
 
-def failed(rank: int, workers: int) -> None:
-    """The exchange fails after some of the weights were averaged, as when a worker fails. The next one succeeds."""
-    model = loops.mlp()
+def trained(spec: str, rank: int, steps: int, model: nn.Module | None = None) -> tuple[Any, torch.optim.Optimizer, Any]:
+    model = model or loops.mlp()
     optimizer = loops.sgd(model)
-    relaxed = loops.plan(CHOCO).attach(model, optimizer)
-    loops.step(model, optimizer, rank, 0)
-    relaxed.complete()
+    relaxed = loops.plan(spec).attach(model, optimizer, timeout=30)
+    dtype = next(model.parameters()).dtype
+    for t in range(steps):
+        optimizer.zero_grad()
+        model(loops.batch(rank, t)[0].to(dtype)).square().mean().backward()
+        optimizer.step()
+    return model, optimizer, relaxed
+
+
+def failed(rank: int, _workers: int) -> None:
+    """The exchange fails halfway, as when a worker fails. The next one succeeds."""
+    model, _, relaxed = trained(CHOCO, rank, 1)
     own = everything(model)
-    inside = relaxed._attachment.consensus
-    average = inside._average
-
-    def broken() -> None:
-        average()
-        raise CollectiveError("connection closed by peer")
-
-    inside._average = broken
-    with pytest.raises(ExchangeError, match="RX0603"), relaxed.consensus():
+    broken = patch.object(ProcessGroups, "all_to_all", side_effect=CollectiveError("connection closed by peer"))
+    with broken, pytest.raises(ExchangeError, match="RX0603"), relaxed.consensus():
         pytest.fail("it was entered")
     loops.same(everything(model), own)
-    del inside._average
     with relaxed.consensus():
-        found = everything(model)
-        for other in loops.everywhere(found, workers):
-            loops.same(other, found)
-        assert any(not torch.equal(a, b) for a, b in zip(found, own, strict=True))
+        assert any(not torch.equal(a, b) for a, b in zip(everything(model), own, strict=True))
     loops.same(everything(model), own)
     relaxed.detach()
 
 
 def test_a_failed_consensus_is_undone(pool: Pool) -> None:
     pool.run(failed, 2)
+
+
+# --- what it sends
+
+
+def bytes_of_consensus(relaxed: Any, **options: Any) -> int:
+    before = relaxed.stats()["bytes_sent"]
+    with relaxed.consensus(**options):
+        pass
+    return int(relaxed.stats()["bytes_sent"] - before)
+
+
+def alone(rank: int, _workers: int, spec: str) -> None:
+    model = loops.mlp()
+    model.register_buffer("mask", torch.ones(9, 9).tril().bool())
+    model.register_buffer("cache", torch.zeros(1), persistent=False)
+    _, optimizer, relaxed = trained(spec, rank, 3, model)
+    model.cache = torch.ones(2 + rank)
+    model.load_state_dict(model.state_dict())  # a write that changes nothing
+    assert relaxed.has_common_weights
+    if rank == 0:
+        with patch.object(ProcessGroups, "collective", side_effect=AssertionError), relaxed.consensus():
+            model.state_dict()
+    loops.step(model, optimizer, rank, 3)
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("spec", [loops.EXACT, loops.CODED, "relax gradients { delay = 1 }", "powersgd"])
+def test_one_worker_may_call_it_if_weights_are_equal_and_buffers_constant(pool: Pool, spec: str) -> None:
+    pool.run(alone, 2, spec)
+
+
+DESCRIPTIONS = 400
+"""More than the bytes of the checksums that a worker with the small model sends to two others."""
+
+
+def counted(rank: int, workers: int, dtype: torch.dtype) -> None:
+    spec = 'relax gradients for "2.*"\nrelax with local_sgd { period = 3 }'
+    model, optimizer, relaxed = trained(spec, rank, 3, loops.mlp(width=300).to(dtype))
+    assert 0 < bytes_of_consensus(relaxed) < DESCRIPTIONS, "the round has made all weights equal"
+    model(loops.batch(rank, 3)[0].to(dtype)).square().mean().backward()
+    optimizer.step()
+    differing = sum(p.nbytes for name, p in model.named_parameters() if not name.startswith("2."))
+    replicas = loops.everywhere(loops.weights(model), workers)
+    assert 0 < bytes_of_consensus(relaxed) <= 2 * (workers - 1) / workers * differing + DESCRIPTIONS
+    assert bytes_of_consensus(relaxed) < DESCRIPTIONS, "the average is kept until the next step"
+    with relaxed.consensus():  # it is rounded once
+        loops.same(
+            loops.weights(model), [torch.stack(w).double().mean(0).to(dtype) for w in zip(*replicas, strict=True)]
+        )
+    model[4].bias.data.fill_(3.0 if rank == 0 else 0.0)
+    with relaxed.consensus():
+        assert model[4].bias.tolist() == [1.0] * 3, "the kept average is out of date"
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_tensors_that_differ_are_sent_once_in_their_own_type(pool: Pool, dtype: torch.dtype) -> None:
+    pool.run(counted, 3, dtype)
+
+
+# --- writes within the block
+
+LOCAL = "relax with local_sgd { period = 2 }"
+
+
+def written(rank: int, _workers: int, steps: int) -> None:
+    model, _, relaxed = trained(LOCAL, rank, steps, WithBuffers())
+    bias = model.body[2].bias
+    for write in (lambda: bias.add_(1), lambda: bias.data.add_(1), lambda: setattr(bias, "data", bias.data + 1)):
+        with pytest.raises(ExchangeError, match=r"RX0664: parameter body\.2\.bias"), torch.no_grad():  # noqa: SIM117
+            with relaxed.consensus():
+                write()
+    with pytest.warns(UserWarning, match="buffer norm.running_mean was changed"), relaxed.consensus():
+        model(loops.batch(rank, 9)[0])
+    with warnings.catch_warnings(action="error"), relaxed.consensus():  # a swap that is undone
+        kept = copy.deepcopy(model.state_dict())
+        bias.data.zero_()
+        bias.data.copy_(kept["body.2.bias"])
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("steps", [2, 3], ids=["after a round", "within a round"])
+def test_a_write_is_not_discarded_in_silence(pool: Pool, steps: int) -> None:
+    pool.run(written, 2, steps)
+
+
+def kept_write(rank: int, _workers: int) -> None:
+    model, _, relaxed = trained(loops.CODED, rank, 1)
+    with relaxed.consensus():
+        model[4].bias.data.fill_(7)
+    assert model[4].bias.tolist() == [7.0] * 3
+    relaxed.detach()
+
+
+def test_a_write_stays_if_the_plan_keeps_weights_equal(pool: Pool) -> None:
+    pool.run(kept_write, 2)
+
+
+# --- the common weights of DiLoCo
+
+
+def common(rank: int, _workers: int, spec: str) -> None:
+    """Rank 0 alone looks at the common weights after each step. They are those that the last round has left."""
+    results = []
+    for looks in (False, True):
+        model = loops.mlp()
+        model[0].weight.data = model[0].weight.data.t().contiguous().t()  # another order in memory
+        _, optimizer, relaxed = trained(spec, rank, 0, model)
+        for t in range(8):
+            if t % 3 == 0:
+                wanted = loops.weights(model)
+            if looks and rank == 0:
+                with patch.object(ProcessGroups, "collective", side_effect=AssertionError):  # noqa: SIM117
+                    with relaxed.consensus(exchange=False):
+                        loops.same(list(model.state_dict().values()), wanted)
+            loops.step(model, optimizer, rank, t)
+        results.append(loops.weights(model))
+        relaxed.detach()
+    loops.same(*results)
+
+
+@pytest.mark.parametrize("spec", ["relax with diloco { period = 3 }", "relax with sparseloco { period = 3 }"])
+def test_one_worker_has_the_common_weights_within_a_round(pool: Pool, spec: str) -> None:
+    pool.run(common, 2, spec)
+
+
+def streamed(rank: int, workers: int) -> None:
+    model, _, relaxed = trained("relax with streaming_diloco { period = 4, late = 1 }", rank, 7)
+    own = loops.weights(model)
+    with relaxed.consensus(exchange=False):
+        inside = loops.weights(model)
+    for other in loops.everywhere(inside, workers):
+        loops.same(other, inside)
+    for first, mine, anchor in zip(loops.weights(loops.mlp()), own, inside, strict=True):
+        assert not torch.equal(anchor, first) and not torch.equal(anchor, mine)
+    relaxed.detach()
+
+
+def test_the_common_weights_are_equal_while_exchanges_are_in_flight(pool: Pool) -> None:
+    pool.run(streamed, 2)
+
+
+def without_common_weights(rank: int, _workers: int) -> None:
+    _, _, relaxed = trained(LOCAL, rank, 1)
+    assert not relaxed.has_common_weights
+    assert "local_sgd" in loops.refused("RX0663", relaxed.consensus(exchange=False).__enter__)
+    relaxed.detach()
+
+
+def test_a_plan_without_common_weights_says_so(pool: Pool) -> None:
+    pool.run(without_common_weights, 2)

@@ -391,7 +391,7 @@ def told(rank: int, workers: int) -> None:
         loops.step(model, optimizer, rank, t)
     relaxed.complete()
     stats = relaxed.stats()
-    assert stats["bytes_sent"] == stats["predicted_bytes"] > 0
+    assert stats["bytes_sent"] - stats["control_bytes"] == stats["predicted_bytes"] > 0
     assert stats["iterations"] == 4 and stats["program_exchanges"] == 4
     assert all(isinstance(value, (int, float)) for value in stats.values())
     norms = relaxed.residual_norms()

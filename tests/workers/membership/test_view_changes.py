@@ -107,10 +107,11 @@ def sent(_rank: int, workers: int, spec: str) -> list[list[float]]:
     result = []
     for membership in (None, SameMembers(workers)):
         relaxed, step = training(spec, membership)
+        attached = relaxed.stats()
         for _ in range(6):
             step()
         stats = relaxed.stats()
-        result.append([stats[name] for name in COUNTS] + [stats.get("program_exchanges", 0)])
+        result.append([stats[name] - attached[name] for name in COUNTS] + [stats.get("program_exchanges", 0)])
         relaxed.detach()
     return result
 

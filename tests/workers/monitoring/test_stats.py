@@ -27,7 +27,7 @@ def bytes_sent(rank: int, workers: int, spec: str) -> None:
     stats = relaxed.stats()
     assert all(isinstance(v, (int, float)) for v in stats.values())
     assert stats["exchanges"] == stats["iterations"] == 5
-    assert stats["bytes_sent"] == 5 * stats["predicted_bytes_per_iteration"]
+    assert stats["bytes_sent"] - stats["control_bytes"] == 5 * stats["predicted_bytes_per_iteration"]
     assert stats["exchange_seconds"] >= 0 and stats["exposed_seconds"] >= 0
     if workers > 1 and spec == loops.CODED:
         whole = sum(p.numel() * 4 for p in model.parameters())

@@ -1,0 +1,195 @@
+"""Gives a model the weights and buffers that stand for all replicas, for the block of `consensus()`."""
+
+from __future__ import annotations
+
+import warnings
+import weakref
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from zlib import crc32
+
+import torch
+from torch import nn
+
+from relaxc.errors import ExchangeError
+from relaxc.runtime.attach_results import ScheduledPlan
+from relaxc.runtime.comm.averaging import average, broadcast, fingerprint
+from relaxc.runtime.comm.process_groups import ProcessGroups
+from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.model.plain_tensors import plain_parts
+
+Tensors = Mapping[str, torch.Tensor]
+"""Weights and buffers by name."""
+
+
+class Consensus:
+    """Computes the average of the replicas, and puts values into the model for a while.
+
+    All copies are in host memory. Only persistent buffers count: the others are caches, which no checkpoint has. The
+    buffers are equal on all workers at attach, so each worker knows by itself whether a buffer has changed since.
+    """
+
+    def __init__(self, model: nn.Module, scheduled: ScheduledPlan) -> None:
+        self._bodies, parameters = scheduled.manifest.bodies, scheduled.parameters
+        differing = [b for n in scheduled.schedule.bodies if (b := self._bodies[n]).replication != "replicated"]
+        self.without_anchor = next((body for body in differing if body.anchor is None), None)
+        """A body whose weights differ, and which has no common weights. None if there is no such body."""
+        # If the spec lets any parameter differ between workers, compare all: the loop may have made the rest differ.
+        self._weights = {p.name: t for p, t in zip(parameters.parameters, parameters.local, strict=True) if differing}
+        self._places = dict(_buffer_places(model))
+        self._accept_buffers()
+        self._last: tuple[torch.Tensor, Tensors] | None = None
+        """The descriptions of all replicas at the last exchange, and the average that belongs to them."""
+        self.active = False
+        """Whether the block of `replaced` is running."""
+
+    def _accept_buffers(self) -> None:
+        """Record the buffers, which are equal on all workers now."""
+        self._equal_values = self._describe_buffers()
+        self._equal_tensors = weakref.WeakValueDictionary(self._model_buffers())
+
+    def needs_exchange(self) -> bool:
+        """Return whether the replicas may differ. Nothing is sent: workers that run the same code decide alike.
+
+        A buffer that was replaced counts as changed, even if its new values are the old ones on this worker.
+        """
+        if self._weights or any(b is not self._equal_tensors.get(name) for name, b in self._model_buffers().items()):
+            return True
+        return not torch.equal(self._describe_buffers(), self._equal_values)
+
+    def average(self, groups: ProcessGroups) -> Tensors:
+        """Return the average of each tensor that differs between the workers. Collective.
+
+        Integer buffers get the value of rank 0. The model doesn't change.
+        """
+        if groups.workers == 1:
+            return {}
+        tensors = {**self._weights, **self._buffers()}
+        names = [*self._weights, *self._places]
+        own = _describe([tensors.get(name) for name in names])
+        has_last = torch.full((1, own.shape[1]), self._last is not None, dtype=own.dtype, device="cpu")
+        answers = torch.stack(groups.gather_tensors(torch.cat([own, has_last])))
+        replicas = answers[:, :-1]
+        if self._last is None or not answers[:, -1].all() or not torch.equal(self._last[0], replicas):
+            self._last = None  # frees the memory first
+            means = {name: _host_copy(tensors[name]) for name in _differing(names, replicas)}
+            average([t for t in means.values() if _has_mean(t)], groups)
+            broadcast([t for t in means.values() if not _has_mean(t)], 0, groups)
+            self._last = replicas, means
+        buffers = replicas[:, len(self._weights) :]
+        if (buffers == buffers[0]).all():
+            self._accept_buffers()
+        return self._last[1]
+
+    def common_weights(self, programs: ProgramRuntime | None) -> Tensors:
+        """Return views of the anchors, for the weights that differ between the workers. Nothing is sent.
+
+        Raises:
+            ExchangeError: RX0663 if some of these weights have no anchor.
+        """
+        if self.without_anchor is not None:
+            raise ExchangeError(
+                "RX0663",
+                f"consensus(exchange=False) needs common weights, and `{self.without_anchor.statement}` has none",
+                "call consensus() on all workers, which averages their weights",
+            )  # fmt: skip
+        anchors = {}
+        # Until the first step the weights are the common ones, and may have been loaded after the anchors were set.
+        states = [state for state in programs.iteration_states if state.iterations or state.resumed] if programs else []
+        for bucket in (bucket for state in states for group in state.lockstep_groups for bucket in group.buckets):
+            if (anchor := self._bodies[bucket.body].anchor) is not None:
+                for parameter in bucket.members:
+                    flat, weight = bucket.memory.states[anchor].view(parameter.number), self._weights[parameter.name]
+                    anchors[parameter.name] = flat.as_strided(weight.shape, weight.stride())
+        return anchors
+
+    def forget(self) -> None:
+        """Free the last average, which a step has made useless."""
+        self._last = None
+
+    @contextmanager
+    def replaced(self, values: Tensors) -> Iterator[None]:
+        """Put `values` into the model, and put this worker's own values back at the end of the block.
+
+        Raises:
+            ExchangeError: RX0664 if the block has changed weights that may differ between the workers.
+        """
+        # Weights that happen to be equal are watched too, so that the error doesn't depend on the iteration.
+        tensors = {**self._weights, **{name: buffer for name, buffer in self._buffers().items() if name in values}}
+        own = {name: _host_copy(tensors[name]) for name in values}
+        self.active = True
+        try:
+            _write(tensors, values)
+            before = fingerprint(list(tensors.values()))
+            yield
+            changed = (fingerprint(list(tensors.values())) != before).any(1).tolist()
+        finally:
+            self.active = False
+            _write(tensors, own)
+        self._report_writes([name for name, is_changed in zip(tensors, changed, strict=True) if is_changed])
+
+    def _report_writes(self, names: list[str]) -> None:
+        if names and names[0] in self._weights:
+            raise ExchangeError(
+                "RX0664", f"parameter {names[0]} was changed within consensus(), whose end gives each worker its own "
+                "weights back",
+                "change the weights outside of the block: with a schedule-free optimizer, call optimizer.eval() before "
+                "it and optimizer.train() after it",
+            )  # fmt: skip
+        if names:
+            warnings.warn(
+                f"buffer {names[0]} was changed within consensus(), whose end has undone the change: call model.eval() "
+                "before you evaluate",
+                stacklevel=2,
+            )
+
+    def _model_buffers(self) -> dict[str, torch.Tensor]:
+        current = {name: getattr(module, key, None) for name, (module, key) in self._places.items()}
+        return {name: buffer for name, buffer in current.items() if buffer is not None}
+
+    def _buffers(self) -> dict[str, torch.Tensor]:
+        """Return the memory of each buffer that has an average. Sparse and quantized buffers have none."""
+        parts = {name: plain_parts(b) for name, b in self._model_buffers().items() if b.layout == torch.strided}
+        return {name: tensors[0] for name, tensors in parts.items() if len(tensors) == 1}
+
+    def _describe_buffers(self) -> torch.Tensor:
+        buffers = self._buffers()
+        return _describe([buffers.get(name) for name in self._places])
+
+
+def _buffer_places(model: nn.Module) -> Iterator[tuple[str, tuple[nn.Module, str]]]:
+    """Yield the name of each persistent buffer with its module and key, since a model may replace the tensor."""
+    for prefix, module in model.named_modules():
+        for key in module._buffers:  # noqa: SLF001 - named_buffers() leaves out buffers that are still None
+            if key not in module._non_persistent_buffers_set:  # noqa: SLF001 - there is no public name
+                yield f"{prefix}.{key}".removeprefix("."), (module, key)
+
+
+def _describe(tensors: list[torch.Tensor | None]) -> torch.Tensor:
+    """Return i64[tensors, 3]: a hash of each tensor's dtype and shape, and its fingerprint."""
+    layouts = [0 if t is None else crc32(f"{t.dtype}{list(t.shape)}".encode()) for t in tensors]
+    values = fingerprint([torch.empty(0, device="cpu") if t is None else t for t in tensors])
+    return torch.cat([torch.tensor(layouts, dtype=torch.int64, device="cpu").unsqueeze(1), values], 1)
+
+
+def _differing(names: list[str], replicas: torch.Tensor) -> Iterator[str]:
+    """Yield the tensors whose values differ. `replicas` has the result of `_describe` for each worker."""
+    for name, (layout, *values) in zip(names, (replicas != replicas[0]).any(0).tolist(), strict=True):
+        if layout:
+            message = f"the shape of buffer {name} differs between workers, so consensus() leaves it as it is"
+            warnings.warn(message, stacklevel=2)
+        elif any(values):
+            yield name
+
+
+def _has_mean(tensor: torch.Tensor) -> bool:
+    return tensor.is_floating_point() or tensor.is_complex()
+
+
+def _host_copy(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().to("cpu", copy=True)
+
+
+def _write(tensors: Tensors, values: Tensors) -> None:
+    for name, value in values.items():
+        tensors[name].data.copy_(value)

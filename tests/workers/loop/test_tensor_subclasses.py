@@ -1,0 +1,73 @@
+"""Quantized weights and optimizer states of torchao, whose values are not in their own memory."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import loops
+import pytest
+import torch
+from pool import Pool
+from torch import nn
+
+from relaxc.runtime.comm.objects import decode, encode
+from relaxc.runtime.state.state_transfer import _copy, _tensors, _without_data
+
+
+def quantized(seed: int, trained: bool = False) -> nn.Sequential:
+    from torchao.quantization import to_nf4  # a slow import, which only these tests need
+
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(6, 64), nn.Linear(64, 64, bias=False), nn.Linear(64, 3))
+    model[1].weight = nn.Parameter(to_nf4(model[1].weight.detach(), 16, 16), requires_grad=trained)
+    model.register_buffer("table", to_nf4(torch.randn(16, 16), 16, 16))
+    return model
+
+
+def frozen_base(rank: int, workers: int, spec: str) -> None:
+    from torchao.quantization import to_nf4
+
+    model: Any = quantized(seed=rank)
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan(spec).attach(model, optimizer)
+    first: Any = quantized(seed=0)
+    assert torch.equal(model[1].weight.get_original_weight(), first[1].weight.get_original_weight())
+    assert torch.equal(model.table.get_original_weight(), first.table.get_original_weight())
+    loops.step(model, optimizer, rank, 0)
+    model.table = to_nf4(torch.ones(16, 16), 16, 16)
+    with relaxed.consensus(), torch.no_grad():
+        output = model(loops.batch(0, 0)[0])
+    for other in loops.everywhere([output], workers):
+        loops.same(other, [output])
+    relaxed.detach()
+    assert "NF4Tensor" in loops.refused("RX0463", lambda: loops.attach(spec, quantized(0, trained=True)))
+
+
+@pytest.mark.parametrize("spec", [loops.CODED, "relax with local_sgd { period = 2 }"])
+def test_a_frozen_nf4_weight_becomes_that_of_rank_0(pool: Pool, spec: str) -> None:
+    pool.run(frozen_base, 2, spec)
+
+
+READS_STATE = "algorithm reads() {\n grad = mean(grad)\n weight = optimizer.exp_avg\n}\nrelax with reads"
+
+
+def quantized_state(rank: int, _workers: int) -> None:
+    from torchao.optim.subclass_8bit import OptimState8bit
+
+    model = nn.Sequential(nn.Linear(6, 128, bias=False), nn.Linear(128, 3, bias=False))
+    optimizer = torch.optim.Adam(model.parameters())
+    state = OptimState8bit.zeros((128, 6)).copy_(torch.linspace(-1, 1, 768).view(128, 6))
+    optimizer.state[model[0].weight] = {"exp_avg": state}
+    relaxed = loops.plan(READS_STATE).attach(model, optimizer)
+    loops.step(model, optimizer, rank, 0)
+    assert torch.equal(model[0].weight, state.dequantize())
+    relaxed.detach()
+    # A worker that joins gets the state within the object, and not in pieces.
+    sent = _copy({"exp_avg": state})
+    wanted = state.dequantize()
+    state.codes.zero_()
+    assert not _tensors(sent) and torch.equal(decode(encode(_without_data(sent)))["exp_avg"].dequantize(), wanted)
+
+
+def test_a_quantized_state_of_an_optimizer_is_compared_read_and_sent(pool: Pool) -> None:
+    pool.run(quantized_state, 2)
