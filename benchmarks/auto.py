@@ -20,7 +20,7 @@ from on_hosts import Figure, main, pin_to_a_core, run_workers
 from predicted import Run, Task, measured_network, seconds_of, tasks, training
 
 import relaxc
-from relaxc.cli.compile import compile
+from relaxc.cli.main import status
 from relaxc.compiler.check.rewrite import CODECS
 from relaxc.hosts.hosts import Link, linked_hosts
 from relaxc.planner.cost.network_file import write_network
@@ -49,7 +49,7 @@ def compile_plans(name: str, folder: Path, network: Path) -> None:
             text.write_text(spec(codec))
             model = ["--model", f"predicted:{name}", "--sample", SAMPLES[name]]
             target = ["--network", str(network), "--workers", str(HOSTS), "-o", str(folder / codec)]
-            assert compile([str(text), *model, *target]) == 0
+            assert status(["compile", str(text), *model, *target]) == 0
     dist.barrier()
 
 

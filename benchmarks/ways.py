@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import relaxc
 from relaxc import resources
-from relaxc.cli.compile import compile
+from relaxc.cli.main import status
 from relaxc.demo.events import Size
 from relaxc.demo.model import CharTransformer
 
@@ -104,7 +104,7 @@ def optimized(text: str) -> Make:
             (folder / "way.relax").write_text(text if " " in text else library_spec(text))
             sample = ["--model", "ways:model", "--sample", f"i64[1,{SIZE.context}]<{SIZE.vocabulary}"]
             target = ["--network", network, "--workers", str(dist.get_world_size())]
-            assert compile([str(folder / "way.relax"), *sample, *target, "-o", str(folder / "plan")]) == 0
+            assert status(["compile", str(folder / "way.relax"), *sample, *target, "-o", str(folder / "plan")]) == 0
         dist.barrier()
         relaxed = relaxc.load(folder / "plan").attach(model, optimizer)
         dist.barrier()

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import os
 import re
-from contextlib import redirect_stdout, suppress
+from contextlib import redirect_stdout
 from io import StringIO
 from pathlib import Path
 from unittest.mock import patch
 
 from relaxc import error_reference
+from relaxc.cli.commands import COMMANDS
+from relaxc.cli.main import status
 from relaxc.resources import folder
 
 ROOT = Path(__file__).resolve().parent.parent
-COMMANDS = (
-    "check", "explain", "compile", "tune", "simulate", "probe", "specs", "new", "format", "doctor", "demo",
-    "hosts", "store",
-)  # fmt: skip
 CODE_OR_SPECIAL = re.compile(r"`[^`]*`|[*_<\[\]]")
 
 
@@ -35,18 +33,16 @@ def commands() -> str:
     """The help of each command."""
     sections = [f"## relaxc {name}\n\n{fenced(help_of(name), 'text')}" for name in COMMANDS]
     intro = (
-        "Each command prints this text with `--help`. The exit status is 0 for success, 1 for a mistake in the spec or "
+        "Each command prints this text with `-h`. The exit status is 0 for success, 1 for a mistake in the spec or "
         "for something that is missing, 2 for wrong arguments, and 70 for a bug in relaxc."
     )
-    return "\n\n".join(["# Commands", intro, *sections]) + "\n"
+    return "\n\n".join(["# Commands", intro, fenced(help_of(), "text"), *sections]) + "\n"
 
 
-def help_of(command: str) -> str:
+def help_of(*command: str) -> str:
     output = StringIO()
-    with redirect_stdout(output), suppress(SystemExit), patch.dict(os.environ, COLUMNS="100", TYPER_USE_RICH="0"):
-        from relaxc.cli.main import run
-
-        run([command, "--help"])
+    with redirect_stdout(output), patch.dict(os.environ, COLUMNS="100"):
+        status([*command, "--help"])
     return output.getvalue().strip()
 
 

@@ -11,7 +11,6 @@ if TYPE_CHECKING:
     from torch import nn
 
     from relaxc.compiler.spec.spec import Cluster
-    from relaxc.compiler.syntax.source import Source
     from relaxc.planner.cost.network import Network
     from relaxc.planner.profile.profile import Profile
     from relaxc.runtime.plan import Plan
@@ -30,8 +29,9 @@ def compile(
     with a sample, and `load` this plan on all workers.
 
     Args:
-        spec: The path of a file, the name of a spec of the library such as "bytegrad", or the text of a spec (a string
-            with a space or a line end).
+        spec: The name of a spec of the library such as "bytegrad", the path of a file, the text of a spec (a string
+            with a space or a line end), or the folder of a plan. A plan is loaded as it is, unless `settings`,
+            `sample`, `network`, `workers` or `target` ask for another plan of its spec.
         model: The model to compile for. The plan then has kernels for this model's dtypes, and fits no other model.
         sample: An input of the model: a tensor, a tuple of positional arguments, or a mapping of named arguments.
         settings: Values that replace the defaults of the spec's params, by name.
@@ -55,17 +55,20 @@ def compile(
         >>> plan = relaxc.compile("relax gradients { compress = 8bit }")
         >>> relaxed = plan.attach(model, optimizer)
     """
-    from relaxc import pipeline, plan_builder
+    from relaxc.build.plan_directory import is_plan
     from relaxc.build.torch_flags import import_torch
 
+    if is_plan(spec) and not settings and all(option is None for option in (sample, network, workers, target)):
+        return load(spec)
     import_torch()
+    from relaxc import pipeline, plan_builder
     from relaxc.build.targets import targets_of
     from relaxc.planner.profile.profile import with_shards
     from relaxc.runtime.model.parameters import read_parameters
     from relaxc.runtime.plan import open_plan
     from relaxc.runtime.setup.device_kernels import targets_for
 
-    source = read_source(spec)
+    source = pipeline.read_spec(spec)
     texts = {name: str(value) for name, value in (settings or {}).items()}
     read = None if model is None else read_parameters(model)
     targets = targets_of(target.replace(" ", "").split(",")) if target is not None else targets_for(read)
@@ -151,20 +154,3 @@ def _measure(model: nn.Module | None, sample: Any) -> Profile:
     for line in describe_profile(profile):
         on_stderr(line)
     return profile
-
-
-def read_source(spec: str | Path) -> Source:
-    """The spec that `compile` is called with: the text itself, a file, or a spec of the library."""
-    from relaxc import pipeline
-    from relaxc.compiler.syntax.source import Source
-
-    if isinstance(spec, str) and any(character in spec for character in " \n{") and not _is_file(Path(spec)):
-        return Source("<text>", spec)
-    return pipeline.read_spec(str(spec))
-
-
-def _is_file(path: Path) -> bool:
-    try:
-        return path.is_file()
-    except OSError:  # the text of a spec can be too long for a path
-        return False

@@ -9,38 +9,57 @@ text are SpecErrors.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from relaxc.compiler.analysis.typecheck import CheckedProgram, check_program
 from relaxc.compiler.check.check import check
 from relaxc.compiler.ir.program import Program
+from relaxc.compiler.spec import library
 from relaxc.compiler.spec.spec import Spec
+from relaxc.compiler.syntax.collector import did_you_mean
 from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source
+from relaxc.errors import RelaxError
+from relaxc.resources import PLAN_SPEC, folder
 
 if TYPE_CHECKING:
     from relaxc.compiler.ir.paths import Paths
     from relaxc.manifest import Manifest
 
 
-def read_spec(name: str) -> Source:
-    """The spec in the file `name`, or the spec of the library with this name.
+TEXT = "<text>"
+"""The name of a spec that was given as text."""
 
-    Raises RelaxError (RX0112) for a name that neither has, with the most similar one of the library, OSError if a file
-    can't be read, ValueError if it is not text.
+
+def read_spec(spec: str | Path) -> Source:
+    """Find the text of a spec. All commands and functions that take a spec call this function.
+
+    Args:
+        spec: In the order in which they are tried: a file, the folder of a plan, the name of a spec of the library, or
+            the text of a spec. A string is text if it has a space, a line end or a brace, and doesn't end in `.relax`.
+
+    Raises:
+        RelaxError: RX0112 for a name that is neither a file nor in the library.
+        OSError: A file can't be read.
+        ValueError: A path has a null character.
     """
-    from relaxc.resources import folder, spec_path
-
-    path = spec_path(name)
-    if name.isidentifier() and not path.exists():
-        from relaxc.compiler.syntax.collector import did_you_mean
-        from relaxc.errors import RelaxError
-
+    name, path = str(spec), Path(spec)
+    # The functions of os.path raise no error for a text that is too long for a path, unlike the methods of Path.
+    if os.path.exists(path) and not os.path.isdir(path):  # noqa: PTH110, PTH112
+        return Source.read(path)
+    if os.path.isfile(path / PLAN_SPEC):  # noqa: PTH113
+        return Source.read(path / PLAN_SPEC)
+    if name in library.specs():
+        return Source.read(folder("specs") / f"{name}.relax")
+    if name.isidentifier():
         message = f"there is no file {name!r}, and the library has no spec of that name"
-        advice = did_you_mean(name, [shipped.stem for shipped in folder("specs").glob("*.relax")])
-        raise RelaxError("RX0112", message, advice or "`relaxc specs` lists the library")
-    return Source.read(path)
+        raise RelaxError("RX0112", message, did_you_mean(name, library.specs()) or "`relaxc specs` lists the library")
+    if isinstance(spec, str) and any(character in spec for character in " \n{") and not spec.endswith(".relax"):
+        return Source(TEXT, spec)
+    return Source.read(path)  # raises the error that says what is wrong with the path
 
 
 def to_spec(source: Source, settings: Mapping[str, str]) -> Spec:

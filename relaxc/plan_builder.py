@@ -28,6 +28,7 @@ from relaxc.errors import BuildError, ModelError
 from relaxc.manifest import Manifest, encode
 from relaxc.pipeline import to_checked, to_paths
 from relaxc.protocol.parameters import Parameter
+from relaxc.resources import PLAN_SPEC
 
 if TYPE_CHECKING:
     from relaxc.compiler.codegen.plan import Sources
@@ -112,7 +113,7 @@ def _write_plan(
     manifest = _compile(sources, targets, report, folder) if sources.kernels else sources.manifest
     manifest = msgspec.structs.replace(manifest, cautions=cautions_of(checked.spec))
     (folder / MANIFEST).write_bytes(encode(manifest))
-    (folder / "spec.relax").write_text(text)
+    (folder / PLAN_SPEC).write_text(text)
     (folder / "program.relax").write_text(sources.program)
 
 

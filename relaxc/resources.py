@@ -12,6 +12,10 @@ from relaxc.errors import UsageError
 
 PACKAGE = Path(__file__).resolve().parent
 FOLDERS = ("grammar", "codegen", "runtime", "specs")
+PLAN_LISTING = "relaxc-plan.json"
+"""The listing of a plan's files. A folder is a plan if it has this file, so no other program may use its name."""
+PLAN_SPEC = "spec.relax"
+"""The file of a plan with the spec that it was compiled from."""
 
 
 class MissingResource(UsageError):
@@ -26,13 +30,6 @@ def folder(name: str) -> Path:
             return candidate
     places = " nor in ".join(str(candidate.parent) for candidate in candidates)
     raise MissingResource(f"relaxc's own folder {name!r} is neither in {places}: install relaxc again")
-
-
-def spec_path(name: str) -> Path:
-    """The path of the spec that a user calls `name`: a file, or else the spec of the library with this name."""
-    path = Path(name)
-    shipped = folder("specs") / f"{name}.relax"
-    return shipped if path.name == name and not path.exists() and shipped.is_file() else path
 
 
 def cache_folder() -> Path:

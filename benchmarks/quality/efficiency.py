@@ -8,7 +8,7 @@ from benchmarks.quality.results import spec_of
 from benchmarks.quality.suite import SUGGESTED, comparisons, scales
 from benchmarks.quality.tasks import TASKS, profile_of
 from benchmarks.quality.training import ALONE, DDP, Outcome, Run
-from relaxc.api import read_source
+from relaxc.pipeline import read_spec
 from relaxc.planner.search.candidates import compiled
 
 Outcomes = Mapping[Run, Outcome]
@@ -45,7 +45,7 @@ def share_of_bytes(run: Run, outcomes: Outcomes) -> float:
     if run.spec == ALONE:
         return 0.0
     profile = profile_of(run.task)
-    plan, ddp = (compiled(spec, read_source(spec), {}, run.workers) for spec in (spec_of(run), DDP))
+    plan, ddp = (compiled(spec, read_spec(spec), {}, run.workers) for spec in (spec_of(run), DDP))
     sent = outcomes[run].bytes_per_step if plan.asynchronous else plan.sent_bytes(profile)[0]
     return float(f"{sent / ddp.sent_bytes(profile)[0]:.3g}")
 

@@ -12,7 +12,6 @@ from pathlib import Path
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import ALONE, DDP, Outcome, Run, train
 from relaxc import pipeline
-from relaxc.api import read_source
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import Encode, Exchange, Program, expressions, subexpressions
 from relaxc.protocol.topology.registry import rows
@@ -37,7 +36,7 @@ def spec_of(run: Run) -> str:
 
 @cache
 def program_of(text: str) -> Program:
-    return pipeline.to_checked(pipeline.to_spec(read_source(text), {})).program
+    return pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(text), {})).program
 
 
 @cache

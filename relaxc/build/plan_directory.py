@@ -21,11 +21,15 @@ from relaxc.build.kernels import LIBRARY, SOURCE, build_kernels
 from relaxc.build.progress import Report
 from relaxc.errors import BuildError
 from relaxc.manifest import Manifest
+from relaxc.resources import PLAN_LISTING as LISTING
 from relaxc.version import __version__
 
 MANIFEST = "manifest.json"
-LISTING = "relaxc-plan.json"
-"""The listing of the plan's files. A folder is a plan if it has this file, so no other program may use its name."""
+
+
+def is_plan(folder: str | Path) -> bool:
+    """Whether `folder` is the folder of a plan. It may be any text, even one that is too long for a path."""
+    return os.path.isfile(Path(folder, LISTING))  # noqa: PTH113
 
 
 def write_plan(folder: Path, files: Mapping[str, bytes | Path]) -> None:

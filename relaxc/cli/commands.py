@@ -1,290 +1,276 @@
-"""The commands that typer parses, and the list of all commands that `relaxc --help` shows."""
+"""All commands with their arguments and their help.
+
+A command is a function that takes the arguments by name and returns the exit status. Its module is imported only when
+the command runs, so that `relaxc check` and the completion in a shell stay fast.
+"""
 
 from __future__ import annotations
 
-import sys
+from argparse import Action, ArgumentParser, RawDescriptionHelpFormatter
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Any, NamedTuple
 
-import typer
-
-from relaxc import pipeline
-from relaxc.cli import compile as cli_compile
-from relaxc.cli import hosts, predict, report, spec_commands, store, tune
-from relaxc.compiler.analysis.typecheck import CheckedProgram
-from relaxc.compiler.ir.paths import Paths
-from relaxc.errors import UsageError
+from relaxc.cli import arguments
+from relaxc.cli.arguments import SPEC_HELP, add_spec, integer
 from relaxc.version import __version__
 
-if TYPE_CHECKING:
-    from relaxc.compiler.syntax.source import Source
-    from relaxc.planner.profile.profile import Profile
-
-app = typer.Typer(name="relaxc", no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
-
-WIDE = 200
-"""Columns of output that goes to a file or another program."""
-
-OWN_ARGUMENTS = {"allow_extra_args": True, "ignore_unknown_options": True}
-"""For commands that parse their own arguments. cli/main.py runs them directly, and they are here for `relaxc
---help`."""
+MAX_HOSTS = 4
+"""Emulated hosts share the cores of this machine."""
+LINK_HELP = 'rate, delay in one direction and lost packets of each host\'s link: "200Mbps, 25ms, 0.02%%"'
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
-        typer.echo(f"relaxc {__version__}")
-        raise typer.Exit
+class Command(NamedTuple):
+    """`function` is `MODULE:NAME` below relaxc.cli. `relaxc -h` shows `summary`, and `relaxc NAME -h` all."""
+
+    function: str
+    add_arguments: Callable[[ArgumentParser], None]
+    summary: str
+    details: str = ""
 
 
-@app.callback()
-def relaxc(
-    version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
-    ] = False,
-) -> None:
-    """A compiler for relaxed exchange in PyTorch data-parallel training."""
+# --- run
 
 
-@app.command(context_settings=OWN_ARGUMENTS, add_help_option=False)
-def check(context: typer.Context) -> None:
-    """Print all mistakes of specs."""
-    raise typer.Exit(spec_commands.check(context.args))
+def _compile(parser: ArgumentParser) -> None:
+    add_spec(parser, "spec")
+    parser.add_argument("-o", "--output", type=Path, metavar="FOLDER", help="the plan's folder (default: build/SPEC)")
+    arguments.add_settings(parser)
+    arguments.add_model(parser, "compile for this model only: the plan has kernels for its dtypes")
+    arguments.add_network(parser, "optimize the sizes of buckets for this network")
+    arguments.add_workers(parser, "and for this number of workers")
+    arguments.add_shards(parser, default=1)
+    arguments.add_cores(parser)
+    parser.add_argument(
+        "--carry-runtime", action="store_true", help="include the compiled runtime, for hosts without a C++ compiler"
+    )
+    parser.add_argument("--target", metavar="TARGETS", help="compile kernels for cpu (the default), cuda, or cpu,cuda")
+    parser.add_argument(
+        "--arch", metavar="NAMES", help="GPU architectures (default: sm_80,sm_90,sm_100); `attach` compiles for others"
+    )
+    parser.add_argument("--verbose", action="store_true", help="print the registers of each CUDA kernel")
 
 
-@app.command("format", context_settings=OWN_ARGUMENTS, add_help_option=False)
-def format_(context: typer.Context) -> None:
-    """Print specs in canonical layout. Comments are kept."""
-    raise typer.Exit(spec_commands.format_(context.args))
+def _hosts(parser: ArgumentParser) -> None:
+    parser.add_argument("--network", required=True, metavar="TEXT", help=LINK_HELP)
+    parser.add_argument(
+        "--hosts", dest="count", type=integer(2, MAX_HOSTS), default=2, metavar="N", help="number of hosts (default: 2)"
+    )
+    parser.add_argument(
+        "--congestion", default="cubic", metavar="NAME", help="congestion control of TCP, such as bbr (default: cubic)"
+    )
+    arguments.add_command(parser, "what to run on each host")
 
 
-Spec = Annotated[str, typer.Argument(metavar="SPEC", help=spec_commands.SPEC_HELP)]
-Settings = Annotated[list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help=spec_commands.SET_HELP)]
+def _store(parser: ArgumentParser) -> None:
+    parser.add_argument(
+        "--port", type=integer(0, 65535), default=29500, metavar="N", help="the port of the store (default: 29500)"
+    )
 
 
-@app.command()
-def explain(
-    spec: Annotated[
-        str,
-        typer.Argument(
-            metavar="SPEC|PLAN|CODE",
-            help=f"{spec_commands.SPEC_HELP}; or the folder of a plan; or an error code such as RX0403",
+def _demo(parser: ArgumentParser) -> None:
+    arguments.add_workers(parser, "number of processes (default: 4)", default=4)
+    parser.add_argument("--network", default="200Mbps", metavar="TEXT", help=f"{LINK_HELP} (default: 200Mbps)")
+    parser.add_argument("--steps", type=integer(1), metavar="N", help="steps of each run")
+    parser.add_argument("--quick", action="store_true", help="a tiny model and few steps, to see that it works")
+
+
+def _doctor(parser: ArgumentParser) -> None:
+    arguments.add_network(parser, "also say if other settings of TCP would make this network faster")
+
+
+# --- write
+
+
+def _specs(parser: ArgumentParser) -> None:
+    """This command has no arguments."""
+
+
+def _new(parser: ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="the name of your spec; NAME.relax is written")
+    add_spec(parser, "--from", f"{SPEC_HELP} (default: quickstart)", dest="origin", default="quickstart")
+
+
+def _check(parser: ArgumentParser) -> None:
+    _add_specs_and_diagnostics(parser)
+    arguments.add_settings(parser)
+    arguments.add_workers(parser, "also check that the spec works with this number of workers", repeatable=True)
+
+
+def _format(parser: ArgumentParser) -> None:
+    _add_specs_and_diagnostics(parser)
+    action = parser.add_mutually_exclusive_group()
+    action.add_argument(
+        "--check", dest="check_only", action="store_true", help="only name the specs that would change; status 1 if any"
+    )
+    action.add_argument("-w", "--write", action="store_true", help="write the files back")
+
+
+def _add_specs_and_diagnostics(parser: ArgumentParser) -> None:
+    add_spec(parser, "specs", nargs="+")
+    parser.add_argument("--json", action="store_true", help="print errors and warnings as JSON on standard output")
+    parser.add_argument(
+        "--color", choices=("auto", "always", "never"), default="auto", help="color of errors (default: auto)"
+    )
+
+
+# --- predict
+
+
+def _explain(parser: ArgumentParser) -> None:
+    add_spec(parser, "spec", f"{SPEC_HELP}; or an error code such as RX0403")
+    arguments.add_settings(parser)
+    arguments.add_model(parser, "the model to predict for")
+    arguments.add_network(parser, "the network to predict for")
+    arguments.add_workers(parser, "a number of workers to show costs for", repeatable=True)
+    arguments.add_shards(parser, default=None)
+    arguments.add_cores(parser)
+    parser.add_argument("--html", type=Path, metavar="FILE", help="write a page with the timeline and buckets")
+    parser.add_argument("--trace", type=Path, metavar="FILE", help="write a trace for Chrome or Perfetto")
+    parser.add_argument(
+        "--measured", type=Path, metavar="FILE", help="a file of `relaxed.profile`, to draw beside the prediction"
+    )
+
+
+def _tune(parser: ArgumentParser) -> None:
+    add_spec(parser, "spec", f"{SPEC_HELP} (default: compare plans of all kinds)", nargs="?")
+    arguments.add_settings(parser)
+    arguments.add_model(parser, "the model to predict for")
+    arguments.add_network(parser, "the network to predict for")
+    arguments.add_workers(parser, "the number of workers")
+    arguments.add_shards(parser, default=1)
+    arguments.add_cores(parser)
+    parser.add_argument(
+        "--steps", type=integer(1), metavar="N", help="steps of your run with DistributedDataParallel (default: 1000)"
+    )
+    parser.add_argument("--divided-data", action="store_true", help="each worker has another kind of data")
+    parser.add_argument(
+        "--grid", action="append", metavar="NAME=V1,V2", help="values to try for a param or a clause; repeatable"
+    )
+    parser.add_argument("--map", dest="map_", action="store_true", help="show the pick for each bandwidth and latency")
+    parser.add_argument("--measure", action="store_true", help="also time the best plans on emulated hosts")
+
+
+def _simulate(parser: ArgumentParser) -> None:
+    add_spec(parser, "spec")
+    add_spec(parser, "--against", "compare with this spec, such as allreduce; repeatable", action="append", default=[])
+    arguments.add_settings(parser)
+    parser.add_argument(
+        "--task", default="text", help="text (a small transformer; the default), quadratic, or package.module:task"
+    )
+    arguments.add_workers(parser, "number of simulated workers (default: that of the spec's cluster)")
+    arguments.add_network(parser, "also show times for this network")
+    parser.add_argument(
+        "--iterations", type=integer(1), default=200, metavar="N", help="iterations of each run (default: 200)"
+    )
+    parser.add_argument(
+        "--seeds", type=integer(1), default=1, metavar="N", help="runs of each spec, with different seeds (default: 1)"
+    )
+    parser.add_argument("--lr", dest="rate", type=float, help="learning rate (default: the task's)")
+    parser.add_argument(
+        "--computation", type=float, metavar="SECONDS",
+        help="time of an iteration without exchange (default: the task's, or 0.1)",
+    )  # fmt: skip
+    parser.add_argument("-o", "--output", type=Path, metavar="FILE", help="a .png, .svg, .pdf, .html or .json")
+
+
+def _probe(parser: ArgumentParser) -> None:
+    parser.add_argument("-o", "--output", type=Path, required=True, metavar="FILE", help="the file for the network")
+
+
+GROUPS = {
+    "run": {
+        "compile": Command(
+            "compile:compile", _compile, "Compile a spec into a plan.",
+            "A plan is a folder, which a script loads with `relaxc.load(FOLDER)`.",
         ),
-    ],
-    settings: Settings = None,
-    workers: Annotated[list[int] | None, typer.Option(help="a number of workers to show costs for; repeatable")] = None,
-    model: predict.Model = None,
-    sample: predict.Sample = None,
-    network: predict.NetworkText = None,
-    shards: Annotated[int | None, typer.Option(min=1, help=predict.SHARDS_HELP)] = None,
-    cores: predict.Cores = None,
-    html: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="write a page with the timeline and buckets")
-    ] = None,
-    trace: Annotated[Path | None, typer.Option(metavar="FILE", help="write a trace for Chrome or Perfetto")] = None,
-    measured: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="a file of `relaxed.profile`, to draw beside the prediction")
-    ] = None,
-) -> None:
-    """Show the program of a spec, who sends what to whom, and what it costs; or explain an error code.
-
-    With a model, a sample of its input and a network, an iteration is predicted, too.
-
-    Given the folder of a plan that was compiled with --model and --sample, predict its iteration.
-    """
-    from relaxc.build.plan_directory import LISTING
-
-    spec_commands.require_worker_counts(workers or ())
-    options = report.Options(network, workers or (), cores, html, trace, measured)
-    is_plan = (Path(spec) / LISTING).is_file()
-    options.check(is_plan, has_model=model is not None or sample is not None)
-    if not is_plan:
-        _explain_spec(spec, spec_commands.settings_of(settings), partial(_profile, model, sample, shards or 1), options)
-    elif settings:
-        raise UsageError("--set changes a spec, but not a compiled plan: give the spec")
-    else:
-        report.explain_plan(Path(spec), shards, options)
-
-
-def _explain_spec(
-    spec: str, settings: dict[str, str], measure: Callable[[], Profile | None], options: report.Options
-) -> None:
-    """Print the program, with each `auto` chosen for the first number of workers, and then the predictions."""
-    from relaxc.cli.explain import explain as explain_program
-    from relaxc.cli.explain import explain_cluster
-
-    source, workers = spec_commands.read_spec(spec), list(options.workers)
-    if options.network is not None:
-        predict.network_of(options.network, None)  # a wrong network is reported before the model is measured
-    profile = measure()
-
-    def chosen(counts: list[int]) -> Source:
-        if profile is None:
-            return source
-        return predict.resolved(source, settings, profile, options.network, counts, options.cores)
-
-    program, paths, possible = _check(chosen(workers[:1]), settings, workers)
-    if not possible and profile is not None:
-        raise typer.Exit(spec_commands.WRONG_SPEC)  # an iteration that can't run can't be predicted
-    counts = workers or spec_commands.counts_of(program.spec)
-    typer.echo(explain_program(program.program, paths, program.facts, counts or [2, 4, 8], counts), nl=False)
-    if program.spec.cluster is not None:
-        typer.echo(explain_cluster(program.spec.cluster), nl=False)
-
-    def program_for(count: int) -> CheckedProgram:
-        return spec_commands.check_spec(chosen([count]), settings) if count in workers[1:] else program
-
-    if profile is not None:
-        report.explain_spec(Path(spec).stem, program_for, program.spec.cluster, profile, options)
+        "hosts": Command(
+            "hosts:hosts", _hosts, "Run a training script on emulated hosts with slow links.",
+            "Each host is a network namespace of this machine, and runs COMMAND once: a script that calls "
+            "init_process_group, or torchrun with its options for a single machine. The variables for "
+            "torch.distributed are set. The exit status is that of the first command that fails. Emulated hosts need "
+            'root or user namespaces, and a C++ compiler. Example: relaxc hosts --network "200Mbps, 25ms" -- python '
+            "train.py",
+        ),
+        "store": Command(
+            "store:store", _store, "Hold the store of runs whose workers come and go.",
+            "Start it on a machine that outlives the workers, and give its address to `relaxc.membership`. It is a "
+            "TCPStore of torch.distributed, as torchrun starts one on the host of --rdzv-endpoint. It has no password: "
+            "open the port to the workers only. It ends with Ctrl-C.",
+        ),
+        "demo": Command(
+            "hosts:demo", _demo, "Compare relaxc with DistributedDataParallel over slow links.",
+            "It trains with DistributedDataParallel, with its fp16 hook and with a five-line spec.",
+        ),
+        "doctor": Command(
+            "doctor:doctor", _doctor, "Check that this machine has all that relaxc needs.",
+            "It says how to install the rest.",
+        ),
+    },
+    "write": {
+        "specs": Command("spec_commands:list_specs", _specs, "List the specs of the library."),
+        "new": Command("spec_commands:new", _new, "Copy a spec as a start for your own."),
+        "check": Command("spec_commands:check", _check, "Print all mistakes of specs."),
+        "format": Command("spec_commands:format_", _format, "Print specs in canonical layout.", "Comments are kept."),
+    },
+    "predict": {
+        "explain": Command(
+            "explain_command:explain", _explain, "Show what a spec does and costs, or explain an error code.",
+            "It prints the program, and who sends what to whom. With a model, a sample of its input and a network, it "
+            "also predicts an iteration. A plan that was compiled with --model and --sample has the times of its "
+            "model, so its iteration is predicted without these options.",
+        ),
+        "tune": Command(
+            "tune:tune", _tune, "Find the spec that trains your model fastest on your network.",
+            "Plans are ranked by the time in which they reach the loss of DistributedDataParallel. The time is the "
+            "predicted iteration, divided by the efficiency that was measured on small tasks. With a spec, compare "
+            "its variants. Without a spec, compare plans of all kinds.",
+        ),
+        "simulate": Command(
+            "simulate:simulate", _simulate, "Train with simulated workers to see if a spec converges.",
+            "All workers run in this process. With a network, it also shows when the spec is faster.",
+        ),
+        "probe": Command(
+            "probe:probe", _probe, "Measure the links and codecs of this cluster.",
+            "Start it with torchrun on all nodes. Other commands take its file as --network.",
+        ),
+    },
+}  # fmt: skip
+COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
 
 
-def _check(
-    source: Source, settings: dict[str, str], workers: list[int] | tuple[int, ...]
-) -> tuple[CheckedProgram, Paths, bool]:
-    """The program of a spec, its paths, and whether it works with these numbers of workers.
-
-    Errors and warnings are printed. A mistake in the spec itself ends the command with status 1.
-    """
-    program, errors = spec_commands.attempt(partial(spec_commands.check_spec, source, settings))
-    paths = None
-    if program is not None:
-        paths, errors = spec_commands.attempt(partial(pipeline.to_paths, program.program))
-    if program is None or paths is None:
-        spec_commands.show(errors)
-        raise typer.Exit(spec_commands.WRONG_SPEC)
-    counts = workers or spec_commands.counts_of(program.spec)
-    counted, errors = spec_commands.attempt(partial(pipeline.with_worker_counts, program, counts))
-    spec_commands.show(errors if counted is None else counted.warnings)
-    return program, paths, counted is not None
-
-
-def _profile(model: str | None, sample: str | None, shards: int) -> Profile | None:
-    """The measured model, if both options are given. Raise UsageError for one alone, ModelError (RX04)."""
-    if model is None and sample is None:
-        return None
-    if model is None or sample is None:
-        raise UsageError("a prediction takes a model and its input: give --model and --sample")
-    return predict.profile_of(model, sample, shards)
+def make_parser(only: str | None = None) -> ArgumentParser:
+    """Return the parser of the command line. With `only`, it knows no other command, and takes less time to make."""
+    parser = ArgumentParser(
+        "relaxc", "relaxc COMMAND [ARGUMENTS]", _overview(), "`relaxc COMMAND -h` describes a command.",
+        formatter_class=RawDescriptionHelpFormatter, allow_abbrev=False,
+    )  # fmt: skip
+    parser.add_argument("--version", action="version", version=f"relaxc {__version__}", help="print the version")
+    parser.add_argument(
+        "--completion", choices=("bash", "zsh", "fish"), action=_PrintCompletion,
+        help='print the completion for a shell; in ~/.bashrc: eval "$(relaxc --completion bash)"',
+    )  # fmt: skip
+    subparsers = parser.add_subparsers(prog="relaxc", metavar="COMMAND", required=True, help="one of those above")
+    for name, command in COMMANDS.items():
+        if only in (None, name):
+            description = f"{command.summary} {command.details}"
+            subparser = subparsers.add_parser(name, description=description, allow_abbrev=False)
+            subparser.set_defaults(function=command.function)
+            command.add_arguments(subparser)
+    return parser
 
 
-@app.command()
-def specs() -> None:
-    """List the specs of the library."""
-    from rich.console import Console
-    from rich.table import Table
-
-    from relaxc.cli.spec_commands import library_summaries
-
-    table = Table.grid(padding=(0, 2))
-    lines = library_summaries()
-    table.add_column(no_wrap=True, min_width=max(len(name) for name, _ in lines))
-    table.add_column(no_wrap=True, overflow="ellipsis")
-    for name, summary in lines:
-        table.add_row(name, summary)
-    width = None if sys.stdout.isatty() else WIDE
-    Console(highlight=False, markup=False, width=width).print(table)
+def _overview() -> str:
+    groups = [
+        "\n".join([f"{title}:", *(f"  {name:10}{command.summary}" for name, command in group.items())])
+        for title, group in GROUPS.items()
+    ]
+    return "\n\n".join(["A compiler for relaxed exchange in PyTorch data-parallel training.", *groups])
 
 
-@app.command()
-def new(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="the name of your spec; NAME.relax is written")],
-    origin: Annotated[
-        str, typer.Option("--from", metavar="SPEC", help="the spec of the library to copy")
-    ] = "quickstart",
-) -> None:
-    """Copy a spec of the library as a start for your own."""
-    from relaxc.cli.spec_commands import copy_of
+class _PrintCompletion(Action):
+    def __call__(self, parser: ArgumentParser, namespace: Any, shell: Any, option_string: str | None = None) -> None:
+        from argcomplete.shell_integration import shellcode
 
-    text = copy_of(origin, name)
-    path = Path(f"{name}.relax")
-    try:
-        with path.open("x", encoding="utf-8") as file:
-            file.write(text)
-    except FileExistsError:
-        raise UsageError(f"{path} exists already") from None
-    except OSError as error:
-        raise spec_commands.unwritable(path, error) from None
-    typer.echo(f"{path}, from {origin}: edit it, then `relaxc explain {path}` and `relaxc compile {path}`")
-
-
-@app.command(context_settings=OWN_ARGUMENTS, add_help_option=False)
-def compile(context: typer.Context) -> None:
-    """Compile a spec into a plan: `plan = relaxc.load(FOLDER); plan.attach(model, optimizer)`."""
-    raise typer.Exit(cli_compile.compile(context.args))
-
-
-app.command()(tune.tune)
-app.command(context_settings=OWN_ARGUMENTS)(hosts.hosts)
-app.command()(store.store)
-
-
-@app.command()
-def doctor(network: predict.NetworkText = None) -> None:
-    """Check that this machine has all that relaxc needs, and say how to install the rest.
-
-    With a network, also say if several connections or another congestion control would make it faster.
-    """
-    from relaxc.cli.doctor import doctor as run
-
-    run(None if network is None else predict.network_of(network, None))
-
-
-@app.command()
-def probe(
-    output: Annotated[Path, typer.Option("--output", "-o", metavar="FILE", help="the file for the network")],
-) -> None:
-    """Measure the links and codecs of this cluster. Start it with torchrun on all nodes."""
-    from relaxc.cli.probe import probe as run
-
-    raise typer.Exit(run(output))
-
-
-@app.command()
-def simulate(
-    spec: Annotated[str, typer.Argument(metavar="SPEC", help=spec_commands.SPEC_HELP)],
-    task: Annotated[
-        str, typer.Option(metavar="TASK", help="text (a small transformer), quadratic, or package.module:task")
-    ] = "text",
-    workers: Annotated[
-        int | None, typer.Option(min=1, help="number of simulated workers (default: that of the spec's cluster)")
-    ] = None,
-    network: Annotated[
-        str | None,
-        typer.Option(metavar="NETWORK", help="'1Gbps, 200us', or a file of `relaxc probe`: also show times"),
-    ] = None,
-    iterations: Annotated[int, typer.Option(min=1, help="iterations of each run")] = 200,
-    seeds: Annotated[int, typer.Option(min=1, help="runs of each spec, with different seeds")] = 1,
-    against: Annotated[
-        list[str] | None, typer.Option(metavar="SPEC", help="compare with this spec, such as allreduce; repeatable")
-    ] = None,
-    settings: Settings = None,
-    lr: Annotated[float | None, typer.Option(help="learning rate (default: the task's)")] = None,
-    computation: Annotated[
-        float | None, typer.Option(help="seconds of an iteration without exchange (default: the task's, or 0.1)")
-    ] = None,
-    output: Annotated[
-        Path | None, typer.Option("--output", "-o", metavar="FILE", help="a .png, .svg, .pdf, .html or .json")
-    ] = None,
-) -> None:
-    """Train with many simulated workers in this process: does a spec converge, and when is it faster?"""
-    from relaxc.cli.simulate import Options
-    from relaxc.cli.simulate import simulate as run
-
-    options = Options(spec, task, workers, network, iterations, seeds, against or (), settings or (), lr,
-                      computation, output)  # fmt: skip
-    raise typer.Exit(run(options))
-
-
-@app.command()
-def demo(
-    workers: Annotated[int, typer.Option(min=1, help="number of processes")] = 4,
-    network: Annotated[str, typer.Option(metavar="TEXT", help=hosts.NETWORK_HELP)] = "200Mbps",
-    steps: Annotated[int | None, typer.Option(min=1, help="steps of each run")] = None,
-    quick: Annotated[bool, typer.Option("--quick", help="a tiny model and few steps, to see that it works")] = False,
-) -> None:
-    """Train over slow links with DistributedDataParallel, with its fp16 hook and with a five-line spec, and compare."""
-    from relaxc.demo.session import run
-    from relaxc.hosts.hosts import Link
-
-    raise typer.Exit(run(workers=workers, link=Link.parse(network), steps=steps, quick=quick))
+        print(shellcode(["relaxc"], shell=shell))
+        parser.exit()

@@ -1,13 +1,12 @@
-"""`relaxc compile`. It runs in a loop of editing and trying, so it parses its own arguments, as `check` does."""
+"""`relaxc compile`. It runs in a loop of editing and trying, so it imports torch only for a model."""
 
 from __future__ import annotations
 
 import sys
-from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from relaxc import pipeline, plan_builder
 from relaxc.cli import spec_commands
@@ -22,29 +21,38 @@ if TYPE_CHECKING:
     from relaxc.protocol.parameters import Parameter
 
 
-def compile(arguments: Sequence[str]) -> int:
+class CompileOptions(NamedTuple):
+    """The options of the command, which relaxc/cli/commands.py describes."""
+
+    output: Path | None
+    model: str | None
+    sample: str | None
+    network: str | None
+    workers: int | None
+    shards: int
+    cores: int | None
+    carry_runtime: bool
+    target: str | None
+    arch: str | None
+    verbose: bool
+
+
+def compile(spec: str, settings: dict[str, str], **given: Any) -> int:
     """Compile a spec into the folder of a plan. Return the exit status.
 
-    Raise UsageError, ModelError (RX04) and BuildError (RX05). Mistakes in the spec are printed.
+    Raise UsageError, SpecError, ModelError (RX04) and BuildError (RX05).
     """
-    options = _options(arguments)
+    options = CompileOptions(**given)
     _check_early(options)
-    source, settings = spec_commands.read_spec(options.spec), spec_commands.settings_of(options.set)
-    done, errors = spec_commands.attempt(partial(_compile, options, source, settings))
-    spec_commands.show(errors)
-    return spec_commands.OK if done else spec_commands.WRONG_SPEC
-
-
-def _compile(options: Namespace, source: Source, settings: dict[str, str]) -> bool:
-    """Raise SpecError."""
-    name = "stdin" if options.spec == spec_commands.STDIN else Path(options.spec).stem
+    source = spec_commands.read_spec(spec)
+    name = spec_commands.name_of(source)
     parameters: Sequence[Parameter] | None
     profile: Profile | None = None
-    if options.sample is None:
+    if options.model is None or options.sample is None:
         program = spec_commands.check_spec(source, settings)
         parameters = _read_model(options)
     else:
-        parameters, profile = _measure_model(options)
+        parameters, profile = _measure_model(options.model, options.sample, options.shards)
         source = _choose(options, source, settings, name, profile)
         program = spec_commands.check_spec(source, settings)
     cluster = _cluster(options, program.spec.cluster)
@@ -69,10 +77,10 @@ def _compile(options: Namespace, source: Source, settings: dict[str, str]) -> bo
     if options.verbose and targets is not None:
         for line in _registers(built, targets):
             _print(line)
-    return True
+    return spec_commands.OK
 
 
-def _check_early(options: Namespace) -> None:
+def _check_early(options: CompileOptions) -> None:
     """Check the network and the number of workers before a model is measured, which takes longer.
 
     Raise UsageError, ModelError (RX044x).
@@ -80,11 +88,8 @@ def _check_early(options: Namespace) -> None:
     from relaxc.planner.cost.network_file import require_workers
     from relaxc.planner.cost.network_text import parse_network
 
-    spec_commands.require_worker_counts([] if options.workers is None else [options.workers])
-    if options.cores is not None and options.cores < 1:
-        raise UsageError(f"--cores takes one or more, but got {options.cores}")
-    if options.shards < 1 or (options.shards > 1 and options.sample is None):
-        raise UsageError("--shards takes one or more, and optimizes a plan for a model: give --model and --sample too")
+    if options.shards > 1 and options.sample is None:
+        raise UsageError("--shards optimizes a plan for a model: give --model and --sample too")
     if options.sample is not None and options.model is None:
         raise UsageError("--sample is the input of --model: give that too")
     if options.sample is None and (options.network is not None or options.workers is not None):
@@ -93,7 +98,7 @@ def _check_early(options: Namespace) -> None:
         require_workers(parse_network(options.network), options.workers)
 
 
-def _read_model(options: Namespace) -> Sequence[Parameter] | None:
+def _read_model(options: CompileOptions) -> Sequence[Parameter] | None:
     """The parameters of --model, if it is given. Raise UsageError, ModelError (RX04)."""
     if options.model is None:
         return None
@@ -103,7 +108,7 @@ def _read_model(options: Namespace) -> Sequence[Parameter] | None:
     return read_parameters(load_model(options.model)).parameters
 
 
-def _measure_model(options: Namespace) -> tuple[Sequence[Parameter], Profile]:
+def _measure_model(factory: str, sample: str, shards: int) -> tuple[Sequence[Parameter], Profile]:
     """The parameters of --model, and its times on --sample. Raise UsageError, ModelError (RX04)."""
     from relaxc.cli.model_option import load_model
     from relaxc.planner.profile.profile import with_shards
@@ -111,18 +116,18 @@ def _measure_model(options: Namespace) -> tuple[Sequence[Parameter], Profile]:
     from relaxc.planner.profile.tracer import trace
     from relaxc.runtime.model.parameters import read_parameters
 
-    model = load_model(options.model)
-    return read_parameters(model).parameters, with_shards(trace(model, parse_sample(options.sample)), options.shards)
+    model = load_model(factory)
+    return read_parameters(model).parameters, with_shards(trace(model, parse_sample(sample)), shards)
 
 
-def _choose(options: Namespace, source: Source, settings: dict[str, str], name: str, profile: Profile) -> Source:
+def _choose(options: CompileOptions, source: Source, settings: dict[str, str], name: str, profile: Profile) -> Source:
     """The spec with a codec and a route in place of each `auto`. Raise SpecError."""
     from relaxc.planner.search.choose import resolved
 
     return resolved(source, settings, name, profile, partial(_cluster, options), _print, options.cores)
 
 
-def _cluster(options: Namespace, declared: Cluster | None) -> tuple[Network, int] | None:
+def _cluster(options: CompileOptions, declared: Cluster | None) -> tuple[Network, int] | None:
     """The network and the number of workers to optimize the plan for. None if neither is given.
 
     `declared` is the `cluster` of the spec. Raise UsageError, ModelError (RX044x).
@@ -164,7 +169,7 @@ def _print(line: str) -> None:
     sys.stdout.write(f"{line}\n")
 
 
-def _targets(options: Namespace) -> Targets | None:
+def _targets(options: CompileOptions) -> Targets | None:
     """The processors in --target and --arch. Raise BuildError (RX053x) for unknown ones."""
     if options.target is None and options.arch is None:
         return None
@@ -190,45 +195,3 @@ def _registers(built: Path, targets: Targets) -> Iterator[str]:
         for use in resources_in(log):
             spilled = f", {use.spills} bytes spilled" if use.spills else ""
             yield f"  {architecture} {use.kernel}: {use.registers} registers{spilled}"
-
-
-def _options(arguments: Sequence[str]) -> Namespace:
-    parser = ArgumentParser(
-        "relaxc compile", allow_abbrev=False,
-        description="Compile a spec into a plan: `plan = relaxc.load(FOLDER); plan.attach(model, optimizer)`.",
-    )  # fmt: skip
-    parser.add_argument("spec", metavar="SPEC", help=spec_commands.SPEC_HELP)
-    parser.add_argument("-o", "--output", type=Path, metavar="FOLDER", help="the plan's folder (default: build/SPEC)")
-    parser.add_argument("--set", action="append", metavar="NAME=VALUE", help=spec_commands.SET_HELP)
-    parser.add_argument(
-        "--model", metavar="PACKAGE.MODULE:FACTORY",
-        help="compile for this model only: the plan has kernels for its dtypes",
-    )  # fmt: skip
-    parser.add_argument(
-        "--sample", metavar="SHAPES|PACKAGE.MODULE:BATCH",
-        help='measure the model on this input: "f32[8,3,32,32]", "i64[8,128]<1000" (integers below 1000), or an object',
-    )  # fmt: skip
-    parser.add_argument(
-        "--network", metavar="TEXT|FILE",
-        help='optimize the sizes of buckets for this network: "1Gbps, 200us", or a file of `relaxc probe`',
-    )  # fmt: skip
-    parser.add_argument("--workers", type=int, metavar="N", help="and for this number of workers")
-    parser.add_argument(
-        "--shards", type=int, metavar="N", default=1,
-        help="the ranks over which fully_shard divides the model of each worker",
-    )  # fmt: skip
-    parser.add_argument(
-        "--cores", type=int, metavar="N",
-        help="cores of each worker, for choosing codecs and routes (default: those of this machine)",
-    )  # fmt: skip
-    parser.add_argument(
-        "--carry-runtime", action="store_true",
-        help="include the compiled runtime, for hosts without a C++ compiler",
-    )  # fmt: skip
-    parser.add_argument("--target", metavar="TARGETS", help="compile kernels for cpu (the default), cuda, or cpu,cuda")
-    parser.add_argument(
-        "--arch", metavar="ARCHITECTURES",
-        help="GPU architectures (default: sm_80,sm_90,sm_100); `attach` compiles for others",
-    )  # fmt: skip
-    parser.add_argument("--verbose", action="store_true", help="print the registers of each CUDA kernel")
-    return parser.parse_args(arguments)

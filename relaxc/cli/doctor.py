@@ -232,14 +232,17 @@ def _may_unshare() -> bool:
 COLORS = {State.OK: "green", State.WARN: "yellow", State.MISSING: "red"}
 
 
-def doctor(network: Network | None = None) -> None:
-    """Print the table of findings, then the advice."""
-    findings = examine(network)
+def doctor(network: str | None = None) -> int:
+    """Print the table of findings, then the advice. `network` is the text of --network."""
+    from relaxc.cli.predict import network_of
+
+    findings = examine(None if network is None else network_of(network, None))
     console = Console()
     console.print(findings_table(findings))
     for finding in findings:
         if finding.help:
             console.print(f"{finding.name}: {finding.help}", highlight=False, markup=False, soft_wrap=True)
+    return 0
 
 
 def findings_table(findings: list[Finding]) -> Table:

@@ -1,52 +1,40 @@
-"""`relaxc hosts`: runs a training script on emulated hosts, to see how it behaves on a slow network."""
+"""`relaxc hosts` and `relaxc demo`: they train on emulated hosts, to show what happens on a slow network."""
 
 from __future__ import annotations
 
 import os
 import sys
 import time
-from typing import TYPE_CHECKING, Annotated
-
-import typer
+from typing import TYPE_CHECKING
 
 from relaxc.errors import UsageError
 
 if TYPE_CHECKING:
     from relaxc.hosts.hosts import Hosts
 
-NETWORK_HELP = 'rate, delay in one direction and lost packets of each host\'s link: "200Mbps, 25ms, 0.02%"'
-MAX_HOSTS = 4
-"""They share the cores of this machine."""
 POLL_INTERVAL = 0.05
 """Seconds."""
 
 
-def hosts(
-    command: Annotated[list[str], typer.Argument(metavar="COMMAND...", help="what to run on each host")],
-    network: Annotated[str, typer.Option(metavar="TEXT", help=NETWORK_HELP)],
-    count: Annotated[int, typer.Option("--hosts", min=2, max=MAX_HOSTS, help="number of hosts")] = 2,
-    congestion: Annotated[
-        str, typer.Option(metavar="NAME", help="congestion control of TCP, such as cubic or bbr")
-    ] = "cubic",
-) -> None:
-    """Run a training script on several emulated hosts with slow links between them.
+def demo(workers: int, network: str, steps: int | None, quick: bool) -> int:
+    """Run the demo, and return the exit status."""
+    from relaxc.demo.session import run
+    from relaxc.hosts.hosts import Link
 
-    relaxc hosts --network "200Mbps, 25ms, 0.02%" -- python train.py
+    return run(workers=workers, link=Link.parse(network), steps=steps, quick=quick)
 
-    Each host is a network namespace of this machine, and runs COMMAND once: a script that calls init_process_group, or
-    torchrun with its options for a single machine. The variables for torch.distributed are set. The exit status is that
-    of the first command that fails. Emulated hosts need root or user namespaces, and a C++ compiler.
-    """
+
+def hosts(command: list[str], network: str, count: int, congestion: str) -> int:
+    """Run `command` on `count` emulated hosts. Return the status of the first one that fails, or 0."""
     from relaxc.hosts.hosts import Link, Unavailable, linked_hosts
 
     link = Link.parse(network, congestion)
     try:
         with linked_hosts(count, link) as emulated:
             sys.stderr.write(f"relaxc: {count} hosts, each with a link of {link}\n")
-            status = _run(emulated, command)
+            return _run(emulated, command)
     except Unavailable as error:
         raise UsageError(f"this machine can't emulate hosts: {error}") from error
-    raise typer.Exit(status)
 
 
 def _run(emulated: Hosts, command: list[str]) -> int:

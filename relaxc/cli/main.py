@@ -2,18 +2,17 @@
 
 0: done. 1: the spec has a mistake, or something that the command needs is missing. 2: the command was used wrongly.
 70: a bug in relaxc. 130: interrupted.
-
-`check`, `format` and `compile` run in a loop of editing and trying, so they parse their own arguments: importing typer
-and rich takes longer than checking a spec.
 """
 
 from __future__ import annotations
 
 import gc
+import importlib
 import os
 import sys
 from collections.abc import Sequence
 
+from relaxc.cli.commands import COMMANDS, make_parser
 from relaxc.errors import RelaxError, UsageError, more_about
 from relaxc.version import __version__
 
@@ -26,6 +25,10 @@ def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="backslashreplace")  # a terminal without UTF-8 shows escapes, not an error
+    if "_ARGCOMPLETE" in os.environ:  # a shell asks for completions
+        from argcomplete import autocomplete
+
+        autocomplete(make_parser())
     sys.exit(status(sys.argv[1:]))
 
 
@@ -33,11 +36,13 @@ def status(arguments: Sequence[str]) -> int:
     """Run one command and return its exit status. Errors are printed on standard error."""
     try:
         return run(arguments)
+    except SystemExit as end:  # argparse has printed the help, or a mistake in the arguments
+        return int(end.code or OK)
     except UsageError as error:
         return _fail(USAGE, f"relaxc: {error}")
     except RelaxError as error:
-        help = f"\n  = help: {error.help}" if error.help else ""
-        return _fail(FAILED, f"error[{error.code}]: {error.message}{help}\n{more_about(error.code)}")
+        _show(error)
+        return FAILED
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or Python complains when it flushes at exit
         return FAILED
@@ -49,27 +54,24 @@ def status(arguments: Sequence[str]) -> int:
 
 def run(arguments: Sequence[str]) -> int:
     """Run one command and return its exit status. Errors are raised."""
-    match arguments:
-        case ["check" | "format" as command, *options]:
-            from relaxc.cli import spec_commands
-
-            done = spec_commands.check(options) if command == "check" else spec_commands.format_(options)
-        case ["compile", *options]:
-            from relaxc.cli.compile import compile
-
-            done = compile(options)
-        case ["explain", code] if code[:2].upper() == "RX" and code[2:].isdigit():
-            from relaxc.error_reference import find_entry
-
-            done = OK
-            sys.stdout.write(find_entry(code).as_text())
-        case _:
-            from relaxc.cli.commands import app
-
-            app(args=list(arguments), prog_name="relaxc")
-            done = OK
+    parser = make_parser(only=arguments[0] if arguments and arguments[0] in COMMANDS else None)
+    values = vars(parser.parse_args(arguments or ["--help"]))
+    del values["completion"]
+    module, name = values.pop("function").split(":")
+    done: int = getattr(importlib.import_module(f"relaxc.cli.{module}"), name)(**values)
     sys.stdout.flush()
     return done
+
+
+def _show(error: RelaxError) -> None:
+    from relaxc.cli.spec_commands import show
+    from relaxc.compiler.syntax.diagnostics import SpecError
+
+    if isinstance(error, SpecError):
+        show(error.diagnostics)
+    else:
+        help = f"\n  = help: {error.help}" if error.help else ""
+        sys.stderr.write(f"error[{error.code}]: {error.message}{help}\n{more_about(error.code)}\n")
 
 
 def _fail(status: int, text: str) -> int:

@@ -1,18 +1,14 @@
-"""What the commands that predict an iteration share: options, the profile of a model, the network."""
+"""What the commands that predict an iteration share: the profile of a model, the network."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
-
-import typer
+from typing import TYPE_CHECKING
 
 from relaxc.cli import spec_commands
 from relaxc.errors import UsageError
-from relaxc.units import MAX_WORKERS
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -25,26 +21,6 @@ if TYPE_CHECKING:
 
 WIDE = 160
 """Columns of output that goes to a file or another program."""
-
-Model = Annotated[str | None, typer.Option(metavar="PACKAGE.MODULE:FACTORY", help="the model to predict for")]
-Sample = Annotated[
-    str | None, typer.Option(metavar="SHAPES|PACKAGE.MODULE:BATCH", help='the input of the model: "f32[8,3,32,32]"')
-]
-NetworkText = Annotated[
-    str | None,
-    typer.Option("--network", metavar="TEXT|FILE", help='"1Gbps, 200us", or a file of `relaxc probe`'),
-]
-Workers = Annotated[int | None, typer.Option(min=1, max=MAX_WORKERS, help="the number of workers")]
-SHARDS_HELP = "the ranks over which fully_shard divides the model of each worker"
-Shards = Annotated[int, typer.Option(min=1, help=SHARDS_HELP)]
-Cores = Annotated[
-    int | None,
-    typer.Option(
-        min=1,
-        help="cores of each worker; with one core, codecs and the model take turns",
-        show_default="this machine's, shared by a node's workers",
-    ),
-]
 
 
 def profile_of(model: str, sample: str, shards: int = 1) -> Profile:
@@ -114,7 +90,7 @@ def resolved(
 ) -> Source:  # fmt: skip
     """The spec with the codecs and routes that `relaxc compile` would choose for each `auto`. The choice is printed.
 
-    Mistakes in the spec are printed, and end the command with status 1.
+    Raise SpecError.
     """
     from relaxc.planner.search.choose import resolved as choose
 
@@ -122,13 +98,7 @@ def resolved(
         link = network_of(network, declared)
         return link, workers_of(workers[0] if workers else None, link)
 
-    choice, errors = spec_commands.attempt(
-        partial(choose, source, settings, "explained", profile, cluster_of, typer.echo, cores)
-    )
-    if choice is None:
-        spec_commands.show(errors)
-        raise typer.Exit(spec_commands.WRONG_SPEC)
-    return choice
+    return choose(source, settings, "explained", profile, cluster_of, print, cores)
 
 
 def write(*files: tuple[Path, str]) -> None:

@@ -7,8 +7,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import typer
-
 from relaxc import pipeline, plan_builder
 from relaxc.cli import predict as prediction
 from relaxc.errors import BuildError, UsageError
@@ -36,10 +34,8 @@ class Options:
 
     def check(self, is_plan: bool, has_model: bool) -> None:
         """Raise UsageError for options that don't fit together, before a model is measured."""
-        if is_plan and has_model:
-            raise UsageError("a compiled plan has the times of its model: leave out --model and --sample")
         if self.measured is not None and not is_plan:
-            raise UsageError("--measured is compared with the plan that ran: give the plan's folder, not its spec")
+            raise UsageError("--measured is compared with the plan that ran: give the plan's folder, without a model")
         if self.html is None and self.trace is None:
             if self.measured is not None:
                 raise UsageError("--measured is drawn beside the prediction: give --html or --trace too")
@@ -138,16 +134,16 @@ def _show(predicted: _Prediction, options: Options) -> None:
     prediction.write(*files)
     prediction.show_timeline(predicted.timeline, predicted.setting)
     if options.html is not None:
-        typer.echo(f"{options.html}: written")
+        print(f"{options.html}: written")
     if options.trace is not None:
-        typer.echo(f"{options.trace}: open it in Perfetto (ui.perfetto.dev) or chrome://tracing")
+        print(f"{options.trace}: open it in Perfetto (ui.perfetto.dev) or chrome://tracing")
 
 
 def _show_notes(profile: Profile, network: Network) -> None:
     from relaxc.planner.cost.tcp_advice import advice
 
     for note in [*prediction.notes(profile), *advice(network)]:
-        typer.echo(f"  note: {note}")
+        print(f"  note: {note}")
 
 
 def _report(predicted: _Prediction, measured: Timeline | None) -> Report:
@@ -199,10 +195,9 @@ def _network(folder: Path, manifest: Manifest, text: str | None) -> Network:
 def _cluster(folder: Path) -> Cluster | None:
     """The `cluster` of the plan's spec."""
     from relaxc.compiler.syntax.diagnostics import SpecError
-    from relaxc.compiler.syntax.source import Source
 
     try:
-        return pipeline.to_spec(Source.read(folder / "spec.relax"), {}).cluster
+        return pipeline.to_spec(pipeline.read_spec(folder), {}).cluster
     except (OSError, SpecError):  # a file of edges is not copied into the plan, for example
         return None
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from relaxc import pipeline
 from relaxc.cli import spec_commands
@@ -37,24 +37,22 @@ class Options:
     iterations: int
     seeds: int
     against: Sequence[str]
-    settings: Sequence[str]
+    settings: dict[str, str]
     rate: float | None
     computation: float | None
     output: Path | None
 
 
-def simulate(options: Options) -> int:
-    """Train with each spec, and compare them. Return the exit status. Raise UsageError, ModelError (RX04)."""
+def simulate(**given: Any) -> int:
+    """Train with each spec, and compare them. Return the exit status. Raise UsageError, RelaxError."""
     from relaxc.simulate import plot
     from relaxc.simulate.curves import conclusions
 
+    options = Options(**given)
     _check(options)
     sources = [spec_commands.read_spec(name) for name in (options.spec, *options.against)]
-    settings = [spec_commands.settings_of(options.settings), *({} for _ in options.against)]
-    first, errors = spec_commands.attempt(partial(spec_commands.check_spec, sources[0], settings[0]))
-    if first is None:
-        spec_commands.show(errors)
-        return spec_commands.WRONG_SPEC
+    settings = [options.settings, *({} for _ in options.against)]
+    first = spec_commands.check_spec(sources[0], settings[0])
     workers = _workers(options, first)
     results = [
         spec_commands.attempt(partial(spec_commands.check_spec, source, values, [workers]))
@@ -117,7 +115,8 @@ def _curves(
 
     curves = []
     for program, values in zip(programs, settings, strict=True):
-        name = Path(program.spec.source.name).stem
+        source = program.spec.source
+        name = " ".join(source.text.split()) if source.name == pipeline.TEXT else spec_commands.name_of(source)
         task = load_task(options.task, workers, 0)
         for message in _optimizer_warnings(program, task):
             sys.stderr.write(f"warning: {name}: {message}\n")

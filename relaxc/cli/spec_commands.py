@@ -1,14 +1,10 @@
-"""`relaxc check`, `format`, `specs` and `new`, and what all commands with a spec share.
-
-`check` and `format` run on each save of a file. They use argparse, which is imported in 6 ms, and not typer.
-"""
+"""`relaxc check`, `format`, `specs` and `new`, and what all commands with a spec share."""
 
 from __future__ import annotations
 
 import os
 import re
 import sys
-from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -17,7 +13,6 @@ from typing import TYPE_CHECKING, TypeVar
 from relaxc import resources
 from relaxc.compiler.spec import library
 from relaxc.errors import RelaxError, UsageError, more_about
-from relaxc.units import MAX_WORKERS
 
 if TYPE_CHECKING:
     from relaxc.compiler.analysis.typecheck import CheckedProgram
@@ -26,115 +21,69 @@ if TYPE_CHECKING:
     from relaxc.compiler.syntax.source import Source
 
 STDIN = "-"
-SPEC_HELP = "a spec file, or the name of a spec of the library; - is standard input"
-SET_HELP = "replace the value of a param of the spec; repeatable"
 OK, WRONG_SPEC = 0, 1
 """Exit statuses."""
+WIDE = 200
+"""Columns of the list of specs if it goes to a file or another program."""
 
 T = TypeVar("T")
 
 
-def check(arguments: Sequence[str]) -> int:
+def check(specs: Sequence[str], settings: dict[str, str], workers: Sequence[int], json: bool, color: str) -> int:
     """`relaxc check`: print all mistakes of the specs. Return the exit status."""
-    parser = _parser("check", "Print all mistakes of specs.", SPEC_HELP)
-    parser.add_argument("--set", action="append", metavar="NAME=VALUE", help=SET_HELP)
-    parser.add_argument("--workers", type=int, action="append", metavar="N",
-                        help="also check that the spec works with this number of workers; repeatable")  # fmt: skip
-    options = parser.parse_args(arguments)
-    require_worker_counts(options.workers or ())
-    sources, settings = [read_spec(name) for name in options.specs], settings_of(options.set)
-    results = [attempt(partial(check_spec, source, settings, options.workers or ())) for source in sources]
-    show([d for program, errors in results for d in (program.warnings if program else errors)],
-         options.json, options.color)  # fmt: skip
+    sources = [read_spec(spec) for spec in specs]
+    results = [attempt(partial(check_spec, source, settings, workers)) for source in sources]
+    show([d for program, errors in results for d in (program.warnings if program else errors)], json, color)
     right = [source for source, (program, _) in zip(sources, results, strict=True) if program]
-    if not options.json:
+    if not json:
         sys.stdout.writelines(f"{source.name}: ok\n" for source in right)
     return OK if len(right) == len(sources) else WRONG_SPEC
 
 
-def format_(arguments: Sequence[str]) -> int:
+def format_(specs: Sequence[str], check_only: bool, write: bool, json: bool, color: str) -> int:
     """`relaxc format`: print specs in canonical layout, write them back, or name those that would change.
 
     Return the exit status.
     """
-    options = _format_options(arguments)
-    sources = [read(name) for name in options.specs]
+    sources = [read_spec(spec) for spec in specs]
+    if write and (others := [spec for spec in specs if spec != STDIN and not os.path.isfile(spec)]):  # noqa: PTH113
+        raise UsageError(f"--write changes files, and {others[0]!r} is none: leave it out to print the result")
     results = [attempt(partial(formatted, source)) for source in sources]
-    show([error for _, errors in results for error in errors], options.json, options.color)
+    show([error for _, errors in results for error in errors], json, color)
     changed = False
-    for name, source, (text, _) in zip(options.specs, sources, results, strict=True):
+    for spec, source, (text, _) in zip(specs, sources, results, strict=True):
         if text is not None:
-            changed |= output_formatted(name, source, text, options.check, options.write)
+            changed |= output_formatted(spec, source, text, check_only, write)
     broken = any(text is None for text, _ in results)
-    return WRONG_SPEC if broken or (options.check and changed) else OK
-
-
-def _format_options(arguments: Sequence[str]) -> Namespace:
-    parser = _parser("format", "Print specs in canonical layout. Comments stay.", "a spec file; - is standard input")
-    action = parser.add_mutually_exclusive_group()
-    action.add_argument("--check", action="store_true", help="only name the files that would change; status 1 if any")
-    action.add_argument("--write", "-w", action="store_true", help="write the files back")
-    return parser.parse_args(arguments)
-
-
-def _parser(command: str, description: str, help: str) -> ArgumentParser:
-    parser = ArgumentParser(f"relaxc {command}", description=description, allow_abbrev=False)
-    parser.add_argument("specs", nargs="+", metavar="SPEC", help=help)
-    parser.add_argument("--json", action="store_true", help="print errors and warnings as JSON on standard output")
-    parser.add_argument("--color", choices=("auto", "always", "never"), default="auto", help="default: auto")
-    return parser
+    return WRONG_SPEC if broken or (check_only and changed) else OK
 
 
 # --- shared by all commands with a spec
 
 
-def read_spec(name: str) -> Source:
-    """The spec in the file `name`, the spec of the library with this name, or standard input for `-`.
-
-    Raise UsageError if it can't be read.
-    """
-    from relaxc.pipeline import read_spec
+def read_spec(spec: str) -> Source:
+    """Return `pipeline.read_spec(spec)`, or standard input for `-`. Raise UsageError if it can't be read."""
+    from relaxc import pipeline
+    from relaxc.compiler.syntax.source import Source, decode
 
     try:
-        return read(name) if name == STDIN else read_spec(name)
+        return Source("<stdin>", decode(sys.stdin.buffer.read())) if spec == STDIN else pipeline.read_spec(spec)
     except RelaxError as error:
         raise UsageError(f"{error.message}: {error.help}") from None
     except (OSError, ValueError) as error:
-        raise _unreadable(name, error) from error
+        reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+        raise UsageError(f"can't read {spec!r}: {reason.lower()}") from error
 
 
-def read(name: str) -> Source:
-    """The spec in the file `name`, or standard input for `-`. Raise UsageError if it can't be read."""
-    from relaxc.compiler.syntax.source import Source, decode
-
-    if name == STDIN:
-        return Source("<stdin>", decode(sys.stdin.buffer.read()))
-    try:
-        return Source.read(Path(name))
-    except (OSError, ValueError) as error:
-        raise _unreadable(name, error) from error
-
-
-def _unreadable(name: str, error: OSError | ValueError) -> UsageError:
-    reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-    is_text = name.startswith("relax ")  # `relaxc.compile` takes such a text, and `relaxc tune` may print one
-    remedy = "; save the statement in a file and give its name, or give - and the statement on standard input"
-    return UsageError(f"can't read {name!r}: {reason.lower()}{remedy * is_text}")
+def name_of(source: Source) -> str:
+    """Return a word for a spec: the name of its file or of its plan's folder, or else "text" or "stdin"."""
+    path = Path(source.name)
+    in_plan = path.name == resources.PLAN_SPEC and path.with_name(resources.PLAN_LISTING).is_file()
+    return path.resolve().parent.name if in_plan else path.stem.strip("<>")
 
 
 def unwritable(path: Path, error: OSError) -> UsageError:
     return UsageError(f"can't write {str(path)!r}: {(error.strerror or str(error)).lower()}")
-
-
-def settings_of(options: Sequence[str] | None) -> dict[str, str]:
-    """The values of `--set` options by name. Raise UsageError for an option without `=`."""
-    settings = {}
-    for option in options or ():
-        name, equals, value = option.partition("=")
-        if not equals or not name.strip():
-            raise UsageError(f"--set takes NAME=VALUE, such as --set width=4bit, but got {option!r}")
-        settings[name.strip()] = value
-    return settings
 
 
 def check_spec(source: Source, settings: dict[str, str], workers: Sequence[int] = ()) -> CheckedProgram:
@@ -153,12 +102,6 @@ def check_spec(source: Source, settings: dict[str, str], workers: Sequence[int] 
 def counts_of(spec: Spec) -> list[int]:
     """The number of workers in the spec's `cluster`. Empty if it has none."""
     return [] if spec.cluster is None or spec.cluster.workers is None else [spec.cluster.workers]
-
-
-def require_worker_counts(counts: Sequence[int]) -> None:
-    """Raise UsageError if one of `counts` can't be a number of workers."""
-    if not all(1 <= count <= MAX_WORKERS for count in counts):
-        raise UsageError(f"--workers takes a number from 1 to {MAX_WORKERS}")
 
 
 def formatted(source: Source) -> str:
@@ -260,17 +203,44 @@ def text_of(name: str) -> str:
     return (resources.folder("specs") / f"{name}.relax").read_text(encoding="utf-8")
 
 
-def copy_of(origin: str, name: str) -> str:
-    """The text of the library's spec `origin`, with its algorithm renamed to `name`.
+def list_specs() -> int:
+    """`relaxc specs`: print a line for each spec of the library."""
+    from rich.console import Console
+    from rich.table import Table
 
-    Raise RelaxError (RX0112) if the library has no such spec, or if `name` can't be a name.
+    table = Table.grid(padding=(0, 2))
+    lines = library_summaries()
+    table.add_column(no_wrap=True, min_width=max(len(name) for name, _ in lines))
+    table.add_column(no_wrap=True, overflow="ellipsis")
+    for line in lines:
+        table.add_row(*line)
+    Console(highlight=False, markup=False, width=None if sys.stdout.isatty() else WIDE).print(table)
+    return OK
+
+
+def new(name: str, origin: str) -> int:
+    """`relaxc new`: write a copy of the spec `origin` to NAME.relax. Raise UsageError if the file exists."""
+    source, path = read_spec(origin), Path(f"{name}.relax")
+    text = copy_of(source, name)
+    try:
+        with path.open("x", encoding="utf-8") as file:
+            file.write(text)
+    except FileExistsError:
+        raise UsageError(f"{path} exists already") from None
+    except OSError as error:
+        raise unwritable(path, error) from None
+    print(f"{path}, from {name_of(source)}: edit it, then `relaxc explain {path}` and `relaxc compile {path}`")
+    return OK
+
+
+def copy_of(origin: Source, name: str) -> str:
+    """The text of a spec, in which an algorithm that has the name of the spec is renamed to `name`.
+
+    Raise RelaxError (RX0112) if `name` can't be a name.
     """
-    from relaxc.compiler.syntax.collector import did_you_mean
-
-    if origin not in library.specs():
-        advice = did_you_mean(origin, library.specs()) or "`relaxc specs` lists them"
-        raise RelaxError("RX0112", f"no spec `{origin}` in the library", advice)
     if not NAME.fullmatch(name):
         raise RelaxError("RX0112", f"`{name}` is not a name", "use letters, digits and _, and no digit first")
-    text = text_of(origin)
-    return re.sub(rf"(?m)^(algorithm|relax with) {re.escape(origin)}\b", rf"\1 {name}", text)
+    text, old = origin.text.removesuffix("\n") + "\n", re.escape(name_of(origin))
+    if not re.search(rf"(?m)^algorithm {old}\b", text):
+        return text
+    return re.sub(rf"(?m)^(algorithm|relax with) {old}\b", rf"\1 {name}", text)

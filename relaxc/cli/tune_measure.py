@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from relaxc.cli.hosts import MAX_HOSTS
+from relaxc.cli.commands import MAX_HOSTS
 from relaxc.errors import UsageError
 from relaxc.planner.predict.forecast import simulated_iterations
 from relaxc.planner.search.bucket_fit import fitted

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -11,6 +12,9 @@ from rich.progress import track
 from rich.table import Table
 
 from relaxc.cli.predict import console
+from relaxc.cli.spec_commands import text_of
+from relaxc.compiler.check.rewrite import with_settings
+from relaxc.compiler.spec import library
 from relaxc.planner.search import plan_map
 from relaxc.planner.search.measurements import DDP
 from relaxc.planner.search.ranking import MIN_GAIN, Ranking, Row, Times, one_worker
@@ -35,10 +39,18 @@ def print_ranking(ranking: Ranking, target: Target) -> None:
     lines = [["->" if each is ranking.pick else "", _name(each), *_figures(each, target)] for each in entries]
     _print_table(["", "plan", "time", "range", "iteration", "efficiency", "bytes"], lines, left=2)
     _print_paragraph(_verdict(ranking, alone))
+    print(f"The pick, as an argument for other commands: {shlex.quote(_as_argument(ranking.pick.routed))}\n")
     _print_paragraph([
         f"Times are for the loss that DDP reaches in {target.steps:,} steps (--steps). Bytes are a share of DDP's.",
         *_origin(entries, ranking.pick, target),
     ])  # fmt: skip
+
+
+def _as_argument(candidate: Candidate) -> str:
+    """Return the name of the library's spec that has the candidate's text, or else this text without comment lines."""
+    text = with_settings(candidate.source, candidate.settings)
+    lines = [line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#")]
+    return next((name for name in library.specs() if text_of(name) == text), "\n".join(lines))
 
 
 def _name(entry: Times) -> str:

@@ -32,8 +32,8 @@ def test_measured_times_stand_beside_the_predicted_ones(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: replace(table(), suggested=(DELAYED,)))
     model = ["--model", "toy_to_tune:model", "--sample", "f32[8,256]"]
-    with pytest.raises(SystemExit, match="0"):
-        main.status(["tune", *model, "--workers", "2", "--network", "100Mbps, 5ms", "--measure"])
+    arguments = ["tune", *model, "--workers", "2", "--network", "100Mbps, 5ms", "--measure"]
+    assert main.status(arguments) == 0
     header, *rows = capsys.readouterr().out.rpartition("on emulated hosts")[2].strip().splitlines()
     assert header.split()[:3] == ["iteration", "predicted", "error"]
     assert len(rows) == 2

@@ -8,7 +8,6 @@ import pytest
 from pool import Pool
 
 from relaxc import pipeline
-from relaxc.api import read_source
 from relaxc.cli import main
 from relaxc.compiler.check.cautions import cautions_of
 from relaxc.compiler.ir.program import Phase, Step, flattened
@@ -16,7 +15,7 @@ from relaxc.compiler.spec import library
 
 
 def cautions(spec: str) -> tuple[str, ...]:
-    return cautions_of(pipeline.to_spec(read_source(spec), {}))
+    return cautions_of(pipeline.to_spec(pipeline.read_spec(spec), {}))
 
 
 def test_check_gives_the_remedy(capsys: pytest.CaptureFixture[str]) -> None:
@@ -41,7 +40,7 @@ def test_stating_the_setting_ends_the_warning(warned: str, silent: str) -> None:
 
 @pytest.mark.parametrize("name", library.specs())
 def test_a_spec_with_a_long_warm_up_or_its_own_update_has_a_caution(name: str) -> None:
-    for body in pipeline.to_program(pipeline.to_spec(read_source(name), {})).bodies:
+    for body in pipeline.to_program(pipeline.to_spec(pipeline.read_spec(name), {})).bodies:
         statements = list(flattened(body.statements))
         warms_up = any(isinstance(s, Phase) and s.first >= 1000 for s in statements)
         if warms_up or not any(isinstance(s, Step) for s in statements):

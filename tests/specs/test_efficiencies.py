@@ -14,7 +14,6 @@ from benchmarks.quality.publish import comment
 from benchmarks.quality.targets import measured, targets
 from benchmarks.quality.training import ALONE, Outcome, Run
 from relaxc import pipeline
-from relaxc.api import read_source
 from relaxc.compiler.check.cautions import cautions_of
 from relaxc.planner.search.measurements import Table, shipped
 from relaxc.resources import folder
@@ -46,7 +45,9 @@ def test_a_spec_states_its_efficiency_and_warns_if_one_worker_does_as_well(
     assert len(lines) <= 50, "a spec must fit on one page"
     # The efficiency of an asynchronous spec depends on the link, which its comment names, and not on a setting.
     if not run.network and efficiency(run, outcomes) <= efficiency(Run(ALONE), outcomes):
-        assert cautions_of(pipeline.to_spec(read_source(name), {})), "add a comment `# Caution: ...` with a remedy"
+        assert cautions_of(pipeline.to_spec(pipeline.read_spec(name), {})), (
+            "add a comment `# Caution: ...` with a remedy"
+        )
 
 
 def test_the_table_of_the_readme_has_the_measured_ranges() -> None:

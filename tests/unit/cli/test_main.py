@@ -117,15 +117,10 @@ def test_an_unreadable_file_gives_a_one_line_error(
         assert out == "" and err.startswith("relaxc: can't read ") and err.count("\n") == 1
 
 
-def test_a_statement_in_place_of_a_file_gets_a_remedy(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.status(["check", "relax updates { compress = 4bit }"]) == 2
-    assert "save the statement in a file" in capsys.readouterr().err
-
-
 def test_specs_of_the_library_go_by_their_names(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A file of the same name has priority. `format` writes, so it accepts only files."""
+    """A file of the same name has priority. `format --write` accepts only files."""
     monkeypatch.chdir(tmp_path)
     assert main.status(["check", "bytegrad"]) == 0
     assert capsys.readouterr().out.endswith("specs/bytegrad.relax: ok\n")
@@ -138,8 +133,8 @@ def test_specs_of_the_library_go_by_their_names(
         with pytest.raises(spec_commands.UsageError) as caught:
             spec_commands.read_spec(name)
         assert str(caught.value) == f"there is no file '{name}', and the library has no spec of that name: {said}"
-    with pytest.raises(spec_commands.UsageError, match="can't read 'choco'"):
-        spec_commands.format_(["choco"])
+    assert main.status(["format", "--write", "choco"]) == 2
+    assert "--write changes files, and 'choco' is none" in capsys.readouterr().err
 
 
 def test_usage_is_status_2() -> None:
@@ -202,10 +197,8 @@ def test_a_build_error_is_status_1(
     )
 
 
-def test_version_and_help() -> None:
+def test_version() -> None:
     assert relaxc("--version").stdout == f"relaxc {__version__}\n".encode()
-    shown = relaxc("--help").stdout
-    assert b"check" in shown and b"format" in shown
 
 
 def test_a_closed_pipe_is_no_traceback() -> None:
@@ -225,7 +218,7 @@ def test_imports(command: str, text: str, good: Path) -> None:
     good.write_text(text)
     program = (
         f"import sys; from relaxc.cli import main as cli; assert cli.status([{command!r}, {str(good)!r}]) == 0;"
-        "print(*sorted({'torch', 'numpy', 'networkx', 'jinja2', 'typer', 'rich'} & set(sys.modules)), file=sys.stderr)"
+        "print(*sorted({'torch', 'numpy', 'networkx', 'jinja2', 'argcomplete', 'rich'} & set(sys.modules)), file=sys.stderr)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     assert done.stderr == b"\n"
@@ -259,8 +252,7 @@ def test_a_cluster_sets_the_number_of_workers(tmp_path: Path, capsys: pytest.Cap
     assert main.status(["check", "--workers", "8", str(path)]) == 0
     capsys.readouterr()
     path.write_text(path.read_text().replace("hypercube", "ring"))
-    with pytest.raises(SystemExit):
-        main.status(["explain", str(path)])
+    assert main.status(["explain", str(path)]) == 0
     out = capsys.readouterr().out
     assert f"network: 10 Gbit/s, 50 us, 6 workers, 2 per node (the cluster in {path}:1)" in out
     assert "ring of 6 workers" in out

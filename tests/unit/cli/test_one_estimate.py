@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -62,8 +61,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
     monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: replace(table(), suggested=tuple(SPECS)))
 
     def command(*arguments: str) -> str:
-        with suppress(SystemExit):
-            main.status(arguments)
+        main.status(arguments)
         printed = capsys.readouterr()
         return printed.out + printed.err
 

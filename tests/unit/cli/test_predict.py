@@ -48,10 +48,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def status(*arguments: str) -> int:
-    try:
-        return main.status(list(arguments))
-    except SystemExit as end:
-        return int(end.code or 0)
+    return main.status(list(arguments))
 
 
 def test_explain_predicts_for_each_number_of_workers(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -293,7 +290,7 @@ def test_a_codec_that_is_left_open_is_chosen_as_compile_does(
 
 def test_cores_are_at_least_one(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert status("compile", "s.relax", *ON, *NETWORK, "--workers", "4", "--cores", "0") == 2
-    assert "--cores takes one or more" in capsys.readouterr().err
+    assert "--cores: takes a number from 1 up" in capsys.readouterr().err
 
 
 def test_settings_are_written_into_the_spec_of_the_plan(folder: Path) -> None:

@@ -7,9 +7,8 @@ from pathlib import Path
 import pytest
 
 from relaxc.cli.main import status
-from relaxc.cli.spec_commands import copy_of, library_summaries, summary
+from relaxc.cli.spec_commands import library_summaries, summary
 from relaxc.compiler.spec import library
-from relaxc.errors import RelaxError
 
 
 def test_a_summary_is_the_first_sentence_without_its_source() -> None:
@@ -26,9 +25,7 @@ def test_each_spec_has_a_line() -> None:
 
 
 def test_specs_prints_each(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        status(["specs"])
-    assert not ended.value.code
+    assert status(["specs"]) == 0
     out = capsys.readouterr().out
     lines = out.splitlines()
     assert [line.split()[0] for line in lines] == list(library.specs())
@@ -40,18 +37,15 @@ def test_a_copy_passes_check_under_its_new_name(
     origin: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(SystemExit) as ended:
-        status(["new", "mine", "--from", origin])
-    assert not ended.value.code
+    assert status(["new", "mine", "--from", origin]) == 0
     text = (tmp_path / "mine.relax").read_text()
     assert f"algorithm {origin}" not in text
     assert status(["check", "mine.relax"]) == 0, capsys.readouterr().err
     assert status(["new", "mine"]) == 2, "an existing file stays"
 
 
-def test_invalid_arguments_are_refused() -> None:
-    with pytest.raises(RelaxError, match="no spec `chocco`") as error:
-        copy_of("chocco", "mine")
-    assert error.value.help == "did you mean `choco`?"
-    with pytest.raises(RelaxError, match="not a name"):
-        copy_of("choco", "my spec")
+def test_invalid_arguments_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(["new", "mine", "--from", "chocco"]) == 2
+    assert "did you mean `choco`?" in capsys.readouterr().err
+    assert status(["new", "my spec"]) == 1
+    assert "not a name" in capsys.readouterr().err

@@ -23,8 +23,8 @@ def tune(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) ->
     monkeypatch.setattr("relaxc.planner.search.measurements.shipped", table)
 
     def run(*options: str, workers: int = 4) -> str:
-        with pytest.raises(SystemExit, match="0"):
-            main.status(["tune", "--model", "m", "--sample", "s", "--cores", "2", f"--workers={workers}", *options])
+        arguments = ["tune", "--model", "m", "--sample", "s", "--cores", "2", f"--workers={workers}", *options]
+        assert main.status(arguments) == 0
         return capsys.readouterr().out
 
     return run

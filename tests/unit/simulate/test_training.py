@@ -182,9 +182,7 @@ def test_without_matplotlib(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def status(*arguments: object) -> int:
-    with pytest.raises(SystemExit) as ended:
-        raise SystemExit(main.status(["simulate", *map(str, arguments)]))
-    return int(ended.value.code or 0)
+    return main.status(["simulate", *map(str, arguments)])
 
 
 def test_a_compensated_delay_with_plain_sgd_gets_a_warning_and_a_straight_axis(

@@ -11,7 +11,7 @@ from pool import Pool
 from same_members import SameMembers
 from torch import nn
 
-from relaxc.api import read_source
+from relaxc.pipeline import read_spec
 from relaxc.planner.search.candidates import compiled
 
 SPEC = "relax gradients { delay = 1 }"
@@ -193,7 +193,7 @@ def test_refusals_name_the_plain_delay(pool: Pool) -> None:
 
 def test_a_program_for_a_low_rank_codec_is_no_compensated_delay() -> None:
     def compensated(spec: str) -> list[bool]:
-        return [body.compensates_delay for body in compiled(spec, read_source(spec), {}, 2).manifest.bodies]
+        return [body.compensates_delay for body in compiled(spec, read_spec(spec), {}, 2).manifest.bodies]
 
     assert compensated("powersgd") == [False, False] and compensated(SPEC) == [True]
 

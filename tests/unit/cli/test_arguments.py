@@ -1,0 +1,133 @@
+"""What all commands share: the help, the completion, and the forms in which they take a spec."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from efficiencies import table
+from sample_plans import profile_of
+
+import relaxc
+from relaxc import pipeline
+from relaxc.cli.commands import COMMANDS, GROUPS, make_parser
+from relaxc.cli.main import status
+
+TEXT = "relax gradients { delay = 1 }"
+MODEL = ["--model", "m", "--sample", "s", "--cores", "2", "--workers", "4"]
+SIMULATION = ["--task", "quadratic", "--workers", "2", "--iterations", "2"]
+USES_OF_A_SPEC = [
+    ["check", "SPEC"],
+    ["format", "SPEC"],
+    ["new", "copy", "--from", "SPEC"],
+    ["compile", "SPEC"],
+    ["explain", "SPEC"],
+    ["explain", "SPEC", *MODEL, "--network", "1Gbps"],
+    ["tune", "SPEC", *MODEL, "--network", "1Gbps", "--grid", "delay=0", "--grid", "compress=none"],
+    ["simulate", "SPEC", *SIMULATION],
+    ["simulate", "allreduce", "--against", "SPEC", *SIMULATION],
+]
+
+
+@pytest.fixture(autouse=True)
+def in_a_folder_with_a_measured_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    profile = replace(profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05]), estimated=False)
+    monkeypatch.setattr("relaxc.cli.predict.profile_of", lambda *options: profile)
+    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", table)
+    monkeypatch.chdir(tmp_path)
+
+
+def help_of(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
+    assert status(arguments) == 0
+    return capsys.readouterr().out
+
+
+def test_the_help_lists_the_commands_in_three_groups(capsys: pytest.CaptureFixture[str]) -> None:
+    text = help_of(capsys, "-h")
+    assert text == help_of(capsys, "--help") == help_of(capsys)
+    listed = {
+        title: re.findall(r"^  (\w+)", body, re.MULTILINE) for title, body in re.findall(r"(\w+):\n((?:  .*\n)+)", text)
+    }
+    assert list(listed)[:3] == ["run", "write", "predict"]
+    assert all(listed[title] == list(group) for title, group in GROUPS.items())
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_all_commands_have_one_style_of_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    text = help_of(capsys, command, "-h")
+    assert text == help_of(capsys, command, "--help")
+    assert text.startswith(f"usage: relaxc {command} [-h]") and "\noptions:\n" in text and "<bool>" not in text
+
+
+def test_another_program_keeps_its_options() -> None:
+    for separator in ([], ["--"]):
+        parsed = make_parser().parse_args(["hosts", "--network", "1Gbps", *separator, "python", "-h", "--hosts", "9"])
+        assert parsed.command == ["python", "-h", "--hosts", "9"] and parsed.count == 2
+    assert status(["hosts", "--network", "1Gbps"]) == 2
+
+
+def test_bash_completes_commands_options_and_specs(tmp_path: Path) -> None:
+    (tmp_path / "quick.relax").touch()
+    (tmp_path / "quick.txt").touch()
+    script = f"""
+        relaxc() {{ {sys.executable} -m relaxc "$@"; }}
+        eval "$(relaxc --completion bash)"
+        function=$(complete -p relaxc | sed -E 's/.*-F ([^ ]+).*/\\1/')
+        for COMP_LINE in 'relaxc ex' 'relaxc tune --div' 'relaxc simulate bf16 --against quick'; do
+            COMP_POINT=${{#COMP_LINE}}
+            $function relaxc
+            echo ${{COMPREPLY[@]}}
+        done
+    """
+    done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True)
+    assert done.stdout.splitlines() == ["explain", "--divided-data", "quickstart quick.relax"], done.stderr
+
+
+def use_everywhere(spec: str) -> None:
+    for use in USES_OF_A_SPEC:
+        assert status([spec if word == "SPEC" else word for word in use]) == 0, use
+    Path("copy.relax").unlink()
+    assert relaxc.compile(spec).manifest.hash == relaxc.compile(pipeline.read_spec(spec).text).manifest.hash
+
+
+def test_no_command_with_a_spec_is_left_out(capsys: pytest.CaptureFixture[str]) -> None:
+    with_a_spec = {command for command in COMMANDS if "SPEC" in help_of(capsys, command, "-h")}
+    assert with_a_spec == {use[0] for use in USES_OF_A_SPEC}
+
+
+@pytest.mark.parametrize("spec", ["allreduce", "my spec.relax", "my plan", TEXT, f"# {'long ' * 1000}\n{TEXT}"],
+                         ids=["name", "file", "plan", "text", "long text"])  # fmt: skip
+def test_every_form_of_a_spec_works_everywhere(spec: str) -> None:
+    Path("allreduce").mkdir()  # a folder that is no plan does not hide the library
+    Path("my spec.relax").write_text(TEXT)
+    assert status(["compile", TEXT, "-o", "my plan"]) == 0
+    use_everywhere(spec)
+
+
+def pasted(output: str) -> Iterator[str]:
+    """The pick, as a shell reads it, and then the texts in the table."""
+    yield from shlex.split(re.search(r"for other commands: (.*?)\n\n", output, re.DOTALL)[1])
+    yield from re.findall(r"^[-> ]+(relax .*?})  ", output, re.MULTILINE)
+
+
+def test_what_tune_prints_can_be_pasted(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: replace(table(), suggested=(TEXT,)))
+    assert status(["tune", *MODEL, "--network", "1000Gbps, 1us"]) == 0
+    assert list(pasted(capsys.readouterr().out)) == ["allreduce", TEXT]
+    Path("mine.relax").write_text('# Mine.\nparam n = none\nrelax gradients for "*" { compress = n }\n')
+    assert status(["tune", "mine.relax", "--set", "n=bf16", *MODEL, "--network", "2Mbps", "--grid", "delay=0"]) == 0
+    (pick,) = pasted(capsys.readouterr().out)
+    assert pick.startswith("param n = bf16\nrelax gradients")
+    use_everywhere(pick)
+
+
+def test_compile_loads_a_plan_unless_it_is_asked_to_change_it() -> None:
+    assert status(["compile", "param n = 1\nrelax gradients { delay = n }", "-o", "plan"]) == 0
+    assert relaxc.compile("plan").folder == Path("plan")
+    assert relaxc.compile("plan", settings={"n": 2}).manifest.bodies[0].staleness == 2
