@@ -1,6 +1,7 @@
 """relaxc compiles specs for relaxed exchange in PyTorch data-parallel training.
 
-`compile` a spec or `load` a plan, then call `plan.attach(model, optimizer)`.
+Wrap a model in `DistributedDataParallel(model, spec=...)`. Or `compile` a spec or `load` a plan, then call
+`plan.attach(model, optimizer)`.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from relaxc.version import __version__
 
 if TYPE_CHECKING:
     from relaxc.api import compile, load
+    from relaxc.ddp.wrapper import DistributedDataParallel
     from relaxc.runtime.membership.membership import Membership, membership
     from relaxc.runtime.membership.sampler import ElasticBatchSampler
     from relaxc.runtime.plan import Plan
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AttachedPlan",
+    "DistributedDataParallel",
     "ElasticBatchSampler",
     "Membership",
     "Plan",
@@ -30,6 +33,7 @@ __all__ = [
 _MODULES = {
     "compile": "api",
     "load": "api",
+    "DistributedDataParallel": "ddp.wrapper",
     "ElasticBatchSampler": "runtime.membership.sampler",
     "Membership": "runtime.membership.membership",
     "Plan": "runtime.plan",

@@ -39,12 +39,20 @@ def public_functions() -> Iterator[tuple[str, Any]]:
             if "__init__" in vars(value) and name not in MADE_BY_RELAXC:
                 yield name, value
             for member, function in vars(value).items():
-                if not member.startswith("_") and (inspect.isfunction(function) or isinstance(function, property)):
+                is_own = not member.startswith("_") and f"{name}.{member}" not in DOCUMENTED_BY_TORCH
+                if is_own and (inspect.isfunction(function) or isinstance(function, property)):
                     yield f"{name}.{member}", function
 
 
 MADE_BY_RELAXC = {"AttachedPlan", "Membership", "Plan"}
 """Users get these objects from a function, so the constructors are not public."""
+DOCUMENTED_BY_TORCH = {
+    f"DistributedDataParallel.{member}"
+    for member in (
+        "forward", "require_backward_grad_sync", "reducer", "process_group", "join", "join_hook", "join_device",
+        "register_comm_hook",
+    )
+}  # fmt: skip
 PUBLIC = dict(public_functions())
 
 

@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
+from torch import nn
+from torch._compile import _disable_dynamo
 
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
@@ -17,7 +19,7 @@ from relaxc.runtime.comm.process_groups import CollectiveError
 from relaxc.runtime.execution.programs import ProgramRuntime
 from relaxc.runtime.loop.consensus import Tensors
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
-from relaxc.runtime.loop.hooks import register_gradient_hooks, register_hooks, weak_call
+from relaxc.runtime.loop.hooks import ModuleHook, register_gradient_hooks, register_hooks, weak_call
 from relaxc.runtime.loop.iteration import Iteration
 from relaxc.runtime.loop.stats import COUNTERS, stats_of
 from relaxc.runtime.membership.end_of_run import finish
@@ -46,7 +48,7 @@ class Attachment:
         self.options, self.progress, training = options, progress, checked.training
         self._earlier_stats: dict[str, float | int] = {}
         """The counters of the views that have ended."""
-        self._exchanges = True
+        self._exchanges = self._requires_sync = True
         self.iteration: Iteration
         if options.membership is None:
             self.iteration = Iteration(training, options.check_every)
@@ -56,6 +58,7 @@ class Attachment:
             )
         self.iteration.connect(scheduled, connection)
         self._handles = register_hooks(checked, connection.programs, self.iteration)
+        self._handles.append(training.model.register_forward_pre_hook(ModuleHook(self._read_sync_flag), prepend=True))
         self._gradient_handles = register_gradient_hooks(self.iteration)
         self._keep_alive = register(self, training.model, checked.parameters.tensors)
         try:
@@ -87,12 +90,26 @@ class Attachment:
 
     @exchanges_in_backward.setter
     def exchanges_in_backward(self, enabled: bool) -> None:
-        self._exchanges = self._engine.enabled = enabled
+        self._exchanges = enabled
+        self._engine.enabled = enabled and self._requires_sync
+
+    @_disable_dynamo
+    def require_sync(self, required: bool) -> None:
+        """Obey DDP's flag `require_backward_grad_sync` in the following backward passes."""
+        if required != self._requires_sync:
+            self._requires_sync = required
+            self._engine.enabled = self._exchanges and required
+
+    def _read_sync_flag(self, model: nn.Module) -> None:
+        """Read the flag before a forward pass, as DDP does. Scripts such as nanoGPT set it in place of no_sync()."""
+        flag = getattr(model, "require_backward_grad_sync", None)
+        if flag is not None and torch.is_grad_enabled():
+            self.require_sync(bool(flag))
 
     def _start(self) -> None:
         """Start the engines. They must not hold this object, which would keep an unused model alive."""
         scaler, programs = self.checked.training.scaler, self._programs
-        self._engine.enabled = self._exchanges
+        self._engine.enabled = self._exchanges and self._requires_sync
         if scaler is not None:
             self._engine.set_loss_scale(scaler.get_scale)
         self._failures.start()

@@ -48,6 +48,10 @@ class Consensus:
         self._equal_values = self._describe_buffers()
         self._equal_tensors = weakref.WeakValueDictionary(self._model_buffers())
 
+    def expect_different_buffers(self) -> None:
+        """Record that the buffers differ between the workers. All workers must call it."""
+        self._equal_tensors.clear()
+
     def needs_exchange(self) -> bool:
         """Return whether the replicas may differ. Nothing is sent: workers that run the same code decide alike.
 

@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from relaxc.errors import ModelError
 from relaxc.runtime.attach_results import CheckedModel
@@ -18,6 +17,7 @@ from relaxc.runtime.execution.programs import ProgramRuntime
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.iteration import Iteration
 from relaxc.runtime.loop.scaler_hooks import ScalerHooks
+from relaxc.runtime.loop.step_watchers import watch_steps
 
 Step = tuple[tuple[Any, ...], dict[str, Any]]
 """The arguments of a step. The first is the optimizer."""
@@ -131,7 +131,7 @@ def register_gradient_hooks(iteration: Iteration) -> list[Any]:
 
 
 def _refuse_other_optimizers(checked: CheckedModel, step_hooks: Sequence[StepHooks]) -> Any:
-    """Register a global hook that raises RX0432 if an optimizer that was not passed to attach updates the model.
+    """Watch all steps, and raise RX0432 if an optimizer that was not passed to attach updates the model.
 
     The plan's step hooks would not run for such an optimizer.
     """
@@ -140,7 +140,7 @@ def _refuse_other_optimizers(checked: CheckedModel, step_hooks: Sequence[StepHoo
     def refuse(optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
         checked = alive()
         if checked is None:
-            return  # the hook can't remove itself, because torch iterates over all hooks here
+            return
         if optimizer in checked.training.optimizers or any(hooks.running for hooks in step_hooks):
             return  # a wrapper's step calls that of the optimizer within it
         trained = {id(p) for p in checked.parameters.tensors}
@@ -151,7 +151,7 @@ def _refuse_other_optimizers(checked: CheckedModel, step_hooks: Sequence[StepHoo
                 "detach, and attach again with the new optimizer",
             )
 
-    return register_optimizer_step_pre_hook(refuse)
+    return watch_steps(refuse)
 
 
 def weak_call(method: Callable[..., None]) -> Callable[..., None]:

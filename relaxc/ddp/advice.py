@@ -1,0 +1,30 @@
+"""What a plan needs from a script beyond what DDP needs."""
+
+from __future__ import annotations
+
+from relaxc.manifest import Manifest
+
+
+def keeps_replicas_equal(manifest: Manifest) -> bool:
+    """Return whether all workers have the same weights after each step."""
+    return all(body.replication == "replicated" for body in manifest.bodies)
+
+
+def advice_for(manifest: Manifest) -> list[str]:
+    """Return a warning, with its remedy, for each thing that a script written for DDP leaves undone.
+
+    Residuals get no warning. A run that resumes without them loses the compression error of one step.
+    """
+    advice = []
+    if not keeps_replicas_equal(manifest):
+        advice.append(
+            f"with {manifest.spec} the workers have different weights, so the script evaluates and saves the weights "
+            "of one worker. For their average, let all workers do both within `with model.relaxed.consensus():`"
+        )
+    if any(body.program is not None and body.program.states for body in manifest.bodies):
+        advice.append(
+            f"{manifest.spec} has a state that the script's checkpoints lack, so a resumed run starts this state anew. "
+            "To keep it, let each worker save `model.relaxed.state_dict()` and load it with "
+            "`model.relaxed.load_state_dict()`"
+        )
+    return advice

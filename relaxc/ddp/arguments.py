@@ -1,0 +1,90 @@
+"""Sorts the arguments of `relaxc.DistributedDataParallel` into DDP's and those of `Plan.attach`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from torch import nn
+
+import relaxc
+from relaxc.errors import ModelError
+
+WITHOUT_EFFECT = (
+    "output_device", "dim", "check_reduction",  # DDP doesn't use them either.
+    "find_unused_parameters", "static_graph", "skip_all_reduce_unused_params",  # A plan always finds unused parameters.
+    "bucket_cap_mb", "bucket_cap_mb_list", "batched_grad_copy",  # A plan chooses its buckets and their order.
+    "delay_all_reduce_named_params", "param_to_hook_all_reduce",
+)  # fmt: skip
+"""Arguments of DDP that don't change the result of training."""
+
+REMEDIES = {"mixed_precision": "use torch.autocast, and the spec `bf16` for gradients in 16 bits"}
+
+
+@dataclass(frozen=True)
+class WrapperArguments:
+    """The arguments that have an effect. `of_attach` are the keyword arguments for `Plan.attach`."""
+
+    device_ids: Sequence[Any] | None
+    init_sync: bool
+    init_sync_buffers: bool
+    broadcast_buffers: bool
+    of_attach: dict[str, Any]
+
+
+def sort_arguments(
+    ddp_init: Callable[..., None], module: nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> WrapperArguments:
+    """Read the arguments by the signatures of `Plan.attach` and of `ddp_init`, the constructor of torch's class.
+
+    Raises:
+        TypeError: Neither function has an argument of this name.
+        ModelError: (RX0457) No plan can do what an argument or the module asks for.
+    """
+    _refuse_module(module)
+    names_of_attach = inspect.signature(relaxc.Plan.attach).parameters.keys() - {"self", "model"}
+    of_attach = {name: value for name, value in kwargs.items() if name in names_of_attach}
+    signature = inspect.signature(ddp_init)
+    bound = signature.bind(None, module, *args, **{k: v for k, v in kwargs.items() if k not in names_of_attach})
+    given = {k: v for k, v in list(bound.arguments.items())[2:] if v is not signature.parameters[k].default}
+
+    groups = [given.pop("process_group", None), given.pop("device_mesh", None), of_attach.get("group")]
+    groups = [group for group in groups if group is not None]
+    if len(groups) > 1:
+        raise ModelError("RX0457", "the wrapper got more than one of process_group, device_mesh and group", "pass one")
+    of_attach["group"] = groups[0] if groups else None
+    if given.pop("gradient_as_bucket_view", False):
+        of_attach["gradient_as_bucket_view"] = True
+    broadcast_buffers, forward_sync = given.pop("broadcast_buffers", True), given.pop("forward_sync_buffers", None)
+    arguments = WrapperArguments(
+        device_ids=given.pop("device_ids", None),
+        init_sync=given.pop("init_sync", True),
+        init_sync_buffers=broadcast_buffers or forward_sync is not None,
+        broadcast_buffers=broadcast_buffers if forward_sync is None else forward_sync,
+        of_attach=of_attach,
+    )
+    for name in (name for name in given if name not in WITHOUT_EFFECT):
+        raise ModelError(
+            "RX0457", f"relaxc has no counterpart of DDP's argument {name}", REMEDIES.get(name, "leave it out")
+        )
+    return arguments
+
+
+def ignored_names(module: nn.Module) -> set[str]:
+    """Return the names of the parameters and buffers that the script has told DDP to leave alone."""
+    return set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+
+
+def _refuse_module(module: nn.Module) -> None:
+    if isinstance(module, nn.ParameterList):  # replicate() wraps one, and then calls private methods of DDP
+        raise ModelError(
+            "RX0457", "the script uses replicate(), which `relaxc run` doesn't reach",
+            "wrap the model in DistributedDataParallel instead",
+        )  # fmt: skip
+    for name in sorted(ignored_names(module) & dict(module.named_parameters()).keys()):
+        raise ModelError(
+            "RX0457", f"DDP is told to ignore parameter {name}, but a plan serves all parameters of its model",
+            "wrap only the modules whose parameters all workers share",
+        )  # fmt: skip

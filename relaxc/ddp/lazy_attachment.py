@@ -1,0 +1,227 @@
+"""Keeps a plan attached to a wrapped model, with the optimizers and the GradScaler that the script uses at the time."""
+
+from __future__ import annotations
+
+import warnings
+import weakref
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch._compile import _disable_dynamo
+from torch.optim import Optimizer
+
+from relaxc.ddp import plain_exchanges
+from relaxc.ddp.advice import advice_for, keeps_replicas_equal
+from relaxc.ddp.optimizers import find_optimizers, find_scalers, newest_number
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.runtime.comm.averaging import digest
+from relaxc.runtime.loop.hooks import weak_call
+from relaxc.runtime.loop.step_watchers import watch_steps
+from relaxc.runtime.model.registry import KeepAlive
+from relaxc.runtime.model.sharded_parameter import is_sharded, local_part
+from relaxc.runtime.plan import Plan
+from relaxc.runtime.session import AttachedPlan
+from relaxc.runtime.setup.sharding import process_group
+
+_trained_ids: weakref.WeakKeyDictionary[AttachedPlan, list[int]] = weakref.WeakKeyDictionary()
+"""The plans that wrappers have attached, with the ids of their parameters. A plan may outlive its wrapper."""
+
+
+class LazyAttachment:
+    """Attaches `plan` as late as possible, and again when the script changes its optimizers or its scaler.
+
+    `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, no other is looked
+    for. With `advises`, the first attach warns of what the plan needs from the script.
+    """
+
+    def __init__(self, module: nn.Module, plan: Plan, arguments: Mapping[str, Any], advises: bool) -> None:
+        self._module, self._plan, self._arguments, self._advises = module, plan, dict(arguments), advises
+        self._relaxed: AttachedPlan | None = None
+        self._plain_average: plain_exchanges.PlainAverage | None = None
+        self._optimizers: Sequence[Optimizer] = ()
+        self._scaler: Any = None
+        self._group_sizes: list[int] = []
+        self._newest_number = 0
+        self._watcher = watch_steps(weak_call(self._before_step))
+
+    def __del__(self) -> None:
+        """Stop exchanging, as DDP does when its wrapper is dropped. A detach would wait for the other workers."""
+        self._watcher.remove()
+        self.set_sync(False)
+
+    @property
+    def relaxed(self) -> AttachedPlan | None:
+        """The attached plan. None before the first attach, and after another wrapper has taken the model."""
+        return self._relaxed if self._relaxed is not None and self._relaxed in _trained_ids else None
+
+    @property
+    def group(self) -> dist.ProcessGroup:
+        """The script's process group."""
+        group = process_group(self._arguments.get("group"))
+        if group is None and not dist.is_initialized():
+            raise ExchangeError(
+                "RX0600", "torch.distributed is not initialized", "call init_process_group before you wrap the model"
+            )
+        return group if group is not None else dist.distributed_c10d._get_default_group()  # noqa: SLF001
+
+    @property
+    def _has_membership(self) -> bool:
+        return self._arguments.get("membership") is not None
+
+    @property
+    def _is_like_ddp(self) -> bool:
+        """Whether the workers are fixed and have whole models. Otherwise only the plan can exchange anything."""
+        return not self._has_membership and not any(map(is_sharded, self._module.parameters()))
+
+    # --- what the wrapper calls
+
+    def take_model(self, sync_weights: bool, sync_buffers: bool) -> None:
+        """Detach the plan of an earlier wrapper, and give all workers the weights of rank 0."""
+        self._detach_others()
+        if sync_weights and self._is_like_ddp:
+            plain_exchanges.broadcast_weights(self._module, self.group, sync_buffers)
+
+    def update(self) -> None:
+        """Attach if the model has an optimizer that the plan doesn't know. Called before each training pass."""
+        if self.relaxed is not None and self._is_unchanged():
+            return
+        self._newest_number = newest_number()
+        optimizers = self._find_optimizers()
+        if not optimizers and self.relaxed is None and self._is_like_ddp:
+            self._plain_average = self._plain_average or plain_exchanges.PlainAverage(self._module, self.group)
+            return
+        scaler = self._find_scaler()
+        same_objects = optimizers == self._optimizers and scaler is self._scaler
+        if self.relaxed is None or not same_objects or self._group_sizes != _group_sizes(optimizers):
+            self._attach(optimizers, scaler)
+
+    def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan:
+        """Attach now, unless the plan is attached and nothing has changed."""
+        self._arguments.update(arguments)
+        if not arguments:
+            self.update()
+        if arguments or self.relaxed is None:
+            self._attach(self._find_optimizers(), self._find_scaler())
+        assert self._relaxed is not None
+        return self._relaxed
+
+    def detach(self) -> None:
+        if (relaxed := self.relaxed) is not None:
+            del _trained_ids[relaxed]
+            relaxed.detach()
+        if self._plain_average is not None:
+            self._plain_average.detach()
+        self._relaxed, self._plain_average, self._optimizers, self._scaler = None, None, (), None
+
+    def set_sync(self, exchanges: bool) -> None:
+        """Set whether the following backward passes exchange gradients."""
+        if self.relaxed is not None:
+            self.relaxed._attachment.require_sync(exchanges)  # noqa: SLF001 - the wrapper has the public flag
+        elif self._plain_average is not None:
+            self._plain_average.require_backward_grad_sync = exchanges
+
+    def broadcast_buffers(self) -> None:
+        """Broadcast the buffers, if all workers make each step with equal weights. Other plans must not wait."""
+        within_join = self.relaxed is not None and self.relaxed._attachment.iteration.join.active  # noqa: SLF001
+        if keeps_replicas_equal(self._plan.manifest) and not self._has_membership and not within_join:
+            plain_exchanges.broadcast_buffers(self._module, self.group)
+
+    # --- finding out when to attach
+
+    @_disable_dynamo
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Attach before a step whose closure runs the forward pass, as in Lightning. The plan must see a whole step."""
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is not None and (self.relaxed is None or not self._is_unchanged()):
+            own = set(map(id, self._module.parameters()))
+            if any(id(p) in own for group in optimizer.param_groups for p in group["params"]):
+                self.update()
+
+    def _is_unchanged(self) -> bool:
+        return newest_number() <= self._newest_number and _group_sizes(self._optimizers) == self._group_sizes
+
+    def _find_optimizers(self) -> list[Optimizer]:
+        given = self._arguments.get("optimizer")
+        if given is None:
+            return find_optimizers(self._module)
+        return [given] if isinstance(given, Optimizer) else list(given)
+
+    def _find_scaler(self) -> Any:
+        if "scaler" in self._arguments:
+            return self._arguments["scaler"]
+        scalers = find_scalers()
+        if sum(scaler is not self._scaler for scaler in scalers) > 1:
+            warnings.warn(
+                "the script has several GradScalers, and relaxc follows the newest one. If this model uses another "
+                "one, call model.attach(scaler=scaler)",
+                stacklevel=1,
+            )
+        return scalers[-1] if scalers else None
+
+    # --- attaching
+
+    def _attach(self, optimizers: list[Optimizer], scaler: Any) -> None:
+        """Attach, and continue from the state of the plan that was attached until now."""
+        self._refuse_attach(optimizers)
+        trained = [p for p in self._module.parameters() if p.requires_grad]
+        previous, state = self.relaxed, None
+        own = [] if self._has_membership else list(self._module.buffers())
+        if previous is not None and _trained_ids[previous] == list(map(id, trained)):
+            previous.complete()
+            state = previous.state_dict()
+            own += [] if keeps_replicas_equal(self._plan.manifest) else map(local_part, trained)
+        elif previous is not None and self.group.rank() == 0:
+            warnings.warn("other parameters train now, so the plan starts anew from rank 0's weights", stacklevel=1)
+        values = [tensor.detach().to("cpu", copy=True) for tensor in own]  # attach overwrites them with rank 0's
+        self.detach()
+        self._detach_others()
+        arguments = {**self._arguments, "optimizer": optimizers, "scaler": scaler}
+        self._relaxed = self._plan.attach(self._module, **arguments)
+        _trained_ids[self._relaxed] = list(map(id, trained))
+        self._module.__dict__["_relaxc_wrapper_plan"] = KeepAlive(self._relaxed)  # for a later wrapper to detach
+        self._optimizers, self._scaler, self._group_sizes = optimizers, scaler, _group_sizes(optimizers)
+        if own:
+            _restore(self._relaxed, own, values)
+        if state is not None:
+            self._relaxed.load_state_dict(state)
+        self._advise()
+
+    def _refuse_attach(self, optimizers: Sequence[Optimizer]) -> None:
+        if not optimizers:
+            raise ModelError(
+                "RX0458", "the plan can't be attached, because no optimizer has the model's parameters",
+                "create the optimizer first",
+            )  # fmt: skip
+        if self.relaxed is not None and self._has_membership:
+            raise ModelError(
+                "RX0458", "the optimizer or the scaler has changed, and with a membership a plan is attached only once",
+                "create both before the first training pass, and keep them",
+            )  # fmt: skip
+
+    def _detach_others(self) -> None:
+        own = set(map(id, self._module.parameters()))
+        for relaxed in [relaxed for relaxed, ids in _trained_ids.items() if not own.isdisjoint(ids)]:
+            del _trained_ids[relaxed]
+            relaxed.detach()
+
+    def _advise(self) -> None:
+        if self._advises and self.group.rank() == 0 and self.group.size() > 1:
+            for advice in advice_for(self._plan.manifest):
+                warnings.warn(advice, stacklevel=1)
+        self._advises = False
+
+
+def _restore(relaxed: AttachedPlan, tensors: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:
+    """Give the tensors this worker's own values back. consensus() must learn whether they differ between workers."""
+    attachment = relaxed._attachment  # noqa: SLF001
+    if any(attachment.connection.groups.gather(digest(tensors) != digest(values))):
+        attachment.iteration.consensus.expect_different_buffers()
+        for tensor, value in zip(tensors, values, strict=True):
+            tensor.data.copy_(value)
+
+
+def _group_sizes(optimizers: Sequence[Optimizer]) -> list[int]:
+    return [len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups]

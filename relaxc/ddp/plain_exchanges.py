@@ -1,0 +1,76 @@
+"""The exchanges that the wrapper makes as DDP does: without the plan, and over the script's own process group."""
+
+from __future__ import annotations
+
+import warnings
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.utils import _sync_module_states, _verify_param_shape_across_processes
+
+from relaxc.ddp.arguments import ignored_names
+from relaxc.runtime.comm.averaging import digest
+
+MESSAGE_BYTES = 250 << 20
+"""The size to which DDP gathers the tensors of a broadcast."""
+
+
+def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers: bool) -> None:
+    """Give all workers the weights of rank 0. Equal weights are not sent, which takes minutes on a slow link."""
+    parameters: list[torch.Tensor] = list(module.parameters())
+    values = digest([*parameters, *(module.buffers() if with_buffers else ())])
+    own = torch.tensor(list(bytes.fromhex(values)), dtype=torch.uint8, device=parameters[0].device)
+    digests = [torch.empty_like(own) for _ in range(group.size())]
+    dist.all_gather(digests, own, group)
+    if not all(torch.equal(own, other) for other in digests):
+        _verify_param_shape_across_processes(group, parameters)
+        _sync_module_states(module, group, MESSAGE_BYTES, 0, ignored_names(module), with_buffers)
+
+
+def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> None:
+    """Give all workers the persistent buffers of rank 0. Other buffers are constants or caches, such as masks."""
+    ignored, buffers = ignored_names(module), []
+    for name, buffer in module.named_buffers():
+        path, _, key = name.rpartition(".")
+        if name not in ignored and key not in module.get_submodule(path)._non_persistent_buffers_set:  # noqa: SLF001
+            buffers.append(buffer.data)  # Autograd must not see a write: an earlier forward may have saved the buffer.
+    if buffers:
+        dist._broadcast_coalesced(group, buffers, MESSAGE_BYTES, 0)  # type: ignore[attr-defined]  # noqa: SLF001
+
+
+class PlainAverage:
+    """Averages the gradients at the end of backward(), as long as no optimizer exists that a plan could follow."""
+
+    def __init__(self, module: nn.Module, group: dist.ProcessGroup) -> None:
+        self.require_backward_grad_sync = True
+        self._group, self._is_queued = group, False
+        self._parameters = [p for p in module.parameters() if p.requires_grad]
+        self._handles = [p.register_post_accumulate_grad_hook(self._queue) for p in self._parameters]  # type: ignore[no-untyped-call]
+
+    def detach(self) -> None:
+        for handle in self._handles:
+            handle.remove()
+
+    def _queue(self, _parameter: torch.Tensor) -> None:
+        if self.require_backward_grad_sync and not self._is_queued:
+            self._is_queued = True
+            torch.autograd.Variable._execution_engine.queue_callback(self._average)  # noqa: SLF001 - no public name
+
+    @torch.no_grad()
+    def _average(self) -> None:
+        self._is_queued = False
+        if self._group.rank() == 0:
+            warnings.warn(
+                "no torch.optim.Optimizer has the model's parameters yet. Until one does, the spec has no effect, and "
+                "gradients are averaged in full precision",
+                stacklevel=1,
+            )
+        gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in self._parameters]
+        used = torch.tensor([p.grad is not None for p in self._parameters], device=gradients[0].device)
+        flat = torch.cat([*(gradient.reshape(-1) for gradient in gradients), used]) / self._group.size()
+        dist.all_reduce(flat, group=self._group)
+        *means, shares = torch.split(flat, [*(gradient.numel() for gradient in gradients), len(used)])
+        for parameter, gradient, mean, share in zip(self._parameters, gradients, means, shares.tolist(), strict=True):
+            if share:
+                parameter.grad = gradient.copy_(mean.view_as(gradient))

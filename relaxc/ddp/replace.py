@@ -1,0 +1,43 @@
+"""Puts `relaxc.DistributedDataParallel` in the place of torch's class, in a process that `relaxc run` has started."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+
+from relaxc.ddp.optimizers import skip_search
+from relaxc.ddp.wrapper import DistributedDataParallel
+from relaxc.run_environment import MARKER
+
+
+def replace_ddp() -> None:
+    """Replace the class under both of its names. Called as soon as torch is imported, before other code reads them."""
+    for module in (torch.nn.parallel, torch.nn.parallel.distributed):
+        module.DistributedDataParallel = DistributedDataParallel  # type: ignore[attr-defined]
+    skip_search()
+    register_optimizer_step_pre_hook(_FirstStepCheck())
+
+
+class _FirstStepCheck:
+    """Warns if the workers begin to train without a wrapped model, since the end of the command may be days away."""
+
+    def __init__(self) -> None:
+        self._is_done = False
+
+    def __call__(self, _optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
+        if self._is_done or not dist.is_initialized():
+            return
+        self._is_done = True
+        if dist.get_rank() == 0 and MARKER in os.environ and Path(os.environ[MARKER]).exists():
+            warnings.warn(
+                "the script trains without DistributedDataParallel, so the spec of `relaxc run` has no effect. It "
+                "doesn't reach fully_shard, FSDP or DeepSpeed. For fully_shard, attach the plan in the script: "
+                'relaxc.compile(spec).attach(model, optimizer, group=mesh["replicate"])',
+                stacklevel=1,
+            )

@@ -1,0 +1,60 @@
+"""Replaces DistributedDataParallel as soon as a process imports torch. Other processes import nothing of relaxc.
+
+`relaxc run` puts this folder first in PYTHONPATH, so each Python process of its command imports this file at its start.
+That may be any version of Python.
+"""
+
+from __future__ import annotations
+
+import importlib.machinery
+import importlib.util
+import os
+import sys
+
+
+class TorchFinder:
+    """Finds torch as the other finders do, and adds a step to the end of its import."""
+
+    def __init__(self) -> None:
+        self._is_searching = False
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> importlib.machinery.ModuleSpec | None:
+        if name != "torch" or self._is_searching:
+            return None
+        # The finder stays in sys.meta_path, because libraries also call find_spec("torch") without importing torch.
+        self._is_searching = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._is_searching = False
+        if spec is not None and spec.loader is not None:
+            execute = spec.loader.exec_module
+
+            def execute_and_replace(module: object) -> None:
+                execute(module)  # type: ignore[arg-type]
+                _replace_ddp()
+
+            spec.loader.exec_module = execute_and_replace  # type: ignore[method-assign]
+        return spec
+
+
+def _replace_ddp() -> None:
+    if importlib.util.find_spec("relaxc") is None:  # An ImportError would be taken for a missing torch.
+        raise RuntimeError(f"`relaxc run` has started {sys.executable}, which has no relaxc: install relaxc there")
+    from relaxc.ddp.replace import replace_ddp
+
+    replace_ddp()
+
+
+def _import_hidden_sitecustomize() -> None:
+    """Import the sitecustomize that Python would have imported without this file."""
+    folder = os.path.dirname(__file__)
+    sys.path[:] = [entry for entry in sys.path if entry != folder]
+    spec = importlib.machinery.PathFinder.find_spec("sitecustomize")
+    if spec is not None and spec.loader is not None:
+        sys.modules["sitecustomize"] = module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+
+
+sys.meta_path.insert(0, TorchFinder())
+_import_hidden_sitecustomize()

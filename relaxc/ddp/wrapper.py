@@ -1,0 +1,316 @@
+"""A DistributedDataParallel whose workers exchange as a spec says."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import cached_property
+from pathlib import Path
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch._compile import _disable_dynamo
+from torch.distributed.algorithms.join import Joinable, JoinHook
+from torch.distributed.utils import _to_kwargs
+from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
+
+import relaxc
+from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
+from relaxc.ddp.arguments import sort_arguments
+from relaxc.errors import ModelError
+from relaxc.run_environment import MARKER, SPEC
+
+if TYPE_CHECKING:
+    from relaxc.ddp.lazy_attachment import LazyAttachment
+
+
+class DistributedDataParallel(TorchDDP):
+    """Wraps a model as torch's DistributedDataParallel does, and exchanges as a spec says.
+
+    All workers get the weights of rank 0 when they wrap the model. The plan is attached in the first forward pass that
+    records gradients and has an optimizer, so all workers must run this pass. The wrapper finds the optimizers and the
+    GradScaler itself. If the script replaces them, the plan goes on with the new ones and keeps its state.
+
+    `module`, `no_sync()`, `require_backward_grad_sync`, `join()` and the keys of `state_dict()` are those of DDP.
+
+    Args:
+        module: The model.
+        *args: The positional arguments of DDP.
+        spec: A plan, or what `relaxc.compile` takes, such as the name of a spec. Default: the spec of `relaxc run`.
+        settings: Values for the params of the spec.
+        advise: Warn once if the spec needs the script to save the average of the workers, or the state of the plan.
+        **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP's arguments about buckets and unused parameters
+            have no effect, and `mixed_precision` is refused. `broadcast_buffers` applies to persistent buffers, if the
+            spec keeps the weights of all workers equal and there is no membership.
+
+    Raises:
+        ModelError: (RX0457) There is no spec, or no plan can do what an argument asks for.
+
+    Example:
+        >>> model = relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="quickstart")
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> model(torch.ones(3, 4)).sum().backward()
+        >>> optimizer.step()
+        >>> model.relaxed.stats()["iterations"]
+        1
+    """
+
+    # Lightning and accelerate read these attributes of DDP. They describe what a plan does.
+    static_graph = False
+    find_unused_parameters = False
+    logger = None
+
+    def __init__(
+        self, module: nn.Module, *args: Any, spec: str | Path | relaxc.Plan | None = None,
+        settings: Mapping[str, Any] | None = None, advise: bool = True, **kwargs: Any,
+    ) -> None:  # fmt: skip
+        nn.Module.__init__(self)  # DDP's own constructor would make a second reducer.
+        Joinable.__init__(self)
+        arguments = sort_arguments(TorchDDP.__init__, module, args, kwargs)
+        self.module = module
+        self.plan = _plan_of(spec, settings)
+        """The compiled spec."""
+        self.device = next(module.parameters(), torch.empty(0)).device
+        self.device_type = self.device.type
+        self.device_ids = self.output_device = None
+        if arguments.device_ids and self.device_type != "cpu":
+            self.device_ids, self.output_device = [self.device.index], self.device.index
+        self.broadcast_buffers = arguments.broadcast_buffers
+        self.require_forward_param_sync = False
+        self._requires_sync, self._in_forward = True, False
+        self._join: ExitStack | None = None
+        self._attachment = _new_attachment(module, self.plan, arguments.of_attach, advise)
+        self._attachment.take_model(arguments.init_sync, arguments.init_sync_buffers)
+
+    # --- the plan
+
+    @property
+    def relaxed(self) -> relaxc.AttachedPlan:
+        """The attached plan, for `consensus()`, `state_dict()` and the like.
+
+        Before the first training pass this attaches the plan, which all workers must do together.
+
+        Returns:
+            The attached plan. It is another object after the script has replaced its optimizer.
+
+        Example:
+            >>> model = relaxc.DistributedDataParallel(model, spec="local_sgd", advise=False)
+            >>> with model.relaxed.consensus():
+            ...     torch.save(model.module.state_dict(), f"average{dist.get_rank()}.pt")
+        """
+        return self._attachment.relaxed or self.attach()
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether the plan is attached. A worker may ask this alone.
+
+        Returns:
+            False before the first training pass, and after `detach()`.
+
+        Example:
+            >>> relaxc.DistributedDataParallel(model, spec="quickstart").is_attached
+            False
+        """
+        return self._attachment.relaxed is not None
+
+    def attach(self, optimizer: Any = None, **arguments: Any) -> relaxc.AttachedPlan:
+        """Attach the plan now, and not in the next training pass. All workers must call it.
+
+        Args:
+            optimizer: The optimizer or optimizers, if the wrapper should not look for them.
+            **arguments: Arguments of `Plan.attach` that didn't exist yet at the wrap, such as `state=[scheduler]`.
+
+        Returns:
+            The attached plan.
+
+        Raises:
+            ModelError: (RX0458) No optimizer has the model's parameters. `Plan.attach` raises further errors.
+
+        Example:
+            >>> model = relaxc.DistributedDataParallel(model, spec="quickstart")
+            >>> relaxed = model.attach(optimizer, timeout=60)
+        """
+        return self._attachment.attach(arguments if optimizer is None else {**arguments, "optimizer": optimizer})
+
+    def detach(self) -> None:
+        """Detach the plan, so that `module` is a plain model. All workers must call it.
+
+        The next training pass through the wrapper attaches the plan anew.
+
+        Example:
+            >>> model = relaxc.DistributedDataParallel(model, spec="quickstart")
+            >>> model(torch.ones(4, 8)).sum().backward()
+            >>> optimizer.step()
+            >>> model.detach()
+        """
+        self._attachment.detach()
+
+    # --- forward and backward
+
+    @_disable_dynamo(recursive=False)  # torch.compile compiles the module within, as it does with DDP
+    def forward(self, *inputs: Any, **kwargs: Any) -> Any:
+        """Call the module. Whether the backward pass exchanges gradients is decided here, as in DDP."""
+        inputs, kwargs = self._before_forward(inputs, kwargs)
+        self._in_forward = True
+        try:
+            return self.module(*inputs, **kwargs)
+        finally:
+            self._in_forward = False
+
+    @_disable_dynamo
+    def _before_forward(self, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
+        training = torch.is_grad_enabled()
+        if training:
+            self._attachment.update()
+            if self._join_config.enable:
+                self._enter_join()
+            self._attachment.set_sync(self._requires_sync)
+        if self.broadcast_buffers and self.require_forward_param_sync:
+            self._attachment.broadcast_buffers()
+        self.require_forward_param_sync = training and self._requires_sync
+        if not self.device_ids:
+            return inputs, kwargs
+        moved_inputs, moved_kwargs = _to_kwargs(inputs, kwargs, self.device, use_side_stream_for_tensor_copies=False)
+        return (moved_inputs[0], moved_kwargs[0]) if moved_inputs else ((), {})
+
+    @property
+    def require_backward_grad_sync(self) -> bool:
+        """Whether the backward pass of the next forward pass exchanges gradients. `no_sync()` sets it to False."""
+        return self._requires_sync
+
+    @require_backward_grad_sync.setter
+    def require_backward_grad_sync(self, value: bool) -> None:
+        self._requires_sync = value
+        if self._in_forward:  # With manual optimization, Lightning runs backward passes within the forward pass.
+            self._attachment.set_sync(value)
+
+    @property
+    def reducer(self) -> Any:  # type: ignore[override]
+        """The part of DDP's reducer by which Lightning and accelerate ask for an exchange without a forward pass."""
+        return SimpleNamespace(
+            prepare_for_backward=lambda _outputs: self._attachment.set_sync(True), _rebuild_buckets=lambda: False
+        )
+
+    @property
+    def process_group(self) -> dist.ProcessGroup:  # type: ignore[override]
+        """The process group of the workers."""
+        return self._attachment.group
+
+    # --- uneven inputs
+
+    @contextmanager
+    def join(
+        self, divide_by_initial_world_size: bool = True, enable: bool = True, throw_on_early_termination: bool = False
+    ) -> Iterator[None]:
+        """Put this around a loop in which workers have different numbers of batches: see `AttachedPlan.join`.
+
+        Raises:
+            ModelError: (RX0457) `divide_by_initial_world_size` is False, or `throw_on_early_termination` is True.
+        """
+        if not enable:
+            yield
+            return
+        _refuse_join_options(divide_by_initial_world_size, throw_on_early_termination)
+        try:
+            with self.attach().join():
+                yield
+        finally:
+            self._leave_join()
+
+    def join_hook(self, **kwargs: Any) -> JoinHook:
+        """Return the hook by which torch's `Join([model])` does what `join()` does."""
+        _refuse_join_options(kwargs.get("divide_by_initial_world_size", True), False)
+        return _EndOfJoin(self._enter_join, self._leave_join)
+
+    @property
+    def join_device(self) -> torch.device:
+        return torch.device("cpu")
+
+    @cached_property
+    def join_process_group(self) -> Any:
+        """A group of this worker alone. `Join` then waits for nobody, and leaves the waiting to the plan."""
+        return dist.new_group([dist.get_rank()], backend="gloo", use_local_synchronization=True)
+
+    def _enter_join(self) -> None:
+        if self._join is None:
+            _refuse_join_options(True, self._join_config.throw_on_early_termination)
+            self._join = ExitStack()
+            self._join.enter_context(self.attach().join())
+
+    def _leave_join(self) -> None:
+        join, self._join = self._join, None
+        Joinable.__init__(self)
+        self.require_forward_param_sync = True  # also on a worker that had no batch
+        if join is not None:
+            join.close()
+
+    # --- the rest of DDP's interface
+
+    def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        """Warn that the hook is not called, since the spec says how gradients are exchanged."""
+        name = getattr(hook, "__name__", hook)
+        warnings.warn(f"{self.plan.manifest.spec} replaces the communication hook {name}", stacklevel=2)
+
+    def _register_builtin_comm_hook(self, comm_hook_type: Any) -> None:
+        self.register_comm_hook(None, comm_hook_type)
+
+    def _set_static_graph(self) -> None:
+        pass
+
+    def _get_ddp_logging_data(self) -> dict[str, Any]:
+        return {}
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out what belongs to this process. A copy uses the default group, and attaches a plan of its own."""
+        left_out = ("_attachment", "join_process_group", "_compiled_call_impl")
+        return {**{k: v for k, v in self.__dict__.items() if k not in left_out}, "_join": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        nn.Module.__setstate__(self, state)  # type: ignore[no-untyped-call]
+        self.require_forward_param_sync = False
+        self._attachment = _new_attachment(self.module, self.plan, {}, advise=False)
+
+
+class _EndOfJoin(JoinHook):
+    def __init__(self, enter: Callable[[], None], leave: Callable[[], None]) -> None:
+        self._enter, self._leave = enter, leave
+
+    def post_hook(self, is_last_joiner: bool) -> None:
+        self._enter()  # A worker without any batch has not entered yet.
+        self._leave()
+
+
+def _refuse_join_options(divide_by_initial_world_size: bool, throw_on_early_termination: bool) -> None:
+    if not divide_by_initial_world_size or throw_on_early_termination:
+        raise ModelError(
+            "RX0457", "within join(), a worker without batches counts in each mean and goes on until all have ended",
+            "leave divide_by_initial_world_size and throw_on_early_termination at their defaults",
+        )  # fmt: skip
+
+
+def _new_attachment(module: nn.Module, plan: relaxc.Plan, arguments: Mapping[str, Any], advise: bool) -> LazyAttachment:
+    # Under `relaxc run` each process with torch imports this module. Only those that wrap a model need the runtime.
+    from relaxc.ddp.lazy_attachment import LazyAttachment
+
+    return LazyAttachment(module, plan, arguments, advise)
+
+
+def _plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] | None) -> relaxc.Plan:
+    if spec is None and SPEC in os.environ:
+        spec = os.environ[SPEC]
+        if MARKER in os.environ:
+            Path(os.environ[MARKER]).unlink(missing_ok=True)
+    if spec is None:
+        raise ModelError(
+            "RX0457", "the wrapper has no spec", 'pass one, such as spec="quickstart", or use `relaxc run`'
+        )
+    if isinstance(spec, relaxc.Plan):
+        if settings:
+            raise ModelError("RX0457", "settings can't change a compiled plan", "pass them to relaxc.compile")
+        return spec
+    return relaxc.load(spec) if os.path.isdir(spec) else relaxc.compile(spec, settings=settings)  # noqa: PTH112

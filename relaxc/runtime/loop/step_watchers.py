@@ -1,0 +1,38 @@
+"""Calls functions before the step of any optimizer.
+
+torch's global hooks can't be added or removed while they run. Watchers can, so a watcher may attach or detach a plan.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+Watcher = Callable[[Optimizer, tuple[Any, ...], dict[str, Any]], None]
+"""Takes the optimizer and the arguments of its step."""
+
+_watchers: OrderedDict[int, Watcher] = OrderedDict()
+
+
+def watch_steps(watcher: Watcher) -> RemovableHandle:
+    """Call `watcher` before each step of each optimizer, until the returned handle is removed."""
+    _register_hook()
+    handle = RemovableHandle(_watchers)
+    _watchers[handle.id] = watcher
+    return handle
+
+
+@cache
+def _register_hook() -> None:
+    register_optimizer_step_pre_hook(_call_watchers)
+
+
+def _call_watchers(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    for key in list(_watchers):
+        if key in _watchers:
+            _watchers[key](optimizer, args, kwargs)

@@ -1,0 +1,368 @@
+"""`relaxc.DistributedDataParallel` against torch's class, and against a plan that is attached by hand."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import pickle
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from pool import Pool
+from torch import nn
+from torch.distributed.algorithms.join import Join
+from torch.nn.parallel import DistributedDataParallel as TorchDDP
+
+import relaxc
+
+LOCAL = "relax with local_sgd { period = 3 }"
+DILOCO = "relax with diloco { period = 3 }"
+SYNCHRONOUS = ["allreduce", "quickstart", "late_gradients", LOCAL, DILOCO, "dpsgd"]
+
+
+def wrap(model: nn.Module, spec: str, **arguments: Any) -> relaxc.DistributedDataParallel:
+    return relaxc.DistributedDataParallel(model, spec=loops.plan(spec), **{"advise": False, "timeout": 30, **arguments})
+
+
+def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: range) -> None:
+    """Train with three micro-batches in each step, in the manner of nanoGPT."""
+    for t in steps:
+        for part in range(3):
+            model.require_backward_grad_sync = part == 2
+            loops.backward(model, rank, 3 * t + part)
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def by_hand(spec: str, rank: int, steps: int) -> list[torch.Tensor]:
+    """Return the weights after `train`, with attach and no_sync()."""
+    model = loops.mlp()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    relaxed = loops.plan(spec).attach(model, optimizer)
+    for t in range(steps):
+        for part in range(3):
+            with relaxed.no_sync() if part < 2 else nullcontext():
+                loops.backward(model, rank, 3 * t + part)
+        optimizer.step()
+        optimizer.zero_grad()
+    relaxed.detach()
+    return loops.weights(model)
+
+
+@contextmanager
+def recorded_warnings() -> Iterator[list[str]]:
+    messages: list[str] = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield messages
+    messages += [str(warning.message) for warning in caught]
+
+
+# --- specs and optimizers
+
+
+def replace_the_optimizer(rank: int, _workers: int, spec: str) -> None:
+    model = wrap(loops.mlp(seed=rank), spec)
+    loops.same(loops.weights(model), loops.weights(loops.mlp(seed=0)))
+    first = torch.optim.SGD(model.parameters(), 0.1)
+    train(model, first, rank, range(4))
+    train(model, torch.optim.SGD(model.parameters(), 0.1), rank, range(4, 8))
+    model.detach()
+    loops.same(loops.weights(model), by_hand(spec, rank, 8))
+
+
+@pytest.mark.parametrize("spec", SYNCHRONOUS)
+def test_a_later_and_then_replaced_optimizer_gives_the_bits_of_attach(pool: Pool, spec: str) -> None:
+    pool.run(replace_the_optimizer, 2, spec)
+
+
+def gossip(rank: int, _workers: int) -> None:
+    model = wrap(loops.mlp(), "swarm")
+    for _ in range(2):
+        optimizer = loops.sgd(model)
+        for t in range(10):
+            train(model, optimizer, rank, range(t, t + 1))
+            dist.barrier()
+    assert model.relaxed.stats()["started"] > 0
+    model.detach()
+
+
+def test_an_asynchronous_spec_exchanges_after_the_optimizer_is_replaced(pool: Pool) -> None:
+    pool.run(gossip, 2)
+
+
+def flag_with_attach(rank: int, _workers: int, spec: str) -> None:
+    model = loops.mlp()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    relaxed = loops.plan(spec).attach(model, optimizer)
+    train(model, optimizer, rank, range(4))
+    assert relaxed.stats()["iterations"] == 4
+    relaxed.detach()
+    loops.same(loops.weights(model), by_hand(spec, rank, 4))
+
+
+@pytest.mark.parametrize("spec", ["quickstart", "late_gradients", DILOCO])
+def test_attach_obeys_the_flag_of_ddp(pool: Pool, spec: str) -> None:
+    pool.run(flag_with_attach, 2, spec)
+
+
+def with_closure(rank: int, _workers: int, spec: str) -> None:
+    model = wrap(loops.mlp(), spec)
+    for t in range(4):
+        optimizer = torch.optim.SGD(model.parameters(), 0.1) if t % 2 == 0 else optimizer  # noqa: F821
+        optimizer.zero_grad()
+        for part in range(2 * (t > 0)):
+            with model.no_sync():
+                loops.backward(model, rank, 3 * t + part)
+
+        def closure(t: int = t) -> None:
+            for part in range(2 * (t > 0), 3):
+                with model.no_sync() if part < 2 else nullcontext():
+                    loops.backward(model, rank, 3 * t + part)
+
+        optimizer.step(closure)
+    model.detach()
+    loops.same(loops.weights(model), by_hand(spec, rank, 4))
+
+
+@pytest.mark.parametrize("spec", ["quickstart", DILOCO])
+def test_the_first_forward_pass_may_be_in_the_closure_of_a_step(pool: Pool, spec: str) -> None:
+    pool.run(with_closure, 2, spec)
+
+
+def with_scalers(rank: int, _workers: int, spec: str) -> None:
+    model = wrap(loops.mlp(), spec)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for t in range(6):
+        if t % 3 == 0:
+            scaler = torch.amp.GradScaler("cpu", init_scale=2.0 ** (8 + t), growth_interval=2)
+        for part in range(3):
+            model.require_backward_grad_sync = part == 2
+            scaler.scale(loops.loss(model, loops.batch(rank, 3 * t + part))).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    model.detach()
+    loops.close(loops.weights(model), by_hand(spec, rank, 6))
+
+
+@pytest.mark.parametrize("spec", ["quickstart", "late_gradients"])
+def test_residuals_follow_a_later_and_then_replaced_scaler(pool: Pool, spec: str) -> None:
+    pool.run(with_scalers, 2, spec)
+
+
+def without_optimizer(rank: int, workers: int) -> list[str]:
+    model = wrap(loops.mlp(), DILOCO)
+    if rank == 0:
+        model(torch.zeros(1, 6))
+    with recorded_warnings() as messages:
+        loops.backward(model, rank, 0)
+    loops.close(loops.gradients(model), loops.mean_alone(loops.mlp(), workers, lambda m, r: loops.backward(m, r, 0)))
+    model.zero_grad()
+    train(model, torch.optim.SGD(model.parameters(), 0.1), rank, range(4))
+    model.detach()
+    loops.same(loops.weights(model), by_hand(DILOCO, rank, 4))
+    return messages
+
+
+def test_gradients_are_averaged_as_in_ddp_until_an_optimizer_exists(pool: Pool) -> None:
+    (message,), others = pool.run(without_optimizer, 2)
+    assert "the spec has no effect" in message and not others
+
+
+def unfreeze(rank: int, workers: int) -> None:
+    bare = loops.mlp()
+    bare[0].requires_grad_(False)
+    model = wrap(bare, "late_gradients")
+    optimizer = loops.sgd(bare[2:])
+    train(model, optimizer, rank, range(2))
+    optimizer.add_param_group({"params": bare[0].requires_grad_(True).parameters()})
+    train(model, optimizer, rank, range(2, 5))
+    model.detach()
+    assert not torch.equal(bare[0].weight, loops.mlp()[0].weight)
+    loops.same(*loops.everywhere(loops.weights(model), workers))
+
+
+def test_parameters_that_are_added_to_the_optimizer_are_exchanged(pool: Pool) -> None:
+    pool.run(unfreeze, 2)
+
+
+# --- as DDP
+
+
+def normalized(seed: int) -> nn.Module:
+    return nn.Sequential(loops.mlp(seed), nn.BatchNorm1d(3))
+
+
+def like_ddp(rank: int, _workers: int, arguments: dict[str, Any], zero: bool) -> None:
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    states = []
+    for model in (TorchDDP(normalized(rank), **arguments), wrap(normalized(rank), "allreduce", **arguments)):
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1) if zero else loops.sgd(model)
+        train(model, optimizer, rank, range(3))
+        with torch.no_grad():
+            model.eval()(torch.zeros(1, 6))
+        assert isinstance(model, TorchDDP)
+        states.append(model.state_dict())
+    model.detach()
+    assert list(states[0]) == list(states[1])
+    loops.close(list(states[1].values()), list(states[0].values()), 1e-5)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "zero"),
+    [
+        ({}, False),
+        ({"broadcast_buffers": False, "find_unused_parameters": True, "bucket_cap_mb": 1}, False),
+        ({"gradient_as_bucket_view": True}, True),
+    ],
+)
+def test_allreduce_gives_the_weights_and_buffers_of_ddp(pool: Pool, arguments: dict[str, Any], zero: bool) -> None:
+    pool.run(like_ddp, 2, arguments, zero)
+
+
+def own_buffers(rank: int, _workers: int) -> None:
+    bare = loops.mlp()
+    bare.register_buffer("own", torch.tensor(float(rank)))
+    model = wrap(bare, "allreduce", broadcast_buffers=False)
+    train(model, loops.sgd(model), rank, range(2))
+    assert bare.own == rank
+    with model.relaxed.consensus():
+        assert bare.own == 0.5
+    model.detach()
+
+
+def test_buffers_that_are_not_broadcast_stay_each_workers_own(pool: Pool) -> None:
+    pool.run(own_buffers, 2)
+
+
+def step_alone(rank: int, _workers: int) -> None:
+    model = wrap(normalized(0), LOCAL)
+    optimizer = loops.sgd(model)
+    model.attach()
+    for turn in range(2):
+        if turn == rank:
+            train(model, optimizer, rank, range(2))
+        dist.barrier()
+    model.detach()
+
+
+def test_buffers_make_no_worker_wait_between_two_rounds(pool: Pool) -> None:
+    pool.run(step_alone, 2, timeout=40)
+
+
+def uneven(rank: int, workers: int, joinable: bool, batches: tuple[int, int]) -> None:
+    weights = []
+    for model in (TorchDDP(loops.mlp()), wrap(loops.mlp(), "allreduce")):
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with Join([model]) if joinable else model.join():
+            for t in range(batches[rank]):
+                loops.step(model, optimizer, rank, t)
+        weights.append(loops.weights(model))
+    loops.step(model, optimizer, rank, 9)
+    model.detach()
+    loops.close(*weights)
+
+
+@pytest.mark.parametrize(("joinable", "batches"), [(False, (1, 3)), (True, (3, 1)), (True, (0, 1))])
+def test_uneven_inputs_give_the_weights_of_ddp(pool: Pool, joinable: bool, batches: tuple[int, int]) -> None:
+    pool.run(uneven, 2, joinable, batches)
+
+
+def copies(rank: int, _workers: int) -> None:
+    model = wrap(loops.mlp(), "quickstart")
+    train(model, torch.optim.SGD(model.parameters(), 0.0), rank, range(1))
+    for other in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
+        assert not other.is_attached
+        train(other, torch.optim.SGD(other.parameters(), 0.1), rank, range(2))
+        other.detach()
+        loops.same(loops.weights(other), by_hand("quickstart", rank, 2))
+    assert model.relaxed.stats()["iterations"] == 1
+    model.detach()
+
+
+def test_a_copy_trains_with_a_plan_of_its_own(pool: Pool) -> None:
+    pool.run(copies, 2)
+
+
+def wrap_again(rank: int, _workers: int) -> None:
+    bare = loops.mlp()
+    optimizer = torch.optim.SGD(bare.parameters(), 0.0)
+    train(wrap(bare, "quickstart"), optimizer, rank, range(1))
+    gc.collect()
+    if rank == 0:
+        loops.backward(bare, rank, 0)  # without the wrapper, this exchanges nothing
+    optimizer.zero_grad()
+    optimizer.param_groups[0]["lr"] = 0.1
+    model = wrap(bare, DILOCO)
+    train(model, optimizer, rank, range(4))
+    model.detach()
+    loops.same(loops.weights(model), by_hand(DILOCO, rank, 4))
+
+
+def test_a_model_can_be_unwrapped_and_wrapped_again(pool: Pool) -> None:
+    pool.run(wrap_again, 2)
+
+
+def compiled(rank: int, _workers: int, spec: str) -> None:
+    graphs = []
+    model = wrap(loops.mlp(), spec)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    torch.compiler.reset()
+    model.module.forward = lambda x, layers=tuple(model.module): layers[4](layers[2](layers[0](x).tanh()).tanh())
+    train(torch.compile(model, backend=lambda graph, _: graphs.append(graph) or graph), optimizer, rank, range(4))
+    model.detach()
+    assert graphs
+    loops.close(loops.weights(model), by_hand(spec, rank, 4))
+
+
+@pytest.mark.parametrize("spec", ["quickstart", DILOCO])
+def test_torch_compile_around_the_wrapper_compiles_the_module(pool: Pool, spec: str) -> None:
+    pool.run(compiled, 2, spec)
+
+
+# --- what the wrapper says
+
+
+def refusals(_rank: int, _workers: int) -> None:
+    from torch.nn.parallel.distributed import _MixedPrecision
+
+    loops.refused("RX0457", lambda: relaxc.DistributedDataParallel(loops.mlp()))
+    assert "autocast" in loops.refused("RX0457", lambda: wrap(loops.mlp(), "bf16", mixed_precision=_MixedPrecision()))
+    with pytest.raises(TypeError, match="speed"):
+        wrap(loops.mlp(), "allreduce", speed=1)
+    ignoring = loops.mlp()
+    TorchDDP._set_params_and_buffers_to_ignore_for_model(ignoring, ["0.bias"])
+    assert "0.bias" in loops.refused("RX0457", lambda: wrap(ignoring, "allreduce"))
+    model = wrap(loops.mlp(), "allreduce")
+    loops.refused("RX0458", lambda: model.relaxed)
+    loops.refused("RX0457", model.join(throw_on_early_termination=True).__enter__)
+    with pytest.warns(UserWarning, match="allreduce.* replaces the communication hook print"):
+        model.register_comm_hook(None, print)
+
+
+def test_what_no_plan_can_do_is_refused(pool: Pool) -> None:
+    pool.run(refusals, 2)
+
+
+def advice(rank: int, _workers: int, spec: str) -> list[str]:
+    with recorded_warnings() as messages:
+        model = wrap(loops.mlp(), spec, advise=True)
+        for _ in range(2):
+            train(model, loops.sgd(model), rank, range(1))
+    model.detach()
+    return [message.split("model.relaxed.")[1].split("(")[0] for message in messages if "model.relaxed." in message]
+
+
+@pytest.mark.parametrize(
+    ("spec", "remedies"), [("quickstart", []), (LOCAL, ["consensus"]), (DILOCO, ["consensus", "state_dict"])]
+)
+def test_rank_0_says_once_what_the_script_leaves_undone(pool: Pool, spec: str, remedies: list[str]) -> None:
+    assert pool.run(advice, 2, spec) == [remedies, []]
