@@ -43,7 +43,7 @@ class Bench:
         torch.manual_seed(0)
         library = str(build_kernels(emit_kernels(self.kernels)))
         runtime = load_runtime()
-        self.operations = runtime.ProgramEngine(runtime.Channel(), 0, INPUTS, 0, library, Callbacks())
+        self.operations = runtime.Engine(runtime.Channel(), 0, INPUTS, 0, library, Callbacks())
 
     def job(
         self,

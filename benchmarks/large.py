@@ -11,7 +11,7 @@ from relaxc import pipeline
 from relaxc.compiler.codegen.plan import emit
 from relaxc.compiler.syntax.source import Source
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.gradients import make_schedule
+from relaxc.schedule.plan_schedule import schedule_plan
 
 GROUPS, PARAMETERS, WORKERS, ROUNDS = 40, 10_000, 8, 5
 STATEMENTS = (
@@ -39,7 +39,7 @@ def seconds(text: str, model: tuple[Parameter, ...]) -> float:
     start = time.perf_counter()
     checked = pipeline.to_checked(pipeline.to_spec(Source("large.relax", text), {}))
     sources = emit(checked.program, pipeline.to_paths(checked.program), checked.facts, "large", model)
-    make_schedule(sources.manifest, model, WORKERS, 0)
+    schedule_plan(sources.manifest, model, WORKERS, 0)
     return time.perf_counter() - start
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-FORMAT = 8
+FORMAT = 9
 """The version of the plan's folder. relaxc refuses plans of other versions."""
 
 Number = Any
@@ -105,20 +105,12 @@ class ExchangePlan(msgspec.Struct, frozen=True):
     rank: int = 0
 
 
-class GradientPlan(msgspec.Struct, frozen=True):
-    """The mean of gradients. It is exchanged while backward() runs, and applied `delay` iterations later."""
-
-    exchange: ExchangePlan
-    delay: int
-
-    @property
-    def is_remembered(self) -> bool:
-        """Whether later iterations depend on the gradient of an iteration, also if the user drops it."""
-        return self.delay > 0 or self.exchange.feedback != "none"
-
-
 class TransferPlan(msgspec.Struct, frozen=True):
-    """An exchange of a program. The fields are those of compiler/ir/paths.py's Transfer."""
+    """An exchange, and the memory that it reads and writes. The fields are those of compiler/ir/paths.py's Transfer.
+
+    The gradient exchange has "grad" as `sends_from` and `receives_into`: it works on `.grad`, in the dtype of the
+    parameter, and the reducer starts it while backward() runs. Programs start all other transfers.
+    """
 
     exchange: ExchangePlan
     sends_from: str
@@ -127,6 +119,34 @@ class TransferPlan(msgspec.Struct, frozen=True):
     copies: int
     shape: str = "tensor"
     asynchronous: bool = False
+
+    @property
+    def is_gradient_exchange(self) -> bool:
+        return self.sends_from == "grad"
+
+    @property
+    def delay(self) -> int:
+        """The most runs of this transfer that start before an earlier result is applied.
+
+        The gradient exchange runs in each iteration, so its delay is in iterations.
+        """
+        return self.copies - 1
+
+    @property
+    def is_remembered(self) -> bool:
+        """Whether later runs depend on the value that one run sends, also if the user drops the result."""
+        return self.delay > 0 or self.exchange.feedback != "none"
+
+    @property
+    def has_buffer(self) -> bool:
+        """Whether the transfer has `copies` exchange buffers.
+
+        Encoded gradients need none unless they are delayed. A decode check needs one, from which blocks are sent again.
+        """
+        codec = self.exchange.codec
+        if self.is_gradient_exchange:
+            return codec is None or self.delay > 0
+        return "buffer" in (self.sends_from, self.receives_into) or (codec is not None and codec.has_decode_check)
 
 
 class FusedKernelPlan(msgspec.Struct, frozen=True):
@@ -220,14 +240,14 @@ class ProgramPlan(msgspec.Struct, frozen=True):
     `settings` are the settings of the optimizer that it reads.
     """
 
-    states: tuple[StatePlan, ...]
-    control: tuple[ControlPlan, ...]
-    transfers: tuple[TransferPlan, ...]
-    saved_values: tuple[SavedValuePlan, ...]
-    fused_kernels: tuple[FusedKernelPlan, ...]
-    start: tuple[int, ...]
-    paths: tuple[PathPlan, ...]
-    settings: tuple[str, ...]
+    states: tuple[StatePlan, ...] = ()
+    control: tuple[ControlPlan, ...] = ()
+    transfers: tuple[TransferPlan, ...] = ()
+    saved_values: tuple[SavedValuePlan, ...] = ()
+    fused_kernels: tuple[FusedKernelPlan, ...] = ()
+    start: tuple[int, ...] = ()
+    paths: tuple[PathPlan, ...] = ()
+    settings: tuple[str, ...] = ()
     self_weights: tuple[tuple[Any, int], ...] = ()
     async_applies: tuple[PathPlan, ...] = ()
 
@@ -242,7 +262,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
 
     selector: Any
     statement: str
-    gradient: GradientPlan | None
+    gradient: TransferPlan | None
     program: ProgramPlan | None
     replication: str
     staleness: int

@@ -93,7 +93,7 @@ def _write_plan(
 ) -> None:  # fmt: skip
     # These imports take longer than finding a plan in the cache.
     from relaxc.compiler.codegen.plan import emit
-    from relaxc.schedule.gradients import govern
+    from relaxc.schedule.plan_schedule import govern
 
     program = verify(checked.program)
     connections = _connections(checked.spec, None if cluster is None else cluster[0])

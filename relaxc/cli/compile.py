@@ -159,7 +159,7 @@ def _idle_statements(built: Path, parameters: Sequence[Parameter]) -> list[str]:
         return []
     from relaxc.build.plan_directory import MANIFEST
     from relaxc.manifest import decode
-    from relaxc.schedule.gradients import govern, unused_bodies
+    from relaxc.schedule.plan_schedule import govern, unused_bodies
 
     manifest = decode((built / MANIFEST).read_bytes())
     return [body.statement for body in unused_bodies(manifest, govern(manifest, parameters))]

@@ -52,7 +52,7 @@ class _Callbacks:
 def coding_times(folder: Path) -> dict[str, CodingTimes]:
     """Time the codecs of SPEC. `folder` has its plan, as `plan_builder.build` made it. Return the times by codec."""
     manifest, runtime = decode((folder / MANIFEST).read_bytes()), load_runtime()
-    operations = runtime.ProgramEngine(runtime.Channel(), 0, 1, 0, str(folder / LIBRARY), _Callbacks())
+    operations = runtime.Engine(runtime.Channel(), 0, 1, 0, str(folder / LIBRARY), _Callbacks())
     calls: dict[tuple[str, str, int], Any] = {}
     for codec, kernels in _coded(manifest):
         for elements in ELEMENTS:

@@ -11,15 +11,13 @@ import torch
 from relaxc.manifest import Manifest
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.process_groups import ProcessGroups
-from relaxc.runtime.exchange.gradient_engine import GradientEngine
+from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.execution.programs import ProgramRuntime
 from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.optimizer_groups import OptimizerGroup
 from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.model.training_objects import TrainingObjects
-from relaxc.schedule.actions import Piece
-from relaxc.schedule.buckets import Bucket
-from relaxc.schedule.gradients import Schedule
+from relaxc.schedule.plan_schedule import Schedule
 
 
 @dataclass(frozen=True)
@@ -47,17 +45,6 @@ class CheckedModel:
 
 
 @dataclass(frozen=True)
-class ScheduledPrograms:
-    """`groups` has the optimizer group of each parameter, `pieces` the messages of the first round, and `dense` the
-    bytes of each all-reduce."""
-
-    groups: tuple[OptimizerGroup, ...]
-    buckets: tuple[Bucket, ...]
-    pieces: tuple[Piece, ...]
-    dense: tuple[int, ...]
-
-
-@dataclass(frozen=True)
 class ScheduledPlan:
     """The result of `prepare`: the buckets and messages of one rank among a number of workers."""
 
@@ -65,7 +52,8 @@ class ScheduledPlan:
     """The compiled manifest, with the local size written in wherever the spec leaves it open."""
     parameters: ModelParameters
     schedule: Schedule
-    program_schedule: ScheduledPrograms
+    optimizer_groups: tuple[OptimizerGroup, ...]
+    """By parameter."""
     warnings: tuple[str, ...] = ()
 
     def weights_with(self, *replications: str) -> list[torch.Tensor]:
@@ -82,7 +70,13 @@ class Connection:
     failures: FailureMonitor
     sources: tuple[GradientSource, ...]
     """By parameter."""
-    gradients: GradientEngine
+    buckets: tuple[BoundBucket, ...]
+    """The buckets of gradients and the buckets of programs, with their memory."""
+    gradient_engine: Any
+    """The runtime's Engine on which the gradient exchange runs. Programs have other engines, so neither waits for the
+    other."""
+    reducer: Any
+    """The runtime's GradientReducer, which triggers the gradient exchange and reports the end of each backward()."""
     programs: ProgramRuntime | None
     """None if no parameter has a program."""
     uses_nccl: bool
@@ -90,3 +84,9 @@ class Connection:
     """How many pieces a worker sends ahead over Gloo. The number is the same on all workers."""
     pre_iteration_hook: Callable[[], None] | None = None
     """Called before each iteration, if this worker sends its state to another one."""
+
+    def drain(self) -> None:
+        """Wait until no synchronous exchange is in flight."""
+        self.reducer.drain()
+        if self.programs is not None:
+            self.programs.drain()

@@ -19,9 +19,8 @@ from relaxc.runtime.loop.hooks import register_module_hooks
 from relaxc.runtime.loop.profiler import profiled
 from relaxc.runtime.loop.stats import residual_norms
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
-from relaxc.runtime.state.checkpoint import INCOMPLETE, LOAD_BEFORE_ATTACH
+from relaxc.runtime.state.checkpoint import INCOMPLETE, LOAD_BEFORE_ATTACH, Checkpoint
 from relaxc.runtime.state.distributed_checkpoint import read_checkpoint
-from relaxc.runtime.state.plan_state import checkpoint, sharded_state
 
 
 class AttachedPlan:
@@ -263,7 +262,7 @@ class AttachedPlan:
         scheduled, connection = self._attachment.scheduled, self._attachment.connection
         if not self._failures.view_ended:
             with self._failures.suppress_lost_worker():
-                return sharded_state(scheduled, connection).to_distributed(checkpoint(scheduled, connection).state())
+                return Checkpoint(scheduled, connection).state()
         warnings.warn("the members of the run are changing, so this state_dict() can't be loaded", stacklevel=2)
         return {INCOMPLETE: 1}
 
@@ -287,7 +286,7 @@ class AttachedPlan:
             message = "with a membership, load_state_dict() can't be called after the run has begun to train"
             raise ExchangeError("RX0606", message, LOAD_BEFORE_ATTACH)
         scheduled, connection = self._attachment.scheduled, self._attachment.connection
-        checkpoint(scheduled, connection).load(*sharded_state(scheduled, connection).to_local(state))
+        Checkpoint(scheduled, connection).load(state)
 
     def load_checkpoint(self, folder: str | Path, key: str = "relaxed") -> None:
         """Continue from a checkpoint of torch.distributed.checkpoint. All processes must call it.
@@ -307,7 +306,7 @@ class AttachedPlan:
             >>> relaxed.load_checkpoint("checkpoint")
         """
         schedule = self._attachment.scheduled.schedule
-        sharding = sharded_state(self._attachment.scheduled, self._attachment.connection)
+        sharding = Checkpoint(self._attachment.scheduled, self._attachment.connection).sharding
         self.load_state_dict(read_checkpoint(folder, key, sharding, schedule.rank, schedule.workers))
 
     def stats(self) -> dict[str, float | int]:
@@ -403,7 +402,7 @@ class AttachedPlan:
             >>> train_step()
             >>> largest = max(relaxed.residual_norms().values(), default=0.0)
         """
-        return residual_norms(self._attachment.scheduled, self._attachment.connection)
+        return residual_norms(self._attachment.connection)
 
     def detach(self) -> None:
         """Complete the weights, remove all hooks and leave the process groups. The model then trains alone.

@@ -34,14 +34,12 @@ _Key = tuple[int, str, Hashable]
 
 
 def optimized_buckets(
-    plans: Sequence[BucketPlan], parameters: Sequence[Parameter], bodies: Sequence[int],
-    groups: Sequence[Hashable] | None = None,
-) -> tuple[tuple[Bucket, ...], list[int]]:  # fmt: skip
+    plans: Sequence[BucketPlan], parameters: Sequence[Parameter], bodies: Sequence[int], groups: Sequence[Hashable]
+) -> tuple[tuple[Bucket, ...], list[int]]:
     """The optimized buckets of a plan, and the positions of the parameters that are in none of them.
 
     Parameters that have been frozen since are left out. A bucket with parameters of several groups is divided.
     """
-    groups = groups if groups is not None else [None] * len(parameters)
     keys = {p.name: (b, p.dtype, g) for p, b, g in zip(parameters, bodies, groups, strict=True)}
     remaining = {p.name: p for p in parameters}
     buckets: list[Bucket] = []
@@ -90,18 +88,18 @@ def _bucket(key: _Key, members: Sequence[Parameter]) -> Bucket:
     return Bucket(body, dtype, tuple(p.number for p in members), group)
 
 
-def program_buckets(
-    manifest: Manifest, parameters: Sequence[Parameter], bodies: Sequence[int], groups: Sequence[Hashable]
-) -> tuple[Bucket, ...]:
-    """The buckets of all parameters whose body has a program.
+def make_buckets(
+    manifest: Manifest, programs: Sequence[ProgramPlan | None], plans: Sequence[BucketPlan],
+    parameters: Sequence[Parameter], bodies: Sequence[int], groups: Sequence[Hashable] | None = None,
+) -> tuple[Bucket, ...]:  # fmt: skip
+    """Divide the parameters whose body has an entry in `programs` into the optimized buckets `plans`, or else by size.
 
     `bodies` and `groups` have an entry for each parameter of the model.
     """
-    programs = [body.program for body in manifest.bodies]
     limits = [manifest.coded_bucket_bytes if p and _has_codec(p) else manifest.bucket_bytes for p in programs]
     members = [p for p in parameters if programs[bodies[p.number]]]
-    member_bodies, member_groups = [bodies[p.number] for p in members], [groups[p.number] for p in members]
-    plans = manifest.fit.programs if manifest.fit else ()
+    member_bodies = [bodies[p.number] for p in members]
+    member_groups = [None if groups is None else groups[p.number] for p in members]
     optimized, rest = optimized_buckets(plans, members, member_bodies, member_groups)
     by_size = buckets_by_size(
         [members[n] for n in rest], [member_bodies[n] for n in rest], manifest.first_bucket_bytes, limits,

@@ -23,7 +23,7 @@ FORWARD, BACKWARD, STEP, BETWEEN, BEGIN = "forward", "backward", "step", "betwee
 LANE_OF = {"encode": "encode", "reduce": "decode", "decode": "decode", "check": "decode", "update": "compute"}
 """The lane of a range by the first word of its name. A `reduce` decodes and encodes. It counts as decoding, which takes
 most of its time in predictions."""
-_NAME = re.compile(r"relaxc::(\w+)(?:/(bucket|program_bucket)(\d+))?$")
+_NAME = re.compile(r"relaxc::(\w+)(?:/bucket(\d+))?$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +36,11 @@ class Range:
     thread: int
 
 
-def timeline_of(ranges: Sequence[Range], first_program_bucket: int, varies: bool) -> tuple[Timeline, int]:
+def timeline_of(ranges: Sequence[Range], varies: bool) -> tuple[Timeline, int]:
     """Make a timeline, and return it with the number of complete iterations that were recorded.
 
-    Buckets of programs are numbered from `first_program_bucket`. The times are medians over the iterations, and the
-    spans those of a typical iteration. Where exchanges differ between iterations (`varies`), the times are means, and
-    the spans those of the iteration that sends most.
+    The times are medians over the iterations, and the spans belong to a typical iteration. Where exchanges differ
+    between iterations (`varies`), the times are means, and the spans belong to the iteration that sends most.
 
     Raise ValueError where there is no complete iteration.
     """
@@ -50,7 +49,7 @@ def timeline_of(ranges: Sequence[Range], first_program_bucket: int, varies: bool
     windows = list(itertools.pairwise(starts))
     if not windows:
         raise ValueError("no complete iteration")
-    by_iteration = clip_spans(_spans(ranges, marks, first_program_bucket), windows)
+    by_iteration = clip_spans(_spans(ranges, marks), windows)
     lengths = [end - start for start, end in windows]
     computing = [sum(s.end - s.start for s in spans if s.lane == "compute") for spans in by_iteration]
     average = statistics.mean if varies else statistics.median
@@ -74,19 +73,17 @@ def _typical(by_iteration: Sequence[Sequence[Span]], lengths: Sequence[float], i
     return min(range(len(lengths)), key=lambda n: (-kinds[n], abs(lengths[n] - iteration), n))
 
 
-def _spans(ranges: Sequence[Range], marks: Sequence[Range], first_program_bucket: int) -> Iterator[Span]:
+def _spans(ranges: Sequence[Range], marks: Sequence[Range]) -> Iterator[Span]:
     loop = next(m.thread for m in marks)
-    exchange_threads, program_threads = _exchange_threads(ranges)
+    exchange_threads = {r.thread for r in ranges if r.name.startswith((PREFIX + "send/", PREFIX + "receive/"))}
     not_computing: list[tuple[float, float]] = []
     messages: dict[int, list[tuple[float, int]]] = defaultdict(list)
     for range_ in ranges:
         match = _NAME.match(range_.name)
         if match is None or range_.name.startswith(MARK):
             continue
-        work, number = match[1], match[3]
+        work, bucket = match[1], int(match[2] or -1)
         on_loop = range_.thread not in exchange_threads
-        offset = first_program_bucket if on_loop or range_.thread in program_threads else 0
-        bucket = -1 if number is None else int(number) + offset
         if work == "send":
             messages[bucket].append((range_.start, 1))
         elif work == "receive":
@@ -98,12 +95,6 @@ def _spans(ranges: Sequence[Range], marks: Sequence[Range], first_program_bucket
     for bucket, events in messages.items():
         yield from (Span("link", start, end, "", bucket) for start, end in _in_flight(events, marks[-1].start))
     yield from _computation(marks, loop, not_computing)
-
-
-def _exchange_threads(ranges: Iterable[Range]) -> tuple[set[int], set[int]]:
-    """All exchange threads, and those that work for programs."""
-    messages = [r for r in ranges if r.name.startswith((PREFIX + "send/", PREFIX + "receive/"))]
-    return {r.thread for r in messages}, {r.thread for r in messages if "/program_bucket" in r.name}
 
 
 def _in_flight(events: Iterable[tuple[float, int]], until: float) -> Iterator[tuple[float, float]]:

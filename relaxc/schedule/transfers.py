@@ -1,6 +1,6 @@
-"""The schedule of a program's exchange for one bucket, a number of workers and one rank.
+"""The schedule of a transfer for one bucket, a number of workers and one rank.
 
-Fused kernels of the program may encode or decode the messages. The route's own kernels are then left out, and `encodes`
+Fused kernels of a program may encode or decode the messages. The route's own kernels are then left out, and `encodes`
 and `decodes` tell how to call the fused kernel instead.
 """
 
@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from relaxc.manifest import ExchangePlan, TransferPlan
 from relaxc.protocol.collectives.routes import kernels_of, replaced_kernels
 from relaxc.protocol.low_rank import factors_of
-from relaxc.protocol.parameters import Parameter
+from relaxc.protocol.parameters import ITEM_BYTES, Parameter
 from relaxc.schedule.actions import Action, Chunks, Piece, bind
 from relaxc.schedule.pieces import Chunk
 from relaxc.schedule.routes import layout_of, phases_of, pieces_of
@@ -55,7 +55,8 @@ def schedule_transfer(
     exchange = transfer.exchange
     members = members_of(transfer, members)
     if exchange.codec is None:
-        size = sum(dense_elements(exchange, p) * p.real_bytes for p in members)
+        item_bytes = ITEM_BYTES[members[0].dtype] if transfer.is_gradient_exchange else members[0].real_bytes
+        size = item_bytes * sum(dense_elements(exchange, p) for p in members)
         return TransferSchedule((), (), (), size, size if workers > 1 else 0, first_tag)
     layout, real_bytes = layout_of(exchange.codec), members[0].real_bytes
     phases, tags = phases_of(exchange, workers, rank, targets, sources)

@@ -1,4 +1,4 @@
-// The Python module: the parts of an exchange schedule, and the two engines that run it.
+// The Python module: the parts of an exchange schedule, the engine that runs it, and the gradient reducer.
 #include <torch/csrc/utils/pybind.h>
 #include <pybind11/functional.h>
 #include <pybind11/stl.h>
@@ -16,9 +16,9 @@
 #include "binding/python.h"
 #include "binding/sharded_source.h"
 #include "engine/autograd_source.h"
+#include "engine/engine.h"
 #include "engine/exchange_queue.h"
 #include "engine/gradient_reducer.h"
-#include "engine/program_engine.h"
 #include "kernels/device_call.h"
 #include "kernels/library.h"
 #include "transport/channel.h"
@@ -39,7 +39,7 @@ Operand::Source source_of(const std::string& name) {
   using Source = Operand::Source;
   static const std::map<std::string, Source> sources{
       {"buffer", Source::buffer}, {"weight", Source::weight},     {"gradient", Source::gradient},
-      {"value", Source::value},   {"residual", Source::residual}, {"owner", Source::owner}};
+      {"value", Source::value},   {"residual", Source::residual}};
   return look_up(sources, name, "operand source");
 }
 
@@ -50,7 +50,7 @@ bool is_of_parameter(Operand::Source source) {
 Operand make_operand(const std::string& name, const std::optional<at::Tensor>& tensor, int64_t first) {
   const Operand::Source source = source_of(name);
   if (is_of_parameter(source)) throw std::invalid_argument("an operand " + name + " needs a GradientSource");
-  if (source == Operand::Source::buffer && !tensor) throw std::invalid_argument("an operand " + name + " needs a tensor");
+  if (source != Operand::Source::value && !tensor) throw std::invalid_argument("an operand " + name + " needs a tensor");
   return {source, tensor.value_or(at::Tensor()), first};
 }
 
@@ -88,23 +88,35 @@ using Device = std::shared_ptr<DeviceLibrary>;
 
 c10::Device device_of(const Device& library) { return library ? library->device() : c10::Device(c10::DeviceType::CPU); }
 
-// What both engines have: an exchange thread, and the kernels of the plan.
-class Engine {
+using Calls = std::vector<std::shared_ptr<Call>>;
+using Weights = std::optional<std::vector<double>>;
+
+void run_calls(const Calls& calls, uint64_t iteration, std::vector<double> scalars, Weights weights) {
+  const Arguments arguments{iteration, std::move(scalars), std::move(weights).value_or(std::vector<double>()), nullptr, {}};
+  for (const auto& call : calls) call->run(arguments);
+}
+
+// An engine with its exchange thread, and the kernels of the plan.
+class PyEngine {
  public:
-  Engine(const Channel& channel, Worker worker, const std::optional<std::string>& library, const Device& device)
-      : worker_(worker),
-        device_library_(device),
-        queue_(std::make_shared<ExchangeQueue>(make_transport(channel, device_of(device), device != nullptr), device_of(device))) {
+  PyEngine(const Channel& channel, int rank, int workers, uint64_t seed, const std::optional<std::string>& library,
+           const py::object& callbacks, bool tolerates_failures, const Device& device)
+      : worker_{rank, workers, seed}, device_library_(device) {
+    auto transport = make_transport(workers > 1 ? channel : Channel{}, device_of(device), device != nullptr);
+    queue_ = std::make_shared<ExchangeQueue>(std::move(transport), device_of(device));
     queue_->pipeline_depth = channel.pipeline_depth;
     if (library) library_ = std::make_shared<Library>(*library);
+    engine = std::make_unique<Engine>(queue_, tolerates_failures);
+    engine->callbacks = failure_callbacks(callbacks);
   }
 
-  ~Engine() {
+  ~PyEngine() {
     if (queue_->is_forked()) {
       // Leaked. The destructor of a condition variable waits for its waiters, and in a fork the thread still counts as one.
       new std::shared_ptr<ExchangeQueue>(queue_);
       new std::shared_ptr<const Library>(library_);
     }
+    engine.reset();
     // The destructor of a process group joins threads that may need the GIL.
     py::gil_scoped_release release;
     queue_->stop();
@@ -126,25 +138,28 @@ class Engine {
                                        self_input, owner});
   }
 
-  void stop() {
-    py::gil_scoped_release release;
-    queue_->stop();
+  void run(const Calls& calls, uint64_t iteration, std::vector<double> scalars, Weights weights) {
+    queue_->run_timed([&] { run_calls(calls, iteration, std::move(scalars), std::move(weights)); });
+    engine->record_kernels();
   }
 
   // The keys are those of AttachedPlan.stats().
-  py::dict counters(double exposed_seconds) const {
+  py::dict counters() const {
     py::dict result;
     const Counters& counters = queue_->counters;
     result["bytes_sent"] = queue_->bytes_sent();
     result["exchange_seconds"] = static_cast<double>(counters.exchange_ns.load()) * 1e-9;
     result["kernel_seconds"] = static_cast<double>(counters.kernel_ns.load()) * 1e-9;
-    result["exposed_seconds"] = exposed_seconds;
+    result["exposed_seconds"] = static_cast<double>(counters.exposed_ns.load()) * 1e-9;
     result["exchanges"] = counters.exchanges.load();
     result["resent_blocks"] = counters.failed_blocks.load();
     return result;
   }
 
   const std::shared_ptr<ExchangeQueue>& queue() const { return queue_; }
+  Worker worker() const { return worker_; }
+
+  std::unique_ptr<Engine> engine;
 
  private:
   const Worker worker_;
@@ -153,27 +168,19 @@ class Engine {
   std::shared_ptr<ExchangeQueue> queue_;
 };
 
-class PyGradientReducer : public Engine {
+class PyGradientReducer {
  public:
-  PyGradientReducer(const Channel& channel, int rank, int workers, uint64_t seed, const std::optional<std::string>& library,
-                    const Device& device)
-      : Engine(channel, {rank, workers, seed}, library, device),
-        reducer(std::make_shared<GradientReducer>(queue(), Worker{rank, workers, seed})) {}
+  PyGradientReducer(const PyEngine& engine, const PersistentExchange& exchange)
+      : reducer(std::make_shared<GradientReducer>(engine.queue(), exchange.schedule, engine.worker())) {}
 
   ~PyGradientReducer() { reducer->detach(); }
 
-  void add_parameter(std::shared_ptr<GradientSource> source, const std::string& name, int bucket, int64_t offset,
-                     const std::optional<at::Tensor>& worker_residual, const std::optional<at::Tensor>& owner_residual,
-                     int64_t owner_first) {
-    Residual residual{worker_residual.value_or(at::Tensor()), owner_residual.value_or(at::Tensor()), owner_first};
-    reducer->add_parameter(std::move(source), name, bucket, offset, std::move(residual));
+  void add_bucket(const std::vector<int>& parameters, bool encoded, int delay, const std::vector<at::Tensor>& flat,
+                  const std::vector<std::tuple<at::Tensor, at::Tensor, int64_t>>& residuals) {
+    std::vector<Residual> views;
+    for (const auto& [worker, owner, owner_first] : residuals) views.push_back({worker, owner, owner_first});
+    reducer->add_bucket(Bucket{parameters, encoded, delay, flat}, views);
   }
-
-  void add_bucket(const std::vector<int>& parameters, bool encoded, int delay, const std::vector<at::Tensor>& flat) {
-    reducer->add_bucket(Bucket{parameters, encoded, delay, flat});
-  }
-
-  void add_piece(const Piece& piece) { reducer->add_piece(piece); }
 
   // `callbacks` has the methods that failure_callbacks() needs, raise_error(code, message, help), which raises, and
   // on_backward_exception(iteration).
@@ -185,16 +192,6 @@ class PyGradientReducer : public Engine {
     reducer->on_backward_exception = [on_exception](uint64_t iteration) { with_gil([&] { on_exception(iteration); }); };
     reducer->callbacks = failure_callbacks(callbacks);
     reducer->attach();
-  }
-
-  void stop() {
-    reducer->detach();
-    Engine::stop();
-  }
-
-  void drain() {
-    py::gil_scoped_release release;
-    reducer->drain();
   }
 
   void set_on_backward(const std::optional<py::function>& call) {
@@ -210,55 +207,7 @@ class PyGradientReducer : public Engine {
     };
   }
 
-  // The fields of GradientReducer::InFlight.
-  using InFlightTuple = std::tuple<uint64_t, double, at::Tensor, std::vector<std::optional<at::Tensor>>>;
-
-  std::vector<InFlightTuple> in_flight() {
-    py::gil_scoped_release release;
-    std::vector<InFlightTuple> result;
-    for (auto& entry : reducer->in_flight()) {
-      std::vector<std::optional<at::Tensor>> flat;
-      for (auto& tensor : entry.flat) flat.push_back(tensor.defined() ? std::optional(tensor) : std::nullopt);
-      result.emplace_back(entry.iteration, entry.scale, entry.used_parameters, std::move(flat));
-    }
-    return result;
-  }
-
-  void restore(uint64_t iterations, const std::vector<InFlightTuple>& in_flight) {
-    py::gil_scoped_release release;
-    std::vector<GradientReducer::InFlight> entries;
-    for (const auto& [iteration, scale, used_parameters, flat] : in_flight) {
-      entries.push_back({iteration, scale, used_parameters, {}});
-      for (const auto& tensor : flat) entries.back().flat.push_back(tensor.value_or(at::Tensor()));
-    }
-    reducer->restore(iterations, entries);
-  }
-
   std::shared_ptr<GradientReducer> reducer;
-};
-
-using Calls = std::vector<std::shared_ptr<Call>>;
-using Weights = std::optional<std::vector<double>>;
-
-void run_calls(const Calls& calls, uint64_t iteration, std::vector<double> scalars, Weights weights) {
-  const Arguments arguments{iteration, std::move(scalars), std::move(weights).value_or(std::vector<double>()), nullptr, {}};
-  for (const auto& call : calls) call->run(arguments);
-}
-
-class PyProgramEngine : public Engine {
- public:
-  PyProgramEngine(const Channel& channel, int rank, int workers, uint64_t seed, const std::optional<std::string>& library,
-                  const py::object& callbacks, bool tolerates_failures, const Device& device)
-      : Engine(workers > 1 ? channel : Channel{}, {rank, workers, seed}, library, device), engine(queue(), tolerates_failures) {
-    engine.callbacks = failure_callbacks(callbacks);
-  }
-
-  void run(const Calls& calls, uint64_t iteration, std::vector<double> scalars, Weights weights) {
-    queue()->run_timed([&] { run_calls(calls, iteration, std::move(scalars), std::move(weights)); });
-    engine.record_kernels();
-  }
-
-  ProgramEngine engine;
 };
 
 void define_channel(py::module_& module) {
@@ -322,28 +271,22 @@ void define_schedule(py::module_& module) {
   py::class_<PersistentExchange, std::shared_ptr<PersistentExchange>>(module, "PersistentExchange");
 }
 
-void define_engine(py::module_& module) {
-  py::class_<Engine>(module, "Engine")
-      .def("call", &Engine::call, py::arg("symbol"), py::arg("label"), py::arg("segments"),
-           py::arg("inputs") = std::vector<at::Tensor>(), py::arg("output") = py::none(), py::arg("encoding_id") = 0,
-           py::arg("owner") = false, py::arg("references") = nullptr, py::arg("self_input") = -1)
-      .def("stop", &Engine::stop);
-}
-
 void define_gradient_reducer(py::module_& module) {
   using Self = PyGradientReducer;
-  py::class_<Self, Engine>(module, "GradientReducer")
-      .def(py::init<const Channel&, int, int, uint64_t, const std::optional<std::string>&, const Device&>(), py::arg("channel"),
-           py::arg("rank"), py::arg("workers"), py::arg("seed"), py::arg("library"), py::arg("device") = py::none())
-      .def("add_parameter", &Self::add_parameter)
+  using InFlight = std::vector<GradientReducer::InFlight>;
+  using NoGil = py::call_guard<py::gil_scoped_release>;
+  py::class_<Self>(module, "GradientReducer")
+      .def(py::init<const PyEngine&, const PersistentExchange&>(), py::arg("engine"), py::arg("exchange"), py::keep_alive<1, 2>())
+      .def("add_parameter", [](Self& self, std::shared_ptr<GradientSource> source,
+                               const std::string& name) { self.reducer->add_parameter(std::move(source), name); })
       .def("add_bucket", &Self::add_bucket)
-      .def("add_piece", &Self::add_piece)
       .def("start", &Self::start)
-      .def("stop", &Self::stop)
-      .def("drain", &Self::drain)
-      .def("counters", [](const Self& self) { return self.counters(self.reducer->exposed_seconds()); })
-      .def("in_flight", &Self::in_flight)
-      .def("restore", &Self::restore)
+      .def("stop", [](Self& self) { self.reducer->detach(); })
+      .def("drain", [](Self& self) { self.reducer->drain(); }, NoGil())
+      .def("in_flight", [](Self& self) { return self.reducer->in_flight(); }, NoGil())
+      .def(
+          "restore", [](Self& self, uint64_t iterations, const InFlight& in_flight) { self.reducer->restore(iterations, in_flight); },
+          NoGil())
       .def("set_loss_scale", &Self::set_loss_scale)
       .def("set_on_backward", &Self::set_on_backward)
       .def("first_lost_hook", [](const Self& self) { return self.reducer->first_lost_hook(); })
@@ -356,38 +299,42 @@ void define_gradient_reducer(py::module_& module) {
           [](Self& self, bool enabled) { self.reducer->enabled = enabled; });
 }
 
-void define_program_engine(py::module_& module) {
-  using Self = PyProgramEngine;
+void define_engine(py::module_& module) {
+  using Self = PyEngine;
   using Exchange = PersistentExchange;
   using NoGil = py::call_guard<py::gil_scoped_release>;
-  py::class_<Self, Engine>(module, "ProgramEngine")
+  py::class_<Self>(module, "Engine")
       .def(py::init<const Channel&, int, int, uint64_t, const std::optional<std::string>&, const py::object&, bool, const Device&>(),
            py::arg("channel"), py::arg("rank"), py::arg("workers"), py::arg("seed"), py::arg("library"), py::arg("callbacks"),
            py::arg("tolerates_failures") = false, py::arg("device") = py::none())
+      .def("call", &Self::call, py::arg("symbol"), py::arg("label"), py::arg("segments"),
+           py::arg("inputs") = std::vector<at::Tensor>(), py::arg("output") = py::none(), py::arg("encoding_id") = 0,
+           py::arg("owner") = false, py::arg("references") = nullptr, py::arg("self_input") = -1)
+      .def("stop", [](Self& self) { self.queue()->stop(); }, NoGil())
       .def("run", &Self::run, py::arg("calls"), py::arg("iteration"), py::arg("scalars"), py::arg("weights") = py::none(), NoGil())
       .def("make_exchange",
-           [](const Self& self, std::vector<Piece> pieces) { return self.engine.make_exchange(std::move(pieces)); })
+           [](const Self& self, std::vector<Piece> pieces) { return self.engine->make_exchange(std::move(pieces)); })
       .def(
           "start",
           [](Self& self, Exchange& exchange, uint64_t iteration, Weights weights, bool deferred, std::optional<uint64_t> tag) {
-            self.engine.start(exchange, iteration, std::move(weights).value_or(std::vector<double>()), deferred, tag);
+            self.engine->start(exchange, iteration, std::move(weights).value_or(std::vector<double>()), deferred, tag);
           },
           py::arg("exchange"), py::arg("iteration"), py::arg("weights") = py::none(), py::arg("deferred") = false,
           py::arg("tag") = py::none(), NoGil())
-      .def("mark_ready", [](Self& self, Exchange& exchange, int bucket) { self.engine.mark_ready(exchange, bucket); }, NoGil())
+      .def("mark_ready", [](Self& self, Exchange& exchange, int bucket) { self.engine->mark_ready(exchange, bucket); }, NoGil())
       .def(
-          "wait", [](Self& self, const Exchange& exchange, int bucket) { self.engine.wait(exchange, bucket); },
+          "wait", [](Self& self, const Exchange& exchange, int bucket) { self.engine->wait(exchange, bucket); },
           py::arg("exchange"), py::arg("bucket") = -1, NoGil())
-      .def("wait_reusable", [](Self& self, const Exchange& exchange) { self.engine.wait_reusable(exchange); }, NoGil())
-      .def("is_done", [](const Self& self, const Exchange& exchange) { return self.engine.is_done(exchange); })
+      .def("wait_reusable", [](Self& self, const Exchange& exchange) { self.engine->wait_reusable(exchange); }, NoGil())
+      .def("is_done", [](const Self& self, const Exchange& exchange) { return self.engine->is_done(exchange); })
       .def("failure",
            [](const Self& self, const Exchange& exchange) {
-             auto failure = self.engine.failure(exchange);
+             auto failure = self.engine->failure(exchange);
              return failure ? std::make_optional(std::make_tuple(failure->bucket, failure->peer, failure->what)) : std::nullopt;
            })
-      .def("abort", [](Self& self, const Exchange& exchange) { self.engine.abort(exchange); }, NoGil())
-      .def("drain", [](Self& self) { self.engine.drain(); }, NoGil())
-      .def("counters", [](const Self& self) { return self.counters(self.engine.exposed_seconds()); });
+      .def("abort", [](Self& self, const Exchange& exchange) { self.engine->abort(exchange); }, NoGil())
+      .def("drain", [](Self& self) { self.engine->drain(); }, NoGil())
+      .def("counters", &Self::counters);
 }
 
 }  // namespace
@@ -400,7 +347,6 @@ PYBIND11_MODULE(relaxc_runtime, module) {
   define_devices(module);
   define_engine(module);
   define_gradient_reducer(module);
-  define_program_engine(module);
 }
 
 }  // namespace relaxc

@@ -20,6 +20,7 @@ namespace relaxc {
 struct Counters {
   std::atomic<uint64_t> exchange_ns{0};    // time in which an exchange was in flight
   std::atomic<uint64_t> kernel_ns{0};      // time in kernels, those of programs included
+  std::atomic<uint64_t> exposed_ns{0};     // time in which the training loop waited
   std::atomic<uint64_t> exchanges{0};      // started
   std::atomic<uint64_t> failed_blocks{0};  // blocks that were sent again after a failed decode check
 };
@@ -67,13 +68,8 @@ class ExchangeQueue {
 
   // Rounds between two phases of a piece; see run_work(). Workers with different depths could deadlock.
   size_t pipeline_depth = 1;
-  // Whether message tags include the iteration, so that workers notice if their training loops differ. It is off for
-  // gradients, because all workers take part in each backward. Turning it on made a sum of 16 MB at 100 Mbit/s 3 % slower.
-  bool iteration_in_tags = false;
   // If an exchange fails, only its Work fails, and the next one starts. For asynchronous exchanges, which may be dropped.
   bool tolerates_failures = false;
-  // The name of a bucket in a profile. The buckets of programs have numbers of their own.
-  const char* bucket_label = "bucket";
 
  private:
   struct WorkState;

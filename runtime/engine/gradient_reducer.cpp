@@ -24,24 +24,30 @@ struct GradientReducer::Backward {
   bool finished = false;
 };
 
-GradientReducer::GradientReducer(std::shared_ptr<ExchangeQueue> queue, Worker worker)
-    : queue_(std::move(queue)), worker_(worker) {}
+GradientReducer::GradientReducer(std::shared_ptr<ExchangeQueue> queue, std::shared_ptr<const ExchangeSchedule> schedule,
+                                 Worker worker)
+    : queue_(std::move(queue)), worker_(worker), schedule_(std::move(schedule)) {}
 
-void GradientReducer::add_parameter(std::shared_ptr<GradientSource> source, std::string name, int bucket, int64_t offset,
-                                    Residual residual) {
-  parameters_.push_back({std::move(source), std::move(name), bucket, offset, {}});
-  error_feedback_->residuals.push_back(std::move(residual));
-  error_feedback_->zeros.emplace_back();
+void GradientReducer::add_parameter(std::shared_ptr<GradientSource> source, std::string name) {
+  parameters_.push_back({std::move(source), std::move(name)});
+  residuals_->emplace_back();
 }
 
-void GradientReducer::add_bucket(Bucket bucket) { buckets_.push_back(std::move(bucket)); }
-
-void GradientReducer::add_piece(Piece piece) { schedule_->pieces.push_back(std::move(piece)); }
+void GradientReducer::add_bucket(Bucket bucket, const std::vector<Residual>& residuals) {
+  longest_delay_ = std::max<size_t>(longest_delay_, bucket.delay);
+  int64_t offset = 0;
+  for (size_t i = 0; i < bucket.parameters.size(); ++i) {
+    Parameter& parameter = parameters_.at(bucket.parameters[i]);
+    parameter.bucket = static_cast<int>(buckets_.size());
+    parameter.offset = offset;
+    offset += parameter.source->local().numel();
+    (*residuals_)[bucket.parameters[i]] = residuals.at(i);
+  }
+  buckets_.push_back(std::move(bucket));
+}
 
 void GradientReducer::attach() {
   std::weak_ptr<GradientReducer> self = shared_from_this();
-  schedule_->buckets = buckets_.size();
-  for (const Bucket& bucket : buckets_) longest_delay_ = std::max<size_t>(longest_delay_, bucket.delay);
   for (size_t i = 0; i < parameters_.size(); ++i) {
     make_views(static_cast<int>(i));
     parameters_[i].source->connect([self, i] {
@@ -50,7 +56,6 @@ void GradientReducer::attach() {
       if (auto reducer = self.lock()) reducer->raise_compiled_autograd();
     });
   }
-  if (has_buckets()) queue_->start();
 }
 
 void GradientReducer::make_views(int index) {
@@ -120,7 +125,7 @@ void GradientReducer::start_backward(int first) {
     callbacks.raise(*failure);
   }
   rescale_residuals();
-  current_ = std::make_shared<GradientWork>(schedule_, iterations_, error_feedback_, worker_.rank);
+  current_ = std::make_shared<GradientWork>(schedule_, iterations_, residuals_, worker_.rank);
   for (size_t b = 0; b < buckets_.size(); ++b) current_->pending[b] = static_cast<int>(buckets_[b].parameters.size());
   auto backward = std::make_shared<Backward>(weak_from_this());
   backward_ = backward;
@@ -135,7 +140,8 @@ void GradientReducer::rescale_residuals() {
   double scale = loss_scale();
   if (scale == scale_ || scale == 0) return;  // the scale of a diverged run falls to 0, and can't be divided by later
   drain();
-  for (Residual& residual : error_feedback_->residuals)
+  at::NoGradGuard no_grad;
+  for (Residual& residual : *residuals_)
     for (at::Tensor* tensor : {&residual.worker, &residual.owner})
       if (tensor->defined()) tensor->mul_(scale / scale_);
   scale_ = scale;
@@ -255,16 +261,14 @@ void GradientReducer::mark_unused(int index) {
   const bool has_view = !parameter.views.empty();
   gradient = has_view ? bucket_view(index, current_->iteration) : at::empty_like(parameter.source->local()).detach();
   gradient.zero_();
-  const at::Tensor& residual = error_feedback_->residuals[index].worker;
-  at::Tensor& zeros = error_feedback_->zeros[index];
-  if (buckets_[parameter.bucket].encoded && residual.defined() && !zeros.defined()) zeros = at::zeros_like(residual);
 }
 
 void GradientReducer::finalize_backward() {
   at::NoGradGuard no_grad;
   in_flight_.push_back({current_, scale_});
   for (size_t b = 0; b < buckets_.size(); ++b)
-    if (current_->pending[b] > 0 || buckets_[b].parameters.empty()) queue_->mark_ready(*current_, static_cast<int>(b));
+    if (current_->pending[b] > 0) queue_->mark_ready(*current_, static_cast<int>(b));
+  if (has_buckets()) queue_->mark_ready(*current_, current_->usage_bucket());
   ++iterations_;
   pending_parameters_.clear();
   const bool complete = run_in_view([&] {
@@ -275,8 +279,7 @@ void GradientReducer::finalize_backward() {
       else
         hide_gradients(buckets_[b]);
     }
-    const auto end = buckets_.begin() + std::max(current_->usage_bucket(), 0);
-    if (std::any_of(buckets_.begin(), end, [](const Bucket& bucket) { return bucket.delay == 0; }))
+    if (std::any_of(buckets_.begin(), buckets_.end(), [](const Bucket& bucket) { return bucket.delay == 0; }))
       wait_complete(*current_, current_->usage_bucket());
   });
   if (!complete)
@@ -329,7 +332,8 @@ void GradientReducer::hide_gradients(const Bucket& bucket) {
 }
 
 void GradientReducer::wait_complete(const Work& work, int bucket) {
-  exposed_seconds_ += callbacks.wait(*queue_, [&](int ms) { return queue_->wait_complete(work, bucket, ms); });
+  const double seconds = callbacks.wait(*queue_, [&](int ms) { return queue_->wait_complete(work, bucket, ms); });
+  queue_->counters.exposed_ns += static_cast<uint64_t>(1e9 * seconds);
   queue_->stream_wait_complete(work, bucket);
 }
 
@@ -356,13 +360,7 @@ void GradientReducer::raise_compiled_autograd() const {
 std::vector<GradientReducer::InFlight> GradientReducer::in_flight() {
   drain();
   std::vector<InFlight> result;
-  for (const ScaledWork& entry : in_flight_) {
-    const uint64_t iteration = entry.work->iteration;
-    InFlight saved{iteration, entry.scale, entry.work->used_parameters.clone(), {}};
-    for (const Bucket& bucket : buckets_)
-      saved.flat.push_back(bucket.delay > 0 ? bucket.flat[iteration % bucket.flat.size()].clone() : at::Tensor());
-    result.push_back(std::move(saved));
-  }
+  for (const ScaledWork& entry : in_flight_) result.emplace_back(entry.scale, entry.work->used_parameters.clone());
   return result;
 }
 
@@ -370,17 +368,12 @@ void GradientReducer::restore(uint64_t iterations, const std::vector<InFlight>& 
   drain();
   iterations_ = iterations;
   in_flight_.clear();
-  for (const InFlight& saved : in_flight) {
-    auto work = std::make_shared<GradientWork>(schedule_, saved.iteration, error_feedback_, worker_.rank);
+  uint64_t iteration = iterations - in_flight.size();
+  for (const auto& [scale, used_parameters] : in_flight) {
+    auto work = std::make_shared<GradientWork>(schedule_, iteration++, residuals_, worker_.rank);
     std::fill(work->complete.begin(), work->complete.end(), 1);
-    work->used_parameters = saved.used_parameters.clone();
-    for (size_t b = 0; b < buckets_.size() && b < saved.flat.size(); ++b) {
-      const auto& flat = buckets_[b].flat;
-      if (saved.flat[b].defined()) flat[saved.iteration % flat.size()].copy_(saved.flat[b]);
-    }
-    for (size_t i = 0; i < parameters_.size(); ++i)
-      if (!parameters_[i].views.empty()) work->gradients[i] = bucket_view(static_cast<int>(i), saved.iteration);
-    in_flight_.push_back({work, saved.scale});
+    work->used_parameters = used_parameters.clone();
+    in_flight_.push_back({work, scale});
   }
 }
 

@@ -1,8 +1,8 @@
-// Exchanges gradients while backward() runs, like the Reducer of c10d.
+// Triggers the gradient exchange while backward() runs, like the Reducer of c10d.
 //
-// Hooks copy each gradient to its bucket as soon as autograd has computed it. When all gradients of a bucket are ready, the
-// exchange thread sends it. At the end of backward() the reducer waits for the results and writes them to .grad. With a delay
-// of d iterations it writes the results of the exchange that was started d iterations ago.
+// The exchange, its buffers and its residuals are made in Python, like those of any other transfer. Hooks collect the gradients,
+// and tell the exchange queue when a bucket is ready. At the end of backward() the reducer waits for the results and writes them
+// to .grad. With a delay of d iterations it writes the results of the exchange that was started d iterations ago.
 #pragma once
 #include <ATen/core/Tensor.h>
 
@@ -10,6 +10,7 @@
 #include <functional>
 #include <memory>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "engine/exchange_queue.h"
@@ -19,7 +20,7 @@
 
 namespace relaxc {
 
-// Parameters whose gradients are exchanged together. The last bucket has no parameters: it exchanges which were used.
+// Parameters whose gradients are exchanged together.
 struct Bucket {
   std::vector<int> parameters;
   bool encoded = false;
@@ -29,14 +30,13 @@ struct Bucket {
 
 class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
  public:
-  GradientReducer(std::shared_ptr<ExchangeQueue> queue, Worker worker);
+  // `schedule` has the pieces of all buckets, and as its last piece the exchange of the flags of used parameters.
+  GradientReducer(std::shared_ptr<ExchangeQueue> queue, std::shared_ptr<const ExchangeSchedule> schedule, Worker worker);
 
-  // Add everything before attach(). `bucket` is -1 if the gradient is not exchanged, and `offset` is the position of the
-  // parameter in the flat buffers.
-  void add_parameter(std::shared_ptr<GradientSource> source, std::string name, int bucket, int64_t offset, Residual residual);
-  void add_bucket(Bucket bucket);
-  void add_piece(Piece piece);
-  void attach();  // installs the hooks, and starts the exchange thread if there are buckets
+  // Add all parameters, and then the buckets, before attach().
+  void add_parameter(std::shared_ptr<GradientSource> source, std::string name);
+  void add_bucket(Bucket bucket, const std::vector<Residual>& residuals);  // a residual for each parameter of the bucket
+  void attach();  // installs the hooks
   void detach();
 
   // False in no_sync(), where gradients only accumulate.
@@ -54,7 +54,6 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   uint64_t iterations() const { return iterations_; }
   // The loss scale that gradients and residuals are multiplied by.
   double scale() const { return scale_; }
-  double exposed_seconds() const { return exposed_seconds_; }  // in which backward() waited for exchanges
   // The name of the first parameter whose hook was lost because its dtype or storage changed after attach(), or "".
   std::string first_lost_hook() const;
   // Parameters without a result in the last iteration. The optimizer must not update them.
@@ -63,13 +62,8 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   std::vector<bool> used_parameters() const { return used_parameters_; }
   void drain();  // waits until nothing is in flight
 
-  // The results of one iteration that are not applied yet, for checkpoints.
-  struct InFlight {
-    uint64_t iteration;
-    double scale;
-    at::Tensor used_parameters;
-    std::vector<at::Tensor> flat;  // by bucket; undefined without delay
-  };
+  // An exchange whose results wait in the buffers: its loss scale, and by parameter whether any worker had a gradient.
+  using InFlight = std::pair<double, at::Tensor>;
   std::vector<InFlight> in_flight();  // oldest first
   void restore(uint64_t iterations, const std::vector<InFlight>& in_flight);
 
@@ -77,9 +71,9 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   struct Parameter {
     std::shared_ptr<GradientSource> source;
     std::string name;
-    int bucket;
-    int64_t offset;
-    std::vector<at::Tensor> views;  // of the flat buffers of its bucket
+    int bucket = -1;                     // -1 if the gradient is not exchanged
+    int64_t offset = 0;                  // in the flat buffers
+    std::vector<at::Tensor> views = {};  // of the flat buffers of its bucket
   };
   struct Backward;
   struct ScaledWork {
@@ -119,8 +113,8 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   std::shared_ptr<ExchangeQueue> queue_;
   const Worker worker_;
   std::vector<Bucket> buckets_;
-  std::shared_ptr<ExchangeSchedule> schedule_ = std::make_shared<ExchangeSchedule>();
-  std::shared_ptr<ErrorFeedback> error_feedback_ = std::make_shared<ErrorFeedback>();
+  const std::shared_ptr<const ExchangeSchedule> schedule_;
+  const std::shared_ptr<std::vector<Residual>> residuals_ = std::make_shared<std::vector<Residual>>();
   std::vector<Parameter> parameters_;
   uint64_t iterations_ = 0;
   double scale_ = 1;
@@ -132,7 +126,6 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   std::vector<int> pending_parameters_;
   std::vector<bool> used_parameters_;
   bool backward_unfinished_ = false;
-  double exposed_seconds_ = 0;
 };
 
 }  // namespace relaxc

@@ -10,23 +10,18 @@
 
 namespace relaxc {
 
-// The compression error of one parameter.
+// Views of the residuals of one parameter. They have no elements if the exchange keeps none.
 struct Residual {
-  at::Tensor worker;  // of this worker's messages, for the whole parameter; may be undefined
-  at::Tensor owner;   // of the means that this worker encodes, from element `owner_first`; may be undefined
+  at::Tensor worker;  // of this worker's messages, for the whole parameter
+  at::Tensor owner;   // of the means that this worker encodes, from element `owner_first`
   int64_t owner_first = 0;
-};
-
-// What is kept from one iteration to the next, by parameter.
-struct ErrorFeedback {
-  std::vector<Residual> residuals;
-  std::vector<at::Tensor> zeros;  // replaces the residual of a parameter without gradient; set to zero after each kernel
 };
 
 class GradientWork final : public Work {
  public:
-  GradientWork(std::shared_ptr<const ExchangeSchedule> schedule, uint64_t iteration, std::shared_ptr<ErrorFeedback> error_feedback,
-               int rank);
+  // `residuals` are by parameter. They are undefined for a parameter that is in no bucket.
+  GradientWork(std::shared_ptr<const ExchangeSchedule> schedule, uint64_t iteration,
+               std::shared_ptr<const std::vector<Residual>> residuals, int rank);
 
   std::vector<std::atomic<int>> pending;  // by bucket: gradients that are not ready yet
 
@@ -39,16 +34,16 @@ class GradientWork final : public Work {
   // The last bucket has no parameters: its piece exchanges `used_parameters`. Buffer w of the piece is that of worker w.
   int usage_bucket() const { return static_cast<int>(schedule->buckets) - 1; }
 
-  char* address_of(Operand::Source source, const Segment& segment) override;
+  char* value_address(const Segment& segment) const override { return address_of(gradients[segment.parameter], segment.first); }
+  bool is_unused(int parameter) const override { return unused[parameter] != 0; }
   void on_start(const Piece& piece) override;
-  void on_kernel_done(const Call& call) override;
   void on_complete() override;
   bool completes_early(int bucket) const override { return bucket != usage_bucket(); }
 
  private:
   void restore_owner_residual(int parameter);
 
-  const std::shared_ptr<ErrorFeedback> error_feedback_;
+  const std::shared_ptr<const std::vector<Residual>> residuals_;
   const int rank_;
 };
 

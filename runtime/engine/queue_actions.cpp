@@ -84,21 +84,17 @@ void ExchangeQueue::resend_blocks(WorkState& state, size_t index, const Action& 
 
 void ExchangeQueue::run_kernel(WorkState& state, const Call& call, std::vector<double> weights,
                                std::vector<const void*> references) {
-  run_timed([&] {
-    call.run({state.work.iteration, {}, std::move(weights), &state.work, std::move(references)});
-    state.work.on_kernel_done(call);
-  });
+  run_timed([&] { call.run({state.work.iteration, {}, std::move(weights), &state.work, std::move(references)}); });
 }
 
 // With the iteration in the tag, a worker that is an iteration ahead waits until the timeout and reports it. Without, it would
 // take the message of another iteration.
 int ExchangeQueue::tag_of(const WorkState& state, const Action& action) const {
-  if (!iteration_in_tags) return action.tag;
   return static_cast<int>((state.work.tag & 1023) << 20) | action.tag;
 }
 
 std::string ExchangeQueue::profiler_label(const char* action, int bucket) const {
-  return std::string("relaxc::") + action + "/" + bucket_label + std::to_string(bucket);
+  return std::string("relaxc::") + action + "/bucket" + std::to_string(bucket);
 }
 
 void ExchangeQueue::run_timed(const std::function<void()>& kernels) {

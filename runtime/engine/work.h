@@ -53,11 +53,11 @@ class Work : public OperandResolver {
   std::optional<Failure> failure;   // if the queue tolerates failures
 
   // Called by the exchange thread.
-  char* address_of(Operand::Source, const Segment&) override {
+  char* value_address(const Segment&) const override {
     throw std::invalid_argument("only an exchange of gradients has this operand");
   }
+  bool is_unused(int /*parameter*/) const override { return false; }
   virtual void on_start(const Piece&) {}
-  virtual void on_kernel_done(const Call&) {}
   virtual void on_complete() {}                            // all buckets have their results
   virtual bool completes_early(int /*bucket*/) const { return true; }  // before other buckets
 };

@@ -14,7 +14,7 @@
 namespace relaxc {
 namespace {
 
-// Zeros in place of missing gradients, by parameter. They live until the kernel has run.
+// Zeros in place of missing gradients, by parameter, and of residuals (-1). They live until the kernel has run.
 using Zeros = std::vector<std::pair<int, at::Tensor>>;
 
 // Lets autograd notice that a saved tensor has changed.
@@ -50,16 +50,21 @@ char* gradient_address(const Operand& operand, const Segment& segment, Zeros& ze
 }
 
 char* operand_address(const Operand& operand, const Segment& segment, const Arguments& arguments, Zeros& zeros) {
+  const OperandResolver* resolver = arguments.resolver;
   switch (operand.source) {
-    case Operand::Source::buffer:
-      return address_of(operand.tensor, operand.first);
     case Operand::Source::weight:
       return weight_address(operand, segment);
     case Operand::Source::gradient:
       return gradient_address(operand, segment, zeros);
+    case Operand::Source::value:
+      if (resolver == nullptr) throw std::invalid_argument("only an exchange can run a kernel with this operand");
+      return resolver->value_address(segment);
+    case Operand::Source::residual:
+      if (resolver != nullptr && resolver->is_unused(segment.parameter))
+        return address_of(zeros.emplace_back(-1, at::zeros({segment.elements}, operand.tensor.options())).second, 0);
+      [[fallthrough]];
     default:
-      if (arguments.resolver == nullptr) throw std::invalid_argument("only an exchange can run a kernel with this operand");
-      return arguments.resolver->address_of(operand.source, segment);
+      return address_of(operand.tensor, operand.first);
   }
 }
 

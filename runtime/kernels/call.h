@@ -21,10 +21,8 @@ struct Operand {
     buffer,    // element `first` of `tensor`
     weight,    // the weights of `parameter`
     gradient,  // the gradient of `parameter`; zeros if there is none
-    // The following are known to the GradientWork that runs the kernel.
-    value,     // the gradient that is exchanged: in .grad or in the flat buffer of its bucket
-    residual,  // the compression error of this worker's messages
-    owner,     // the compression error of the means that this worker encodes for the others
+    value,     // the gradient that the reducer has handed to the running exchange: .grad, or a copy of it
+    residual,  // like `buffer`, but zeros if the running exchange leaves the parameter out, so that its residual stays
   };
   Source source = Source::buffer;
   at::Tensor tensor;
@@ -49,11 +47,12 @@ struct Worker {
   uint64_t seed = 0;
 };
 
-// Finds operands that only the running exchange knows.
+// Knows the gradients of the running exchange.
 class OperandResolver {
  public:
   virtual ~OperandResolver() = default;
-  virtual char* address_of(Operand::Source source, const Segment& segment) = 0;
+  virtual char* value_address(const Segment& segment) const = 0;
+  virtual bool is_unused(int parameter) const = 0;  // this worker has no gradient for it
 };
 
 struct Arguments {

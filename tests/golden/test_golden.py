@@ -24,7 +24,7 @@ from relaxc.protocol.topology.mixing_weights import in_neighbours, out_neighbour
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.resources import folder
 from relaxc.schedule.actions import Piece
-from relaxc.schedule.gradients import Schedule, make_schedule
+from relaxc.schedule.plan_schedule import Schedule, schedule_plan
 from relaxc.schedule.transfers import schedule_transfer
 
 HERE = Path(__file__).parent
@@ -68,8 +68,11 @@ def fused_kernels_text(body: PathBody) -> list[str]:
 
 def schedule_text(schedule: Schedule) -> str:
     """Return the buckets, pieces and bytes of the gradient exchange as text."""
-    lines = [f"bucket {n}: body {b.body} {b.dtype} {list(b.parameters)}" for n, b in enumerate(schedule.buckets)]
-    lines += pieces_lines(schedule.pieces)
+    lines = [
+        f"bucket {n}: body {b.body} {b.dtype} {list(b.parameters)}" for n, b in enumerate(schedule.gradient_buckets)
+    ]
+    pieces = [piece for bucket in schedule.gradient_buckets for piece in bucket.first_round[0].pieces]
+    lines += pieces_lines((*pieces, *filter(None, [schedule.used_parameters])))
     return "\n".join([*lines, f"bytes handed over {schedule.sent_bytes}, payload {schedule.wire_bytes}"]) + "\n"
 
 
@@ -121,7 +124,7 @@ def test_golden(name: str, update_golden: bool) -> None:
     if name in SCHEDULES:
         manifest = emit(typed.program, paths, typed.facts, name, None).manifest
         transfers = transfers_text(manifest.bodies, manifest.piece_bytes, manifest.few_piece_bytes, manifest.seed)
-        texts["schedule.txt"] = schedule_text(make_schedule(manifest, MODEL, WORKERS, RANK)) + transfers
+        texts["schedule.txt"] = schedule_text(schedule_plan(manifest, MODEL, WORKERS, RANK)) + transfers
     for file, text in texts.items():
         path = HERE / name / file
         if update_golden:

@@ -14,7 +14,6 @@ from relaxc.manifest import (
     CodecPlan,
     ExchangePlan,
     FieldPlan,
-    GradientPlan,
     KernelPlan,
     Manifest,
     ProgramPlan,
@@ -142,14 +141,14 @@ def transfer(of: ExchangePlan, sends_from: str = "buffer", receives_into: str = 
 
 
 def program(*transfers: TransferPlan) -> ProgramPlan:
-    return ProgramPlan((), (), transfers, (), (), (), (), (), ())
+    return ProgramPlan(transfers=transfers)
 
 
 def body(
     selector: Any = None, gradient: ExchangePlan | None = None, of: ProgramPlan | None = None, delay: int = 0,
     replication: str = "replicated",
 ) -> BodyPlan:  # fmt: skip
-    native = GradientPlan(gradient, delay) if gradient else None
+    native = TransferPlan(gradient, "grad", "grad", block=0, copies=delay + 1) if gradient else None
     return BodyPlan(selector, "relax by hand", native, of, replication, delay)
 
 

@@ -19,7 +19,7 @@ from relaxc.compiler.codegen.program_plan import program_plan
 from relaxc.compiler.ir.paths import GradientExchange, PathBody, Paths
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import Program
-from relaxc.manifest import FORMAT, BodyPlan, GradientPlan, Manifest, ParameterPlan
+from relaxc.manifest import FORMAT, BodyPlan, Manifest, ParameterPlan, TransferPlan
 from relaxc.protocol.parameters import ITEM_BYTES, Parameter
 from relaxc.version import __version__
 
@@ -134,5 +134,5 @@ def _body(body: PathBody, facts: BodyFacts, kernels: Kernels) -> BodyPlan:
     )
 
 
-def _gradient(gradient: GradientExchange, kernels: Kernels) -> GradientPlan:
-    return GradientPlan(native_exchange(gradient.exchange, kernels), gradient.delay)
+def _gradient(gradient: GradientExchange, kernels: Kernels) -> TransferPlan:
+    return TransferPlan(native_exchange(gradient.exchange, kernels), "grad", "grad", block=0, copies=gradient.delay + 1)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import cache
 from typing import NamedTuple
 
 from relaxc.manifest import Manifest
@@ -15,15 +16,14 @@ from relaxc.planner.cost.network import Network
 from relaxc.planner.predict.events import Simulator
 from relaxc.planner.predict.kernel_costs import KernelCosts
 from relaxc.planner.predict.links import Links
-from relaxc.planner.predict.programs import Programs, TransferSchedules, Worker, buckets_of, groups_of, periods
+from relaxc.planner.predict.programs import Programs, groups_of, periods
 from relaxc.planner.predict.queue import Queue
-from relaxc.planner.predict.training_loop import TrainingLoop, gradients_of
+from relaxc.planner.predict.training_loop import TrainingLoop
 from relaxc.planner.profile.profile import Profile
 from relaxc.protocol.parameters import Parameter, largest_part
-from relaxc.schedule.buckets import Bucket
-from relaxc.schedule.gradients import Schedule, first_program_bucket, make_schedule
 from relaxc.schedule.module_waits import can_defer_by_bucket, weight_readers
 from relaxc.schedule.nodes import manifest_with_local_size
+from relaxc.schedule.plan_schedule import ScheduledBucket, schedule_plan
 from relaxc.schedule.timeline import Span, Timeline, busiest_lane, clip_spans
 
 WARM_UP = 3
@@ -61,41 +61,22 @@ class Forecast:
     def __init__(self, manifest: Manifest, profile: Profile, workers: int, rank: int = 0, per_machine: int = 1) -> None:
         manifest = manifest_with_local_size(manifest, per_machine)
         self._manifest, self._profile = manifest, profile
-        self._parameters = parameters_of(profile)
-        self._worker = Worker(workers, rank, manifest.seed)
-        self._schedule = make_schedule(manifest, self._parameters, workers, rank)
-        self._gradients = gradients_of(manifest, profile, self._parameters, self._schedule)
-        self._transfers = TransferSchedules(manifest, self._worker)
-        first, bodies = first_program_bucket(self._schedule), self._schedule.bodies
-        self._buckets = buckets_of(manifest, self._parameters, bodies, workers, first)
-
-    @property
-    def schedule(self) -> Schedule:
-        return self._schedule
-
-    @property
-    def program_buckets(self) -> tuple[Bucket, ...]:
-        return tuple(bucket.bucket for bucket in self._buckets)
-
-    @property
-    def parameters(self) -> tuple[Parameter, ...]:
-        return self._parameters
+        self.schedule = schedule_plan(manifest, parameters_of(profile), workers, rank)
+        self._schedules = cache(ScheduledBucket.schedule)
 
     def over(self, network: Network, cores: int = 2) -> Timeline:
         """Predict an iteration on a network with the same number of workers on a node."""
         network = network.with_connections(self._manifest.connections).divided(self._profile.shards)
         simulator, costs = Simulator(cores), KernelCosts(network)
-        links = Links(simulator, network, self._worker.workers, self._worker.rank)
+        links = Links(simulator, network, self.schedule.workers, self.schedule.rank)
 
         def make_queue() -> Queue:
             return Queue(simulator, links, costs)
 
-        groups = groups_of(self._transfers, self._buckets, make_queue)
-        programs = Programs(simulator, costs, make_queue(), self._transfers, groups)
-        loop = TrainingLoop(
-            simulator, costs, self._profile, make_queue(), self._gradients, programs, self._first_reads()
-        )
-        iterations = simulated_iterations(self._manifest, self._worker.workers)
+        groups = groups_of(self.schedule.program_buckets, self._manifest.seed, make_queue)
+        programs = Programs(simulator, costs, make_queue(), self._schedules, groups)
+        loop = TrainingLoop(simulator, costs, self._profile, make_queue(), self.schedule, programs, self._first_reads())
+        iterations = simulated_iterations(self._manifest, self.schedule.workers)
         simulator.start(loop.run(lambda count: count < iterations.warm_up + iterations.counted))
         simulator.run()
         return _timeline(simulator.spans, loop.starts, iterations.warm_up, self._profile.iteration)
@@ -105,15 +86,14 @@ class Forecast:
 
         None where the deferred stage completes all buckets at once.
         """
-        programs = [self._manifest.bodies[b.bucket.body].program for b in self._buckets]
-        readers = weight_readers(self._manifest)
-        members = [p for bucket in self._buckets for p in bucket.members]
-        if not all(program is not None and can_defer_by_bucket(program) for program in programs):
+        buckets, readers = self.schedule.program_buckets, weight_readers(self._manifest)
+        members = [p for bucket in buckets for p in bucket.members]
+        if not all(can_defer_by_bucket(bucket.program) for bucket in buckets):
             return None
         if any(p.name not in readers for p in members):
             return None
         needed = {p.name: p.needed or 0.0 for p in self._profile.parameters}
-        return {bucket.number: min(needed[p.name] for p in bucket.members) for bucket in self._buckets}
+        return {bucket.number: min(needed[p.name] for p in bucket.members) for bucket in buckets}
 
 
 class _Iterations(NamedTuple):

@@ -6,19 +6,17 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from relaxc.manifest import FusedKernelPlan, Manifest, OperationPlan, PathPlan, ProgramPlan, TransferPlan
+from relaxc.manifest import FusedKernelPlan, OperationPlan, PathPlan, ProgramPlan
 from relaxc.planner.predict.events import Compute, Simulator, Thread
 from relaxc.planner.predict.kernel_costs import KernelCosts
-from relaxc.planner.predict.queue import Queue, QueuedPiece, Work
-from relaxc.protocol.parameters import Parameter, elements_before
+from relaxc.planner.predict.queue import Queue, Work, queued_pieces
 from relaxc.protocol.scalar_expressions import evaluate
-from relaxc.protocol.topology.mixing_weights import out_neighbours, weights
-from relaxc.protocol.topology.registry import changes, has_dynamic_pairs, neighbours
-from relaxc.protocol.topology.topology import from_plain
-from relaxc.schedule.buckets import Bucket, StaggerOffsets, program_buckets, stagger_offsets
+from relaxc.schedule.buckets import StaggerOffsets
 from relaxc.schedule.control_flow import Control, IterationControl, LazyScalars, set_finite
+from relaxc.schedule.peers import Peers, PeerSchedule
+from relaxc.schedule.plan_schedule import ScheduledBucket
 from relaxc.schedule.stages import Segment, decoded_transfer, encoded_transfer, segments
-from relaxc.schedule.transfers import MessageCall, TransferSchedule, schedule_transfer
+from relaxc.schedule.transfers import MessageCall, TransferSchedule
 
 UNKNOWN_SETTING = 1.0
 """Stands for settings of the optimizer, which a prediction does not know. Periods and phases don't depend on them."""
@@ -26,27 +24,6 @@ SAMPLED_PERIODS = 8
 """The number of mean periods of a random `every` to simulate."""
 LOW_RANK_SECONDS = 1.5e-10
 """Seconds of a core for each element and rank of a low-rank matrix product: about 13 GFLOP/s."""
-
-
-@dataclass(frozen=True)
-class Worker:
-    """The simulated worker."""
-
-    workers: int
-    rank: int
-    seed: int
-
-
-@dataclass(frozen=True)
-class ProgramBucket:
-    number: int
-    """The number in the timeline."""
-    bucket: Bucket
-    members: tuple[Parameter, ...]
-
-    @property
-    def elements(self) -> int:
-        return sum(p.elements for p in self.members)
 
 
 @dataclass
@@ -97,18 +74,23 @@ class LockstepGroup:
     """Parameters that take the same path in every iteration. `flow` and `path` belong to the current iteration."""
 
     def __init__(
-        self, program: ProgramPlan, buckets: Sequence[ProgramBucket], offsets: StaggerOffsets,
-        exchanges: Mapping[int, AsyncExchange], worker: Worker,
-    ) -> None:  # fmt: skip
+        self,
+        buckets: Sequence[ScheduledBucket],
+        offsets: StaggerOffsets,
+        exchanges: Mapping[int, AsyncExchange],
+        seed: int,
+    ) -> None:
+        program, workers, rank = buckets[0].program, buckets[0].workers, buckets[0].rank
         self.program, self.buckets, self.async_exchanges = program, tuple(buckets), exchanges
-        self._constants = {"workers": float(worker.workers), "rank": float(worker.rank)}
+        self.peer_schedules = [PeerSchedule(t.exchange, workers, rank, seed) for t in program.transfers]
+        self._constants = {"workers": float(workers), "rank": float(rank)}
         self._states: dict[str, float] = {}
         self._paths = {path.predicate_values: path for path in program.paths}
         self.t = _last_phase_start(program)
         for state in program.states:
             if state.shape == "number":
                 self._states[state.name] = evaluate(state.initial, self._inputs())
-        self._control = Control(program.control, self._states, worker.workers, worker.seed)
+        self._control = Control(program.control, self._states, workers, seed)
         self._control.async_blocks = exchanges
         for block, offset in offsets:
             self._control.start_staggered(block, offset)
@@ -133,6 +115,13 @@ class LockstepGroup:
     def stage(self, name: str) -> tuple[OperationPlan, ...]:
         return self.path.stages.get(name, ())
 
+    def peers(self, number: int) -> Peers:
+        """The peers of a transfer in this iteration. With `ready_pairs`, any neighbour will do."""
+        schedule, round = self.peer_schedules[number], self.flow.rounds.get(self.program.transfers[number].block, 0)
+        return (schedule.candidates and schedule.without_dead(round, schedule.candidates[:1])) or schedule.peers_at(
+            round
+        )
+
 
 class _Inputs(dict[str, float]):
     def __missing__(self, name: str) -> float:
@@ -154,70 +143,20 @@ def periods(program: ProgramPlan, workers: int) -> list[int]:
     return [max(1, round(evaluate(c.value, scalars))) * (SAMPLED_PERIODS if c.how == "geometric" else 1) for c in every]
 
 
-class TransferSchedules:
-    """The schedules of transfers, by bucket and peers. They are kept for further iterations and networks."""
-
-    def __init__(self, manifest: Manifest, worker: Worker) -> None:
-        self.manifest, self.worker = manifest, worker
-        self._schedules: dict[Hashable, TransferSchedule] = {}
-
-    def of(self, transfer: TransferPlan, bucket: ProgramBucket, number: int, round: int) -> TransferSchedule:
-        targets, sources = self._peers(transfer, round)
-        key = (bucket.bucket, number, targets, sources)
-        if key not in self._schedules:
-            self._schedules[key] = schedule_transfer(
-                transfer, bucket.members, bucket.number, self.worker.workers, self.worker.rank,
-                self.manifest.piece_bytes, targets=targets, sources=sources,
-                few_piece_bytes=self.manifest.few_piece_bytes,
-            )  # fmt: skip
-        return self._schedules[key]
-
-    def round_of(self, transfer: TransferPlan, round: int) -> int:
-        """The round, or 0 where all rounds have the same peers."""
-        topology = transfer.exchange.topology
-        return round if topology is not None and changes(from_plain(topology)) else 0
-
-    def _peers(self, transfer: TransferPlan, round: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
-        """The ranks to send to and to receive from."""
-        if transfer.exchange.topology is None:
-            return (), ()
-        topology, worker = from_plain(transfer.exchange.topology), self.worker
-        if has_dynamic_pairs(topology):  # any neighbour will do
-            peers = neighbours(topology, worker.workers, worker.rank)[:1]
-            return peers, tuple(sorted((worker.rank, *peers)))
-        round = self.round_of(transfer, round)
-        row = weights(topology, worker.workers, round, worker.seed, worker.rank)
-        return (
-            out_neighbours(topology, worker.workers, round, worker.seed, worker.rank),
-            tuple(peer for peer, _ in row),
-        )
+Schedules = Callable[[ScheduledBucket, int, Peers], TransferSchedule]
+"""`ScheduledBucket.schedule` with a cache, which is kept for further iterations and networks."""
 
 
-def buckets_of(
-    manifest: Manifest, parameters: Sequence[Parameter], bodies: Sequence[int], workers: int, first: int
-) -> list[ProgramBucket]:
-    """The buckets of programs, numbered from `first`."""
-    before, total = elements_before(parameters)
-    offsets = [stagger_offsets(manifest.bodies[body].program, before[p.number], total, workers)
-               for body, p in zip(bodies, parameters, strict=True)]  # fmt: skip
-    buckets = program_buckets(manifest, parameters, bodies, offsets)
-    return [ProgramBucket(n, b, tuple(parameters[p] for p in b.parameters)) for n, b in enumerate(buckets, first)]
-
-
-def groups_of(
-    schedules: TransferSchedules, buckets: Sequence[ProgramBucket], make_queue: Callable[[], Queue]
-) -> list[LockstepGroup]:
-    """The lockstep groups of all buckets. Each asynchronous block has its own queue."""
-    by_group: dict[tuple[int, Hashable], list[ProgramBucket]] = {}
+def groups_of(buckets: Sequence[ScheduledBucket], seed: int, make_queue: Callable[[], Queue]) -> list[LockstepGroup]:
+    """The lockstep groups of all buckets of programs. Each asynchronous block has its own queue."""
+    by_group: dict[tuple[int, Hashable], list[ScheduledBucket]] = {}
     for bucket in buckets:
-        by_group.setdefault((bucket.bucket.body, bucket.bucket.group), []).append(bucket)
+        by_group.setdefault((bucket.body, bucket.group), []).append(bucket)
     groups = []
-    for (body, offsets), members in by_group.items():
-        program = schedules.manifest.bodies[body].program
-        assert program is not None
-        blocks = sorted({t.block for t in program.transfers if t.asynchronous})
+    for (_body, offsets), members in by_group.items():
+        blocks = sorted({t.block for t in members[0].program.transfers if t.asynchronous})
         exchanges = {block: AsyncExchange(make_queue()) for block in blocks}
-        groups.append(LockstepGroup(program, members, offsets, exchanges, schedules.worker))  # type: ignore[arg-type]
+        groups.append(LockstepGroup(members, offsets, exchanges, seed))  # type: ignore[arg-type]
     return groups
 
 
@@ -225,7 +164,7 @@ class Programs:
     """Runs the stages of all lockstep groups, as runtime/execution/executor.py does."""
 
     def __init__(
-        self, simulator: Simulator, costs: KernelCosts, queue: Queue, schedules: TransferSchedules,
+        self, simulator: Simulator, costs: KernelCosts, queue: Queue, schedules: Schedules,
         groups: Sequence[LockstepGroup],
     ) -> None:  # fmt: skip
         self._simulator, self._costs, self._queue, self._schedules = simulator, costs, queue, schedules
@@ -249,7 +188,7 @@ class Programs:
         for starting in segments(self.groups, name, self._exchange_key):
             yield from self._run_segments(starting)
 
-    def bucket_stage(self, group: LockstepGroup, bucket: ProgramBucket, name: str) -> Thread:
+    def bucket_stage(self, group: LockstepGroup, bucket: ScheduledBucket, name: str) -> Thread:
         """Run a stage that starts no exchange, for one bucket."""
         for operation in group.stage(name):
             yield from self._operation(group, bucket, operation)
@@ -260,7 +199,7 @@ class Programs:
         if transfer.asynchronous:  # each group has its own
             return bucket.number, number
         round = group.flow.rounds[transfer.block]
-        return bucket.bucket.body, -1 - number, self._schedules.round_of(transfer, round), round % transfer.copies
+        return bucket.body, -1 - number, group.peer_schedules[number].round_of(round), round % transfer.copies
 
     def _run_segments(self, starting: Sequence[Segment[LockstepGroup]]) -> Thread:
         work = None if starting[0].transfer is None else self._start_exchange(starting, starting[0].transfer)
@@ -275,7 +214,8 @@ class Programs:
         group = starting[0].group
         transfer = group.program.transfers[number]
         buckets = sorted((b for segment in starting for b in segment.group.buckets), key=lambda b: b.number)
-        work = Work([piece for bucket in buckets for piece in self._pieces(group, transfer, number, bucket)])
+        pieces = (queued_pieces(b.number, transfer.exchange, self._schedule(group, number, b)) for b in buckets)
+        work = Work([piece for of_bucket in pieces for piece in of_bucket])
         for bucket in buckets:
             self._in_flight[bucket.number, number].append(work)
         if not transfer.asynchronous:
@@ -287,21 +227,10 @@ class Programs:
         exchange.queue.push(work)
         return work
 
-    def _schedule(self, group: LockstepGroup, number: int, bucket: ProgramBucket) -> TransferSchedule:
-        transfer = group.program.transfers[number]
-        return self._schedules.of(transfer, bucket, number, group.flow.rounds.get(transfer.block, 0))
+    def _schedule(self, group: LockstepGroup, number: int, bucket: ScheduledBucket) -> TransferSchedule:
+        return self._schedules(bucket, number, group.peers(number))
 
-    def _pieces(
-        self, group: LockstepGroup, transfer: TransferPlan, number: int, bucket: ProgramBucket
-    ) -> list[QueuedPiece]:
-        schedule = self._schedule(group, number, bucket)
-        if transfer.exchange.rank and schedule.dense_bytes:  # the two factors are all-reduced one after the other
-            return [QueuedPiece(bucket.number, None, None, schedule.dense_bytes // 2)] * 2
-        if schedule.dense_bytes:
-            return [QueuedPiece(bucket.number, None, None, schedule.dense_bytes)]
-        return [QueuedPiece(bucket.number, piece, transfer.exchange) for piece in schedule.pieces]
-
-    def _operation(self, group: LockstepGroup, bucket: ProgramBucket, operation: OperationPlan) -> Thread:
+    def _operation(self, group: LockstepGroup, bucket: ScheduledBucket, operation: OperationPlan) -> Thread:
         if operation.kind == "compute":
             yield from self._fused_kernel(group, bucket, group.program.fused_kernels[operation.number])
         elif operation.kind == "start":
@@ -311,7 +240,7 @@ class Programs:
                 yield from self._wait(bucket, operation)
             yield self._matrix_products(group, bucket, operation.number, "decode", 1)
 
-    def _wait(self, bucket: ProgramBucket, operation: OperationPlan) -> Thread:
+    def _wait(self, bucket: ScheduledBucket, operation: OperationPlan) -> Thread:
         in_flight = self._in_flight[bucket.number, operation.number]
         if in_flight:
             work = in_flight.popleft() if operation.delayed else in_flight.pop()
@@ -319,13 +248,13 @@ class Programs:
                 yield work.completed[bucket.number]
 
     def _matrix_products(
-        self, group: LockstepGroup, bucket: ProgramBucket, number: int, lane: str, count: int
+        self, group: LockstepGroup, bucket: ScheduledBucket, number: int, lane: str, count: int
     ) -> Compute:
         """The matrix products of a low-rank exchange; no time for other exchanges."""
         rank = group.program.transfers[number].exchange.rank
         return Compute(count * rank * bucket.elements * LOW_RANK_SECONDS, lane, f"rank {rank}", bucket.number)
 
-    def _fused_kernel(self, group: LockstepGroup, bucket: ProgramBucket, plan: FusedKernelPlan) -> Thread:
+    def _fused_kernel(self, group: LockstepGroup, bucket: ScheduledBucket, plan: FusedKernelPlan) -> Thread:
         operands = len(plan.kernels[0].operands)
         encoded, decoded = encoded_transfer(group.program, plan), decoded_transfer(group.program, plan)
         if encoded is not None:
@@ -342,7 +271,7 @@ class Programs:
             yield Compute(seconds, "compute", plan.label, bucket.number)
 
     def _message_call(
-        self, group: LockstepGroup, number: int, call: MessageCall, operands: int, lane: str, bucket: ProgramBucket
+        self, group: LockstepGroup, number: int, call: MessageCall, operands: int, lane: str, bucket: ScheduledBucket
     ) -> Compute:
         codec = group.program.transfers[number].exchange.codec
         assert codec is not None

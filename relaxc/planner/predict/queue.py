@@ -14,6 +14,7 @@ from relaxc.planner.predict.kernel_costs import KernelCosts
 from relaxc.planner.predict.links import Links
 from relaxc.schedule.actions import Action, Piece
 from relaxc.schedule.pieces import pipeline_depth
+from relaxc.schedule.transfers import TransferSchedule
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +32,15 @@ class QueuedPiece:
     @property
     def phases(self) -> int:
         return 2 if self.piece is None else len(self.piece.phases)
+
+
+def queued_pieces(bucket: int, exchange: ExchangePlan, schedule: TransferSchedule) -> list[QueuedPiece]:
+    """The pieces of one transfer of a bucket."""
+    if exchange.rank and schedule.dense_bytes:  # the two factors are all-reduced one after the other
+        return [QueuedPiece(bucket, None, None, schedule.dense_bytes // 2)] * 2
+    if schedule.dense_bytes:
+        return [QueuedPiece(bucket, None, None, schedule.dense_bytes)]
+    return [QueuedPiece(bucket, piece, exchange) for piece in schedule.pieces]
 
 
 @dataclass(eq=False)

@@ -4,60 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 
-from relaxc.manifest import Manifest
 from relaxc.planner.predict.events import Compute, Simulator, Thread
 from relaxc.planner.predict.kernel_costs import KernelCosts
-from relaxc.planner.predict.programs import LockstepGroup, ProgramBucket, Programs
-from relaxc.planner.predict.queue import Queue, QueuedPiece, Work
+from relaxc.planner.predict.programs import LockstepGroup, Programs
+from relaxc.planner.predict.queue import Queue, QueuedPiece, Work, queued_pieces
 from relaxc.planner.profile.profile import Profile
-from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.gradients import Schedule
-
-
-@dataclass(frozen=True)
-class Gradients:
-    """The exchange of gradients. `delays` and `encoded` have an entry for each bucket."""
-
-    schedule: Schedule
-    pieces: tuple[QueuedPiece, ...]
-    delays: tuple[int, ...]
-    ready: tuple[tuple[float, int], ...]
-    """When each bucket is ready, in seconds after backward begins, and its number; ascending."""
-    parameters: tuple[Parameter, ...]
-    encoded: tuple[bool, ...]
-
-    @property
-    def used_parameters(self) -> int:
-        """The bucket number of the piece that exchanges which parameters had a gradient."""
-        return len(self.schedule.buckets)
-
-    def bytes_of(self, bucket: int) -> int:
-        return sum(self.parameters[p].bytes for p in self.schedule.buckets[bucket].parameters)
-
-
-def gradients_of(
-    manifest: Manifest, profile: Profile, parameters: Sequence[Parameter], schedule: Schedule
-) -> Gradients | None:
-    """None where no gradients are exchanged."""
-    if not schedule.buckets:
-        return None
-    plans = [manifest.bodies[bucket.body].gradient for bucket in schedule.buckets]
-    exchanges = [plan.exchange if plan is not None else None for plan in plans]
-    dense_bytes = iter(schedule.dense_bytes)
-    pieces: list[QueuedPiece] = []
-    for number, exchange in enumerate(exchanges):
-        if exchange is None or exchange.codec is None:
-            pieces.append(QueuedPiece(number, None, None, next(dense_bytes)))
-        else:
-            pieces += [QueuedPiece(number, piece, exchange) for piece in schedule.pieces if piece.bucket == number]
-    pieces += [QueuedPiece(p.bucket, p, None) for p in schedule.pieces if p.bucket == len(exchanges)]
-    return Gradients(
-        schedule, tuple(pieces), tuple(plan.delay if plan is not None else 0 for plan in plans),
-        tuple(sorted((_ready(profile, bucket.parameters), n) for n, bucket in enumerate(schedule.buckets))),
-        tuple(parameters), tuple(exchange is not None and exchange.codec is not None for exchange in exchanges),
-    )  # fmt: skip
+from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket
 
 
 def _ready(profile: Profile, members: Sequence[int]) -> float:
@@ -72,16 +25,16 @@ class TrainingLoop:
     """`starts` records when each iteration starts, and when the last one ends."""
 
     def __init__(
-        self, simulator: Simulator, costs: KernelCosts, profile: Profile, queue: Queue, gradients: Gradients | None,
+        self, simulator: Simulator, costs: KernelCosts, profile: Profile, queue: Queue, schedule: Schedule,
         programs: Programs, needed: Mapping[int, float] | None = None,
     ) -> None:  # fmt: skip
         """`needed` tells when forward first reads the weights of each program bucket, in seconds, if the deferred stage
         completes bucket by bucket."""
         self._simulator, self._costs, self._profile, self._queue = simulator, costs, profile, queue
-        self._gradients, self._programs, self._needed = gradients, programs, needed
+        self._schedule, self._programs, self._needed = schedule, programs, needed
         self._in_flight: deque[Work] = deque()
         """The gradient exchanges of the last iterations."""
-        self._deferred: list[tuple[float, LockstepGroup, ProgramBucket]] = []
+        self._deferred: list[tuple[float, LockstepGroup, ScheduledBucket]] = []
         """The buckets that the next forward completes, and when it reads them."""
         self.starts: list[float] = []
 
@@ -126,51 +79,47 @@ class TrainingLoop:
 
     def _stepped_share(self) -> float:
         """The share of the elements that the user's optimizer updates in this iteration."""
-        total = sum(p.elements for p in self._parameters) or 1
+        total = sum({p.number: p.elements for b in self._schedule.buckets for p in b.members}.values()) or 1
         skipped = sum(b.elements for g in self._programs.groups if not g.path.steps for b in g.buckets)
         return 1 - skipped / total
 
-    @property
-    def _parameters(self) -> Sequence[Parameter]:
-        members = [p for g in self._programs.groups for b in g.buckets for p in b.members]
-        return [*members, *(self._gradients.parameters if self._gradients is not None else ())]
-
     def _backward(self) -> Thread:
-        gradients, done = self._gradients, 0.0
-        if gradients is None:
+        """Send each bucket of gradients when it is ready, and the flags of used parameters at the end."""
+        buckets, flags, done = self._schedule.gradient_buckets, self._schedule.used_parameters, 0.0
+        if flags is None:
             yield Compute(self._profile.backward, "compute", "backward")
             return
-        work = Work(gradients.pieces)
+        pieces = [
+            p for b in buckets for p in queued_pieces(b.number, b.program.transfers[0].exchange, b.first_round[0])
+        ]
+        work = Work([*pieces, QueuedPiece(flags.bucket, flags, None)])
         self._queue.push(work)
-        for ready, bucket in gradients.ready:
+        for ready, number in sorted((_ready(self._profile, b.parameters), b.number) for b in buckets):
             yield Compute(ready - done, "compute", "backward")
             done = ready
-            yield from self._copy_to_buffer(gradients, bucket)
-            if bucket in work.ready:
-                self._simulator.set(work.ready[bucket])
+            if buckets[number].program.transfers[0].has_buffer:
+                yield self._copy(buckets[number], "collect")
+            if number in work.ready:
+                self._simulator.set(work.ready[number])
         yield Compute(self._profile.backward - done, "compute", "backward")
-        if gradients.used_parameters in work.ready:
-            self._simulator.set(work.ready[gradients.used_parameters])
+        self._simulator.set(work.ready[flags.bucket])
         self._in_flight.append(work)
-        yield from self._complete(gradients)
+        yield from self._complete(buckets, flags.bucket)
 
-    def _copy_to_buffer(self, gradients: Gradients, bucket: int) -> Thread:
-        """Gradients are copied into a buffer for an all-reduce and for a delayed exchange."""
-        if not gradients.encoded[bucket] or gradients.delays[bucket]:
-            seconds = self._costs.elementwise(gradients.bytes_of(bucket), 2, 1)
-            yield Compute(seconds, "compute", "collect", bucket)
-
-    def _complete(self, gradients: Gradients) -> Thread:
+    def _complete(self, buckets: Sequence[ScheduledBucket], flags: int) -> Thread:
         """Wait for the exchange that is due for each bucket. With a delay, copy the result into the gradients."""
-        for bucket, delay in enumerate(gradients.delays):
+        delays = [bucket.program.transfers[0].delay for bucket in buckets]
+        for bucket, delay in zip(buckets, delays, strict=True):
             if len(self._in_flight) <= delay:
                 continue
-            work = self._in_flight[len(self._in_flight) - 1 - delay]
-            for number in (bucket, gradients.used_parameters):
-                if number in work.completed:
-                    yield work.completed[number]
+            work = self._in_flight[-1 - delay]
+            yield from (work.completed[number] for number in (bucket.number, flags) if number in work.completed)
             if delay:
-                seconds = self._costs.elementwise(gradients.bytes_of(bucket), 2, 1)
-                yield Compute(seconds, "compute", "apply", bucket)
-        while len(self._in_flight) > max(gradients.delays, default=0):
+                yield self._copy(bucket, "apply")
+        while len(self._in_flight) > max(delays):
             self._in_flight.popleft()
+
+    def _copy(self, bucket: ScheduledBucket, label: str) -> Compute:
+        """A copy between the gradients of a bucket and its exchange buffer."""
+        seconds = self._costs.elementwise(sum(p.bytes for p in bucket.members), 2, 1)
+        return Compute(seconds, "compute", label, bucket.number)

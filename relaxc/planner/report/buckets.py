@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 from relaxc.manifest import ExchangePlan, Manifest
 from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.profile.profile import ParameterTimes, Profile
-from relaxc.schedule.gradients import first_program_bucket
 from relaxc.schedule.timeline import LANES, Timeline, busy
 
 
@@ -40,30 +38,16 @@ def _elements(parameter: ParameterTimes) -> int:
 
 def bucket_rows(manifest: Manifest, profile: Profile, forecast: Forecast, timeline: Timeline) -> list[BucketRow]:
     """The buckets of gradients in the order in which they are sent, then the buckets of programs."""
-    return [*_gradients(manifest, profile, forecast, timeline), *_programs(manifest, profile, forecast, timeline)]
-
-
-def _gradients(manifest: Manifest, profile: Profile, forecast: Forecast, timeline: Timeline) -> Iterator[BucketRow]:
-    for number, bucket in enumerate(forecast.schedule.buckets):
-        body = manifest.bodies[bucket.body]
-        assert body.gradient is not None
-        exchange = body.gradient.exchange
-        yield BucketRow(
-            number, _exchange_name("gradients", exchange), _codec_name(exchange), body.statement,
-            tuple(profile.parameters[p] for p in bucket.parameters), _lane_seconds(timeline, number),
-        )  # fmt: skip
-
-
-def _programs(manifest: Manifest, profile: Profile, forecast: Forecast, timeline: Timeline) -> Iterator[BucketRow]:
-    for number, bucket in enumerate(forecast.program_buckets, first_program_bucket(forecast.schedule)):
-        body = manifest.bodies[bucket.body]
-        assert body.program is not None
-        exchanges = [transfer.exchange for transfer in body.program.transfers]
-        yield BucketRow(
-            number, ", ".join(dict.fromkeys(_exchange_name("", e) for e in exchanges)) or "no exchange",
-            ", ".join(dict.fromkeys(map(_codec_name, exchanges))), body.statement,
-            tuple(profile.parameters[p] for p in bucket.parameters), _lane_seconds(timeline, number),
-        )  # fmt: skip
+    rows = []
+    for bucket in forecast.schedule.buckets:
+        exchanges = [transfer.exchange for transfer in bucket.program.transfers]
+        names = (_exchange_name("gradients" if bucket.holds_gradients else "", e) for e in exchanges)
+        rows.append(BucketRow(
+            bucket.number, ", ".join(dict.fromkeys(names)) or "no exchange",
+            ", ".join(dict.fromkeys(map(_codec_name, exchanges))), manifest.bodies[bucket.body].statement,
+            tuple(profile.parameters[p] for p in bucket.parameters), _lane_seconds(timeline, bucket.number),
+        ))  # fmt: skip
+    return rows
 
 
 def _lane_seconds(timeline: Timeline, number: int) -> tuple[tuple[str, float], ...]:

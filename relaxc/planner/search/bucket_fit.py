@@ -18,7 +18,7 @@ from relaxc.planner.predict import forecast
 from relaxc.planner.profile.profile import Profile
 from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.buckets import buckets_by_size
-from relaxc.schedule.gradients import govern
+from relaxc.schedule.plan_schedule import govern
 from relaxc.schedule.timeline import Timeline
 
 BUCKET_SIZES = (25 << 20, 4 << 20, 2 << 20, 1 << 20, 256 << 10)

@@ -25,8 +25,8 @@ from relaxc.runtime.asynchronous.live_ranks import HEARTBEAT_INTERVAL
 from relaxc.runtime.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
 from relaxc.runtime.comm.failure import RESTART, FailureMonitor, first_line
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
-from relaxc.runtime.exchange.peers import Peers, PeerSchedule
 from relaxc.runtime.exchange.transfers import MAX_CACHED_JOBS, TransferCache
+from relaxc.schedule.peers import Peers, PeerSchedule
 
 
 class Status(Enum):

@@ -1,21 +1,24 @@
-"""The memory that a program keeps for one bucket: states, saved values, exchange buffers and residuals.
+"""The memory of one bucket: states, saved values, exchange buffers and residuals.
 
-Each of them is one flat tensor in the arithmetic type. The parameters of the bucket follow one another in it, each in
-its own memory order. A parameter scalar has one element for each parameter.
+Each of them is one flat tensor in the arithmetic type; only buffers of gradients have the dtype of the parameters. The
+parameters of the bucket follow one another in it, each in its own memory order. A parameter scalar has one element for
+each parameter.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 
-from relaxc.manifest import CodecPlan, ExchangePlan, ProgramPlan, TransferPlan
+from relaxc.manifest import CodecPlan, ExchangePlan, TransferPlan
 from relaxc.protocol.low_rank import factors_of
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.buckets import Bucket
-from relaxc.schedule.gradients import residual_of
+from relaxc.runtime.model.parameters import DTYPES
+from relaxc.schedule.plan_schedule import ScheduledBucket
+from relaxc.schedule.residuals import residual_of
 from relaxc.schedule.routes import layout_of
 
 HOST = torch.device("cpu")
@@ -52,6 +55,18 @@ class ErrorFeedback:
     owner: FlatBuffer
 
 
+class NamedBuffer(NamedTuple):
+    """A flat buffer of a bucket. state/entries.py lists the kinds and names."""
+
+    kind: str
+    name: str
+    flat: FlatBuffer
+    is_scalar: bool = False
+    """Whether the buffer has one number for each parameter."""
+    transfer: TransferPlan | None = None
+    """The transfer that the buffer belongs to. None for states and saved values."""
+
+
 @dataclass(frozen=True)
 class BucketState:
     """`states` and `codecs` are by name, all others by the number of the saved value or the transfer.
@@ -61,6 +76,7 @@ class BucketState:
     element for each codec block. `factors` are the matrices Q of low-rank exchanges.
     """
 
+    transfers: tuple[TransferPlan, ...]
     states: dict[str, FlatBuffer]
     scalar_states: frozenset[str]
     saved_values: tuple[tuple[FlatBuffer, ...], ...]
@@ -86,42 +102,43 @@ class BucketState:
         buffers = {f"buffer.{n}" for n in self.scalar_buffers}
         return not (self.scalar_states | saved | buffers).isdisjoint(names)
 
-    def is_scalar(self, key: str) -> bool:
-        """Whether a buffer of `named`, whose key may be followed by a parameter, has one number for each parameter."""
-        kind, name = key.split("/")[:2]
-        if kind == "state":
-            return name in self.scalar_states
-        scalars = {"saved": self.scalar_saved_values, "buffer": self.scalar_buffers}.get(kind, frozenset())
-        return int(name.partition(".")[0]) in scalars if scalars else False
+    def named(self) -> Iterator[NamedBuffer]:
+        """All buffers. A residual that the exchange keeps is listed even if this worker has no elements of it."""
+        yield from (NamedBuffer("state", name, flat, name in self.scalar_states) for name, flat in self.states.items())
+        for number, versions in enumerate(self.saved_values):
+            is_scalar = number in self.scalar_saved_values
+            yield from (NamedBuffer("saved", f"{number}.{v}", flat, is_scalar) for v, flat in enumerate(versions))
+        for number, transfer in enumerate(self.transfers):
+            name, exchange = "grad" if transfer.is_gradient_exchange else str(number), transfer.exchange
+            for version, flat in enumerate(self.exchange_buffers[number]):
+                yield NamedBuffer("buffer", f"{name}.{version}", flat, number in self.scalar_buffers, transfer)
+            for state, flat in self.codecs[number].items():
+                yield NamedBuffer(CODEC, f"{name}.{state}", flat, transfer=transfer)
+            if exchange.rank:
+                yield NamedBuffer("factor", name, self.factors[number], transfer=transfer)
+            if exchange.feedback != "none" and (exchange.codec or exchange.rank):
+                yield NamedBuffer("residual", name, self.residuals[number].worker, transfer=transfer)
+            if exchange.feedback == "both" and exchange.codec:
+                yield NamedBuffer("owner", name, self.residuals[number].owner, transfer=transfer)
 
-    def named(self) -> Iterator[tuple[str, FlatBuffer]]:
-        """Return the buffers that a checkpoint stores, except the residuals, with their keys."""
-        yield from ((f"state/{name}", flat) for name, flat in self.states.items())
-        yield from ((f"factor/{number}", flat) for number, flat in enumerate(self.factors))
-        for kind, buffers in (("saved", self.saved_values), ("buffer", self.exchange_buffers)):
-            for number, versions in enumerate(buffers):
-                yield from ((f"{kind}/{number}.{version}", flat) for version, flat in enumerate(versions))
-        for number, states in enumerate(self.codecs):
-            yield from ((f"{CODEC}/{number}.{name}", flat) for name, flat in states.items())
 
-
-def make_memory(
-    program: ProgramPlan, bucket: Bucket, parameters: Sequence[Parameter], workers: int, rank: int,
-    device: torch.device = HOST,
-) -> BucketState:  # fmt: skip
+def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketState:
     """Allocate the memory of a bucket. All values are zero, except the states of codecs."""
-    members = [parameters[p] for p in bucket.parameters]
+    program, members, workers, rank = bucket.program, bucket.members, bucket.workers, bucket.rank
     real = real_type(bucket.dtype)
+    sent = next(d for d, name in DTYPES.items() if name == bucket.dtype) if bucket.holds_gradients else real
 
-    def allocate(numel: Callable[[Parameter], int], owned_from: Mapping[int, int] | None = None) -> FlatBuffer:
+    def allocate(
+        numel: Callable[[Parameter], int], owned_from: Mapping[int, int] | None = None, dtype: torch.dtype = real
+    ) -> FlatBuffer:
         offsets, numels, total = {}, {p.number: numel(p) for p in members}, 0
         for number, elements in numels.items():
             offsets[number] = total
             total += elements
-        return FlatBuffer(torch.zeros(total, dtype=real, device=device), offsets, numels, owned_from or {})
+        return FlatBuffer(torch.zeros(total, dtype=dtype, device=device), offsets, numels, owned_from or {})
 
-    def of_shape(shape: str) -> FlatBuffer:
-        return allocate(lambda p: 1 if shape == "cell" else p.elements)
+    def of_shape(shape: str, dtype: torch.dtype = real) -> FlatBuffer:
+        return allocate(lambda p: 1 if shape == "cell" else p.elements, dtype=dtype)
 
     def residuals(exchange: ExchangePlan) -> ErrorFeedback:
         shares = {p.number: residual_of(exchange, p, workers, rank) for p in members}
@@ -146,22 +163,19 @@ def make_memory(
     transfers = [t.exchange for t in program.transfers]
     tensors = {s.name: s.shape for s in program.states if s.shape != "number"}
     return BucketState(
+        program.transfers,
         {name: of_shape(shape) for name, shape in tensors.items()},
         frozenset(name for name, shape in tensors.items() if shape == "cell"),
         tuple(tuple(of_shape(saved.shape) for _ in range(saved.copies)) for saved in program.saved_values),
         frozenset(n for n, saved in enumerate(program.saved_values) if saved.shape == "cell"),
-        tuple(tuple(of_shape(t.shape) for _ in range(t.copies if _has_buffer(t) else 0)) for t in program.transfers),
+        tuple(
+            tuple(of_shape(t.shape, sent) for _ in range(t.copies if t.has_buffer else 0)) for t in program.transfers
+        ),
         tuple(residuals(exchange) for exchange in transfers),
         frozenset(n for n, t in enumerate(program.transfers) if t.shape == "cell"),
         tuple(codec_states(exchange.codec) for exchange in transfers),
         tuple(factors(exchange.rank) for exchange in transfers),
     )
-
-
-def _has_buffer(transfer: TransferPlan) -> bool:
-    """A codec with a decode check needs an exchange buffer, from which blocks are sent again."""
-    codec = transfer.exchange.codec
-    return "buffer" in (transfer.sends_from, transfer.receives_into) or (codec is not None and codec.has_decode_check)
 
 
 def real_type(dtype: str) -> torch.dtype:

@@ -19,8 +19,8 @@ from relaxc.runtime.exchange.buffers import CODEC, BucketState, FlatBuffer, real
 from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.plain_tensors import is_plain
 from relaxc.runtime.model.sharded_parameter import local_part
-from relaxc.schedule.buckets import Bucket
 from relaxc.schedule.pieces import Range
+from relaxc.schedule.plan_schedule import ScheduledBucket
 
 BufferVersions = Mapping[str, int]
 """The version of each saved value or exchange buffer that a kernel uses. Names with a single version are left out."""
@@ -31,21 +31,29 @@ CODEC_STATE = f"{CODEC}."
 
 @dataclass(frozen=True)
 class BoundBucket:
-    """One bucket of a program, with its memory. `sources` are keyed by the number of the parameter."""
+    """One bucket with its memory. `sources` are keyed by the number of the parameter."""
 
-    number: int
-    """Counts the buckets of all programs."""
-    bucket: Bucket
-    program: ProgramPlan
-    members: tuple[Parameter, ...]
+    bucket: ScheduledBucket
     sources: Mapping[int, GradientSource]
     memory: BucketState
     optimizer: torch.optim.Optimizer | None
     runtime: ModuleType
     engine: Any
-    """The C++ runtime's ProgramEngine."""
+    """The C++ runtime's Engine."""
     cache: dict[Any, list[Any]] = field(default_factory=dict)
     """Calls that were made before."""
+
+    @property
+    def number(self) -> int:
+        return self.bucket.number
+
+    @property
+    def program(self) -> ProgramPlan:
+        return self.bucket.program
+
+    @property
+    def members(self) -> tuple[Parameter, ...]:
+        return self.bucket.members
 
     @property
     def body(self) -> int:

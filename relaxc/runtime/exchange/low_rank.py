@@ -121,7 +121,7 @@ class LowRank:
         self._workers, self._is_sum = workers, exchange.kind == "sum"
         self._matrices = tuple(_matrices(bucket, number, exchange.rank))
         self.p, self.q = _flat_tensor([m.p for m in self._matrices]), _flat_tensor([m.q for m in self._matrices])
-        self.second_job = bucket.engine.make_exchange([bucket.runtime.Piece(0, sums=[self.q])])
+        self.second_job = bucket.engine.make_exchange([bucket.runtime.Piece(bucket.number, sums=[self.q])])
         """The C++ runtime's job that all-reduces Q."""
         self.same_job: Sequence[tuple[int, LowRank]] = ()
         """The buckets whose P was all-reduced in the same job, with their numbers. Their second passes run one after

@@ -1,16 +1,15 @@
-"""The exchanges of programs: their messages and the C++ runtime's jobs. Both are made when first used, and then
-reused."""
+"""Binds transfers to memory: their messages and the C++ runtime's jobs are made when first used, and then reused."""
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Sequence
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from types import ModuleType
 from typing import Any
 
 import torch
 
-from relaxc.runtime.exchange.gradient_engine import runtime_piece
 from relaxc.runtime.exchange.kernel_calls import (
     CODEC_STATE,
     BoundBucket,
@@ -21,10 +20,10 @@ from relaxc.runtime.exchange.kernel_calls import (
     zero_copy_send,
 )
 from relaxc.runtime.exchange.low_rank import LowRank
-from relaxc.runtime.exchange.peers import Peers
-from relaxc.schedule.actions import Action
+from relaxc.schedule.actions import Action, Piece
+from relaxc.schedule.peers import Peers
 from relaxc.schedule.pieces import Range
-from relaxc.schedule.transfers import MessageCall, TransferSchedule, schedule_transfer
+from relaxc.schedule.transfers import MessageCall, TransferSchedule
 
 MAX_CACHED_JOBS = 256
 """The capacity of each cache. Random peers among many workers would otherwise fill the memory."""
@@ -56,7 +55,6 @@ class BoundTransfer:
 class _SharedMessages:
     """The message buffers of a transfer of one bucket. They are used again when the peers change."""
 
-    first_tag: int
     messages: list[list[torch.Tensor]] = field(default_factory=list)
     """By piece."""
     transfers: OrderedDict[Any, BoundTransfer] = field(default_factory=OrderedDict)
@@ -65,29 +63,18 @@ class _SharedMessages:
 
 
 class TransferCache:
-    """All exchanges of the programs of one attach."""
+    """The transfers that run on one engine."""
 
-    def __init__(self, engine: Any, workers: int, rank: int, piece_bytes: int, few_piece_bytes: int) -> None:
-        self._engine, self._workers, self._rank = engine, workers, rank
-        self._piece_bytes, self._few_piece_bytes = piece_bytes, few_piece_bytes
-        self._messages: dict[tuple[int, int], _SharedMessages] = {}
+    def __init__(self, engine: Any) -> None:
+        self._engine = engine
+        self._messages: dict[tuple[int, int], _SharedMessages] = defaultdict(_SharedMessages)
         """By bucket and transfer."""
-        self._next_tags: dict[tuple[int, int], int] = {}
-        """By body and transfer."""
         self._jobs: OrderedDict[Any, Any] = OrderedDict()
         self._active: dict[Key, tuple[Any, BoundTransfer]] = {}
         """The job and the transfer that were started last."""
         self._newest: dict[int, tuple[BoundTransfer, int]] = {}
         """By bucket, the transfer that was started last, and its iteration."""
         self.predicted_bytes = 0
-
-    def add(self, bucket: BoundBucket) -> None:
-        """Add a bucket. All workers add them in the same order, since the buckets of one job have different tags."""
-        for number in range(len(bucket.program.transfers)):
-            tag = self._next_tags.get((bucket.body, number), 0)
-            self._messages[bucket.number, number] = _SharedMessages(tag)
-            schedule = self._schedule(bucket, number, Peers((), (self._rank,), (1.0,)))
-            self._next_tags[bucket.body, number] = schedule.next_tag
 
     # --- synchronous exchanges
 
@@ -147,7 +134,7 @@ class TransferCache:
 
     def replace_buffers(self, bucket: BoundBucket, number: int) -> None:
         """Never use the messages of a transfer again, since a failed job may still write to them."""
-        self._messages[bucket.number, number] = _SharedMessages(self._messages[bucket.number, number].first_tag)
+        self._messages[bucket.number, number] = _SharedMessages()
         self._active.pop((bucket.number, number, 0), None)
 
     def discard(self) -> None:
@@ -209,21 +196,16 @@ class TransferCache:
         transfers.move_to_end(key)
         return transfers[key]
 
-    def _schedule(self, bucket: BoundBucket, number: int, peers: Peers) -> TransferSchedule:
-        return schedule_transfer(
-            bucket.program.transfers[number], bucket.members, bucket.number, self._workers, self._rank,
-            self._piece_bytes, targets=peers.send_to, sources=peers.receive_from,
-            first_tag=self._messages[bucket.number, number].first_tag, few_piece_bytes=self._few_piece_bytes,
-        )  # fmt: skip
-
     def _bind(self, bucket: BoundBucket, number: int, peers: Peers, version: int) -> BoundTransfer:
-        schedule, runtime = self._schedule(bucket, number, peers), bucket.runtime
+        schedule, runtime = bucket.bucket.schedule(number, peers), bucket.runtime
         if schedule.dense_bytes and bucket.program.transfers[number].exchange.rank:
-            low_rank = LowRank(bucket, number, self._workers)
+            low_rank = LowRank(bucket, number, bucket.bucket.workers)
             return BoundTransfer(schedule, peers, (runtime.Piece(bucket.number, sums=[low_rank.p]),), low_rank=low_rank)
         if schedule.dense_bytes:
-            buffer = bucket.memory.exchange_buffers[number][version].tensor
-            return BoundTransfer(schedule, peers, (runtime.Piece(bucket.number, sums=[buffer]),))
+            # The reducer has one job for all iterations, which takes the versions of the buffer in turn.
+            versions = [flat.tensor for flat in bucket.memory.exchange_buffers[number]]
+            sums = versions if bucket.bucket.holds_gradients else [versions[version]]
+            return BoundTransfer(schedule, peers, (runtime.Piece(bucket.number, sums=sums),))
         shared, pieces, all_messages = self._messages[bucket.number, number], [], []
         references = tuple(runtime.DecodeReferences() for _ in schedule.pieces)
         zero_copy = _zero_copy_messages(bucket, number, schedule)
@@ -254,6 +236,28 @@ class TransferCache:
                 self._engine.wait_reusable(self._jobs.popitem(last=False)[1])
         self._jobs.move_to_end(key)
         return self._jobs[key]
+
+
+def runtime_piece(
+    runtime: ModuleType, piece: Piece, buffers: Sequence[torch.Tensor], call: Callable[[Action], Any], *,
+    zero_copy: bool = False, references: Any = None,
+) -> Any:  # fmt: skip
+    """Make the runtime's Piece of `piece`, whose messages are `buffers`.
+
+    `call` makes the runtime's Call of an action that runs a kernel. `zero_copy` says that a message is the memory
+    of a weight, which changes once the exchange completes. `references` are the runtime's DecodeReferences of the
+    kernels that decode the messages after the exchange.
+    """
+
+    def bind(action: Action) -> Any:
+        return runtime.Action(
+            action.kind, call=None if action.kernel is None else call(action), buffer=action.buffer, peer=action.peer,
+            tag=action.tag, checks=list(action.resent), block=action.block,
+            references=references if action.kind == "set_decode_references" else None,
+        )  # fmt: skip
+
+    phases = [[bind(action) for action in phase] for phase in piece.phases]
+    return runtime.Piece(piece.bucket, buffers=list(buffers), phases=phases, zero_copy=zero_copy)
 
 
 def _zero_copy_messages(bucket: BoundBucket, number: int, schedule: TransferSchedule) -> dict[int, tuple[int, ...]]:
@@ -296,12 +300,15 @@ def _route_kernel_call(
             return sums[range]
         if name.startswith(CODEC_STATE):
             return bucket.codec_state_operand(name, number, range)
+        if name == "residual" and kernel.owner:
+            return bucket.buffer_operand(residual.owner, range.parameter, range.first)
         if name == "residual":
-            flat = residual.owner if kernel.owner else residual.worker
-        else:
-            assert name == "value", f"a route's kernel has no operand {name}"
-            flat = bucket.memory.exchange_buffers[number][version]
-        return bucket.buffer_operand(flat, range.parameter, range.first)
+            position = residual.worker.position(range.parameter, range.first)
+            return bucket.runtime.Operand("residual", residual.worker.tensor, position)
+        assert name == "value", f"a route's kernel has no operand {name}"
+        if bucket.bucket.holds_gradients:  # the reducer provides its address in each iteration
+            return bucket.runtime.Operand("value")
+        return bucket.buffer_operand(bucket.memory.exchange_buffers[number][version], range.parameter, range.first)
 
     segments = bucket.segments(plan, action.ranges, bind)
     output = messages[action.buffer] if action.buffer >= 0 else None

@@ -18,7 +18,7 @@ from relaxc.schedule.stages import Segment, decoded_transfer, encoded_transfer, 
 
 
 class Executor:
-    """`engine` is the C++ runtime's ProgramEngine, which runs kernels and exchanges."""
+    """`engine` is the C++ runtime's Engine, which runs kernels and exchanges."""
 
     def __init__(self, engine: Any, transfers: TransferCache) -> None:
         self._engine, self._transfers = engine, transfers

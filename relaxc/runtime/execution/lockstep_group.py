@@ -14,9 +14,9 @@ from relaxc.manifest import FusedKernelPlan, PathPlan, ProgramPlan
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.runtime.asynchronous.async_exchange import AsyncExchange
 from relaxc.runtime.exchange.kernel_calls import BoundBucket, BufferVersions
-from relaxc.runtime.exchange.peers import PeerSchedule, SelfWeights
 from relaxc.runtime.execution.predicates import applying_predicates, arrivals_can_wait_for_step
 from relaxc.schedule.control_flow import ASYNC, Control, IterationControl, LazyScalars, set_finite
+from relaxc.schedule.peers import PeerSchedule, SelfWeights
 
 
 @dataclass(frozen=True)

@@ -6,9 +6,8 @@ they do together: exchanges that wait for nobody, the loss scale, and steps that
 
 from __future__ import annotations
 
-import itertools
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -23,7 +22,7 @@ from relaxc.runtime.execution.module_waits import ModuleWaits, refuse_early_read
 class ProgramRuntime:
     """`by_optimizer` has None for an optimizer whose parameters have no program. `iteration_states` leaves those out.
 
-    `engine` is the C++ runtime's ProgramEngine for synchronous exchanges, and `transfers` has their messages.
+    `engine` is the C++ runtime's Engine for synchronous exchanges, and `transfers` has their messages.
     `async_exchanges` is None if the plan has none.
     """
 
@@ -229,6 +228,18 @@ class ProgramRuntime:
             for state in self.iteration_states:
                 state.apply_arrived()
 
+    def discard_iteration(self) -> None:
+        """Forget the iteration that has started and all exchanges in flight, since states are about to be loaded.
+
+        No asynchronous exchange starts until `resume_async`. All workers must call it.
+        """
+        if self.async_exchanges is not None:
+            self.async_exchanges.quiesce()
+            self.async_exchanges.discard_all()
+        self.transfers.discard()
+        for state in self.iteration_states:
+            state.reset()
+
     def resume_async(self) -> None:
         if self.async_exchanges is not None:
             self.async_exchanges.resume()
@@ -236,13 +247,6 @@ class ProgramRuntime:
     def drain(self) -> None:
         """Wait until no synchronous exchange is in flight."""
         self.engine.drain()
-
-    def residuals(self) -> Iterator[tuple[str, torch.Tensor]]:
-        """The compression errors of this worker's messages, by parameter name."""
-        for bucket in (bucket for group in self.lockstep_groups for bucket in group.buckets):
-            for residual, parameter in itertools.product(bucket.memory.residuals, bucket.members):
-                parts = (residual.worker.view(parameter.number), residual.owner.view(parameter.number))
-                yield from ((parameter.name, part) for part in parts if part.numel())
 
 
 def _incomplete_weights() -> ExchangeError:

@@ -72,8 +72,8 @@ class Attachment:
         return self.connection.programs
 
     @property
-    def _engine(self) -> Any:
-        return self.connection.gradients.engine
+    def _reducer(self) -> Any:
+        return self.connection.reducer
 
     @property
     def _failures(self) -> FailureMonitor:
@@ -91,14 +91,14 @@ class Attachment:
     @exchanges_in_backward.setter
     def exchanges_in_backward(self, enabled: bool) -> None:
         self._exchanges = enabled
-        self._engine.enabled = enabled and self._requires_sync
+        self._reducer.enabled = enabled and self._requires_sync
 
     @_disable_dynamo
     def require_sync(self, required: bool) -> None:
         """Obey DDP's flag `require_backward_grad_sync` in the following backward passes."""
         if required != self._requires_sync:
             self._requires_sync = required
-            self._engine.enabled = self._exchanges and required
+            self._reducer.enabled = self._exchanges and required
 
     def _read_sync_flag(self, model: nn.Module) -> None:
         """Read the flag before a forward pass, as DDP does. Scripts such as nanoGPT set it in place of no_sync()."""
@@ -109,14 +109,14 @@ class Attachment:
     def _start(self) -> None:
         """Start the engines. They must not hold this object, which would keep an unused model alive."""
         scaler, programs = self.checked.training.scaler, self._programs
-        self._engine.enabled = self._exchanges and self._requires_sync
+        self._reducer.enabled = self._exchanges and self._requires_sync
         if scaler is not None:
-            self._engine.set_loss_scale(scaler.get_scale)
+            self._reducer.set_loss_scale(scaler.get_scale)
         self._failures.start()
-        self._engine.start(self._failures)
-        self._engine.set_on_backward(weak_call(self.iteration.backward_done))
-        queues = [programs.async_exchanges, programs.engine] if programs is not None else []
-        self._finalizer = weakref.finalize(self, _stop, self._engine, queues, self._failures)
+        self._reducer.start(self._failures)
+        self._reducer.set_on_backward(weak_call(self.iteration.backward_done))
+        queues = [self.connection.gradient_engine, *((programs.async_exchanges, programs.engine) if programs else ())]
+        self._finalizer = weakref.finalize(self, _stop, self._reducer, queues, self._failures)
         if programs is not None:
             if programs.async_exchanges is not None:
                 programs.async_exchanges.start()
@@ -130,12 +130,12 @@ class Attachment:
         self._earlier_stats = {name: counters[name] for name in COUNTERS if name in counters}
         if not self._failures.view_ended:
             with self._failures.suppress_lost_worker():
-                self._engine.drain()  # another worker may still wait for a message of the last iteration
+                self._reducer.drain()  # another worker may still wait for a message of the last iteration
         self.connection.groups.abort()
         self._finalizer()
         if self.connection.programs is not None:
             self.progress.add_results(membership.view.number, self.connection.programs.results)
-        carried = collect(self.checked.parameters, self.connection)
+        carried = collect(self.connection)
         self.connection.groups.close()
         for source in self.connection.sources:  # an exchange that was given up may still write to the gradients
             source.grad = None
@@ -194,7 +194,7 @@ class Attachment:
         try:
             yield
         except CollectiveError as error:
-            self._failures.on_failure(self._engine.iterations, -1, -1, str(error))
+            self._failures.on_failure(self._reducer.iterations, -1, -1, str(error))
 
     def stats(self) -> dict[str, float | int]:
         """The counters of all views so far."""
@@ -223,16 +223,16 @@ class Attachment:
                 membership.close()
 
     def _drain(self) -> None:
-        self._engine.drain()
+        self._reducer.drain()
         self.iteration.complete_deferred()
         if self._programs is not None:
             self._programs.quiesce()
             self._programs.drain()
 
 
-def _stop(engine: Any, queues: Sequence[Any], failures: FailureMonitor) -> None:
-    engine.set_on_backward(None)
-    engine.stop()
+def _stop(reducer: Any, queues: Sequence[Any], failures: FailureMonitor) -> None:
+    reducer.set_on_backward(None)
+    reducer.stop()
     for queue in queues:
         if queue is not None:
             queue.stop()

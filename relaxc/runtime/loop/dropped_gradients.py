@@ -21,14 +21,14 @@ class DroppedGradients:
 
     def __init__(self, scheduled: ScheduledPlan, connection: Connection, scaler: Any, optimizer_index: int) -> None:
         gradients = [scheduled.manifest.bodies[body].gradient for body in scheduled.schedule.bodies]
-        optimizer_of = [group.optimizer for group in scheduled.program_schedule.groups]
+        optimizer_of = [group.optimizer for group in scheduled.optimizer_groups]
         watched = [
             p for p, gradient in zip(scheduled.parameters.parameters, gradients, strict=True)
             if gradient is not None and gradient.is_remembered and optimizer_of[p.number] == optimizer_index
         ]  # fmt: skip
         self._name = watched[-1].name if watched else ""
         self.source = connection.sources[watched[-1].number] if watched else None
-        self._engine, self._scaler = connection.gradients.engine, scaler
+        self._reducer, self._scaler = connection.reducer, scaler
         self._exchanged, self._scale = False, 1.0
         """Whether the gradient was exchanged since the last step, and with which loss scale."""
 
@@ -50,7 +50,7 @@ class DroppedGradients:
 
     def backward_done(self) -> None:
         if self.source is not None:
-            self._exchanged, self._scale = self.source.grad is not None, self._engine.scale
+            self._exchanged, self._scale = self.source.grad is not None, self._reducer.scale
 
     def pre_step(self) -> None:
         self._exchanged = False

@@ -62,7 +62,7 @@ class ElasticIteration(Iteration):
             with self._failures.suppress_lost_worker():
                 result = event(*arguments)
         if self.left_out:
-            self._engine.enabled = False  # backward() goes on without exchanges
+            self._reducer.enabled = False  # backward() goes on without exchanges
         return result
 
     # --- forward

@@ -49,7 +49,7 @@ class Iteration:
     def connect(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         """Use the engines and the workers of `connection`. Called first, and after each change of the members."""
         training = self._training
-        self._engine, self._programs = connection.gradients.engine, connection.programs
+        self._reducer, self._programs = connection.reducer, connection.programs
         self._sources, self._model, self._bodies = connection.sources, training.model, scheduled.manifest.bodies
         self._replicated_gradients = ReplicatedGradients(training, scheduled, connection)
         self.consensus = Consensus(training.model, scheduled)
@@ -87,7 +87,7 @@ class Iteration:
     @_disable_dynamo  # torch.compiler.disable would import the compiler now
     def _start(self, whole: bool) -> None:
         training = torch.is_grad_enabled()
-        if training and self._engine.enabled:
+        if training and self._reducer.enabled:
             self.join.pre_forward()
         if self._programs is not None:
             if not self._programs.reads_are_safe:  # weights may change here
@@ -102,7 +102,7 @@ class Iteration:
         """At the end of each backward pass outside no_sync()."""
         self.join.backward_done()
         if self._programs is not None:
-            self._programs.backward_done(self._engine.used_parameters())
+            self._programs.backward_done(self._reducer.used_parameters())
         waits = self._programs is not None and self._programs.waits_in_step and not self.join.active
         self._replicated_gradients.backward_done(waits)
         for dropped in self.dropped_gradients:
@@ -161,7 +161,7 @@ class Iteration:
         While a delayed exchange is in flight, `.grad` is zero, so that code between backward() and the step finds a
         tensor. Parameters that their program updates are hidden from the optimizer, too.
         """
-        pending = [self._sources[p] for p in self._engine.pending_parameters()]
+        pending = [self._sources[p] for p in self._reducer.pending_parameters()]
         if pending:
             of_optimizer = {id(p) for group in optimizer.param_groups for p in group["params"]}
             pending = [source for source in pending if id(source.parameter) in of_optimizer]

@@ -27,8 +27,8 @@ class ForwardChecks:
 
     def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
         self._warn_of_autocast = training.scaler is None and _keeps_scaled_state(scheduled, connection)
-        self._engine, self._places = (
-            connection.gradients.engine,
+        self._reducer, self._places = (
+            connection.reducer,
             list(_places(training.model, scheduled.parameters.tensors)),
         )
 
@@ -42,7 +42,7 @@ class ForwardChecks:
                 "RX0631", "a step is captured in a CUDA graph, in whose replay no hook runs and nothing is exchanged",
                 "train without a graph, or detach() first",
             )  # fmt: skip
-        if torch.is_grad_enabled() and self._engine.enabled:
+        if torch.is_grad_enabled() and self._reducer.enabled:
             self._refuse_replaced()
         if self._warn_of_autocast and _uses_fp16_autocast(module):
             self._warn_of_autocast = False
@@ -125,7 +125,7 @@ class StepChecks:
         consensus: Consensus,
     ) -> None:
         optimizer = training.optimizers[number]
-        self._engine, self._model, self._consensus = connection.gradients.engine, training.model, consensus
+        self._reducer, self._model, self._consensus = connection.reducer, training.model, consensus
         self._sources = {id(source.parameter): source for source in connection.sources}
         self._known = {
             *self._sources,
@@ -136,7 +136,7 @@ class StepChecks:
         self._alone = connection.groups.workers == 1
         self._has_program = connection.programs is not None and connection.programs.by_optimizer[number] is not None
         self._group_sizes = _group_sizes(optimizer)
-        self._iterations = self._previous_iterations = self._engine.iterations
+        self._iterations = self._previous_iterations = self._reducer.iterations
 
     def pre_step(self, optimizer: torch.optim.Optimizer, has_closure: bool) -> None:
         """Raise ModelError (RX0409, RX0413, RX0418) or ExchangeError (RX0613, RX0614, RX0617)."""
@@ -155,14 +155,14 @@ class StepChecks:
                 "RX0614", "this optimizer unscales gradients inside its step, where a program can't see them",
                 or_plain_delay("pass the GradScaler to attach(..., scaler=scaler)", self._bodies),
             )  # fmt: skip
-        self._previous_iterations, self._iterations = self._iterations, self._engine.iterations
+        self._previous_iterations, self._iterations = self._iterations, self._reducer.iterations
 
     def undo_pre_step(self) -> None:
         """The step has raised an exception: it may be tried again with the same gradients."""
         self._iterations = self._previous_iterations
 
     def _refuse_converted(self) -> None:
-        name = self._engine.first_lost_hook()
+        name = self._reducer.first_lost_hook()
         if name:
             raise ModelError(
                 "RX0409",
@@ -190,7 +190,7 @@ class StepChecks:
 
         All-zero gradients are allowed, because zero_grad(set_to_none=False) leaves them behind.
         """
-        if self._alone or self._engine.iterations != self._iterations:
+        if self._alone or self._reducer.iterations != self._iterations:
             return
         sources = (self._sources[id(p)] for p in parameters_of(optimizer) if id(p) in self._sources)
         if any(bool(gradient.any()) for source in sources if (gradient := source.grad) is not None):
@@ -222,7 +222,7 @@ class ReplicaCheck:
         self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection, check_every: int
     ) -> None:
         self._optimizers, self._check_every = training.optimizers, check_every
-        self._groups, self._failures, self._engine = connection.groups, connection.failures, connection.gradients.engine
+        self._groups, self._failures, self._reducer = connection.groups, connection.failures, connection.reducer
         self._parameters = scheduled.weights_with("replicated")
         names = {
             id(t): p.name for p, t in zip(scheduled.parameters.parameters, scheduled.parameters.local, strict=True)
@@ -234,7 +234,7 @@ class ReplicaCheck:
     def post_step(self, complete: Callable[[], None]) -> None:
         """Raise ExchangeError (RX0605) if a setting or a parameter differs. All workers call this after the same
         step."""
-        iterations = self._engine.iterations
+        iterations = self._reducer.iterations
         if not self._parameters or self._groups.workers == 1:
             return
         with self._failures.diagnose_failures(iterations - 1):

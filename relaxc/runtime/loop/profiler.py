@@ -14,7 +14,6 @@ from torch.profiler import ProfilerActivity, profile, record_function
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import ScheduledPlan
 from relaxc.runtime.model.training_objects import TrainingObjects
-from relaxc.schedule.gradients import first_program_bucket
 from relaxc.schedule.measured_timeline import BACKWARD, BEGIN, BETWEEN, MARK, PREFIX, STEP, Range, timeline_of
 from relaxc.schedule.timeline import TimelineFile, write_timeline
 
@@ -120,7 +119,7 @@ def profiled(
 def _measured(scheduled: ScheduledPlan, ranges: Sequence[Range]) -> TimelineFile:
     manifest, schedule = scheduled.manifest, scheduled.schedule
     try:
-        timeline, count = timeline_of(ranges, first_program_bucket(schedule), _varies(scheduled))
+        timeline, count = timeline_of(ranges, _varies(scheduled))
     except ValueError:
         raise ExchangeError(
             "RX0640", "the block of profile() has no complete iteration",

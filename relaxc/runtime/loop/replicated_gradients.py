@@ -20,11 +20,11 @@ class ReplicatedGradients:
 
     def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
         self._groups, self._scaler = connection.groups, training.scaler
-        self._failures, self._engine = connection.failures, connection.gradients.engine
+        self._failures, self._reducer = connection.failures, connection.reducer
         self._replicated: list[list[GradientSource]] = [[] for _ in training.optimizers]
         self._local: list[list[GradientSource]] = [[] for _ in training.optimizers]
         """By optimizer."""
-        numbers = (group.optimizer for group in scheduled.program_schedule.groups)
+        numbers = (group.optimizer for group in scheduled.optimizer_groups)
         for source, body, number in zip(connection.sources, scheduled.schedule.bodies, numbers, strict=True):
             if number >= 0:
                 replicated = scheduled.manifest.bodies[body].has_replicated_gradient
@@ -61,7 +61,7 @@ class ReplicatedGradients:
         answers = self._gather(torch.stack([torch.tensor(int(has_batch), device="cpu"), checksum(gradients)]))
         if all(torch.equal(answer, answers[0]) for answer in answers):
             return
-        with self._failures.diagnose_failures(self._engine.iterations):
+        with self._failures.diagnose_failures(self._reducer.iterations):
             average(gradients, self._groups)
         trained = sum(int(answer[0]) for answer in answers)
         if trained < self._groups.workers:
@@ -69,7 +69,7 @@ class ReplicatedGradients:
                 gradient.mul_(self._groups.workers / trained)
 
     def _gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        with self._failures.diagnose_failures(self._engine.iterations):
+        with self._failures.diagnose_failures(self._reducer.iterations):
             return self._groups.gather_tensors(tensor)
 
 

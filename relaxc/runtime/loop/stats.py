@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+import math
 
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
-from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.state.entries import entries
 
 COUNTERS = (
     "bytes_sent", "exchange_seconds", "kernel_seconds", "exposed_seconds", "exchanges", "resent_blocks",
@@ -16,47 +16,39 @@ COUNTERS = (
 
 
 def stats_of(scheduled: ScheduledPlan, connection: Connection) -> dict[str, float | int]:
-    engine, schedule = connection.gradients.engine, scheduled.schedule
-    counters = engine.counters()
-    stats = {
-        **counters,
-        "iterations": engine.iterations,
+    schedule, programs = scheduled.schedule, connection.programs
+    asynchronous = None if programs is None else programs.async_exchanges
+    exchanges = () if asynchronous is None else asynchronous.exchanges
+    engines = [connection.gradient_engine, *([programs.engine] if programs else []), *(e.engine for e in exchanges)]
+    counters = [engine.counters() for engine in engines]
+    of_gradients = counters[0]["exchanges"]
+    stats = {key: sum(each[key] for each in counters) for key in counters[0]} | {
+        "exchanges": of_gradients,
+        "iterations": connection.reducer.iterations,
         "staleness": max((body.staleness for body in scheduled.manifest.bodies), default=0),
         "predicted_bytes_per_iteration": schedule.sent_bytes,
         "predicted_wire_bytes_per_iteration": schedule.wire_bytes,
-        "predicted_bytes": schedule.sent_bytes * counters["exchanges"],
-        "buckets": len(schedule.buckets),
+        "predicted_bytes": schedule.sent_bytes * of_gradients,
+        "buckets": len(schedule.gradient_buckets),
         "workers": schedule.workers,
     }
-    return stats if connection.programs is None else _with_programs(stats, connection.programs)
+    if programs is not None:
+        stats["program_exchanges"] = sum(each["exchanges"] for each in counters[1:])
+        stats["iterations"] = max(state.iterations for state in programs.iteration_states)
+        stats["predicted_bytes"] += programs.transfers.predicted_bytes
+    if asynchronous is not None:
+        stats |= asynchronous.stats()
+        stats["staleness"] = max(stats["staleness"], asynchronous.max_staleness)
+        stats["exposed_seconds"] += sum(exchange.stats.exposed_seconds for exchange in exchanges)
+    return stats
 
 
-def _with_programs(stats: dict[str, Any], programs: ProgramRuntime) -> dict[str, Any]:
-    counters = programs.engine.counters()
-    if programs.async_exchanges is not None:
-        stats |= programs.async_exchanges.stats()
-        stats["staleness"] = max(stats["staleness"], programs.async_exchanges.max_staleness)
-        for exchange in programs.async_exchanges.exchanges:
-            counters = {key: value + counters[key] for key, value in exchange.engine.counters().items()}
-            counters["exposed_seconds"] += exchange.stats.exposed_seconds
-    for key in ("bytes_sent", "exchange_seconds", "kernel_seconds", "exposed_seconds", "resent_blocks"):
-        stats[key] += counters[key]
-    return {
-        **stats,
-        "program_exchanges": counters["exchanges"],
-        "iterations": max(state.iterations for state in programs.iteration_states),
-        "predicted_bytes": stats["predicted_bytes"] + programs.transfers.predicted_bytes,
-    }
-
-
-def residual_norms(scheduled: ScheduledPlan, connection: Connection) -> dict[str, float]:
-    """Parameters without a residual are left out."""
-    connection.gradients.engine.drain()
-    squares: dict[str, list[float]] = {p.name: [] for p in scheduled.parameters.parameters}
-    for parameter, residuals in zip(scheduled.parameters.parameters, connection.gradients.residuals, strict=True):
-        squares[parameter.name] += [t.norm().item() ** 2 for t in (residuals.worker, residuals.owner) if t is not None]
-    if connection.programs is not None:
-        connection.programs.drain()
-        for name, residual in connection.programs.residuals():
-            squares[name].append(residual.norm().item() ** 2)
-    return {name: float(sum(values) ** 0.5) for name, values in squares.items() if values}
+def residual_norms(connection: Connection) -> dict[str, float]:
+    """The norm of all residuals of each parameter, without the loss scale. Parameters without one are left out."""
+    connection.drain()
+    norms: dict[str, float] = {}
+    for entry in sorted(entries(connection), key=lambda entry: entry.parameter.number):
+        if entry.is_residual and entry.view.numel():
+            name = entry.parameter.name
+            norms[name] = math.hypot(norms.get(name, 0.0), entry.view.norm().item() / entry.scale)
+    return norms

@@ -49,7 +49,7 @@ def compare_workers(
         {} if is_handed_over else optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
     )
     facts = model_facts(checked, options.check_every) | _schedule_facts(scheduled, uses_nccl) | optimizers
-    messages = _message_sizes([*scheduled.schedule.pieces, *scheduled.program_schedule.pieces])
+    messages = _message_sizes(scheduled.schedule.pieces)
     values = "" if is_handed_over else digest(tensors_of(checked.training.model))
     answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
     answers = _gather(groups, answer | messages)
@@ -90,7 +90,7 @@ def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
 
 
 def _schedule_facts(scheduled: ScheduledPlan, uses_nccl: bool) -> dict[str, Any]:
-    parameters, schedule, programs = scheduled.parameters, scheduled.schedule, scheduled.program_schedule
+    parameters, schedule = scheduled.parameters, scheduled.schedule
     settings = []
     if sizes := local_sizes_of(scheduled.manifest):
         settings.append(f"workers of a machine = {', '.join(map(str, sizes))}")
@@ -98,13 +98,12 @@ def _schedule_facts(scheduled: ScheduledPlan, uses_nccl: bool) -> dict[str, Any]
         settings.append("messages = over NCCL")
     return {
         "setting": settings,
-        "bucket": [f"{b.dtype} {list(b.parameters)}" for b in schedule.buckets],
         "group of the optimizers": [
             f"{p.name} {group.optimizer}.{group.group}"
-            for p, group in zip(parameters.parameters, programs.groups, strict=True)
+            for p, group in zip(parameters.parameters, scheduled.optimizer_groups, strict=True)
         ],
-        "bucket of a program": [f"{b.dtype} {list(b.parameters)}" for b in programs.buckets],
-        "all-reduce of a program": [str(size) for size in programs.dense],
+        "bucket": [f"{b.dtype} {list(b.parameters)}" for b in schedule.buckets],
+        "all-reduce": [str(t.dense_bytes) for b in schedule.buckets for t in b.first_round if t.dense_bytes],
     }
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any
 
 import torch
@@ -12,12 +11,10 @@ from torch._C._distributed_c10d import PrefixStore  # torch.distributed doesn't 
 from relaxc.runtime.asynchronous.async_exchange import AsyncExchange
 from relaxc.runtime.asynchronous.async_exchanges import AsyncExchanges
 from relaxc.runtime.asynchronous.matchmaking import Matchmaker
-from relaxc.runtime.attach_results import CheckedModel, LoadedKernels, ScheduledPlan
+from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.process_groups import BACKEND_TIMEOUT_FACTOR, ProcessGroups, join_group
-from relaxc.runtime.exchange.buffers import make_memory
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
-from relaxc.runtime.exchange.low_rank import start_factors
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.executor import Executor
 from relaxc.runtime.execution.iteration_state import IterationState
@@ -27,7 +24,7 @@ from relaxc.runtime.execution.programs import ProgramRuntime
 from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.optimizer_groups import OptimizerGroup
-from relaxc.schedule.buckets import Bucket
+from relaxc.runtime.setup.binding import bind_bucket, make_engine
 
 
 def make_programs(
@@ -41,21 +38,21 @@ def make_programs(
     membership: Membership | None,
 ) -> ProgramRuntime | None:
     """Return None if no parameter has a program. `channel` is the runtime's Channel of synchronous exchanges."""
-    if not scheduled.program_schedule.buckets:
+    if not scheduled.schedule.program_buckets:
         return None
     manifest, rank, workers = scheduled.manifest, groups.rank, groups.workers
     training, runtime = checked.training, checked.kernels.runtime
-    make_engine = partial(_make_program_engine, checked.kernels, groups, manifest.seed, failures)
-    engine = make_engine(channel)
-    transfers = TransferCache(engine, workers, rank, manifest.piece_bytes, manifest.few_piece_bytes)
+    engine = make_engine(checked, groups, failures, channel)
+    transfers = TransferCache(engine)
     buckets: dict[tuple[int, OptimizerGroup], list[BoundBucket]] = {}
-    for number, bucket in enumerate(scheduled.program_schedule.buckets):
-        bound = _bind(checked, scheduled, sources, engine, number, bucket)
-        transfers.add(bound)
-        buckets.setdefault((bucket.body, _group_of(bucket)), []).append(bound)
+    for bucket in scheduled.schedule.program_buckets:
+        assert isinstance(bucket.group, OptimizerGroup)
+        bound = bind_bucket(checked, bucket, sources, engine, training.optimizers[bucket.group.optimizer])
+        buckets.setdefault((bucket.body, bucket.group), []).append(bound)
 
     def async_engine(group: Any) -> Any:
-        return make_engine(runtime.Channel(group, pipeline_depth=pipeline_depth), tolerates_failures=True)
+        channel = runtime.Channel(group, pipeline_depth=pipeline_depth)
+        return make_engine(checked, groups, failures, channel, tolerates_failures=True)
 
     executor, exchanges = (
         Executor(engine, transfers),
@@ -81,39 +78,6 @@ def make_programs(
     with torch.no_grad():
         executor.initialize_states(programs.lockstep_groups)
     return programs
-
-
-def _make_program_engine(
-    kernels: LoadedKernels, groups: ProcessGroups, seed: int, failures: FailureMonitor, channel: Any, **settings: bool
-) -> Any:
-    """The C++ runtime's ProgramEngine, which runs kernels and exchanges of programs."""
-    return kernels.runtime.ProgramEngine(
-        channel, groups.rank, groups.workers, seed, kernels.library, failures, device=kernels.device_library, **settings
-    )
-
-
-def _group_of(bucket: Bucket) -> OptimizerGroup:
-    assert isinstance(bucket.group, OptimizerGroup)
-    return bucket.group
-
-
-def _bind(
-    checked: CheckedModel,
-    scheduled: ScheduledPlan,
-    sources: Sequence[GradientSource],
-    engine: Any,
-    number: int,
-    bucket: Bucket,
-) -> BoundBucket:
-    program = scheduled.manifest.bodies[bucket.body].program
-    assert program is not None
-    parameters, schedule = scheduled.parameters, scheduled.schedule
-    memory = make_memory(program, bucket, parameters.parameters, schedule.workers, schedule.rank, parameters.device)
-    members = tuple(parameters.parameters[p] for p in bucket.parameters)
-    start_factors(program, memory, members, scheduled.manifest.seed)
-    own = {p: sources[p] for p in bucket.parameters}
-    optimizer = checked.training.optimizers[_group_of(bucket).optimizer]
-    return BoundBucket(number, bucket, program, members, own, memory, optimizer, checked.kernels.runtime, engine)
 
 
 class _AsyncExchangeMaker:

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import torch
 
 from relaxc.errors import ModelError
 from relaxc.manifest import SCRATCH_LIMIT, LaunchPlan, Manifest
-from relaxc.protocol.parameters import ITEM_BYTES
 from relaxc.runtime.attach_results import ScheduledPlan
-from relaxc.runtime.exchange.buffers import BucketState, make_memory
+from relaxc.runtime.exchange.buffers import make_memory
 from relaxc.runtime.model.parameters import ModelParameters
-from relaxc.schedule.gradients import residual_of
 from relaxc.units import format_bytes
 
 META = torch.device("meta")
@@ -46,37 +44,9 @@ def bytes_needed(scheduled: ScheduledPlan) -> int:
 
     The messages that say which parameters were used stay in the memory of the host.
     """
-    used_parameters = len(scheduled.schedule.buckets)
-    gradients = (piece for piece in scheduled.schedule.pieces if piece.bucket != used_parameters)
-    messages = sum(sum(piece.buffers) for piece in (*gradients, *scheduled.program_schedule.pieces))
-    return messages + sum(_gradient_bytes(scheduled)) + sum(_program_bytes(scheduled))
-
-
-def _gradient_bytes(scheduled: ScheduledPlan) -> Iterator[int]:
-    schedule = scheduled.schedule
-    for parameter, body in zip(scheduled.parameters.parameters, schedule.bodies, strict=True):
-        gradient = scheduled.manifest.bodies[body].gradient
-        if gradient is None:
-            continue
-        if gradient.exchange.codec is None or gradient.delay:
-            yield parameter.elements * ITEM_BYTES[parameter.dtype] * (gradient.delay + 1)
-        residual = residual_of(gradient.exchange, parameter, schedule.workers, schedule.rank)
-        yield (residual.worker + residual.owner[1] - residual.owner[0]) * (8 if parameter.dtype == "f64" else 4)
-
-
-def _program_bytes(scheduled: ScheduledPlan) -> Iterator[int]:
-    schedule = scheduled.schedule
-    for bucket in scheduled.program_schedule.buckets:
-        program = scheduled.manifest.bodies[bucket.body].program
-        assert program is not None
-        yield state_bytes(
-            make_memory(program, bucket, scheduled.parameters.parameters, schedule.workers, schedule.rank, META)
-        )
-
-
-def state_bytes(state: BucketState) -> int:
-    residuals = sum(r.worker.tensor.nbytes + r.owner.tensor.nbytes for r in state.residuals)
-    return residuals + sum(flat.tensor.nbytes for _, flat in state.named())
+    buckets = scheduled.schedule.buckets
+    messages = sum(sum(piece.buffers) for b in buckets for transfer in b.first_round for piece in transfer.pieces)
+    return messages + sum(named.flat.tensor.nbytes for b in buckets for named in make_memory(b, META).named())
 
 
 def scratch_needed(manifest: Manifest, parameters: ModelParameters) -> int:

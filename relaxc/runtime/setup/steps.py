@@ -19,6 +19,7 @@ from relaxc.runtime.comm.averaging import broadcast_model
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.nccl import gloo_channels, nccl_channels, uses_nccl
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
+from relaxc.runtime.exchange.reducer import make_reducer
 from relaxc.runtime.membership.view_monitor import ViewMonitor
 from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.parameters import read_parameters, refuse_other_model
@@ -26,18 +27,18 @@ from relaxc.runtime.model.registry import refuse_attached
 from relaxc.runtime.model.sharded_parameter import ShardedParameter, drop_gathered_weights, is_sharded
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.setup.arguments import AttachOptions
+from relaxc.runtime.setup.binding import bind_bucket, make_engine
 from relaxc.runtime.setup.consistency import compare_workers
-from relaxc.runtime.setup.make_engine import make_engine
 from relaxc.runtime.setup.make_programs import make_programs
 from relaxc.runtime.setup.memory_check import check_memory
 from relaxc.runtime.setup.nodes import local_size_warnings, resolve_nodes
 from relaxc.runtime.setup.optimizer_checks import check_optimizers
-from relaxc.runtime.setup.program_schedule import schedule_programs
+from relaxc.runtime.setup.scheduling import schedule_model
 from relaxc.runtime.setup.sharding import check_sharding
 from relaxc.runtime.setup.worker_counts import mixing_warnings, world_size_warnings
 from relaxc.runtime.state.handover import Handover
-from relaxc.schedule.gradients import make_schedule, unused_bodies
 from relaxc.schedule.pieces import pipeline_depth
+from relaxc.schedule.plan_schedule import unused_bodies
 
 
 def check_model(
@@ -65,8 +66,7 @@ def prepare(checked: CheckedModel, rank: int, workers: int, group: dist.ProcessG
     Raises ModelError or ExchangeError if the plan can't serve this number.
     """
     manifest, parameters = resolve_nodes(checked.compiled, rank, workers, group), checked.parameters
-    schedule = make_schedule(manifest, parameters.parameters, workers, rank)
-    program_schedule = schedule_programs(manifest, parameters, schedule, checked.training.optimizers)
+    schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
     # Warn only about selectors with a name, which may be misspelled. It is normal for a shape to match no parameter.
     unused = [body for body in unused_bodies(manifest, schedule.bodies) if '"' in body.statement]
     warnings = (
@@ -75,7 +75,7 @@ def prepare(checked: CheckedModel, rank: int, workers: int, group: dist.ProcessG
         *mixing_warnings(manifest, workers),
         *world_size_warnings(manifest, workers),
     )
-    scheduled = ScheduledPlan(manifest, parameters, schedule, program_schedule, warnings)
+    scheduled = ScheduledPlan(manifest, parameters, schedule, optimizer_groups, warnings)
     check_memory(scheduled)
     return scheduled
 
@@ -110,9 +110,12 @@ def connect(
     )
     failures = FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership)
     sources = tuple(_source(runtime, tensor, options.gradient_as_bucket_view) for tensor in parameters.tensors)
-    gradients = make_engine(scheduled, checked.kernels, sources, channels.gradients)
+    schedule, engine = scheduled.schedule, make_engine(checked, groups, failures, channels.gradients)
+    buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]
+    reducer = make_reducer(runtime, engine, buckets, schedule.used_parameters, parameters.parameters, sources)
     programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, depth, membership)
-    connection = Connection(groups, failures, sources, gradients, programs, nccl, depth)
+    buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets] if programs else []
+    connection = Connection(groups, failures, sources, tuple(buckets), engine, reducer, programs, nccl, depth)
     return connection if handover is None else handover.restore(connection)
 
 

@@ -16,11 +16,11 @@ from relaxc.runtime.attach_results import Connection
 from relaxc.runtime.execution.iteration_state import IterationState
 from relaxc.runtime.execution.lockstep_group import LockstepGroup, starts_exchange
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
-from relaxc.runtime.model.parameters import ModelParameters
-from relaxc.runtime.state.program_state import RESIDUAL_KINDS, control_prefix, entries
+from relaxc.runtime.state.control_state import control_prefix, restore_scalars
+from relaxc.runtime.state.entries import RESIDUAL_KINDS, entries
 
 IN_FLIGHT = ("saved", "buffer")
-"""The kinds of program memory that only exchanges in flight need."""
+"""The kinds of entries that only exchanges in flight need."""
 DELAYED = ("queue/", "captured/")
 """The host scalars and counters of delayed exchanges."""
 
@@ -30,7 +30,7 @@ Control = dict[str, dict[str, float]]
 
 @dataclass(frozen=True)
 class CarriedState:
-    """Keys are those of a checkpoint, without the rank. Residuals have no loss scale."""
+    """Tensors have the keys of their entries (entries.py). Residuals have no loss scale."""
 
     tensors: dict[str, torch.Tensor] = field(default_factory=dict)
     owned: dict[str, tuple[int, torch.Tensor]] = field(default_factory=dict)
@@ -44,25 +44,19 @@ class CarriedState:
 
     def without_residuals(self) -> dict[str, torch.Tensor]:
         """The tensors that another worker can take over. Residuals are compression errors of this worker's messages."""
-        return {key: t for key, t in self.tensors.items() if key.partition("/")[0] not in {"residual", *RESIDUAL_KINDS}}
+        return {key: t for key, t in self.tensors.items() if key.partition("/")[0] not in RESIDUAL_KINDS}
 
 
-def collect(parameters: ModelParameters, connection: Connection) -> CarriedState:
+def collect(connection: Connection) -> CarriedState:
     """Called when the engines have stopped. Tensors may share the memory of the old buffers."""
-    engine = connection.gradients.engine
-    state = CarriedState(backwards=engine.iterations)
-    for parameter, residuals in zip(parameters.parameters, connection.gradients.residuals, strict=True):
-        if residuals.worker is not None:
-            state.tensors[f"residual/{parameter.name}"] = residuals.worker / engine.scale
-        if residuals.owner is not None:
-            state.owned[f"owner/{parameter.name}"] = residuals.first, residuals.owner / engine.scale
+    state = CarriedState(backwards=connection.reducer.iterations)
+    for entry in entries(connection):
+        if entry.buffer.kind == "owner":
+            state.owned[entry.key] = entry.first, entry.unscaled()
+        elif entry.buffer.kind not in IN_FLIGHT:
+            state.tensors[entry.key] = entry.unscaled()
     if connection.programs is None:
         return state
-    for entry in entries(connection.programs):
-        if entry.of_owner:
-            state.owned[entry.key] = entry.first, entry.view
-        elif entry.key.partition("/")[0] not in IN_FLIGHT:
-            state.tensors[entry.key] = entry.view
     for iteration in connection.programs.iteration_states:
         state.control.update(_control(iteration))
     return replace(state, has_lost_a_round=any(map(_has_lost_a_round, connection.programs.iteration_states)))
@@ -107,29 +101,20 @@ def _control(iteration: IterationState) -> Iterator[tuple[str, dict[str, float]]
         yield control_prefix(group), {key: value for key, value in scalars.items() if not key.startswith(DELAYED)}
 
 
-def restore_state(parameters: ModelParameters, connection: Connection, state: CarriedState) -> None:
-    """Put a state into the new engines, before they start. An owner keeps the residuals of what it still owns."""
-    connection.gradients.engine.restore(state.backwards, [])
-    with torch.no_grad():
-        for parameter, residuals in zip(parameters.parameters, connection.gradients.residuals, strict=True):
-            _copy(state.tensors.get(f"residual/{parameter.name}"), residuals.worker)
-            if residuals.owner is not None:
-                _copy_owned(state.owned.get(f"owner/{parameter.name}"), residuals.first, residuals.owner)
-        if connection.programs is None:
-            return
-        for entry in entries(connection.programs):
-            if entry.of_owner:
-                _copy_owned(state.owned.get(entry.key), entry.first, entry.view)
-            else:
-                _copy(state.tensors.get(entry.key), entry.view)
-    for group in connection.programs.lockstep_groups if state.control else ():
+def restore_state(connection: Connection, state: CarriedState) -> None:
+    """Put a state into the new engines, before they start. An owner keeps the residuals that it still owns."""
+    connection.reducer.restore(state.backwards, [])
+    for entry in entries(connection):
+        if entry.key in state.owned:
+            _copy_owned(*state.owned[entry.key], entry.first, entry.view)
+        elif entry.key in state.tensors and state.tensors[entry.key].numel() == entry.view.numel():
+            entry.view.copy_(state.tensors[entry.key])
+    for group in connection.programs.lockstep_groups if connection.programs is not None and state.control else ():
         scalars = state.control.get(control_prefix(group))
         if scalars is None:  # its staggered offset, which depends on the number of workers, has divided a group
             group.t = int(next(iter(state.control.values()))["t"])
-            continue
-        restore(group, scalars)
-        for block, exchange in group.async_exchanges.items():
-            exchange.next_round = group.control.counts.runs.get(block, 0)
+        else:
+            restore_scalars(group, scalars)
 
 
 def skip_iterations(groups: Sequence[LockstepGroup], count: int) -> bool:
@@ -142,15 +127,7 @@ def skip_iterations(groups: Sequence[LockstepGroup], count: int) -> bool:
     return False
 
 
-def _copy(old: torch.Tensor | None, new: torch.Tensor | None) -> None:
-    if old is not None and new is not None and old.numel() == new.numel():
-        new.copy_(old)
-
-
-def _copy_owned(old: tuple[int, torch.Tensor] | None, first: int, new: torch.Tensor) -> None:
-    if old is None:
-        return
-    old_first, values = old
+def _copy_owned(old_first: int, values: torch.Tensor, first: int, new: torch.Tensor) -> None:
     start, end = max(first, old_first), min(first + new.numel(), old_first + values.numel())
     if end > start:
         new[start - first : end - first].copy_(values[start - old_first : end - old_first])

@@ -97,7 +97,7 @@ class Handover:
 
     def restore(self, connection: Connection) -> Connection:
         """Put the state of the run into the new engines of `connection`, and return the connection to train with."""
-        restore_state(self._scheduled.parameters, connection, self._complete())
+        restore_state(connection, self._complete())
         if connection.programs is None:
             return connection
         self._catch_up(connection.programs)

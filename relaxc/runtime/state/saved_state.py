@@ -9,7 +9,7 @@ import torch
 
 from relaxc.errors import ExchangeError
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.residual_holders import ResidualShare
+from relaxc.schedule.residuals import ResidualShare
 
 LOCAL_SIZES = "machines"
 """The key of the workers per node, for each hierarchical exchange."""

@@ -1,7 +1,7 @@
 """The state of a plan whose model is sharded, as torch.distributed.checkpoint saves it.
 
-Values with the shape of a parameter are DTensors, sharded like it, under the keys of checkpoint.py and
-program_state.py. So they can be loaded with another number of shards. Values of another size belong to the blocks of
+Values with the shape of a parameter are DTensors, sharded like it, under the keys of entries.py. So they can be
+loaded with another number of shards. Values of another size belong to the blocks of
 one part, and their keys end in `/shardP.N`, part P of N. With another number of shards they are not loaded.
 The key `shard/P` says which part the local values of the DTensors are, since a file of `torch.save` has only these.
 """
@@ -20,7 +20,7 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.sharded_parameter import is_sharded, local_part, part_of
 
-KINDS_OF_BLOCKS = frozenset({"owner", "owned", "codec", "factor"})
+KINDS_OF_BLOCKS = frozenset({"owner", "codec", "factor"})
 """The kinds of keys whose values belong to the blocks of a part."""
 SHARD = "shard/"
 PART = re.compile(r"/shard(\d+)\.(\d+)$")

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import relaxc
-from relaxc.runtime.state.program_state import entries
+from relaxc.runtime.state.entries import entries
 
 PLACES = {
     "step": "torch.optim.Adam.zero_grad",
@@ -65,7 +65,6 @@ def interrupted(plan, job, log):
             with relaxed.consensus():
                 relaxed.state_dict()
         time.sleep(0.02)
-    programs = relaxed._programs
-    states = [e.view[:5].tolist() for e in entries(programs) if e.key.startswith("state/")] if programs else []
+    states = [e.view[:5].tolist() for e in entries(relaxed._attachment.connection) if e.key.startswith("state/")]
     relaxed.detach()
     log("detached", weights=[p.flatten()[:5].tolist() for p in model.parameters()], states=states)

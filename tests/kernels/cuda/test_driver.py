@@ -30,13 +30,13 @@ from relaxc.errors import BuildError, ModelError, RelaxError
 from relaxc.protocol.message_layout import Field
 from relaxc.protocol.parameters import Parameter
 from relaxc.resources import folder
-from relaxc.runtime.attach_results import ScheduledPlan, ScheduledPrograms
+from relaxc.runtime.attach_results import ScheduledPlan
 from relaxc.runtime.exchange.buffers import make_memory
 from relaxc.runtime.model.parameters import read_parameters
 from relaxc.runtime.plan import Plan, open_plan
 from relaxc.runtime.setup import device_kernels as devices
 from relaxc.runtime.setup import memory_check
-from relaxc.schedule.gradients import make_schedule
+from relaxc.schedule.plan_schedule import schedule_plan
 
 CUDA0 = torch.device("cuda", 0)
 CODED = "relax gradients { compress = 8bit }\n"
@@ -247,7 +247,6 @@ def test_memory_for_a_plan_of_gradients() -> None:
     codes = 2 * (10_000 + 20 * 8)
     model = nn.Linear(1000, 10, bias=False)
     read = read_parameters(model)
-    nothing = ScheduledPrograms((), (), (), ())
     wanted = {
         "relax gradients": 40_000,
         "relax gradients { delay = 2, compensate = none }": 3 * 40_000,
@@ -256,8 +255,8 @@ def test_memory_for_a_plan_of_gradients() -> None:
     }
     for text, bytes in wanted.items():
         plan = relaxc.compile(text, model=model)
-        schedule = make_schedule(plan.manifest, read.parameters, 1, 0)
-        assert memory_check.bytes_needed(ScheduledPlan(plan.manifest, read, schedule, nothing)) == bytes, text
+        schedule = schedule_plan(plan.manifest, read.parameters, 1, 0)
+        assert memory_check.bytes_needed(ScheduledPlan(plan.manifest, read, schedule, ())) == bytes, text
 
 
 def test_scratch_memory_of_kernels() -> None:
@@ -312,15 +311,10 @@ def attach_where_all_is_full(rank: int, workers: int) -> str:
 
 def test_memory_is_measured_without_allocating_it() -> None:
     plan = relaxc.compile("relax with choco { gamma = 0.3 }", model=nn.Linear(1000, 10, bias=False))
-    body = plan.manifest.bodies[0].program
-    assert body is not None
-    from relaxc.schedule.buckets import program_buckets
-
-    parameters = (Parameter(0, "weight", (10, 1000), "f32"),)
-    (bucket,) = program_buckets(plan.manifest, parameters, (0,), [0])
-    nowhere = make_memory(body, bucket, parameters, 4, 0, memory_check.META)
-    here = make_memory(body, bucket, parameters, 4, 0)
-    assert memory_check.state_bytes(nowhere) == memory_check.state_bytes(here) >= 2 * 40_000  # `seen` and `around`
+    (bucket,) = schedule_plan(plan.manifest, (Parameter(0, "weight", (10, 1000), "f32"),), 4, 0).buckets
+    nowhere, here = make_memory(bucket, memory_check.META), make_memory(bucket)
+    measured, allocated = (sum(named.flat.tensor.nbytes for named in memory.named()) for memory in (nowhere, here))
+    assert measured == allocated >= 2 * 40_000  # `seen` and `around`
     assert all(flat.tensor.is_meta for flat in nowhere.states.values())
 
 

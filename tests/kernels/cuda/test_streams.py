@@ -31,7 +31,7 @@ class Watch:
         print("failure:", *what, flush=True)
         raise RuntimeError("told")
 
-operations = runtime.ProgramEngine(runtime.Channel(), 0, 1, 0, None, Watch(), tolerates_failures=True, device=library)
+operations = runtime.Engine(runtime.Channel(), 0, 1, 0, None, Watch(), tolerates_failures=True, device=library)
 job = operations.make_exchange([])
 """
 APPLIES = """

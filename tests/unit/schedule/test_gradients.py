@@ -10,9 +10,10 @@ import pytest
 from relaxc.errors import ModelError
 from relaxc.manifest import CodecPlan, Manifest
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.buckets import buckets_by_size, program_buckets
-from relaxc.schedule.gradients import govern, make_schedule, residual_of, unused_bodies
+from relaxc.schedule.buckets import buckets_by_size
 from relaxc.schedule.pieces import chunk_bytes, cut_pieces, cut_whole
+from relaxc.schedule.plan_schedule import govern, schedule_plan, unused_bodies
+from relaxc.schedule.residuals import residual_of
 from relaxc.schedule.routes import layout_of
 
 KIB = 1024
@@ -79,7 +80,7 @@ def test_every_sent_message_is_received(route: str, workers: int) -> None:
     dense = by_hand.body(("<", "ndim", 1), by_hand.exchange())
     plan = by_hand.manifest(dense, by_hand.body(None, by_hand.exchange(codec=by_hand.MINMAX, route=route)))
     given = [*parameters(5, 600, 1), Parameter(3, "scalar", (), "f32")]
-    world = [make_schedule(plan, given, workers, rank) for rank in range(workers)]
+    world = [schedule_plan(plan, given, workers, rank) for rank in range(workers)]
     ends: dict[str, Counter[tuple[int, int, int, int]]] = {"send": Counter(), "receive": Counter()}
     for rank, schedule in enumerate(world):
         for piece in schedule.pieces:
@@ -88,16 +89,16 @@ def test_every_sent_message_is_received(route: str, workers: int) -> None:
                 ends[action.kind][*pair, action.tag, piece.buffers[action.buffer]] += 1
     assert ends["send"] == ends["receive"]
     assert all(count == 1 for count in ends["send"].values())
-    assert len({len(schedule.pieces) for schedule in world}) == 1
+    assert len({len([*schedule.pieces]) for schedule in world}) == 1
 
 
 def test_predicted_bytes_by_hand() -> None:
     """One tensor with 4 blocks and 2 workers. Each sends 2 blocks to the owner, 2 blocks of its result, and one byte for
     the used parameters."""
-    schedule = make_schedule(gradients(by_hand.MINMAX), [Parameter(0, "p", (2048,), "f32")], 2, 0)
+    schedule = schedule_plan(gradients(by_hand.MINMAX), [Parameter(0, "p", (2048,), "f32")], 2, 0)
     assert schedule.sent_bytes == 2 * 2 * 520 + 1
     assert schedule.wire_bytes == schedule.sent_bytes
-    dense = make_schedule(gradients(), [Parameter(0, "p", (2048,), "f32")], 4, 0)
+    dense = schedule_plan(gradients(), [Parameter(0, "p", (2048,), "f32")], 4, 0)
     assert dense.sent_bytes == 2048 * 4 + 3
     assert dense.wire_bytes == 1.5 * 2048 * 4 + 3
 
@@ -105,7 +106,7 @@ def test_predicted_bytes_by_hand() -> None:
 def test_a_parameter_without_a_statement_is_an_error() -> None:
     plan = by_hand.manifest(by_hand.body(VECTORS, by_hand.exchange()))
     with pytest.raises(ModelError, match="governs parameter matrix") as caught:
-        make_schedule(plan, [Parameter(0, "matrix", (2, 2), "f32")], 1, 0)
+        schedule_plan(plan, [Parameter(0, "matrix", (2, 2), "f32")], 1, 0)
     assert caught.value.code == "RX0401"
 
 
@@ -118,16 +119,26 @@ def test_parameters_without_a_gradient_exchange_are_in_no_bucket() -> None:
     program = by_hand.program(by_hand.transfer(by_hand.exchange()))
     plan = by_hand.manifest(by_hand.body(MATRICES, by_hand.exchange()), by_hand.body(None, None, program))
     given = [Parameter(0, "v", (8,), "f32"), Parameter(1, "m", (2, 2), "f32"), Parameter(2, "w", (8,), "f32")]
-    schedule = make_schedule(plan, given, 2, 0)
-    assert [b.parameters for b in schedule.buckets] == [(1,)]
+    schedule = schedule_plan(plan, given, 2, 0)
+    assert [(b.number, b.parameters) for b in schedule.gradient_buckets] == [(0, (1,))]
     assert schedule.sent_bytes == 16 + 3
-    assert [b.parameters for b in program_buckets(plan, given, schedule.bodies, ["x", "x", "x"])] == [(2, 0)]
+    assert schedule.used_parameters is not None and schedule.used_parameters.bucket == 1
+    assert [(b.number, b.parameters) for b in schedule.program_buckets] == [(2, (2, 0))]
 
 
 def test_without_gradients_nothing_is_sent() -> None:
     plan = by_hand.manifest(by_hand.body(None, None, by_hand.program()))
-    schedule = make_schedule(plan, parameters(1, 1), 3, 1)
-    assert (schedule.buckets, schedule.pieces, schedule.sent_bytes) == ((), (), 0)
+    schedule = schedule_plan(plan, parameters(1, 1), 3, 1)
+    assert (schedule.gradient_buckets, [*schedule.pieces], schedule.sent_bytes) == ((), [], 0)
+
+
+@pytest.mark.parametrize("route", ["all", "ring"])
+def test_the_gradient_exchange_has_the_pieces_of_a_program(route: str) -> None:
+    mean = by_hand.exchange(codec=by_hand.MINMAX, route=route)
+    bodies = by_hand.body(None, mean), by_hand.body(None, None, by_hand.program(by_hand.transfer(mean)))
+    (gradient,), (program,) = (schedule_plan(by_hand.manifest(b), parameters(5, 600), 3, 1).buckets for b in bodies)
+    assert gradient.holds_gradients and not program.holds_gradients
+    assert gradient.first_round == program.first_round
 
 
 def test_unused_bodies() -> None:
@@ -157,4 +168,3 @@ def test_residuals_by_feedback() -> None:
     assert [(k.worker, k.owner) for k in residuals.values()] == [(0, (0, 0)), (1100, (0, 0)), (1100, (512, 1100))]
     mix = residual_of(by_hand.exchange("mix", by_hand.MINMAX, feedback="worker"), parameter, 2, 1)
     assert (mix.worker, mix.owner) == (1100, (0, 0))
-    assert residual_of(None, parameter, 2, 1).worker == 0

@@ -17,9 +17,9 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.registry import unsupported_size
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.resources import folder
-from relaxc.runtime.exchange.peers import PeerSchedule
 from relaxc.schedule.actions import Piece
-from relaxc.schedule.gradients import make_schedule
+from relaxc.schedule.peers import PeerSchedule
+from relaxc.schedule.plan_schedule import schedule_plan
 from relaxc.schedule.transfers import schedule_transfer
 
 SPECS = sorted(path.stem for path in folder("specs").glob("*.relax"))
@@ -67,7 +67,7 @@ def test_groups_of_messages_agree(name: str) -> None:
     manifest = manifest_of(name)
     transfers = [t for b in manifest.bodies if b.program is not None for t in b.program.transfers if not t.asynchronous]
     for workers in WORKERS:
-        agree([make_schedule(manifest, PARAMETERS, workers, rank).pieces for rank in range(workers)])
+        agree([[*schedule_plan(manifest, PARAMETERS, workers, rank).pieces] for rank in range(workers)])
         for transfer in transfers:
             topology = transfer.exchange.topology
             if topology is not None and unsupported_size(from_plain(topology), workers) is not None:

@@ -94,7 +94,7 @@ def iteration(at: float) -> list[Range]:
 
 def test_a_timeline_from_ranges() -> None:
     ranges = [*iteration(0), *iteration(5), Range(MARK + "begin", 10, 10, LOOP)]
-    found, count = timeline_of(ranges, 0, varies=False)
+    found, count = timeline_of(ranges, varies=False)
     assert count == 2
     assert (found.iteration, found.exposed, found.bound) == (5, 1, "compute")
     by_lane = {lane: [(s.start, s.end, s.label) for s in found.spans if s.lane == lane] for lane in ("compute", "link")}
@@ -107,36 +107,36 @@ def test_a_timeline_from_ranges() -> None:
 
 def test_the_spans_are_those_of_the_median_iteration() -> None:
     ranges = [*iteration(0), *iteration(5), *iteration(17), Range(MARK + "begin", 23, 23, LOOP)]
-    found, _ = timeline_of(ranges, 0, varies=False)  # 5, 12 and 6 s
+    found, _ = timeline_of(ranges, varies=False)  # 5, 12 and 6 s
     assert found.iteration == 6
     assert max(s.end for s in found.spans) == 6
 
 
 def test_a_message_without_a_receive_is_in_flight_to_the_end() -> None:
     unseen = [r for r in iteration(0) if not r.name.startswith(("relaxc::receive", "relaxc::decode"))]
-    found, _ = timeline_of([*unseen, Range(MARK + "begin", 5, 5, LOOP)], 0, varies=False)
+    found, _ = timeline_of([*unseen, Range(MARK + "begin", 5, 5, LOOP)], varies=False)
     assert [(s.start, s.end) for s in found.spans if s.lane == "link"] == [(2.5, 5)]
 
 
 def test_an_iteration_with_a_delayed_exchange_thread_is_not_shown() -> None:
     held_up = [r for r in iteration(5) if r.thread == LOOP]
     ranges = [*iteration(0), *held_up, *iteration(10.1), Range(MARK + "begin", 15.3, 15.3, LOOP)]  # 5, 5.1 and 5.2 s
-    found, _ = timeline_of(ranges, 0, varies=False)
+    found, _ = timeline_of(ranges, varies=False)
     assert {s.lane for s in found.spans} == {"compute", "encode", "link", "decode"}
 
 
 def test_times_are_means_where_iterations_differ() -> None:
     quiet = [r for r in iteration(5) if r.thread == LOOP and not r.name.endswith("wait")]
     ranges = [*iteration(0), *quiet, Range(MARK + "begin", 11, 11, LOOP)]
-    found, _ = timeline_of(ranges, 0, varies=True)
+    found, _ = timeline_of(ranges, varies=True)
     assert found.iteration == 5.5
     assert busy(found.spans, "link") == 1
 
 
-def test_buckets_of_programs_are_numbered_after_gradients() -> None:
-    programs = [Range("relaxc::encode/bucket1", 1.2, 1.4, LOOP), Range("relaxc::send/program_bucket1", 1.4, 1.4, 3),
-                Range("relaxc::receive/program_bucket1", 1.5, 1.9, 3), Range("relaxc::decode/bucket1", 1.9, 1.95, 3)]  # fmt: skip
-    found, _ = timeline_of([*iteration(0), *programs, Range(MARK + "begin", 5, 5, LOOP)], 10, varies=False)
+def test_kernels_in_the_training_loop_are_not_counted_as_backward() -> None:
+    programs = [Range("relaxc::encode/bucket11", 1.2, 1.4, LOOP), Range("relaxc::send/bucket11", 1.4, 1.4, 3),
+                Range("relaxc::receive/bucket11", 1.5, 1.9, 3), Range("relaxc::decode/bucket11", 1.9, 1.95, 3)]  # fmt: skip
+    found, _ = timeline_of([*iteration(0), *programs, Range(MARK + "begin", 5, 5, LOOP)], varies=False)
     assert {(s.lane, s.bucket) for s in found.spans if s.bucket > 0} == {("encode", 11), ("link", 11), ("decode", 11)}
     backward = [(s.start, s.end) for s in found.spans if s.label == "backward"]
     assert backward == [(1, 1.2), (1.4, 3)]
@@ -144,4 +144,4 @@ def test_buckets_of_programs_are_numbered_after_gradients() -> None:
 
 def test_a_complete_iteration_is_required() -> None:
     with pytest.raises(ValueError, match="complete iteration"):
-        timeline_of(iteration(0), 0, varies=False)
+        timeline_of(iteration(0), varies=False)

@@ -148,11 +148,11 @@ def test_a_tensor_that_is_too_large_to_be_one_block(spec: str) -> None:
 
     from relaxc.errors import ModelError
     from relaxc.protocol.parameters import Parameter
-    from relaxc.runtime.setup import program_schedule
+    from relaxc.runtime.setup import scheduling
 
     def fit(text: str, elements: int) -> None:
         manifest, read = loops.plan(text).manifest, SimpleNamespace(parameters=[Parameter(0, "w", (elements,), "bf16")])
-        program_schedule._refuse_large(manifest, read, [0])  # type: ignore[arg-type]
+        scheduling._refuse_large(manifest, read, [0])  # type: ignore[arg-type]
 
     fit(spec, 2**31 - 2**13)
     fit("relax gradients { compress = 4bit }", 2**33)

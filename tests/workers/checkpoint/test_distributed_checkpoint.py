@@ -31,7 +31,7 @@ def round_trip(rank: int, workers: int, folder: str) -> None:
     assert again.keys() == saved.keys()
     for key, value in saved.items():
         assert torch.equal(again[key], value) if isinstance(value, torch.Tensor) else again[key] == value, key
-    (residual,) = (v for k, v in saved.items() if k.startswith("residual/4.weight"))
+    (residual,) = (v for k, v in saved.items() if k.startswith("residual/grad/4.weight"))
     everyone = loops.everywhere([residual], workers)
     assert not torch.equal(everyone[0][0], everyone[1][0]), "the workers' residuals differ, or this tests nothing"
     taken_up.detach()

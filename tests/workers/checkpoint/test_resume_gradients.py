@@ -165,7 +165,7 @@ def refusals(rank: int, workers: int) -> None:
     cases = {
         "not the state of a plan": {"model": 1},
         "belongs to another plan: it has no residual/": exact,
-        "results of delayed exchanges": late,
+        "it has buffer/grad.0/": late,
         "elements in the state": wide,
         "another rank's keys": {k.replace(f"rank{rank}", "rank7"): v for k, v in good.items()},
         "does not use": {**good, "residual/elsewhere/rank0": torch.zeros(3)},

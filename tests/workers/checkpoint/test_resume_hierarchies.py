@@ -20,7 +20,7 @@ PROGRAM = """
 algorithm a { step  weight = mean(weight, compress = 2bit, feedback = both, route = hierarchy) }
 relax with a
 """
-SPECS = {"gradients": (GRADIENTS, "residual/{}/rank"), "program": (PROGRAM, "loss/0/{}/rank")}
+SPECS = {"gradients": (GRADIENTS, "residual/grad/{}/rank"), "program": (PROGRAM, "residual/0/{}/rank")}
 """Each spec with the key of a worker's residual in its state."""
 State = dict[str, Any]
 

@@ -48,7 +48,7 @@ def loaded_by(rank: int, workers: int, spec: str, union: State) -> tuple[State, 
 
 
 def whole(union: State, kind: str, name: str, workers: int) -> Any:
-    return [union.get(f"{kind}/{name}/rank{r}") for r in range(workers)]
+    return [union.get(f"{kind}/grad/{name}/rank{r}") for r in range(workers)]
 
 
 @pytest.mark.parametrize(("spec", "old", "new"), pairs(SPECS, [(4, 2), (2, 3), (3, 1), (2, 2)], each=2))

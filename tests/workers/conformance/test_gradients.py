@@ -181,10 +181,10 @@ def same_residuals(state: dict[str, Any], interpreter: Interpreter, rank: int, w
 
     for (_place, number), losses in interpreter.residuals.items():
         name = PARAMETERS[number].name
-        if f"residual/{name}/rank{rank}" in state:
-            np.testing.assert_array_equal(state[f"residual/{name}/rank{rank}"], losses.worker[rank])
+        if f"residual/grad/{name}/rank{rank}" in state:
+            np.testing.assert_array_equal(state[f"residual/grad/{name}/rank{rank}"], losses.worker[rank])
             assert np.isfinite(losses.worker[rank]).all()
-        if f"owner/{name}/rank{rank}" in state:
+        if f"owner/grad/{name}/rank{rank}" in state:
             codec = gradients_of(interpreter)[interpreter.bodies[number]].codec
             start, end = shares(number, PARAMETERS[number].elements, codec.layout, workers)[rank]
-            np.testing.assert_array_equal(state[f"owner/{name}/rank{rank}"], losses.owner[start:end])
+            np.testing.assert_array_equal(state[f"owner/grad/{name}/rank{rank}"], losses.owner[start:end])

@@ -158,7 +158,7 @@ def broken_once(rank: int, workers: int) -> list[bool]:
                 key,
             )
     state = relaxed.state_dict()
-    assert any(key.startswith("factor/") for key in state) and any(key.startswith("loss/") for key in state)
+    assert any(key.startswith("factor/") for key in state) and any(key.startswith("residual/") for key in state)
     assert all(np.isfinite(norm) for norm in relaxed.residual_norms().values())
     relaxed.detach()
     return finite
@@ -298,7 +298,7 @@ def loaded_by(rank: int, workers: int, union: dict[str, Any]) -> dict[str, Any]:
 def test_another_number_of_workers_keeps_q_and_the_mean_residual(pool: Pool) -> None:
     before = {k: v for state in pool.run(saved_by, 3) for k, v in state.items()}
     after = {k: v for state in pool.run(loaded_by, 2, before) for k, v in state.items()}
-    names = {k.rpartition("/")[0] for k in before if k.startswith(("factor/", "loss/"))}
+    names = {k.rpartition("/")[0] for k in before if k.startswith(("factor/", "residual/"))}
     assert len(names) == 12
     for name in names:
         old, new = ([s[f"{name}/rank{r}"] for r in range(n)] for s, n in ((before, 3), (after, 2)))

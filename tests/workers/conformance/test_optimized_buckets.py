@@ -43,16 +43,9 @@ def trained(rank: int, workers: int, spec: str, buckets: tuple[tuple[str, ...], 
         optimizer.step()
         optimizer.zero_grad()
     relaxed.complete()
-    count = len({bucket.parameters for bucket in (*relaxed._attachment.scheduled.schedule.buckets, *_sites(relaxed))})
+    count = len({bucket.parameters for bucket in relaxed._attachment.scheduled.schedule.buckets})
     relaxed.detach()
     return [p.detach().flatten().tolist() for p in net.parameters()], count
-
-
-def _sites(relaxed: object) -> list[object]:
-    programs = relaxed._programs
-    return (
-        [entry.bucket for group in programs.lockstep_groups for entry in group.buckets] if programs is not None else []
-    )
 
 
 @pytest.mark.parametrize("spec", SPECS)

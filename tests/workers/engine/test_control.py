@@ -18,11 +18,11 @@ from relaxc.manifest import (
     StatePlan,
 )
 from relaxc.protocol.random_numbers import geometric
-from relaxc.runtime.exchange.peers import PeerSchedule
 from relaxc.runtime.execution.lockstep_group import LockstepGroup, Worker
 from relaxc.runtime.execution.predicates import applying_predicates
 from relaxc.runtime.execution.snapshot import flatten, restore, take_snapshot
 from relaxc.schedule.control_flow import Control, IterationControl, LazyScalars
+from relaxc.schedule.peers import PeerSchedule
 
 SEED = 99
 

@@ -1,4 +1,4 @@
-"""The native gradient engine without a compiler: the gradients that it exchanges, and its report at the end of
+"""The gradient reducer without a compiler: the gradients that it exchanges, and its report at the end of
 backward."""
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ from pool import Pool
 
 from relaxc.build.runtime_library import load_runtime
 from relaxc.manifest import Manifest
-from relaxc.runtime.attach_results import LoadedKernels, ScheduledPlan, ScheduledPrograms
+from relaxc.runtime.attach_results import CheckedModel, LoadedKernels
 from relaxc.runtime.comm.process_groups import make_groups
+from relaxc.runtime.exchange.reducer import make_reducer
 from relaxc.runtime.model.parameters import read_parameters
-from relaxc.runtime.setup.make_engine import make_engine
-from relaxc.schedule.gradients import make_schedule
+from relaxc.runtime.setup.binding import bind_bucket, make_engine
+from relaxc.schedule.plan_schedule import Schedule, schedule_plan
 
 pytestmark = pytest.mark.timeout(600)  # the first test may build the runtime
 MATRICES = (">=", "ndim", 2)
@@ -49,27 +50,27 @@ def train(model: torch.nn.Module, rank: int, iteration: int) -> None:
     model(torch.randn(3, 40)).square().sum().backward()
 
 
-def engine_for(manifest: Manifest, model: torch.nn.Module) -> tuple[Any, Any]:
+def engine_for(manifest: Manifest, model: torch.nn.Module) -> tuple[Any, Any, Schedule]:
+    """Return the reducer, its engine, and the schedule."""
     groups, read = make_groups(None, 60), read_parameters(model)
     torch.distributed.barrier()  # no worker may leave the group while another still connects
-    schedule = make_schedule(manifest, read.parameters, groups.workers, groups.rank)
+    schedule = schedule_plan(manifest, read.parameters, groups.workers, groups.rank)
     runtime = load_runtime()
-    channel = runtime.Channel(groups.gradients)
-    scheduled = ScheduledPlan(manifest, read, schedule, ScheduledPrograms((), (), (), ()))
+    checked = CheckedModel(manifest, None, read, LoadedKernels(runtime, str(by_hand.library()), None), ())
+    engine = make_engine(checked, groups, Watch(), runtime.Channel(groups.gradients))
     sources = [runtime.AutogradSource(tensor) for tensor in read.tensors]
-    return make_engine(
-        scheduled, LoadedKernels(runtime, str(by_hand.library()), None), sources, channel
-    ).engine, schedule
+    buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]
+    return make_reducer(runtime, engine, buckets, schedule.used_parameters, read.parameters, sources), engine, schedule
 
 
 def exchanged(rank: int, workers: int, manifest: Manifest) -> dict[str, Any]:
     torch.manual_seed(0)
     model, alone = model_of(), model_of()
     alone.load_state_dict(model.state_dict())
-    engine, schedule = engine_for(manifest, model)
+    reducer, engine, schedule = engine_for(manifest, model)
     told: list[dict[str, torch.Tensor]] = []
-    engine.set_on_backward(lambda: told.append(gradients_of(model)))
-    engine.start(Watch())
+    reducer.set_on_backward(lambda: told.append(gradients_of(model)))
+    reducer.start(Watch())
     result: dict[str, Any] = {"own": [], "got": []}
     for iteration in range(3):
         model.zero_grad()
@@ -78,17 +79,17 @@ def exchanged(rank: int, workers: int, manifest: Manifest) -> dict[str, Any]:
         train(alone, rank, iteration)
         result["own"].append(gradients_of(alone))
         result["got"].append(gradients_of(model))
-    engine.enabled = False
+    reducer.enabled = False
     train(model, rank, 3)
-    engine.drain()
+    reducer.drain()
     result |= {
         "told": told,
-        "iterations": engine.iterations,
-        "fired": engine.used_parameters(),
+        "iterations": reducer.iterations,
+        "fired": reducer.used_parameters(),
         "counters": engine.counters(),
     }
     result["sent"] = schedule.sent_bytes
-    engine.stop()
+    reducer.stop()
     train(model, rank, 4)  # the hooks are gone
     assert len(told) == 3
     return result
@@ -133,20 +134,20 @@ def expected_of(plan: str, answers: list[dict[str, Any]], rank: int, iteration: 
 
 def raising(rank: int, _workers: int) -> tuple[str, int]:
     model = model_of()
-    engine, _schedule = engine_for(PLANS["dense"], model)
+    reducer, _engine, _schedule = engine_for(PLANS["dense"], model)
 
     def refuse() -> None:
         raise ArithmeticError("no more")
 
-    engine.set_on_backward(refuse)
-    engine.start(Watch())
+    reducer.set_on_backward(refuse)
+    reducer.start(Watch())
     with pytest.raises(ArithmeticError, match="no more"):
         train(model, rank, 0)
-    engine.set_on_backward(None)
+    reducer.set_on_backward(None)
     train(model, rank, 1)
-    engine.drain()
-    engine.stop()
-    return "raised", engine.iterations
+    reducer.drain()
+    reducer.stop()
+    return "raised", reducer.iterations
 
 
 def test_backward_raises_errors_of_the_exchange(pool: Pool) -> None:
@@ -156,11 +157,11 @@ def test_backward_raises_errors_of_the_exchange(pool: Pool) -> None:
 def absent(rank: int, _workers: int) -> list[bool]:
     """A parameter whose hook does not run is reported as absent, whether or not it is exchanged."""
     model = model_of()
-    engine, _schedule = engine_for(PLANS["nothing"], model)
-    engine.start(Watch())
+    reducer, _engine, _schedule = engine_for(PLANS["nothing"], model)
+    reducer.start(Watch())
     model[0](torch.ones(1, 40)).sum().backward()
-    fired: list[bool] = engine.used_parameters()
-    engine.stop()
+    fired: list[bool] = reducer.used_parameters()
+    reducer.stop()
     return fired
 
 

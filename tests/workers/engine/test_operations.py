@@ -20,7 +20,7 @@ from relaxc.manifest import ExchangePlan, TransferPlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.random_numbers import ALL_RANKS, message_key
 from relaxc.runtime.comm.process_groups import make_groups
-from relaxc.runtime.exchange.gradient_engine import message_buffers, runtime_piece
+from relaxc.runtime.exchange.transfers import runtime_piece
 from relaxc.schedule.actions import Action
 from relaxc.schedule.transfers import TransferSchedule, schedule_transfer
 
@@ -56,7 +56,7 @@ def operations(timeout: float = 60, watch: Watch | None = None) -> Any:
     groups = make_groups(None, timeout)
     torch.distributed.barrier()  # no worker may leave the group while another still connects
     runtime = load_runtime()
-    made = runtime.ProgramEngine(
+    made = runtime.Engine(
         runtime.Channel(groups.gradients), groups.rank, groups.workers, SEED, str(by_hand.library()), watch or Watch()
     )
     return made, runtime
@@ -69,7 +69,7 @@ class Bucket:
         self, made: Any, runtime: ModuleType, transfer: TransferPlan, schedule: TransferSchedule, buffer: torch.Tensor
     ) -> None:
         self.made, self.runtime, self.buffer, self.schedule = made, runtime, buffer, schedule
-        self.messages = [message_buffers(piece) for piece in schedule.pieces]
+        self.messages = [[torch.zeros(size, dtype=torch.uint8) for size in piece.buffers] for piece in schedule.pieces]
         if schedule.dense_bytes:
             self.pieces = [runtime.Piece(0, sums=[buffer])]
         else:

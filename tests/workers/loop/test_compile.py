@@ -20,7 +20,7 @@ def compiled(rank: int, workers: int, backend: str, before: bool, spec: str) -> 
         loops.backward(model, rank, t)
         wanted = loops.mean_alone(bare, workers, lambda m, r, t=t: loops.backward(m, r, t))
         loops.close(loops.gradients(bare), wanted, 1e-5 if spec == loops.EXACT else 0.05)
-    names = {key.split("/")[1] for key in relaxed.state_dict() if key.startswith("residual/")}
+    names = {key.split("/")[2] for key in relaxed.state_dict() if key.startswith("residual/")}
     assert names == ({name for name, _ in bare.named_parameters()} if spec == loops.CODED else set())
     relaxed.detach()
 
@@ -38,7 +38,7 @@ def selected_by_name(rank: int, workers: int) -> None:
     spec = 'relax gradients for "0.*" { compress = 8bit, feedback = both }\nrelax gradients'
     relaxed = loops.attach(spec, torch.compile(loops.mlp(), backend="eager"))
     kept = {key for key in relaxed.state_dict() if key.startswith("residual/")}
-    assert kept == {f"residual/0.{part}/rank{rank}" for part in ("weight", "bias")}
+    assert kept == {f"residual/grad/0.{part}/rank{rank}" for part in ("weight", "bias")}
     relaxed.detach()
 
 

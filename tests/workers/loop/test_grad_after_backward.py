@@ -146,7 +146,7 @@ def own_memory(rank: int, workers: int) -> None:
     loops.backward(model, rank, 2)
     assert [p.grad.data_ptr() for p in model.parameters()] == [g.data_ptr() for g in own]
     assert where
-    assert sum(t.numel() for bucket in relaxed._attachment.connection.gradients.flat for t in bucket) == 0
+    assert not [n for b in relaxed._attachment.connection.buckets for n in b.memory.named() if n.kind == "buffer"]
     relaxed.detach()
 
 

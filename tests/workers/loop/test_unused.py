@@ -89,15 +89,15 @@ def losses_wait(rank: int, workers: int, spec: str) -> None:
         model.zero_grad()
         go(model, rank, t, "left")
     before = relaxed.state_dict()
-    assert any(v.any() for k, v in before.items() if k.startswith("residual/left"))
+    assert any(v.any() for k, v in before.items() if k.startswith("residual/grad/left"))
     for t in range(3, 6):
         model.zero_grad()
         go(model, rank, t, "right")
     after = relaxed.state_dict()
     for key in before:
-        if key.startswith("residual/left"):
+        if key.startswith("residual/grad/left"):
             assert torch.equal(before[key], after[key]), key
-        if key.startswith("owner/left"):
+        if key.startswith("owner/grad/left"):
             torch.testing.assert_close(before[key], after[key], rtol=1e-3, atol=1e-7)
     relaxed.detach()
 
@@ -122,7 +122,7 @@ def for_a_while(rank: int, workers: int, spec: str) -> None:
         still = all(torch.equal(a, b) for a, b in zip(before, frozen.parameters(), strict=True))
         assert still == (3 <= t < 6), t
         for key, kept in state.items():
-            if key.startswith("residual/2."):
+            if key.startswith("residual/grad/2."):
                 assert torch.equal(relaxed.state_dict()[key], kept), key
     everyone = loops.everywhere(loops.weights(model), workers)
     for other in everyone:
@@ -192,7 +192,7 @@ def shared(rank: int, workers: int, spec: str) -> None:
     assert relaxed.stats()["predicted_bytes_per_iteration"] > 0
     go(model, rank)
     loops.close(loops.gradients(model), loops.mean_alone(model, workers, go), 1e-6 if spec == loops.EXACT else 0.05)
-    names = {k.split("/")[1] for k in relaxed.state_dict() if k.startswith("residual")}
+    names = {k.split("/")[2] for k in relaxed.state_dict() if k.startswith("residual")}
     assert "back.weight" not in names
     relaxed.detach()
 

@@ -12,7 +12,6 @@ from torch import nn
 
 import relaxc
 from relaxc.errors import ExchangeError
-from relaxc.schedule.gradients import first_program_bucket
 from relaxc.schedule.timeline import busy, read_timeline
 
 WIDTH = 64
@@ -45,10 +44,7 @@ def profiled(rank: int, workers: int, spec: str, path: str) -> None:
     labels = [s.label for s in sorted(timeline.spans, key=lambda s: s.start) if s.lane == "compute"]
     assert [x for x in dict.fromkeys(labels) if x in ("forward", "backward", "step")] == ["forward", "backward", "step"]
     buckets = {s.bucket for s in timeline.spans if s.lane == "link"}
-    if schedule.buckets:
-        assert buckets == {*range(len(schedule.buckets) + 1)}  # one more for the flags of used parameters
-    else:
-        assert buckets == {first_program_bucket(schedule)}
+    assert buckets == {bucket.number for bucket in schedule.buckets} | {piece.bucket for piece in schedule.pieces}
     assert busy(timeline.spans, "link") > 0
 
 

@@ -13,8 +13,7 @@ from relaxc.planner.profile.profile import ParameterTimes, Profile
 from relaxc.planner.search import bucket_fit
 from relaxc.planner.search.bucket_fit import BucketSearch, fitted, with_fit
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.buckets import program_buckets
-from relaxc.schedule.gradients import make_schedule
+from relaxc.schedule.plan_schedule import schedule_plan
 
 MEGABYTE = 1 << 20
 QUARTER = MEGABYTE // 4
@@ -107,15 +106,15 @@ def test_a_schedule_uses_the_optimized_buckets() -> None:
     by_name = FitPlan(2, "", (BucketPlan(0, ("c", "a")), BucketPlan(0, ("b", "d"))), ())
     manifest = with_fit(gradients(of), by_name)
     members = [Parameter(n, name, (8,), "f32") for n, name in enumerate("abcd")]
-    assert [b.parameters for b in make_schedule(manifest, members, 2, 0).buckets] == [(2, 0), (1, 3)]
+    assert [b.parameters for b in schedule_plan(manifest, members, 2, 0).buckets] == [(2, 0), (1, 3)]
     frozen = [Parameter(0, "b", (8,), "f32"), Parameter(1, "c", (8,), "f32"), Parameter(2, "e", (8,), "f32")]
-    assert [b.parameters for b in make_schedule(manifest, frozen, 2, 0).buckets] == [(1,), (0,), (2,)]
+    assert [b.parameters for b in schedule_plan(manifest, frozen, 2, 0).buckets] == [(1,), (0,), (2,)]
 
 
 def test_optimized_buckets_of_programs_are_divided_by_group() -> None:
     manifest = with_fit(mixing(), FitPlan(2, "", (), (BucketPlan(0, tuple("abcd")),)))
     members = [Parameter(n, name, (8,), "f32") for n, name in enumerate("abcd")]
-    assert [b.parameters for b in program_buckets(manifest, members, [0] * 4, ["x", "y", "x", "x"])] == [
+    assert [b.parameters for b in schedule_plan(manifest, members, 2, 0, ["x", "y", "x", "x"]).buckets] == [
         (0, 2, 3),
         (1,),
     ]

@@ -1,4 +1,5 @@
-// Runs the kernels and exchanges of programs. Python starts them and waits for them; a GradientReducer exchanges gradients.
+// Runs exchanges on a queue. Python starts the exchanges of programs here, and waits for them. A GradientReducer starts the
+// gradient exchange on the queue of another engine.
 #pragma once
 #include <cstdint>
 #include <memory>
@@ -17,10 +18,10 @@ struct PersistentExchange {
   std::shared_ptr<Work> last_work;  // null before the first start
 };
 
-class ProgramEngine {
+class Engine {
  public:
   // Starts the exchange thread.
-  explicit ProgramEngine(std::shared_ptr<ExchangeQueue> queue, bool tolerates_failures = false);
+  explicit Engine(std::shared_ptr<ExchangeQueue> queue, bool tolerates_failures = false);
 
   FailureCallbacks callbacks;
 
@@ -44,7 +45,6 @@ class ProgramEngine {
   void abort(const PersistentExchange& exchange);
 
   void drain();  // waits until nothing is in flight
-  double exposed_seconds() const { return exposed_seconds_; }  // spent in the functions that wait
 
   // Makes exchanges that are started later wait for the kernels that this thread has started on a device so far.
   void record_kernels();
@@ -56,7 +56,6 @@ class ProgramEngine {
   std::shared_ptr<ExchangeQueue> queue_;
   std::mutex mutex_;
   StreamEvent last_kernels_;  // guarded by `mutex_`
-  double exposed_seconds_ = 0;
 };
 
 }  // namespace relaxc

@@ -1,4 +1,4 @@
-"""Which workers keep the residual of which elements, for routes on which not every worker encodes every chunk."""
+"""Which workers keep the residual of which elements."""
 
 from __future__ import annotations
 
@@ -6,10 +6,33 @@ from dataclasses import dataclass
 
 from relaxc.manifest import ExchangePlan
 from relaxc.protocol.collectives.operations import Run
-from relaxc.protocol.collectives.routes import gathers, route_of
+from relaxc.protocol.collectives.routes import gathers, kernels_of, route_of
 from relaxc.protocol.ownership import shares
 from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.routes import layout_of
+
+
+@dataclass(frozen=True, slots=True)
+class ResidualElements:
+    """The elements of residuals that a worker keeps for one parameter."""
+
+    worker: int
+    """The number of elements of the worker's own residual: all elements of the parameter, or 0."""
+    owner: tuple[int, int]
+    """The range of elements [first, end) of the residual that the worker keeps as an owner."""
+
+
+def residual_of(exchange: ExchangePlan, parameter: Parameter, workers: int, rank: int) -> ResidualElements:
+    """The residuals that an exchange needs for a parameter."""
+    if exchange.rank and exchange.feedback != "none":
+        return ResidualElements(parameter.elements, (0, 0))
+    if exchange.codec is None or exchange.feedback == "none":
+        return ResidualElements(0, (0, 0))
+    kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded)
+    as_worker = any(k.residual and not k.owner for k in kernels)
+    as_owner = any(k.residual and k.owner for k in kernels)
+    owned = shares(parameter.number, parameter.elements, layout_of(exchange.codec), workers)[rank]
+    return ResidualElements(parameter.elements if as_worker else 0, owned if as_owner else (0, 0))
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,13 +45,13 @@ class ResidualShare:
 
 
 def residual_shares(
-    exchange: ExchangePlan | None, parameter: Parameter, workers: int, rank: int
+    exchange: ExchangePlan, parameter: Parameter, workers: int, rank: int
 ) -> list[ResidualShare] | None:
     """The ranges of a parameter whose residual this worker shares with others.
 
     None where each worker keeps the residual of all elements, or no worker keeps any.
     """
-    if exchange is None or exchange.codec is None or gathers(exchange.kind, exchange.encoded, exchange.route):
+    if exchange.codec is None or gathers(exchange.kind, exchange.encoded, exchange.route):
         return None
     holders = _residual_holders(exchange, workers)
     if all(len(ranks) in (0, workers) for ranks in holders):

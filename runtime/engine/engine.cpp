@@ -1,4 +1,4 @@
-#include "engine/program_engine.h"
+#include "engine/engine.h"
 
 #include <algorithm>
 #include <stdexcept>
@@ -7,14 +7,12 @@
 
 namespace relaxc {
 
-ProgramEngine::ProgramEngine(std::shared_ptr<ExchangeQueue> queue, bool tolerates_failures) : queue_(std::move(queue)) {
+Engine::Engine(std::shared_ptr<ExchangeQueue> queue, bool tolerates_failures) : queue_(std::move(queue)) {
   queue_->tolerates_failures = tolerates_failures;
-  queue_->iteration_in_tags = true;
-  queue_->bucket_label = "program_bucket";
   queue_->start();
 }
 
-std::shared_ptr<PersistentExchange> ProgramEngine::make_exchange(std::vector<Piece> pieces) const {
+std::shared_ptr<PersistentExchange> Engine::make_exchange(std::vector<Piece> pieces) const {
   auto schedule = std::make_shared<ExchangeSchedule>();
   for (const Piece& piece : pieces) {
     if (piece.bucket < 0 || static_cast<size_t>(piece.bucket) + 1 < schedule->buckets)
@@ -25,7 +23,7 @@ std::shared_ptr<PersistentExchange> ProgramEngine::make_exchange(std::vector<Pie
   return std::make_shared<PersistentExchange>(PersistentExchange{std::move(schedule), nullptr});
 }
 
-void ProgramEngine::start(PersistentExchange& exchange, uint64_t iteration, std::vector<double> weights, bool deferred,
+void Engine::start(PersistentExchange& exchange, uint64_t iteration, std::vector<double> weights, bool deferred,
                           std::optional<uint64_t> tag) {
   wait_reusable(exchange);
   if (auto failure = queue_->failure()) callbacks.raise(*failure);
@@ -45,17 +43,17 @@ void ProgramEngine::start(PersistentExchange& exchange, uint64_t iteration, std:
   exchange.last_work = std::move(work);
 }
 
-void ProgramEngine::mark_ready(PersistentExchange& exchange, int bucket) {
+void Engine::mark_ready(PersistentExchange& exchange, int bucket) {
   if (!exchange.last_work || bucket < 0) throw std::invalid_argument("the exchange was not started, or the bucket is negative");
   if (static_cast<size_t>(bucket) < exchange.schedule->buckets) queue_->mark_ready(*exchange.last_work, bucket);
 }
 
 template <typename Condition>
-void ProgramEngine::wait_until(Condition condition) {
-  exposed_seconds_ += callbacks.wait(*queue_, condition);
+void Engine::wait_until(Condition condition) {
+  queue_->counters.exposed_ns += static_cast<uint64_t>(1e9 * callbacks.wait(*queue_, condition));
 }
 
-void ProgramEngine::wait(const PersistentExchange& exchange, int bucket) {
+void Engine::wait(const PersistentExchange& exchange, int bucket) {
   auto work = exchange.last_work;
   if (!work) return;
   const int buckets = static_cast<int>(exchange.schedule->buckets);
@@ -69,34 +67,34 @@ void ProgramEngine::wait(const PersistentExchange& exchange, int bucket) {
   }
 }
 
-void ProgramEngine::wait_reusable(const PersistentExchange& exchange) {
+void Engine::wait_reusable(const PersistentExchange& exchange) {
   auto work = exchange.last_work;
   if (!work) return;
   wait_until([&](int ms) { return queue_->wait_finished(*work, ms); });
   queue_->stream_wait_finished(*work);
 }
 
-bool ProgramEngine::is_done(const PersistentExchange& exchange) const {
+bool Engine::is_done(const PersistentExchange& exchange) const {
   if (!exchange.last_work) return true;
   if (!queue_->is_finished(*exchange.last_work)) return false;
   queue_->stream_wait_finished(*exchange.last_work);
   return true;
 }
 
-std::optional<Failure> ProgramEngine::failure(const PersistentExchange& exchange) const {
+std::optional<Failure> Engine::failure(const PersistentExchange& exchange) const {
   return exchange.last_work ? queue_->failure_of(*exchange.last_work) : std::nullopt;
 }
 
-void ProgramEngine::abort(const PersistentExchange& exchange) {
+void Engine::abort(const PersistentExchange& exchange) {
   if (exchange.last_work) queue_->abort(exchange.last_work);
 }
 
-void ProgramEngine::drain() {
+void Engine::drain() {
   wait_until([&](int ms) { return queue_->wait_idle(ms); });
   queue_->stream_wait_idle();
 }
 
-void ProgramEngine::record_kernels() {
+void Engine::record_kernels() {
   StreamEvent event = record_event(queue_->device());
   std::lock_guard<std::mutex> lock(mutex_);
   last_kernels_ = std::move(event);

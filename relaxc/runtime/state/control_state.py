@@ -1,0 +1,59 @@
+"""The host scalars and counters of programs in a checkpoint.
+
+An iteration that has started, but not stepped, is not part of the state: it starts again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from relaxc.errors import ExchangeError
+from relaxc.runtime.execution.iteration_state import IterationState, Stage
+from relaxc.runtime.execution.lockstep_group import LockstepGroup
+from relaxc.runtime.execution.snapshot import flatten, restore, take_snapshot
+from relaxc.runtime.state.saved_state import SavedState, another_plan
+
+
+def control_prefix(group: LockstepGroup) -> str:
+    """The start of the keys of the host scalars and counters of a lockstep group."""
+    first = min((p for bucket in group.buckets for p in bucket.members), key=lambda p: p.number)
+    return f"control/{first.name}/"
+
+
+def current_scalars(iteration: IterationState) -> list[dict[str, float]]:
+    """The host scalars and counters of each lockstep group at the start of the iteration. An asynchronous round that
+    has not been matched is started again."""
+    if iteration.reached is Stage.IDLE:
+        all_scalars = [flatten(take_snapshot(group)) for group in iteration.lockstep_groups]
+    elif iteration.reached is Stage.STARTED or not iteration.has_work("backward"):
+        all_scalars = [flatten(saved) for saved in iteration.saved]
+    else:
+        raise ExchangeError(
+            "RX0615", "the program is in the middle of an iteration, between backward() and optimizer.step()",
+            "call state_dict() after optimizer.step()",
+        )  # fmt: skip
+    for group, scalars in zip(iteration.lockstep_groups, all_scalars, strict=True):
+        for block, exchange in group.async_exchanges.items():
+            work = exchange.in_flight
+            scalars[f"runs/{block}"] = float(work.number if work is not None else exchange.next_round)
+    return all_scalars
+
+
+def saved_scalars(saved: SavedState, group: LockstepGroup) -> dict[str, float]:
+    start = control_prefix(group)
+    end = f"/rank{saved.find_rank(f'{start}t')}"
+    scalars = {
+        key.removeprefix(start).removesuffix(end): float(value)
+        for key, value in saved.state.items()
+        if key.startswith(start) and key.endswith(end)
+    }
+    missing = [name for name in group.scalars if f"number/{name}" not in scalars]
+    if missing:
+        raise another_plan(f"no host scalar {missing[0]}")
+    return scalars
+
+
+def restore_scalars(group: LockstepGroup, scalars: Mapping[str, float]) -> None:
+    restore(group, scalars)
+    for block, exchange in group.async_exchanges.items():
+        exchange.next_round = group.control.counts.runs.get(block, 0)

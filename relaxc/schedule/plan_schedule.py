@@ -1,0 +1,165 @@
+"""The schedule of a plan for a model, a number of workers and one rank: all buckets, and their transfers.
+
+`attach` and the predictor both use this schedule. Buckets are numbered in one sequence: the buckets of gradients, then
+the flags that say which parameters had a gradient, then the buckets of programs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import dataclass
+
+from relaxc.errors import ModelError
+from relaxc.manifest import BodyPlan, Manifest, ProgramPlan
+from relaxc.protocol.parameters import Parameter, assign, elements_before
+from relaxc.schedule.actions import Piece, used_parameters_piece
+from relaxc.schedule.buckets import Bucket, make_buckets, stagger_offsets
+from relaxc.schedule.peers import Peers, PeerSchedule
+from relaxc.schedule.transfers import TransferSchedule, schedule_transfer
+
+
+class ScheduledBucket:
+    """A bucket with its transfers.
+
+    The program of a bucket of gradients has a single transfer, the gradient exchange, and no kernels or paths.
+    """
+
+    def __init__(
+        self, number: int, bucket: Bucket, program: ProgramPlan, parameters: Sequence[Parameter], manifest: Manifest,
+        workers: int, rank: int, first_tags: Sequence[int],
+    ) -> None:  # fmt: skip
+        """`first_tags` has the tag of the first message of each transfer."""
+        self.number, self.program, self.workers, self.rank = number, program, workers, rank
+        self.body, self.dtype, self.group = bucket.body, bucket.dtype, bucket.group
+        self.parameters = bucket.parameters
+        self.members = tuple(parameters[p] for p in bucket.parameters)
+        self._manifest, self._first_tags = manifest, first_tags
+        self._first_peers = [
+            PeerSchedule(t.exchange, workers, rank, manifest.seed).peers_at(0) for t in program.transfers
+        ]
+        self.first_round = tuple(self._schedule(n, peers) for n, peers in enumerate(self._first_peers))
+        """The schedule of each transfer with the peers of its first round."""
+
+    @property
+    def holds_gradients(self) -> bool:
+        """Whether this is a bucket of the gradient exchange, and not a bucket of a program."""
+        return any(transfer.is_gradient_exchange for transfer in self.program.transfers)
+
+    @property
+    def elements(self) -> int:
+        return sum(p.elements for p in self.members)
+
+    def schedule(self, number: int, peers: Peers) -> TransferSchedule:
+        """Schedule transfer `number` with these peers."""
+        return self.first_round[number] if peers == self._first_peers[number] else self._schedule(number, peers)
+
+    def _schedule(self, number: int, peers: Peers) -> TransferSchedule:
+        return schedule_transfer(
+            self.program.transfers[number], self.members, self.number, self.workers, self.rank,
+            self._manifest.piece_bytes, targets=peers.send_to, sources=peers.receive_from,
+            first_tag=self._first_tags[number], few_piece_bytes=self._manifest.few_piece_bytes,
+        )  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    workers: int
+    rank: int
+    bodies: tuple[int, ...]
+    """The number of the body that governs each parameter."""
+    gradient_buckets: tuple[ScheduledBucket, ...]
+    """The buckets that the reducer sends, in the order in which they are sent."""
+    used_parameters: Piece | None
+    """Exchanges which parameters had a gradient, after the last bucket of gradients. None without such buckets."""
+    program_buckets: tuple[ScheduledBucket, ...]
+
+    @property
+    def buckets(self) -> tuple[ScheduledBucket, ...]:
+        return self.gradient_buckets + self.program_buckets
+
+    @property
+    def pieces(self) -> Iterator[Piece]:
+        """The pieces of the first round of all transfers. An all-reduce has no pieces."""
+        yield from (piece for bucket in self.buckets for transfer in bucket.first_round for piece in transfer.pieces)
+        if self.used_parameters is not None:
+            yield self.used_parameters
+
+    @property
+    def sent_bytes(self) -> int:
+        """The bytes that this worker passes to c10d in one gradient exchange: messages, and buffers to all-reduce."""
+        flags = 0 if self.used_parameters is None else self.used_parameters.sent
+        return flags + sum(bucket.first_round[0].sent_bytes for bucket in self.gradient_buckets)
+
+    @property
+    def wire_bytes(self) -> int:
+        """The bytes that one gradient exchange puts on the link. An all-reduce sends 2 (n - 1) / n of its buffer."""
+        dense = sum(bucket.first_round[0].dense_bytes for bucket in self.gradient_buckets) if self.workers > 1 else 0
+        return self.sent_bytes - dense + 2 * (self.workers - 1) * dense // self.workers
+
+
+def schedule_plan(
+    manifest: Manifest, parameters: Sequence[Parameter], workers: int, rank: int,
+    groups: Sequence[Hashable] | None = None,
+) -> Schedule:  # fmt: skip
+    """Divide the parameters into buckets, and schedule the transfers of each bucket.
+
+    Args:
+        manifest: The plan, with its local size filled in.
+        parameters: The trainable parameters of the model, in registration order.
+        workers: The number of workers.
+        rank: The worker whose messages are scheduled.
+        groups: A key for each parameter. Parameters with different keys share no bucket of a program. By default the
+            keys are the staggered offsets.
+
+    Raises:
+        ModelError: RX0401, if no statement governs a parameter.
+    """
+    bodies = govern(manifest, parameters)
+    if groups is None:
+        before, total = elements_before(parameters)
+        programs = (manifest.bodies[body].program for body in bodies)
+        groups = [stagger_offsets(program, before[n], total, workers) for n, program in enumerate(programs)]
+    next_tags: dict[Hashable, int] = {}
+
+    def scheduled(
+        buckets: Sequence[Bucket], programs: Sequence[ProgramPlan | None], first: int
+    ) -> Iterator[ScheduledBucket]:
+        for number, bucket in enumerate(buckets, first):
+            program = programs[bucket.body]
+            assert program is not None
+            # Buckets that may be sent in one job need different tags. All buckets of gradients are one job.
+            jobs = [None if t.is_gradient_exchange else (bucket.body, n) for n, t in enumerate(program.transfers)]
+            tags = [next_tags.get(job, 0) for job in jobs]
+            result = ScheduledBucket(number, bucket, program, parameters, manifest, workers, rank, tags)
+            next_tags.update(zip(jobs, (transfer.next_tag for transfer in result.first_round), strict=True))
+            yield result
+
+    fit = manifest.fit
+    exchanges = [ProgramPlan(transfers=(body.gradient,)) if body.gradient else None for body in manifest.bodies]
+    buckets = make_buckets(manifest, exchanges, fit.gradients if fit else (), parameters, bodies)
+    of_gradients = tuple(scheduled(buckets, exchanges, 0))
+    flags = used_parameters_piece(len(parameters), workers, rank, next_tags[None], len(buckets)) if buckets else None
+    plans = [body.program for body in manifest.bodies]
+    buckets = make_buckets(manifest, plans, fit.programs if fit else (), parameters, bodies, groups)
+    of_programs = tuple(scheduled(buckets, plans, 0 if flags is None else flags.bucket + 1))
+    return Schedule(workers, rank, bodies, of_gradients, flags, of_programs)
+
+
+def govern(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[int, ...]:
+    """The number of the body that governs each parameter. Raise ModelError (RX0401) where there is none."""
+    bodies = assign([body.selector for body in manifest.bodies], parameters)
+    missing = [p.name for p, body in zip(parameters, bodies, strict=True) if body is None]
+    if missing:
+        more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
+        raise ModelError(
+            "RX0401",
+            f"no statement of {manifest.spec} governs parameter {missing[0]}{more}",
+            "end the spec with a statement that has no selector, such as `relax gradients`",
+        )
+    return tuple(body for body in bodies if body is not None)
+
+
+def unused_bodies(manifest: Manifest, bodies: Sequence[int]) -> list[BodyPlan]:
+    """The bodies that govern no parameter of the model."""
+    used = set(bodies)
+    return [body for number, body in enumerate(manifest.bodies) if number not in used]

@@ -1,0 +1,89 @@
+"""The gradient exchange and the exchanges of programs keep their memory in the same kinds of entries."""
+
+from __future__ import annotations
+
+import loops
+import pytest
+import torch
+from pool import Pool
+
+from relaxc.runtime.setup.memory_check import bytes_needed
+from relaxc.runtime.state.entries import entries
+
+GRADIENTS = "relax gradients { compress = 4bit, feedback = both }"
+DOUBLED = """
+algorithm doubled() {
+    grad = mean(2 * grad, compress = 4bit, feedback = both)
+    step
+}
+relax with doubled
+"""
+
+
+def residuals_of(spec: str, rank: int) -> dict[str, torch.Tensor]:
+    model = loops.mlp(width=200)
+    relaxed = loops.attach(spec, model)
+    loops.backward(model, rank, 0)
+    relaxed.residual_norms()  # waits for the exchange
+    found = {e.key: e.unscaled().clone() for e in entries(relaxed._attachment.connection) if e.is_residual}
+    relaxed.detach()
+    return found
+
+
+def same_residuals(rank: int, workers: int) -> None:
+    of_gradients, of_program = residuals_of(GRADIENTS, rank), residuals_of(DOUBLED, rank)
+    assert {key.partition("/")[0] for key in of_gradients} == {"residual", "owner"}
+    assert [key.replace("/grad/", "/0/") for key in of_gradients] == list(of_program)
+    assert any(value.any() for value in of_gradients.values())
+    loops.same([2 * value for value in of_gradients.values()], list(of_program.values()))
+
+
+def test_both_triggers_keep_the_same_residuals(pool: Pool) -> None:
+    pool.run(same_residuals, 2)
+
+
+def one_list(rank: int, workers: int, spec: str) -> None:
+    model = loops.mlp()
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan(spec).attach(model, optimizer)
+    for t in range(3):
+        loops.step(model, optimizer, rank, t)
+    state, attachment = relaxed.state_dict(), relaxed._attachment
+    listed = [entry for entry in entries(attachment.connection) if entry.view.numel()]
+    saved = {key for key, value in state.items() if isinstance(value, torch.Tensor) and not key.startswith("delayed/")}
+    assert saved == {f"{entry.key}/rank{rank}" for entry in listed}
+    assert set(relaxed.residual_norms()) == {entry.parameter.name for entry in listed if entry.is_residual}
+    buckets = attachment.scheduled.schedule.buckets
+    messages = sum(sum(piece.buffers) for b in buckets for transfer in b.first_round for piece in transfer.pieces)
+    assert bytes_needed(attachment.scheduled) == messages + sum(entry.view.nbytes for entry in listed)
+    relaxed.detach()
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        "relax gradients { compress = 4bit, feedback = both, delay = 1 }",
+        "relax updates { every = 2, compress = 4bit }",
+        "relax with choco",
+    ],
+)
+def test_checkpoint_norms_and_memory_check_see_the_same_entries(pool: Pool, spec: str) -> None:
+    pool.run(one_list, 2, spec)
+
+
+def norms_with_scale(rank: int, scale: float) -> dict[str, float]:
+    model = loops.mlp()
+    scaler = torch.amp.GradScaler("cpu", init_scale=scale)
+    relaxed = loops.attach(GRADIENTS, model, scaler=scaler)
+    scaler.scale(model(loops.batch(rank, 0)[0]).square().mean()).backward()
+    norms = relaxed.residual_norms()
+    relaxed.detach()
+    return norms
+
+
+def unscaled_norms(rank: int, workers: int) -> None:
+    assert norms_with_scale(rank, 1024.0) == pytest.approx(norms_with_scale(rank, 1.0))
+
+
+def test_norms_of_residuals_have_no_loss_scale(pool: Pool) -> None:
+    pool.run(unscaled_norms, 2)
