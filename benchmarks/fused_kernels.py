@@ -120,7 +120,7 @@ def decoding_kernel(body: PathBody) -> FusedKernel:
 
 def updating_kernel(body: PathBody) -> FusedKernel:
     return next(
-        f for f in body.fused_kernels if f.decodes is None and any(s.target == "weight" for s in f.stores)
+        f for f in body.fused_kernels if f.decodes is None and any(str(s.target) == "weight" for s in f.stores)
     )  # fmt: skip
 
 

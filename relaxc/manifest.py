@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, Generic, TypeVar
 
 import msgspec
+
+from relaxc.kinds import ControlKind, Endpoint, ExchangeKind, OperandKind, OperationKind, Shape, Stage
+from relaxc.protocol.message_layout import Field, Layout
 
 FORMAT = 9
 """The version of the plan's folder. relaxc refuses plans of other versions."""
@@ -13,29 +17,52 @@ Number = Any
 """An expression over numbers as nested lists, a name or a number: what protocol/scalar_expressions.py evaluates."""
 
 
-class FieldPlan(msgspec.Struct, frozen=True):
-    name: str
-    kind: str
-    bits: int
-    per_element: bool
-    part: float = 0.0
-    """For a `top` field: the share or the number of elements that it keeps."""
-    values: CodecPlan | None = None
-    """For a `top` field: the codec of its values; None if they are not encoded."""
+class Operand(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
+    """A value that a kernel reads or writes. Saved values and exchange buffers have a `number`, states a `name`."""
+
+    kind: OperandKind
+    number: int = -1
+    name: str = ""
+
+    @staticmethod
+    def buffer(transfer: int) -> Operand:
+        return Operand(OperandKind.BUFFER, transfer)
+
+    @staticmethod
+    def saved(number: int) -> Operand:
+        return Operand(OperandKind.SAVED, number)
+
+    @staticmethod
+    def state(name: str) -> Operand:
+        return Operand(OperandKind.STATE, name=name)
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether this is a saved value or an exchange buffer."""
+        return self.kind in (OperandKind.SAVED, OperandKind.BUFFER)
+
+    def __str__(self) -> str:
+        """The name in expressions and in generated code: `weight`, `momentum`, `saved.0`, `optimizer.exp_avg`."""
+        if self.kind == OperandKind.STATE:
+            return self.name
+        return f"{self.kind}.{self.number if self.is_temporary else self.name}".removesuffix(".")
+
+
+WEIGHT, GRAD, RESIDUAL = Operand(OperandKind.WEIGHT), Operand(OperandKind.GRAD), Operand(OperandKind.RESIDUAL)
+VALUE, SUM = Operand(OperandKind.VALUE), Operand(OperandKind.SUM)
 
 
 class KernelPlan(msgspec.Struct, frozen=True):
     """A generated function for tensors of one dtype (f32, f16, bf16 or f64).
 
-    `kernel` is its name in protocol/collectives/routes.py, or `fused` for a fused kernel. `operands` name what it
-    gets for each segment, in order: weight, grad, a state, saved.N, buffer.N, residual, `sum` (plain numbers in a
-    message), or `value` (what the exchange sends: a gradient or its buffer).
+    `kernel` is its name in protocol/collectives/routes.py, or `fused` for a fused kernel. It gets `operands`
+    for each segment, in order.
     """
 
     symbol: str
     kernel: str
     dtype: str
-    operands: tuple[str, ...]
+    operands: tuple[Operand, ...]
 
 
 class LaunchPlan(msgspec.Struct, frozen=True):
@@ -51,7 +78,7 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     empty: bool
     scratch_per_element: int
     real_bytes: int
-    fields: tuple[FieldPlan, ...]
+    fields: tuple[Field, ...]
 
     def scratch_bytes(self, largest: int) -> int:
         """The global memory of one thread block in bytes, if no segment has more than `largest` elements."""
@@ -74,14 +101,11 @@ def scratch_bytes(per_element: int, elements: int) -> int:
 class CodecPlan(msgspec.Struct, frozen=True):
     """A codec with all its arguments, which `text` shows.
 
-    `unit`, `block` and `fields` describe its messages (protocol/message_layout.py). `states` are numbers that it keeps
-    for each block, as (name, initial value). Kernels know them as codec.NAME.
+    `states` are numbers that it keeps for each block, as (name, initial value).
     """
 
     text: str
-    unit: str
-    block: int
-    fields: tuple[FieldPlan, ...]
+    layout: Layout
     has_decode_check: bool = False
     states: tuple[tuple[str, float], ...] = ()
 
@@ -89,12 +113,12 @@ class CodecPlan(msgspec.Struct, frozen=True):
 class ExchangePlan(msgspec.Struct, frozen=True):
     """An exchange of one value.
 
-    `kind` is mean, sum, mix, push or relay. `topology` is [name, arguments], nested. `kernels` are those that its route
-    runs by name. `encoded`: the program has encoded the value itself, so every worker receives each message as it was
-    sent. `rank` is the rank of the matrices that PowerSGD sends, else 0.
+    `topology` is [name, arguments], nested. `kernels` are the kernels that its route runs by name. `encoded`: the
+    program has encoded the value itself, so every worker receives each message as it was sent.
+    `rank` is the rank of the matrices that PowerSGD sends, else 0.
     """
 
-    kind: str
+    kind: ExchangeKind
     encoding_id: int
     route: str
     topology: Any
@@ -105,24 +129,39 @@ class ExchangePlan(msgspec.Struct, frozen=True):
     rank: int = 0
 
 
-class TransferPlan(msgspec.Struct, frozen=True):
-    """An exchange, and the memory that it reads and writes. The fields are those of compiler/ir/paths.py's Transfer.
+E = TypeVar("E")
 
-    The gradient exchange has "grad" as `sends_from` and `receives_into`: it works on `.grad`, in the dtype of the
-    parameter, and the reducer starts it while backward() runs. Programs start all other transfers.
+
+class TransferOf(msgspec.Struct, Generic[E], frozen=True):
+    """An exchange in a path. `exchange` is an expression in the compiler, and an ExchangePlan in the manifest.
+
+    The result goes into the exchange buffer for delayed exchanges, all-reduces, routes other than `all`, and codecs
+    with `near` and feedback. A codec with `near` may need the buffer even if both endpoints are messages: the buffer
+    holds the decode reference, or the values that are sent again if a decode check fails.
+
+    `block` is the block that contains the exchange; the number of its runs is the round r, which selects the
+    neighbours. There are `copies` buffers, so that several exchanges can be in flight; round r uses number r % copies.
+    `after` is the `after` block that reads the result (-1: none). If that block is `asynchronous`, the round is the
+    number of exchanges that this worker has started, and there is one copy.
     """
 
-    exchange: ExchangePlan
-    sends_from: str
-    receives_into: str
+    exchange: E
+    sends_from: Endpoint
+    receives_into: Endpoint
     block: int
     copies: int
-    shape: str = "tensor"
+    shape: Shape = Shape.TENSOR
     asynchronous: bool = False
+    after: int = -1
+    has_buffer: bool = True
+
+
+class TransferPlan(TransferOf[ExchangePlan], frozen=True):
+    """An exchange, and the memory that it reads and writes. Programs start all transfers but the gradient exchange."""
 
     @property
     def is_gradient_exchange(self) -> bool:
-        return self.sends_from == "grad"
+        return self.sends_from == Endpoint.GRAD
 
     @property
     def delay(self) -> int:
@@ -137,77 +176,88 @@ class TransferPlan(msgspec.Struct, frozen=True):
         """Whether later runs depend on the value that one run sends, also if the user drops the result."""
         return self.delay > 0 or self.exchange.feedback != "none"
 
-    @property
-    def has_buffer(self) -> bool:
-        """Whether the transfer has `copies` exchange buffers.
-
-        Encoded gradients need none unless they are delayed. A decode check needs one, from which blocks are sent again.
-        """
-        codec = self.exchange.codec
-        if self.is_gradient_exchange:
-            return codec is None or self.delay > 0
-        return "buffer" in (self.sends_from, self.receives_into) or (codec is not None and codec.has_decode_check)
-
 
 class FusedKernelPlan(msgspec.Struct, frozen=True):
     """A fused kernel of a program, with one generated function for each dtype.
 
     `numbers` are its host scalars, and `writes` the operands that it changes. It encodes the messages of one transfer,
-    or decodes those of another. `delayed_operands` belong to the delayed exchange that is applied. A profiler shows
-    `label`. `sends_weight_in_place`: the message may be the memory of the weight itself, which doesn't change until it
-    was sent.
+    or decodes those of another. `delayed_operands` belong to the delayed exchange that is applied.
     """
 
     kernels: tuple[KernelPlan, ...]
     numbers: tuple[Number, ...]
-    writes: tuple[str, ...]
+    writes: tuple[Operand, ...]
     encodes: int | None
     decodes: int | None
-    delayed_operands: tuple[str, ...]
-    label: str
+    delayed_operands: tuple[Operand, ...]
+    writes_scalars: bool = False
+    """Whether the kernel writes parameter scalars and not tensors."""
+    computes_norm: bool = False
+    """Whether it reduces tensors to these scalars, for which it needs whole parameters."""
     sends_weight_in_place: bool = False
+    """Whether the message may be the memory of the weight itself, which doesn't change until it was sent."""
+
+    @property
+    def label(self) -> str:
+        """The name of the kernel in a profile."""
+        if self.encodes is not None or self.decodes is not None:
+            return "decode" if self.encodes is None else "encode"
+        return "measure" if self.writes_scalars else "update"
 
     @property
     def only_saves(self) -> bool:
         """Whether the kernel writes nothing but saved values."""
-        return all(name.startswith("saved.") for name in self.writes)
+        return all(operand.kind == OperandKind.SAVED for operand in self.writes)
 
 
 class OperationPlan(msgspec.Struct, frozen=True):
-    """A step of a stage: `kind` is compute (fused kernel `number`), start or finish (transfer `number`).
+    """A step of a stage. `number` is the fused kernel that it runs, or the transfer that it starts or finishes.
 
-    `delayed`: it finishes a delayed exchange. `why` is the reason for its place, in words.
+    `delayed`: it finishes an exchange of an earlier iteration. `why` is the reason for its place, for `relaxc explain`.
     """
 
-    kind: str
+    kind: OperationKind
     number: int
-    delayed: bool
-    why: str
+    delayed: bool = False
+    why: str = ""
 
 
 class PathPlan(msgspec.Struct, frozen=True):
-    """What one iteration does for these values of the predicates.
+    """The operations of an iteration in which the predicates have these values.
 
-    `numbers` are definitions of host scalars, in order. `states` maps each scalar state to the scalar with its new
-    value. `steps`: the user's optimizer runs. `captures` are scalars that a delayed block reads later: (block, name,
-    value).
+    `numbers` are definitions of host scalars, in order; each name is assigned once. `states` maps each scalar state to
+    the scalar with its new value. `steps`: the user's optimizer runs. `captures` are scalars that an `after` block
+    reads when its result is applied: (block, name, value).
     """
 
     predicate_values: tuple[bool, ...]
     numbers: tuple[tuple[str, Number], ...]
     states: tuple[tuple[str, str], ...]
-    stages: dict[str, tuple[OperationPlan, ...]]
+    stages: dict[Stage, tuple[OperationPlan, ...]]
     steps: bool
     captures: tuple[tuple[int, str, Number], ...] = ()
 
+    def stage(self, stage: Stage) -> tuple[OperationPlan, ...]:
+        return self.stages.get(stage, ())
+
+    def numbers_of(self, kind: OperationKind) -> list[int]:
+        """Return the fused kernels that the path runs, or the transfers that it starts or finishes, in order."""
+        return [o.number for operations in self.stages.values() for o in operations if o.kind == kind]
+
 
 class ControlPlan(msgspec.Struct, frozen=True):
-    """A predicate (compiler/ir/paths.py's Predicate).
+    """A predicate: a decision of the host before an iteration, about one block. The other fields depend on `kind`.
 
-    With kind `set` it is a new value of the scalar state `name`, for iterations in which predicate `parent` is true.
+    - EVERY: the block is due by `how` and the period `value` (see Every in compiler/ir/program.py).
+    - PHASE: the block is active from run `first` to run `end` of the enclosing block.
+    - APPLY: the exchange started `delay` iterations ago or, with the delay ASYNC, has completed. If `max_staleness` is
+      not 0, the worker waits for the exchange after that many iterations.
+    - SET is no predicate: the host scalar `name` gets the new `value`.
+
+    `parent` is the predicate of the enclosing block, -1 for the body. Only APPLY has an effect if its parent is false.
     """
 
-    kind: str
+    kind: ControlKind
     parent: int
     block: int = 0
     how: str = ""
@@ -219,26 +269,34 @@ class ControlPlan(msgspec.Struct, frozen=True):
     max_staleness: int = 0
 
 
+def predicates_of(control: Iterable[ControlPlan]) -> list[ControlPlan]:
+    """Return the predicates, in the order of `PathPlan.predicate_values`."""
+    return [step for step in control if step.kind != ControlKind.SET]
+
+
 class StatePlan(msgspec.Struct, frozen=True):
     """A state of a program. `initial` is None if a fused kernel computes it at attach."""
 
     name: str
-    shape: str
+    shape: Shape
     initial: Number = None
 
 
 class SavedValuePlan(msgspec.Struct, frozen=True):
-    """A value that one fused kernel stores for a later one. It has a copy for each iteration that can be in flight."""
+    """A value that one fused kernel stores for a later one.
 
-    shape: str
+    `after` is the `after` block that reads the value in a later iteration, -1 if the same iteration reads it. Round r
+    of `block`, which encloses the `after`, uses copy r % `copies`.
+    """
+
+    shape: Shape
     copies: int
+    after: int = -1
+    block: int = 0
 
 
 class ProgramPlan(msgspec.Struct, frozen=True):
-    """The program of a body without the exchange of gradients. The fields are those of compiler/ir/paths.py's PathBody.
-
-    `settings` are the settings of the optimizer that it reads.
-    """
+    """The program of a body without the exchange of gradients. PathBody in compiler/ir/paths.py explains the fields."""
 
     states: tuple[StatePlan, ...] = ()
     control: tuple[ControlPlan, ...] = ()
@@ -247,8 +305,8 @@ class ProgramPlan(msgspec.Struct, frozen=True):
     fused_kernels: tuple[FusedKernelPlan, ...] = ()
     start: tuple[int, ...] = ()
     paths: tuple[PathPlan, ...] = ()
-    settings: tuple[str, ...] = ()
-    self_weights: tuple[tuple[Any, int], ...] = ()
+    settings: dict[str, str] = {}
+    self_weights: dict[str, tuple[Any, int]] = {}
     async_applies: tuple[PathPlan, ...] = ()
 
 
@@ -274,7 +332,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
         """Whether `.grad` is equal on all workers when backward() returns."""
         if self.gradient is not None or self.program is None or self.replication != "replicated":
             return self.gradient is not None
-        return all(path.steps and path.stages.get("backward") for path in self.program.paths)
+        return all(path.steps and path.stage(Stage.BACKWARD) for path in self.program.paths)
 
     @property
     def compensates_delay(self) -> bool:

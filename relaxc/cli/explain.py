@@ -9,11 +9,12 @@ from textwrap import indent
 from relaxc.compiler.analysis.async_blocks import async_blocks_of
 from relaxc.compiler.analysis.staleness import max_rounds_in_flight, stability_limit
 from relaxc.compiler.analysis.summary import BodySummary, summarize
-from relaxc.compiler.ir.paths import STAGES, PathBody, Paths
+from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.printer import print_program, print_selector, print_topology
 from relaxc.compiler.ir.program import ASYNC, Body, Program, State
 from relaxc.compiler.ir.replication import phases_of
 from relaxc.compiler.spec.spec import Cluster
+from relaxc.kinds import Shape, Stage
 from relaxc.planner.cost import spec_traffic
 from relaxc.planner.cost.exchange_text import describe_exchange
 from relaxc.planner.cost.spec_traffic import Sent
@@ -72,7 +73,7 @@ def _has_replicated_gradient(body: PathBody, summary: BodySummary) -> bool:
     """As BodyPlan.has_replicated_gradient."""
     if body.gradient is not None or summary.replication != "replicated":
         return body.gradient is not None
-    return bool(body.paths) and all(path.steps and path.stage("backward") for path in body.paths)
+    return bool(body.paths) and all(path.steps and path.stage(Stage.BACKWARD) for path in body.paths)
 
 
 def explain_cluster(cluster: Cluster) -> str:
@@ -146,12 +147,12 @@ def _schedule(paths: PathBody) -> Iterator[str]:
     """When each exchange starts and completes, and why then, over all paths."""
     lines: dict[str, None] = {}
     for path in paths.paths:
-        for stage in STAGES:
+        for stage in Stage:
             for operation in path.stage(stage):
                 if operation.kind in ("start", "finish"):
                     exchange = _name(paths, operation.number)
                     verb = "starts" if operation.kind == "start" else "completes"
-                    lines[f"{WHEN[stage]}, {exchange} {verb}: {operation.reason}"] = None
+                    lines[f"{WHEN[stage]}, {exchange} {verb}: {operation.why}"] = None
     if lines:
         yield "  schedule of an iteration:"
         yield from (f"    {line}" for line in lines)
@@ -168,7 +169,11 @@ def _name(paths: PathBody, number: int) -> str:
 
 def _states(states: Sequence[State]) -> Iterator[str]:
     if states:
-        shapes = {"tensor": "a tensor", "cell": "a number for each parameter", "number": "a number"}
+        shapes = {
+            Shape.TENSOR: "a tensor",
+            Shape.PARAMETER_SCALAR: "a number for each parameter",
+            Shape.HOST_SCALAR: "a number",
+        }
         yield f"  states: {', '.join(f'{state.name} ({shapes[state.shape]})' for state in states)}"
 
 

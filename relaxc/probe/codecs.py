@@ -15,7 +15,6 @@ from relaxc.build.kernels import LIBRARY
 from relaxc.build.plan_directory import MANIFEST
 from relaxc.build.runtime_library import load_runtime
 from relaxc.manifest import CodecPlan, KernelPlan, Manifest, decode
-from relaxc.schedule.routes import layout_of
 
 SPEC = """
 relax gradients for "exact" { compress = exact, feedback = none }
@@ -79,7 +78,7 @@ def _calls(
 ) -> Iterator[tuple[str, Any]]:
     """Calls of the encoder and of the decoder, which reads the message of the encoder."""
     tensor, decoded = torch.randn(elements), torch.zeros(elements)
-    message = torch.zeros(layout_of(codec).bytes_of(elements), dtype=torch.uint8)
+    message = torch.zeros(codec.layout.bytes_of(elements), dtype=torch.uint8)
     for name, value, inputs, output in ((ENCODES, tensor, [], message), (DECODES, decoded, [message], None)):
         segment = runtime.Segment(0, 0, elements, [runtime.Operand("buffer", value, 0)])
         yield name, operations.call(kernels[name].symbol, name, [segment], inputs, output)

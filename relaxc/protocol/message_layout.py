@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Protocol
 
 FLOAT_BYTES = {"f32": 4, "f16": 2, "bf16": 2}
 
@@ -31,11 +30,12 @@ LARGEST_BLOCK = 1 << 20
 """Elements of a block. A block is encoded at once and should fit into the cache, and f32 must represent its length."""
 
 
-class HasLayout(Protocol):
-    """A codec."""
+@dataclass(frozen=True)
+class CodecFormat:
+    """A codec as far as its messages are concerned. `text` is its full form, `minmax(bits = 8, block = 512, ...)`."""
 
-    @property
-    def layout(self) -> Layout: ...
+    text: str
+    layout: Layout
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class WireType:
     """1 to 8 for uint and int."""
     part: float = 0.0
     """For top: the share of the elements that it keeps, or their number from 1 on."""
-    values: HasLayout | None = field(default=None, repr=False)
+    values: CodecFormat | None = field(default=None, repr=False)
     """For top: the codec of the values; None for the type of the arithmetic."""
 
     def __repr__(self) -> str:

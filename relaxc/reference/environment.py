@@ -14,6 +14,7 @@ from relaxc.compiler.ir.program import Assign, Body
 from relaxc.compiler.numerics.arithmetic import keep_where_nonfinite
 from relaxc.compiler.numerics.codecs import round_to
 from relaxc.compiler.numerics.functions import Array
+from relaxc.kinds import Shape
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.async_schedule import PendingBlock, PendingLet
 from relaxc.reference.exchange import Encoded, real_type
@@ -108,11 +109,11 @@ class Scope:
         return round_to(self.tensor(value), self.parameter.dtype)
 
 
-def first_value(value: float | Array, shape: str, scope: Scope) -> float | Array:
+def first_value(value: float | Array, shape: Shape, scope: Scope) -> float | Array:
     """The first value of a state with this shape."""
-    if shape == "number":
+    if shape == Shape.HOST_SCALAR:
         return float(value)
-    return np.asarray(value, scope.real) if shape == "cell" else scope.tensor(value)
+    return np.asarray(value, scope.real) if shape == Shape.PARAMETER_SCALAR else scope.tensor(value)
 
 
 def keep_if_nonfinite(old: float | Array, new: float | Array) -> float | Array:

@@ -54,7 +54,6 @@ from relaxc.compiler.ir.paths import GradientExchange
 from relaxc.compiler.ir.program import (
     ASYNC,
     After,
-    Apply,
     Assign,
     Body,
     Decode,
@@ -67,13 +66,14 @@ from relaxc.compiler.ir.program import (
     Phase,
     Program,
     Read,
-    Reduce,
     Statement,
     Step,
     flattened,
+    map_children,
+    name_of,
     subexpressions,
 )
-from relaxc.compiler.numerics.arithmetic import Evaluator, host_number, name_of
+from relaxc.compiler.numerics.arithmetic import Evaluator, host_number
 from relaxc.compiler.numerics.codecs import encode, round_to
 from relaxc.compiler.numerics.functions import Array
 from relaxc.protocol.collectives.routes import route_with_local_size
@@ -401,12 +401,8 @@ class Interpreter:
                 values = self._encode(e, self._evaluate(value, scope), scope)
             case Decode(message=message):
                 values = self._decode(self._evaluate(message, scope))
-            case Apply(arguments=arguments):
-                return replace(e, arguments=tuple(self._replace_exchanges(a, scope, results) for a in arguments))
-            case Reduce(argument=argument):
-                return replace(e, argument=self._replace_exchanges(argument, scope, results))
             case _:
-                return e
+                return map_children(e, lambda child: self._replace_exchanges(child, scope, results))
         name = f"#{len(results)}"
         results[name] = values
         return Read(name)

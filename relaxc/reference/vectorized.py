@@ -26,9 +26,10 @@ from relaxc.compiler.ir.program import (
     Reduce,
     SelfWeight,
     flattened,
+    name_of,
     subexpressions,
 )
-from relaxc.compiler.numerics.arithmetic import Evaluator, keep_where_nonfinite, name_of, no_round
+from relaxc.compiler.numerics.arithmetic import Evaluator, keep_where_nonfinite, no_round
 from relaxc.compiler.numerics.codecs import round_to
 from relaxc.compiler.numerics.functions import Array, norm
 from relaxc.protocol.parameters import Parameter

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from relaxc.kinds import Stage
 from relaxc.manifest import Manifest, ProgramPlan
 
 
@@ -13,8 +14,8 @@ def can_defer_by_bucket(program: ProgramPlan) -> bool:
     The deferred stage must start no exchange, and the next iteration must not start with a stage that needs all
     weights.
     """
-    deferred = [operation for path in program.paths for operation in path.stages.get("deferred", ())]
-    has_start_stage = any(path.stages.get("start") for path in program.paths)
+    deferred = [operation for path in program.paths for operation in path.stage(Stage.DEFERRED)]
+    has_start_stage = any(path.stage(Stage.START) for path in program.paths)
     only_completes = all(operation.kind in ("compute", "finish") for operation in deferred)
     return bool(deferred) and only_completes and not has_start_stage and not any(
         t.asynchronous for t in program.transfers

@@ -29,7 +29,7 @@ def _program(program: ProgramPlan, local_size: int) -> ProgramPlan:
         transfers=tuple(
             replace(t, exchange=exchange_with_local_size(t.exchange, local_size)) for t in program.transfers
         ),
-        self_weights=tuple((_topology(topology, local_size), block) for topology, block in program.self_weights),
+        self_weights={name: (_topology(t, local_size), block) for name, (t, block) in program.self_weights.items()},
     )
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any
 
 from relaxc.manifest import ExchangePlan
 from relaxc.protocol.collectives.routes import WEIGHTED
-from relaxc.protocol.topology.mixing_weights import out_neighbours, self_weight, weights
+from relaxc.protocol.topology.mixing_weights import out_neighbours, weights
 from relaxc.protocol.topology.registry import changes, has_dynamic_pairs, neighbours
 from relaxc.protocol.topology.topology import Topology, from_plain
 
@@ -105,17 +104,3 @@ def _connected_component(topology: Topology, round: int, workers: int, rank: int
         component |= new
         unvisited += new
     return frozenset(component)
-
-
-class SelfWeights:
-    """Evaluates the host scalars `self_weight.N`: the weight of this worker on its own value, in the round of a
-    block."""
-
-    def __init__(self, definitions: Sequence[tuple[Any, int]], workers: int, rank: int, seed: int) -> None:
-        """`definitions` has the topology and the block of each scalar."""
-        self._definitions = [(from_plain(topology), block) for topology, block in definitions]
-        self._workers, self._rank, self._seed = workers, rank, seed
-
-    def __call__(self, name: str, rounds: Mapping[int, int]) -> float:
-        topology, block = self._definitions[int(name.removeprefix("self_weight."))]
-        return self_weight(topology, self._workers, rounds[block], self._seed, self._rank)

@@ -9,7 +9,6 @@ from relaxc.protocol.collectives.operations import Run
 from relaxc.protocol.collectives.routes import gathers, kernels_of, route_of
 from relaxc.protocol.ownership import shares
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.routes import layout_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +30,7 @@ def residual_of(exchange: ExchangePlan, parameter: Parameter, workers: int, rank
     kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded)
     as_worker = any(k.residual and not k.owner for k in kernels)
     as_owner = any(k.residual and k.owner for k in kernels)
-    owned = shares(parameter.number, parameter.elements, layout_of(exchange.codec), workers)[rank]
+    owned = shares(parameter.number, parameter.elements, exchange.codec.layout, workers)[rank]
     return ResidualElements(parameter.elements if as_worker else 0, owned if as_owner else (0, 0))
 
 
@@ -56,7 +55,7 @@ def residual_shares(
     holders = _residual_holders(exchange, workers)
     if all(len(ranks) in (0, workers) for ranks in holders):
         return None
-    owned = shares(parameter.number, parameter.elements, layout_of(exchange.codec), workers)
+    owned = shares(parameter.number, parameter.elements, exchange.codec.layout, workers)
     return [
         ResidualShare(first, end, len(ranks))
         for (first, end), ranks in zip(owned, holders, strict=True)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from relaxc.manifest import CodecPlan, ExchangePlan, FieldPlan
+from relaxc.manifest import ExchangePlan
 from relaxc.protocol.collectives.operations import Phase
 from relaxc.protocol.collectives.routes import (
     HIERARCHY,
@@ -21,7 +20,7 @@ from relaxc.protocol.collectives.routes import (
     relay_phases,
     route_of,
 )
-from relaxc.protocol.message_layout import EXACT, Field, Layout, WireType
+from relaxc.protocol.message_layout import EXACT
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.registry import base_period, max_in_degree, rows
 from relaxc.protocol.topology.topology import Topology, from_plain
@@ -30,19 +29,6 @@ from relaxc.schedule.pieces import Chunk, cut_apart, cut_pieces, cut_whole
 
 FEW_PEERS = 2
 """Messages from so many workers at once don't congest the receiver's link, so pieces may be larger."""
-
-
-class _ValuesCodec(NamedTuple):
-    layout: Layout
-
-
-def layout_of(codec: CodecPlan) -> Layout:
-    return Layout(codec.block, tuple(Field(f.name, _wire_type(f), f.per_element) for f in codec.fields), codec.unit)
-
-
-def _wire_type(field: FieldPlan) -> WireType:
-    values = None if field.values is None else _ValuesCodec(layout_of(field.values))
-    return WireType(field.kind, field.bits, field.part, values)
 
 
 def phases_of(
@@ -67,7 +53,7 @@ def phases_of(
 
 def encodings_of(exchange: ExchangePlan, workers: int) -> int:
     """How often a value is rounded between a contribution and the result; 0 for uncompressed values."""
-    if exchange.codec is None or layout_of(exchange.codec) == EXACT:
+    if exchange.codec is None or exchange.codec.layout == EXACT:
         return 0
     return route_of(exchange.route).encodings(workers)
 
@@ -100,7 +86,7 @@ def pieces_of(
     `few_piece_bytes` is the size of a piece where a worker receives from few others, if that is larger.
     """
     assert exchange.codec is not None
-    layout = layout_of(exchange.codec)
+    layout = exchange.codec.layout
     if not is_gathered(exchange):
         return cut_pieces(members, layout, workers, piece_bytes)
     few_peers = few_piece_bytes > piece_bytes and max_peers(exchange, workers) <= FEW_PEERS

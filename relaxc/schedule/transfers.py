@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from relaxc.kinds import Shape
 from relaxc.manifest import ExchangePlan, TransferPlan
 from relaxc.protocol.collectives.routes import kernels_of, replaced_kernels
 from relaxc.protocol.low_rank import factors_of
 from relaxc.protocol.parameters import ITEM_BYTES, Parameter
 from relaxc.schedule.actions import Action, Chunks, Piece, bind
 from relaxc.schedule.pieces import Chunk
-from relaxc.schedule.routes import layout_of, phases_of, pieces_of
+from relaxc.schedule.routes import phases_of, pieces_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +59,7 @@ def schedule_transfer(
         item_bytes = ITEM_BYTES[members[0].dtype] if transfer.is_gradient_exchange else members[0].real_bytes
         size = item_bytes * sum(dense_elements(exchange, p) for p in members)
         return TransferSchedule((), (), (), size, size if workers > 1 else 0, first_tag)
-    layout, real_bytes = layout_of(exchange.codec), members[0].real_bytes
+    layout, real_bytes = exchange.codec.layout, members[0].real_bytes
     phases, tags = phases_of(exchange, workers, rank, targets, sources)
     kernels = kernels_of(
         exchange.kind, exchange.route, exchange.feedback, exchange.encoded, exchange.codec.has_decode_check
@@ -90,7 +91,7 @@ def dense_elements(exchange: ExchangePlan, parameter: Parameter) -> int:
 
 def members_of(transfer: TransferPlan, members: Sequence[Parameter]) -> Sequence[Parameter]:
     """What is exchanged for each parameter: the tensor, or a single scalar."""
-    return [replace(p, shape=()) for p in members] if transfer.shape == "cell" else members
+    return [replace(p, shape=()) for p in members] if transfer.shape == Shape.PARAMETER_SCALAR else members
 
 
 def _message_call(piece: int, action: Action) -> MessageCall:

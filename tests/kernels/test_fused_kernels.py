@@ -14,7 +14,7 @@ from kernel_calls import Array, Part, call, from_bits, real_of, to_bits, unalign
 
 from relaxc.build.kernels import build_kernels
 from relaxc.compiler.codegen.cpu import emit_kernels
-from relaxc.compiler.codegen.kernel_ir import Operand
+from relaxc.compiler.codegen.kernel_ir import TypedOperand
 from relaxc.compiler.codegen.program_kernels import FusedKernelCode, build_fused_kernel
 from relaxc.compiler.numerics import codecs
 from relaxc.protocol.scalar_expressions import evaluate as number
@@ -49,10 +49,10 @@ def _data(kind: str, n: int, real: Any, rng: np.random.Generator) -> Array:
     return x
 
 
-def _memory(operand: Operand, kind: str, n: int, dtype: str, rng: np.random.Generator) -> Array:
+def _memory(operand: TypedOperand, kind: str, n: int, dtype: str, rng: np.random.Generator) -> Array:
     """The memory of the kernel. States and residuals, which kernels keep finite, have no other values."""
     real = real_of(dtype)
-    if operand.type == "cell":
+    if operand.type == "scalar":
         return np.abs(rng.standard_normal(1)).astype(real)
     is_state = operand.name not in ("weight", "grad")
     with np.errstate(all="ignore"):

@@ -11,11 +11,12 @@ import pytest
 from cases import short_or_full
 from fused_kernel_cases import body
 from kernel_calls import Array, Part, call, from_bits, real_of, to_bits
+from operands import store_to
 
 from relaxc.build.kernels import build_kernels
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.program_kernels import FusedKernelCode, build_fused_kernel
-from relaxc.compiler.ir.paths import FusedKernel, PathBody, Store
+from relaxc.compiler.ir.paths import FusedKernel, PathBody
 from relaxc.compiler.ir.program import Apply, Constant, Expression, Let, Read, Reduce
 from relaxc.compiler.numerics.arithmetic import Evaluator, keep_where_nonfinite
 from relaxc.protocol.scalar_expressions import evaluate as number
@@ -63,10 +64,10 @@ def random_kernel(seed: int) -> tuple[PathBody, FusedKernel]:
         lets.append(Let(f"let.{n}", _expression(rng, DEPTH - 1, [let.name for let in lets])))
     names = [let.name for let in lets]
     targets = ("weight", "grad", *STATES, "saved.0")
-    kernel = FusedKernel(tuple(lets), tuple(Store(t, _expression(rng, DEPTH, names)) for t in targets))
+    kernel = FusedKernel(tuple(lets), tuple(store_to(t, _expression(rng, DEPTH, names)) for t in targets))
     if seed % 10 == 0:
         norm = Reduce("norm", Apply("-", (_expression(rng, DEPTH, names), Read("grad"))))
-        kernel = FusedKernel(tuple(lets), (*kernel.stores, Store(CELL, norm)))
+        kernel = FusedKernel(tuple(lets), (*kernel.stores, store_to(CELL, norm)))
     return body(kernel, " ".join(STATES), CELL, kept=1), kernel
 
 
@@ -110,7 +111,7 @@ def test_a_random_fused_kernel(seed: int, fused: list[FusedKernelCode], library:
 
 def _random_array(type: str, dtype: str, rng: np.random.Generator) -> Array:
     real = real_of(dtype)
-    if type == "cell":
+    if type == "scalar":
         return rng.standard_normal(1).astype(real)
     x = np.round(rng.standard_normal(ELEMENTS) * 4) / 4  # so that equal numbers and zeros occur
     return to_bits(x.astype(real), dtype) if type == "tensor" else x.astype(real)
@@ -128,4 +129,4 @@ def _expected(kernel: FusedKernel, real: Any, before: dict[str, Array]) -> dict[
             numbers[let.name] = value
         else:
             tensors[let.name] = value
-    return {s.target: Evaluator(real, numbers, tensors).value(s.value) for s in kernel.stores}
+    return {str(s.target): Evaluator(real, numbers, tensors).value(s.value) for s in kernel.stores}

@@ -7,13 +7,16 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import manual_codecs as codecs
+import msgspec
 import numpy as np
 from kernel_calls import KEY, SHARED, Array, from_bits, to_bits
 from manual_codecs import apply
+from operands import store_to
 
-from relaxc.compiler.ir.paths import FusedKernel, PathBody, SavedValue, Store, Transfer
+from relaxc.compiler.ir.paths import FusedKernel, PathBody, Transfer
 from relaxc.compiler.ir.program import Codec, CodecLet, Constant, Exchange, Let, Optimizer, Read, Reduce, Send, State
 from relaxc.compiler.numerics import codecs as evaluate
+from relaxc.manifest import SavedValuePlan
 from relaxc.protocol.message_layout import Field, Layout, WireType
 from relaxc.protocol.random_numbers import parameter_keys
 from relaxc.protocol.topology.topology import Topology
@@ -98,18 +101,20 @@ class Case:
 
 
 def body(
-    fused_kernel: FusedKernel, states: str = "", cells: str = "", transfer: Transfer | None = None, kept: int = 0
+    fused_kernel: FusedKernel, states: str = "", scalars: str = "", transfer: Transfer | None = None, kept: int = 0
 ) -> Any:
     made = [State(name, Constant(0.0), "tensor") for name in states.split()]
-    made += [State(name, Constant(0.0), "cell") for name in cells.split()]
+    made += [State(name, Constant(0.0), "parameter_scalar") for name in scalars.split()]
     transfers = () if transfer is None else (transfer,)
-    return PathBody(None, None, tuple(made), (), transfers, (SavedValue("tensor", 1),) * kept, (fused_kernel,), (), ())
+    return PathBody(
+        None, None, tuple(made), (), transfers, (SavedValuePlan("tensor", 1),) * kept, (fused_kernel,), (), ()
+    )
 
 
 def transfer(kind: str, codec: Codec, feedback: str = "none", coded: bool = False) -> Transfer:
     topology = Topology("ring") if kind == "mix" else None
     exchange = Exchange(kind, Read("x"), codec, feedback, "all", topology, 0)
-    return Transfer(exchange, coded, "message", "message", 0, 1)
+    return Transfer(exchange, "message", "message", 0, 1, pre_encoded=coded)
 
 
 def finite(value: Array, old: Array) -> Array:
@@ -144,7 +149,7 @@ def _adam() -> Case:
     lets = (Let("m.1", apply("finite", m, Read("m"))), Let("v.1", apply("finite", v, Read("v"))))
     rate = apply("/", Read("lr"), apply("-", 1, apply("^", 0.9, apply("+", Read("t"), 1))))
     step = apply("/", apply("*", rate, Read("m.1")), apply("+", apply("sqrt", Read("v.1")), 1e-8))
-    stores = (Store("m", Read("m.1")), Store("v", Read("v.1")), Store("weight", apply("-", W, step)))
+    stores = (store_to("m", Read("m.1")), store_to("v", Read("v.1")), store_to("weight", apply("-", W, step)))
     fused_kernel = FusedKernel(lets, stores)
 
     def meaning(w: World) -> Outcome:
@@ -158,7 +163,9 @@ def _adam() -> Case:
 
 def _swap() -> Case:
     """All operands are read before any of them is written."""
-    fused_kernel = FusedKernel((), (Store("a", Read("b")), Store("b", Read("a")), Store("grad", W), Store("weight", G)))
+    fused_kernel = FusedKernel(
+        (), (store_to("a", Read("b")), store_to("b", Read("a")), store_to("grad", W), store_to("weight", G))
+    )
     return Case(
         "swap",
         body(fused_kernel, "a b"),
@@ -171,7 +178,7 @@ def _rounded_between() -> Case:
     """A weight that is read after its assignment has been rounded to its type."""
     lets = (Let("w", apply("stored", apply("*", W, apply("/", 1, 3)))),)
     fused_kernel = FusedKernel(
-        lets, (Store("weight", Read("w")), Store("a", apply("-", Read("w"), G)), Store("saved.0", W))
+        lets, (store_to("weight", Read("w")), store_to("a", apply("-", Read("w"), G)), store_to("saved.0", W))
     )
 
     def meaning(w: World) -> Outcome:
@@ -190,8 +197,8 @@ def _everything() -> Case:
     powers = apply("*", apply("^", x, -3), apply("^", apply("abs", y), 0.3))
     rest = apply("+", apply("round", x), apply("*", apply("floor", y), apply("not", apply("==", x, 0))))
     stores = (
-        Store("a", pick), Store("b", bent), Store("saved.0", apply("/", roots, x)), Store("saved.1", powers),
-        Store("grad", apply("*", rest, Optimizer("exp_avg", True))), Store("weight", Read("lr")),
+        store_to("a", pick), store_to("b", bent), store_to("saved.0", apply("/", roots, x)), store_to("saved.1", powers),
+        store_to("grad", apply("*", rest, Optimizer("exp_avg", True))), store_to("weight", Read("lr")),
     )  # fmt: skip
     fused_kernel = FusedKernel((), stores)
 
@@ -232,8 +239,8 @@ def _powers_of_two() -> Case:
     x, exponent = Read("a"), apply("logb", Read("a"))
     far = apply("round", apply("*", Read("b"), 700))
     stores = (
-        Store("saved.0", exponent), Store("saved.1", apply("^", 2, far)), Store("a", apply("^", 2, exponent)),
-        Store("b", apply("*", x, apply("^", 2, apply("neg", exponent)))),
+        store_to("saved.0", exponent), store_to("saved.1", apply("^", 2, far)), store_to("a", apply("^", 2, exponent)),
+        store_to("b", apply("*", x, apply("^", 2, apply("neg", exponent)))),
     )  # fmt: skip
     fused_kernel = FusedKernel((), stores)
 
@@ -263,8 +270,10 @@ def _exponent(x: float) -> float:
 
 def _norms() -> Case:
     inside = apply("sqrt", Reduce("norm", apply("-", W, G)))
-    fused_kernel = FusedKernel((), (Store("size", Reduce("norm", G)), Store("apart", apply("+", inside, Read("size")))))
-    fused_kernel = replace(fused_kernel, computes_norm=True)
+    fused_kernel = FusedKernel(
+        (), (store_to("size", Reduce("norm", G)), store_to("apart", apply("+", inside, Read("size"))))
+    )
+    fused_kernel = replace(fused_kernel, writes_scalars=True)
 
     def meaning(w: World) -> Outcome:
         difference = w["weight"] - w["grad"]
@@ -272,24 +281,24 @@ def _norms() -> Case:
         apart = np.sqrt(np.sqrt(lanes(difference * difference))) + w["size"]
         return Outcome({"size": np.full(1, size), "apart": np.full(1, apart)})
 
-    return Case("norms", body(fused_kernel, cells="size apart"), fused_kernel, meaning)
+    return Case("norms", body(fused_kernel, scalars="size apart"), fused_kernel, meaning)
 
 
 def _clipped() -> Case:
-    fused_kernel = FusedKernel((), (Store("grad", apply("*", G, apply("min", 1, apply("/", 3, Read("size"))))),))
+    fused_kernel = FusedKernel((), (store_to("grad", apply("*", G, apply("min", 1, apply("/", 3, Read("size"))))),))
 
     def meaning(w: World) -> Outcome:
         scale = w.number(3) / w["size"]
         return Outcome({"grad": w["grad"] * np.where(scale > 1, w.number(1), scale)})
 
-    return Case("clipped", body(fused_kernel, cells="size"), fused_kernel, meaning)
+    return Case("clipped", body(fused_kernel, scalars="size"), fused_kernel, meaning)
 
 
 # --- with messages
 
 
 def _choco_sends(codec: Codec) -> Case:
-    stores = (Store("seen", apply("+", Read("seen"), Read("coded"))),)
+    stores = (store_to("seen", apply("+", Read("seen"), Read("coded"))),)
     fused_kernel = FusedKernel((), stores, encodes=0, value=apply("-", W, Read("seen")))
 
     def meaning(w: World) -> Outcome:
@@ -307,7 +316,7 @@ def _choco_sends(codec: Codec) -> Case:
 def _choco_receives(codec: Codec) -> Case:
     lets = (Let("around.1", apply("finite", apply("+", Read("around"), Read("arrived")), Read("around"))),)
     weight = apply("+", W, apply("*", 0.4, apply("-", Read("around.1"), Read("seen"))))
-    fused_kernel = FusedKernel(lets, (Store("around", Read("around.1")), Store("weight", weight)), decodes=0)
+    fused_kernel = FusedKernel(lets, (store_to("around", Read("around.1")), store_to("weight", weight)), decodes=0)
 
     def meaning(w: World) -> Outcome:
         mixed = total([x * w.number(k) for x, k in zip(w.arrived(), WEIGHTS, strict=True)])
@@ -321,7 +330,7 @@ def _choco_receives(codec: Codec) -> Case:
 def _momentum_sends(codec: Codec) -> Case:
     """With error feedback: the residual is added before encoding and updated after it."""
     value = apply("+", apply("*", 0.9, Read("m")), apply("*", Read("share"), G))
-    fused_kernel = FusedKernel((), (Store("saved.0", G),), encodes=0, value=value)
+    fused_kernel = FusedKernel((), (store_to("saved.0", G),), encodes=0, value=value)
 
     def meaning(w: World) -> Outcome:
         put = w.number(0.9) * w["m"] + w.number(w.numbers["share"]) * w["grad"] + w["residual"]
@@ -337,7 +346,7 @@ def _momentum_receives(codec: Codec) -> Case:
     """The kernel decodes one message from the owner and then computes the update."""
     lets = (Let("m.1", apply("finite", Read("arrived"), Read("m"))),)
     step = apply("/", apply("*", Read("lr"), Read("m.1")), apply("+", apply("sqrt", Read("v")), 1e-8))
-    fused_kernel = FusedKernel(lets, (Store("m", Read("m.1")), Store("weight", apply("-", W, step))), decodes=0)
+    fused_kernel = FusedKernel(lets, (store_to("m", Read("m.1")), store_to("weight", apply("-", W, step))), decodes=0)
 
     def meaning(w: World) -> Outcome:
         (arrived,) = w.arrived()
@@ -349,7 +358,7 @@ def _momentum_receives(codec: Codec) -> Case:
 
 
 def _mean_of_codes(codec: Codec) -> Case:
-    fused_kernel = FusedKernel((), (Store("grad", Read("arrived")),), decodes=0)
+    fused_kernel = FusedKernel((), (store_to("grad", Read("arrived")),), decodes=0)
 
     def meaning(w: World) -> Outcome:
         return Outcome({"grad": total(w.arrived()) * (w.real(1) / w.real(WORKERS))})
@@ -373,7 +382,7 @@ def modulo(bits: int) -> Codec:
 
 
 def _swarm_sends(codec: Codec) -> Case:
-    stores = (Store("weight", apply("-", W, Read("coded"))), Store("saved.0", W))
+    stores = (store_to("weight", apply("-", W, Read("coded"))), store_to("saved.0", W))
     fused_kernel = FusedKernel((), stores, encodes=0, value=W)
 
     def meaning(w: World) -> Outcome:
@@ -386,7 +395,7 @@ def _swarm_sends(codec: Codec) -> Case:
 
 def _nearby_sends_with_feedback(codec: Codec) -> Case:
     """The exchange buffer stores the encoder's input, which includes the residual."""
-    fused_kernel = FusedKernel((), (Store("buffer.0", W),), encodes=0, value=W)
+    fused_kernel = FusedKernel((), (store_to("buffer.0", W),), encodes=0, value=W)
 
     def meaning(w: World) -> Outcome:
         put = w["weight"] + w["residual"]
@@ -394,12 +403,14 @@ def _nearby_sends_with_feedback(codec: Codec) -> Case:
         residual = finite(put - w.decode(message, put), w["residual"])
         return Outcome({"buffer.0": put, "residual": residual}, message)
 
-    made = body(fused_kernel, transfer=replace(transfer("mix", codec, "worker"), receives_into="buffer"))
+    made = body(
+        fused_kernel, transfer=msgspec.structs.replace(transfer("mix", codec, "worker"), receives_into="buffer")
+    )
     return Case(f"nearby sends {codec.text}", made, fused_kernel, meaning)
 
 
 def _swarm_receives(codec: Codec) -> Case:
-    stores = (Store("weight", apply("+", W, Read("arrived"))),)
+    stores = (store_to("weight", apply("+", W, Read("arrived"))),)
     fused_kernel = FusedKernel((), stores, decodes=0, near=apply("*", Read("saved.0"), 2))
 
     def meaning(w: World) -> Outcome:

@@ -18,7 +18,7 @@ from kernel_calls import Array, Part, to_bits
 from launch_sizes import blocks_of, message_bytes
 
 from relaxc.compiler.codegen.cpu import emit_kernels
-from relaxc.compiler.codegen.kernel_ir import BlockKernel, Operand
+from relaxc.compiler.codegen.kernel_ir import BlockKernel, TypedOperand
 from relaxc.compiler.ir.program import Codec, Read, Send
 from relaxc.compiler.numerics.codecs import encode
 from relaxc.manifest import LaunchPlan
@@ -115,11 +115,11 @@ def drawn(kernel: BlockKernel, launch: LaunchPlan, seed: int, lengths: Lengths |
     )
 
 
-def _memory(kernel: BlockKernel, operand: Operand, kind: str, n: int, rng: np.random.Generator) -> Array:
+def _memory(kernel: BlockKernel, operand: TypedOperand, kind: str, n: int, rng: np.random.Generator) -> Array:
     """Random memory for an operand. Parameter scalars and values for each block are not negative."""
     real = kernel_calls.real_of(kernel.dtype)
-    if operand.type in ("cell", "block"):
-        count = 1 if operand.type == "cell" or kernel.block is None else -(-n // kernel.block)
+    if operand.type in ("scalar", "block"):
+        count = 1 if operand.type == "scalar" or kernel.block is None else -(-n // kernel.block)
         return np.abs(rng.standard_normal(count)).astype(real)
     made = values(kind if operand.type == "tensor" else KINDS[int(rng.integers(3)) * 3], n, real, rng)
     with np.errstate(all="ignore"):
@@ -127,9 +127,9 @@ def _memory(kernel: BlockKernel, operand: Operand, kind: str, n: int, rng: np.ra
 
 
 def _size(kernel: BlockKernel, launch: LaunchPlan, parts: list[Part]) -> int | None:
-    if any(s.target == "failed_check" for s in kernel.main.stores):
+    if any(str(s.target) == "failed_check" for s in kernel.main.stores):
         return sum(blocks_of(launch, p.elements) for p in parts)
-    sends = any(s.target == "field" for s in kernel.main.stores)
+    sends = any(str(s.target) == "field" for s in kernel.main.stores)
     return sum(message_bytes(launch, p.elements) for p in parts) if sends else None
 
 

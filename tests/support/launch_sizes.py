@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from relaxc.manifest import LaunchPlan
-from relaxc.schedule.routes import _wire_type
 
 
 def blocks_of(launch: LaunchPlan, elements: int) -> int:
@@ -22,4 +21,4 @@ def message_bytes(launch: LaunchPlan, elements: int) -> int:
 
 
 def _block_bytes(launch: LaunchPlan, elements: int) -> int:
-    return sum(_wire_type(f).bytes_of(elements if f.per_element else 1, launch.real_bytes) for f in launch.fields)
+    return sum(f.wire.bytes_of(elements if f.per_element else 1, launch.real_bytes) for f in launch.fields)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 import manual_plans as by_hand
+from operands import operands
 
 from relaxc.manifest import (
     ControlPlan,
@@ -26,9 +27,9 @@ BLOCK = 1
 
 
 def _add(target: str, factor: float, other: str) -> FusedKernelPlan:
-    kernel = KernelPlan("add", "fused", "f32", (target, other))
+    kernel = KernelPlan("add", "fused", "f32", operands(target, other))
     late = tuple(name for name in (target, other) if name in ("buffer.0", "saved.0")) if target == "weight" else ()
-    return FusedKernelPlan((kernel,), (factor,), (target,), None, None, late, "add")
+    return FusedKernelPlan((kernel,), (factor,), operands(target), None, None, operands(*late))
 
 
 FUSED_KERNELS = (
@@ -60,12 +61,11 @@ def plan(kind: str = "mix", topology: Any = None, most: int = 0) -> Plan:
     program = ProgramPlan(
         (),
         control,
-        (TransferPlan(exchange, "buffer", "buffer", BLOCK, 1, asynchronous=True),),
-        (SavedValuePlan("tensor", 1),),
+        (TransferPlan(exchange, "buffer", "buffer", BLOCK, 1, asynchronous=True, after=BLOCK),),
+        (SavedValuePlan("tensor", 1, BLOCK),),
         FUSED_KERNELS,
         (),
         paths,
-        (),
         async_applies=(PathPlan((True, False), (), (), APPLY, False),),
     )
     made: Manifest = by_hand.manifest(by_hand.body(of=program, replication="local"))

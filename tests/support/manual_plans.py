@@ -8,27 +8,30 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from operands import operands
+
 from relaxc.build.kernels import build_kernels
 from relaxc.manifest import (
     BodyPlan,
     CodecPlan,
     ExchangePlan,
-    FieldPlan,
     KernelPlan,
     Manifest,
     ProgramPlan,
     TransferPlan,
 )
+from relaxc.protocol.message_layout import Field, Layout, WireType
 
-EXACT = CodecPlan("exact", "block", 512, (FieldPlan("value", "f32", 0, True),))
+_F32 = WireType("f32")
+EXACT = CodecPlan("exact", Layout(512, (Field("value", _F32, True),)))
 MINMAX = CodecPlan(
     "minmax(8, 512)",
-    "block",
-    512,
-    (FieldPlan("low", "f32", 0, False), FieldPlan("scale", "f32", 0, False), FieldPlan("level", "uint", 8, True)),
+    Layout(512, (Field("low", _F32, False), Field("scale", _F32, False), Field("level", WireType("uint", 8), True))),
 )
 """A block of n elements takes n + 8 bytes."""
-HALF = CodecPlan("half(per tensor)", "tensor", 0, (FieldPlan("top", "f32", 0, False), FieldPlan("x", "f16", 0, True)))
+HALF = CodecPlan(
+    "half(per tensor)", Layout(0, (Field("top", _F32, False), Field("x", WireType("f16"), True)), "tensor")
+)
 """A parameter of n elements takes 2 n + 4 bytes."""
 OPERANDS = {
     "contribute": ("value",), "combine": (), "spread": ("value",), "gather": ("value",), "hop": ("value",),
@@ -129,7 +132,7 @@ def library() -> Path:
 
 
 def exchange(kind: str = "mean", codec: CodecPlan | None = None, **given: Any) -> ExchangePlan:
-    kernels = tuple(KernelPlan(name, name, "f32", operands) for name, operands in OPERANDS.items())
+    kernels = tuple(KernelPlan(name, name, "f32", operands(*texts)) for name, texts in OPERANDS.items())
     plan: dict[str, Any] = {
         "encoding_id": 0, "route": "all", "topology": None, "feedback": "none", "encoded": False, "kernels": kernels,
     }  # fmt: skip
@@ -148,7 +151,10 @@ def body(
     selector: Any = None, gradient: ExchangePlan | None = None, of: ProgramPlan | None = None, delay: int = 0,
     replication: str = "replicated",
 ) -> BodyPlan:  # fmt: skip
-    native = TransferPlan(gradient, "grad", "grad", block=0, copies=delay + 1) if gradient else None
+    has_buffer = delay > 0 or (gradient is not None and gradient.codec is None)
+    native = (
+        TransferPlan(gradient, "grad", "grad", block=0, copies=delay + 1, has_buffer=has_buffer) if gradient else None
+    )
     return BodyPlan(selector, "relax by hand", native, of, replication, delay)
 
 

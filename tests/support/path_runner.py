@@ -14,17 +14,13 @@ from typing import Any
 import numpy as np
 from path_control import AsyncBlock
 
-from relaxc.compiler.codegen.program_plan import control_plan
 from relaxc.compiler.ir.paths import (
     FINITE,
     STORED,
     FusedKernel,
     GradientExchange,
-    Operation,
-    Path,
     PathBody,
     Paths,
-    Predicate,
     Transfer,
     expressions,
 )
@@ -40,15 +36,19 @@ from relaxc.compiler.ir.program import (
     Optimizer,
     Program,
     Read,
+    name_of,
     subexpressions,
 )
-from relaxc.compiler.numerics.arithmetic import Evaluator, host_number, keep_where_nonfinite, name_of
+from relaxc.compiler.numerics.arithmetic import Evaluator, host_number, keep_where_nonfinite
 from relaxc.compiler.numerics.codecs import encode, round_to
 from relaxc.compiler.numerics.functions import Array
+from relaxc.kinds import OperandKind, Shape
+from relaxc.manifest import GRAD, WEIGHT, Number, Operand, OperationPlan, PathPlan, predicates_of
 from relaxc.protocol.parameters import Parameter, assign, elements_before
 from relaxc.protocol.random_numbers import stagger_offset
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.protocol.topology.mixing_weights import self_weight, weights
+from relaxc.protocol.topology.topology import from_plain
 from relaxc.reference.async_schedule import ArrivalModel, AsyncRound, FixedDelay, Mailbox, Peers, possible_peers
 from relaxc.reference.environment import OptimizerModel
 from relaxc.reference.exchange import (
@@ -155,7 +155,7 @@ class PathRunner:
                 if state.shape == "number":
                     numbers[state.name] = host_number(state.initial, numbers)
                     continue
-                shape = () if state.shape == "cell" else (parameter.elements,)
+                shape = () if state.shape == "parameter_scalar" else (parameter.elements,)
                 store.tensors[w][state.name] = np.zeros(shape, real)
             store.numbers.append(numbers)
             self._add_control(store, body, parameter, w)
@@ -167,7 +167,7 @@ class PathRunner:
         return store
 
     def _add_control(self, store: _Store, body: PathBody, parameter: Parameter, w: int) -> None:
-        plan, scalars = control_plan(body), store.numbers[w]
+        plan, scalars = body.control, store.numbers[w]
         control = Control(plan, scalars, self.workers, self.seed)
         before, total = elements_before(self.parameters)
         for predicate in plan:
@@ -230,7 +230,7 @@ class _Evaluator(Evaluator):
 
     def stores(self, fused_kernel: FusedKernel) -> list[tuple[str, float | Array]]:
         self.bind(fused_kernel)
-        return [(store.target, self.value(store.value)) for store in fused_kernel.stores]
+        return [(str(store.target), self.value(store.value)) for store in fused_kernel.stores]
 
 
 def _iteration(owner: PathRunner, parameter: Parameter, grads: Sequence[Array | None]) -> list[Array | None]:
@@ -295,7 +295,7 @@ class _Run:
             new = rule.step(self.w, self.parameter, memory["weight"], memory["grad"])
             memory["weight"] = round_to(np.asarray(new, self.real), self.parameter.dtype)
 
-    def commit(self, path: Path) -> None:
+    def commit(self, path: PathPlan) -> None:
         last = {state: self.numbers[name] for state, name in path.states}
         for block, name, value in path.captures:
             started = self.store.captured[self.w].setdefault((block, self.owner.iteration), {})
@@ -304,7 +304,7 @@ class _Run:
 
     # --- operations
 
-    def stage(self, path: Path, name: str) -> Iterator[None]:
+    def stage(self, path: PathPlan, name: str) -> Iterator[None]:
         for operation in path.stage(name):
             match operation.kind:
                 case "compute":
@@ -325,7 +325,7 @@ class _Run:
         if fused_kernel.near is not None:
             self.check_near(fused_kernel, evaluator)
         for target, value in stores:
-            self.put(target, np.asarray(value, self.real))
+            self.put(self.body.operands[target], np.asarray(value, self.real))
 
     def encode(self, fused_kernel: FusedKernel, evaluator: _Evaluator) -> None:
         """Encode a value. The fused kernel may then read its decoded message, but the value itself must not depend on
@@ -401,7 +401,7 @@ class _Run:
         key = (transfer.exchange.encoding_id, parameter.number)
         return self.owner.residuals.setdefault(key, Residuals.zeros(parameter, self.owner.workers))
 
-    def finish(self, operation: Operation, transfer: Transfer) -> Iterator[None]:
+    def finish(self, operation: OperationPlan, transfer: Transfer) -> Iterator[None]:
         block = transfer.after if operation.delayed else transfer.block
         key = (operation.number, self.copy(block, transfer.copies))
         while key not in self.store.in_flight:
@@ -431,44 +431,45 @@ class _Run:
     def copy(self, block: int, copies: int) -> int:
         return self.flow.rounds[block] % copies
 
-    def key(self, name: str, late: bool) -> tuple[int, int]:
-        """The exchange buffer or saved value that `name` refers to."""
-        number = int(name.partition(".")[2])
-        if name.startswith("buffer."):
+    def key(self, operand: Operand, late: bool) -> tuple[int, int]:
+        """The exchange buffer or saved value that `operand` refers to."""
+        number = operand.number
+        if operand.kind == OperandKind.BUFFER:
             transfer = self.body.transfers[number]
             return number, self.copy(transfer.after if late else transfer.block, transfer.copies)
         saved = self.body.saved_values[number]
         if saved.after < 0:
             return number, 0
-        return number, self.copy(saved.after if late else _parent_block(self.body, saved.after), saved.copies)
+        return number, self.copy(saved.after if late else saved.block, saved.copies)
 
-    def put(self, target: str, value: Array) -> None:
+    def put(self, target: Operand, value: Array) -> None:
         w = self.w
         memory = self.store.tensors[w]
         full = np.broadcast_to(value, (self.parameter.elements,)).copy()
-        if target in ("weight", "grad"):
-            memory[target] = round_to(full, self.parameter.dtype)
-            self.present = self.present or target == "grad"
-        elif target.startswith("buffer."):
-            cell = self.body.transfers[int(target.partition(".")[2])].shape == "cell"
-            held = value.reshape(1) if cell else full  # a scalar is exchanged as an array of one element
+        is_scalar = self.body.shapes[target] == Shape.PARAMETER_SCALAR
+        if target in (WEIGHT, GRAD):
+            memory[str(target)] = round_to(full, self.parameter.dtype)
+            self.present = self.present or target == GRAD
+        elif target.kind == OperandKind.BUFFER:
+            held = value.reshape(1) if is_scalar else full  # a scalar is exchanged as an array of one element
             self.store.buffers.setdefault(self.key(target, False), [held] * self.owner.workers)[w] = held
-        elif target.startswith("saved."):
-            shape = self.body.saved_values[int(target.partition(".")[2])].shape
-            self.store.saved.setdefault(self.key(target, False), {})[w] = value if shape == "cell" else full
+        elif target.kind == OperandKind.SAVED:
+            self.store.saved.setdefault(self.key(target, False), {})[w] = value if is_scalar else full
         else:
-            memory[target] = keep_where_nonfinite(memory[target], value)
+            memory[target.name] = keep_where_nonfinite(memory[target.name], value)
 
     def evaluator(self, fused_kernel: FusedKernel) -> _Evaluator:
         w = self.w
         tensors, numbers = dict(self.store.tensors[w]), {}
         lets = {let.name for let in fused_kernel.lets}
         for name in _names(fused_kernel) - lets - {"coded"}:
-            if name.startswith(("buffer.", "saved.")):
-                memory: Mapping[Any, Any] = self.store.buffers if name.startswith("buffer.") else self.store.saved
-                held = memory[self.key(name, name in fused_kernel.delayed_operands)][w]
-                cell = name.startswith("buffer.") and self.body.transfers[int(name.partition(".")[2])].shape == "cell"
-                tensors[name] = held.reshape(()) if cell else held
+            operand = self.body.operands.get(name)
+            if operand is not None and operand.is_temporary:
+                memory: Mapping[Any, Any] = (
+                    self.store.saved if operand.kind == OperandKind.SAVED else self.store.buffers
+                )
+                held = memory[self.key(operand, operand in fused_kernel.delayed_operands)][w]
+                tensors[name] = held.reshape(()) if self.body.shapes[operand] == Shape.PARAMETER_SCALAR else held
             elif name == "own_coded":
                 assert fused_kernel.decodes is not None
                 sent = self.put_in[fused_kernel.decodes]
@@ -487,16 +488,6 @@ class _Run:
 
 def _async_transfers(body: PathBody, block: int) -> list[Transfer]:
     return [t for t in body.transfers if t.asynchronous and t.after == block]
-
-
-def _predicates(body: PathBody) -> list[Predicate]:
-    return [entry for entry in body.control if isinstance(entry, Predicate)]
-
-
-def _parent_block(body: PathBody, after: int) -> int:
-    predicates = _predicates(body)
-    parent = next(p.parent for p in predicates if p.kind == "apply" and p.block == after)
-    return 0 if parent < 0 else predicates[parent].block
 
 
 def _summed(transfer: Transfer) -> Exchange:
@@ -526,11 +517,11 @@ def _reads_through(fused_kernel: FusedKernel, e: Expression) -> set[str]:
 class _Numbers(dict[str, float]):
     """The host scalars of one worker, each evaluated at its first use."""
 
-    def __init__(self, run: _Run, path: Path) -> None:
+    def __init__(self, run: _Run, path: PathPlan) -> None:
         super().__init__(run.store.numbers[run.w], t=float(run.owner.iteration))
         self.run, self.worker, self.made = run, run.w, dict(path.numbers)
         for number in run.flow.applied_rounds:
-            predicate = _predicates(run.body)[number]
+            predicate = predicates_of(run.body.control)[number]
             applying = run.store.blocks[run.w][predicate.block].applying if predicate.delay == ASYNC else None
             started = run.owner.iteration - predicate.delay if applying is None else applying.work.since
             self.update(run.store.captured[run.w].pop((predicate.block, started), {}))
@@ -538,15 +529,15 @@ class _Numbers(dict[str, float]):
     def __missing__(self, name: str) -> float:
         if name in self.made:
             self[name] = self.of(self.made[name])
-        elif name.startswith("self_weight."):
-            topology, block = self.run.body.self_weights[int(name.removeprefix("self_weight."))]
+        elif name in self.run.body.self_weights:
+            topology, block = self.run.body.self_weights[name]
             round, seed = self.run.flow.rounds[block], self.run.owner.seed
-            self[name] = self_weight(topology, self.run.owner.workers, round, seed, self.worker)
+            self[name] = self_weight(from_plain(topology), self.run.owner.workers, round, seed, self.worker)
         else:
             assert self.run.owner.optimizer is not None, f"{name} is the optimizer's"
-            asked = name.removeprefix("optimizer.")
+            asked = self.run.body.settings[name]
             self[name] = float(self.run.owner.optimizer.number(self.worker, self.run.parameter, asked))
         return self[name]
 
-    def of(self, e: Expression) -> float:
-        return host_number(e, self)
+    def of(self, number: Number) -> float:
+        return evaluate(number, self)

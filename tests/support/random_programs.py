@@ -52,9 +52,9 @@ STATES = (
     State("a", Constant(0.0), "tensor"),
     State("b", Read("weight"), "tensor"),
     State("n", Constant(1.0), "number"),
-    State("c", Reduce("norm", Read("weight")), "cell"),
+    State("c", Reduce("norm", Read("weight")), "parameter_scalar"),
 )
-SHAPES = {"a": "tensor", "b": "tensor", "n": "number", "c": "cell"}
+SHAPES = {"a": "tensor", "b": "tensor", "n": "number", "c": "parameter_scalar"}
 NUMBERS = ("t", "workers", "rank", "lr")
 
 
@@ -94,7 +94,7 @@ class Writer:
         return Apply(self.pick("+", "-", "*", "/", "min", "max"), arguments)
 
     def tensor(self, names: dict[str, str], depth: int = 3) -> Expression:
-        leaves = [n for n, shape in names.items() if shape in ("tensor", "cell")]
+        leaves = [n for n, shape in names.items() if shape in ("tensor", "parameter_scalar")]
         codes = [n for n, shape in names.items() if shape == "code"]
         kind = self.pick("name", "name", "apply", "apply", "exchange", "number", "norm", "decode") if depth else "name"
         if kind == "exchange" and self.exchanges < 4:
@@ -138,7 +138,9 @@ class Writer:
         return tuple(made)
 
     def statement(self, names: dict[str, str], depth: int) -> list[Statement]:
-        kind = self.pick("let", "let", "assign", "assign", "assign", "number", "code", "block", "block", "cell")
+        kind = self.pick(
+            "let", "let", "assign", "assign", "assign", "number", "code", "block", "block", "parameter_scalar"
+        )
         match kind:
             case "let":
                 self.lets += 1
@@ -155,9 +157,9 @@ class Writer:
                     names[f"k{self.lets}"] = "number"
                     return [Let(f"k{self.lets}", value)]
                 return [Assign("n", self.pick(Apply("+", (Read("n"), Constant(1.0))), Read("t"), Constant(2.0)))]
-            case "cell" if self.exchanges < 5 and self.pick(True, False):
+            case "parameter_scalar" if self.exchanges < 5 and self.pick(True, False):
                 return self.sent_cell(names)
-            case "cell":
+            case "parameter_scalar":
                 return [Assign("c", Apply("+", (Read("c"), Reduce("norm", self.tensor(names, 1)))))]
             case "block" if depth:
                 return self.nested(names, depth - 1)
@@ -175,7 +177,7 @@ class Writer:
         if self.pick(True, False):
             return [Assign("c", Apply("*", (sent, Constant(0.5))))]
         self.lets += 1
-        names[f"y{self.lets}"] = "cell"
+        names[f"y{self.lets}"] = "parameter_scalar"
         return [Let(f"y{self.lets}", sent)]
 
     def used(self, name: str) -> list[Statement]:

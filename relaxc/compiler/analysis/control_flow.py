@@ -12,10 +12,11 @@ from __future__ import annotations
 from relaxc.compiler.analysis.typed_body import TypedBody, span_of, values
 from relaxc.compiler.ir.program import Apply, Assign, Constant, Every, Optimizer, Read, Statement, Step, subexpressions
 from relaxc.compiler.ir.replication import LOCAL, phases_of
-from relaxc.compiler.ir.shapes import Shape, type_of
+from relaxc.compiler.ir.shapes import type_of
 from relaxc.compiler.spec.expression_reader import CONDITIONS, report_condition, wrong_period
 from relaxc.compiler.syntax.collector import Report
 from relaxc.compiler.syntax.diagnostics import Label
+from relaxc.kinds import Shape
 
 
 def check_periods(typed: TypedBody, report: Report) -> None:

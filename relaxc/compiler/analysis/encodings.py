@@ -19,8 +19,9 @@ from relaxc.compiler.ir.program import (
     Reduce,
     children,
 )
-from relaxc.compiler.ir.shapes import Shape, type_of
+from relaxc.compiler.ir.shapes import type_of
 from relaxc.compiler.syntax.collector import Report
+from relaxc.kinds import Shape
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE
 from relaxc.protocol.topology.spectrum import TREES, never_a_tree
 
@@ -61,7 +62,7 @@ def _check_expression(typed: TypedBody, e: Expression, code_allowed: bool, repor
 
 
 def _is_scalar(typed: TypedBody, e: Expression) -> bool:
-    return type_of(e, typed.types).shape < Shape.TENSOR
+    return type_of(e, typed.types).shape in (Shape.HOST_SCALAR, Shape.PARAMETER_SCALAR)
 
 
 def _check_exchange(typed: TypedBody, e: Exchange, report: Report) -> None:

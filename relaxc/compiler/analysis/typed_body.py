@@ -23,8 +23,9 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.ir.replication import ReplicationFacts, replication_facts
-from relaxc.compiler.ir.shapes import Shape, ValueType, infer_types
+from relaxc.compiler.ir.shapes import ValueType, infer_types
 from relaxc.compiler.syntax.source import Source, Span
+from relaxc.kinds import Shape
 
 NOWHERE = Span(Source("", ""), 0, 0)
 """The span of expressions that don't come from a text."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from relaxc.compiler.codegen.arithmetic import Arithmetic
-from relaxc.compiler.codegen.kernel_ir import Builder, Operands, Section
+from relaxc.compiler.codegen.kernel_ir import Builder, Operands, OperandType, Section
 from relaxc.compiler.ir.program import (
     Apply,
     Codec,
@@ -17,11 +17,11 @@ from relaxc.compiler.ir.program import (
     SharedRandomMask,
     Transform,
 )
+from relaxc.kinds import OperandKind
+from relaxc.manifest import Operand
 
 LARGEST = 2.0**127
 """A constant up to this size is finite in f32, too."""
-STATE = "codec."
-"""Prefix of the operands that are states of a codec."""
 
 
 def encoded(builder: Builder, codec: Codec, real: str, value: int, operands: Operands) -> int:
@@ -71,12 +71,15 @@ def failed_check(builder: Builder, codec: Codec, near: Callable[[], int], operan
     for update in codec.guard.updates:
         value = where_finite(builder, scope.number(update.value), states[update.name])
         scope.names[update.name] = value
-        operands.store(builder, STATE + update.name, "block", value)
+        operands.store(builder, Operand(OperandKind.CODEC, name=update.name), OperandType.BLOCK, value)
     return builder.add("not", passes)
 
 
 def _states(builder: Builder, codec: Codec, operands: Operands) -> dict[str, int]:
-    return {name: operands.load(builder, STATE + name, "block") for name, _ in codec.states}
+    return {
+        name: operands.load(builder, Operand(OperandKind.CODEC, name=name), OperandType.BLOCK)
+        for name, _ in codec.states
+    }
 
 
 def _index(builder: Builder) -> int:

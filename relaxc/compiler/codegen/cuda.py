@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from relaxc.compiler.codegen.exchange_kernels import field_plans
+from relaxc.compiler.codegen.exchange_kernels import plain_field
 from relaxc.compiler.codegen.kernel_ir import BLOCKWISE, REDUCTIONS, BlockKernel, Section, Store, Value
 from relaxc.compiler.codegen.loops import Costs, Loop, choose_scratch
 from relaxc.compiler.codegen.templates import Array, Item, KernelView, SectionView, called_kernels, template
@@ -164,8 +164,8 @@ class _KernelView(KernelView):
         self.arrays_in_global_memory = 0 if self.in_shared_memory else len(self.scratch)
         arrays = self.arrays_in_global_memory + max((len(called.scratch) for called in self.called), default=0)
         self.launch = LaunchPlan(
-            self.symbol, self.threads, self.block, self.stores_cell, arrays * self.real_bytes, self.real_bytes,
-            field_plans(kernel.fields),
+            self.symbol, self.threads, self.block, self.stores_scalar, arrays * self.real_bytes, self.real_bytes,
+            tuple(map(plain_field, kernel.fields)),
         )  # fmt: skip
 
     def _scratch(self) -> list[tuple[str, str]]:

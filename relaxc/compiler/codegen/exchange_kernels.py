@@ -6,22 +6,19 @@ program, which work on exchange buffers; steps that a fused kernel does by itsel
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
 from relaxc.compiler.codegen.codecs import accumulate_messages, decoded, encoded, failed_check, new_residual
-from relaxc.compiler.codegen.kernel_ir import BlockKernel, Builder, Operands, Section, real_of
+from relaxc.compiler.codegen.kernel_ir import BlockKernel, Builder, Operands, OperandType, Section, real_of
 from relaxc.compiler.ir.paths import Transfer
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange
-from relaxc.manifest import CodecPlan, ExchangePlan, FieldPlan, KernelPlan
+from relaxc.manifest import RESIDUAL, SUM, VALUE, CodecPlan, ExchangePlan, KernelPlan, Operand
 from relaxc.protocol.collectives.operations import Kernel
 from relaxc.protocol.collectives.routes import kernels_of, replaced_kernels
-from relaxc.protocol.message_layout import Field, Layout
+from relaxc.protocol.message_layout import CodecFormat, Field, Layout
 from relaxc.protocol.topology.topology import to_plain
-
-VALUE, RESIDUAL, SUM = "value", "residual", "sum"
-"""Operands: the tensor that is exchanged, the memory of error feedback, a sum that an earlier step has computed."""
 
 
 def build_kernel(symbol: str, codec: Codec, kernel: Kernel, dtype: str) -> BlockKernel:
@@ -56,7 +53,7 @@ class _RouteKernelBuilder:
 
     def build(self, symbol: str) -> BlockKernel:
         if self.kernel.tensor or self.kernel.decodes or self.kernel.checks:
-            self.operands.number(VALUE, "tensor")
+            self.operands.number(VALUE, OperandType.TENSOR)
         gather: Section | None = None
         if self.kernel.inputs == "many":
             gather = accumulate_messages(self.codec, self.kernel.weighted, self.reference_of_message)
@@ -68,7 +65,7 @@ class _RouteKernelBuilder:
 
     def reference(self, builder: Builder) -> int:
         """The decode reference."""
-        return self.operands.load(builder, VALUE, "tensor")
+        return self.operands.load(builder, VALUE, OperandType.TENSOR)
 
     def reference_of_message(self, builder: Builder) -> int:
         """The decode reference for one of several messages. After a failed check it is another one than for the
@@ -77,7 +74,7 @@ class _RouteKernelBuilder:
             return self.reference(builder)
         if self.dtype != real_of(self.dtype):
             raise TypeError("a decode reference from another worker has the arithmetic type")
-        return builder.add("near", detail=self.operands.number(VALUE, "tensor"), per_element=True)
+        return builder.add("near", detail=self.operands.number(VALUE, OperandType.TENSOR), per_element=True)
 
     def main(self) -> Section:
         if self.kernel.checks:
@@ -86,25 +83,27 @@ class _RouteKernelBuilder:
             return self.builder.section()
         value = self.input()
         if self.kernel.decodes:
-            self.operands.store(self.builder, VALUE, "tensor", value)
+            self.operands.store(self.builder, VALUE, OperandType.TENSOR, value)
             return self.builder.section()
         message = encoded(self.builder, self.codec, real_of(self.dtype), value, self.operands)
         if self.kernel.residual:
             residual = new_residual(self.builder, value, message, self.load(RESIDUAL))
-            self.operands.store(self.builder, RESIDUAL, "real", residual)
+            self.operands.store(self.builder, RESIDUAL, OperandType.REAL, residual)
             if self.codec.near is not None:  # the decode reference is the value that was encoded, with the residual
-                self.operands.store(self.builder, VALUE, "tensor", value)
+                self.operands.store(self.builder, VALUE, OperandType.TENSOR, value)
         return self.builder.section()
 
-    def load(self, name: str) -> int:
-        return self.operands.load(self.builder, name, "real" if name == RESIDUAL else "tensor")
+    def load(self, operand: Operand) -> int:
+        return self.operands.load(
+            self.builder, operand, OperandType.REAL if operand == RESIDUAL else OperandType.TENSOR
+        )
 
     def input(self) -> int:
         """The value that is encoded or stored: received messages, an earlier sum and the own tensor, added up."""
         add = self.builder.add
         values = [add("total")] if self.kernel.inputs == "many" else []
         if self.kernel.reads_sum:
-            values.append(self.operands.load(self.builder, SUM, "real"))
+            values.append(self.operands.load(self.builder, SUM, OperandType.REAL))
         elif self.kernel.inputs == "one":
             values.append(decoded(self.builder, self.codec, lambda: self.reference(self.builder)))
         values += [self.load(VALUE)] if self.kernel.tensor else []
@@ -125,7 +124,7 @@ class Kernels:
         """Add `kernel` and return its entry in the manifest, for parameters of type `dtype`."""
         symbol = f"relaxc_{kernel.digest}_{name}_{kernel.dtype}"
         self.by_symbol.setdefault(symbol, replace(kernel, symbol=symbol))
-        return KernelPlan(symbol, name, dtype, tuple(o.name for o in kernel.operands))
+        return KernelPlan(symbol, name, dtype, tuple(o.operand for o in kernel.operands))
 
 
 def native_exchange(exchange: Exchange, kernels: Kernels) -> ExchangePlan:
@@ -173,17 +172,15 @@ def _kernel_type(step: Kernel, dtype: str) -> str:
 
 
 def _codec_plan(codec: Codec) -> CodecPlan:
-    layout = codec.layout
-    return CodecPlan(
-        codec.text, layout.unit, layout.block, field_plans(layout.fields), codec.guard is not None, codec.states
-    )
+    return CodecPlan(codec.text, _plain_layout(codec.layout), codec.guard is not None, codec.states)
 
 
-def field_plans(fields: Iterable[Field]) -> tuple[FieldPlan, ...]:
-    return tuple(
-        FieldPlan(
-            f.name, f.wire.kind, f.wire.bits, f.per_element, f.wire.part,
-            _codec_plan(f.wire.values) if isinstance(f.wire.values, Codec) else None,
-        )
-        for f in fields
-    )  # fmt: skip
+def _plain_layout(layout: Layout) -> Layout:
+    return replace(layout, fields=tuple(map(plain_field, layout.fields)))
+
+
+def plain_field(field: Field) -> Field:
+    """Return `field` for the manifest, which has only the format of the codec inside of a `top` field."""
+    codec = field.wire.values
+    values = None if codec is None else CodecFormat(codec.text, _plain_layout(codec.layout))
+    return replace(field, wire=replace(field.wire, values=values))

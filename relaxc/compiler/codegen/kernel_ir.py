@@ -47,7 +47,9 @@ import hashlib
 import math
 import re
 from dataclasses import dataclass, field, replace
+from enum import StrEnum, auto
 
+from relaxc.manifest import Operand
 from relaxc.protocol.message_layout import Field
 
 BOOLEANS = frozenset({"lt", "le", "gt", "ge", "eq", "ne", "and", "or", "not", "finite", "chosen", "reduce_nan"})
@@ -124,13 +126,24 @@ def _target(store: Store) -> str:
     return name + ("[i]" if store.per_element else "")
 
 
-@dataclass(frozen=True)
-class Operand:
-    """A tensor that a kernel reads or writes. `type` is tensor (in the parameter's dtype), real (in the arithmetic
-    type), cell (one number of the arithmetic type per parameter) or block (one per block)."""
+class OperandType(StrEnum):
+    TENSOR = auto()
+    """A tensor in the parameter's dtype. All others have the arithmetic type."""
+    REAL = auto()
+    SCALAR = auto()
+    """One number for each parameter."""
+    BLOCK = auto()
+    """One number for each block."""
 
-    name: str = field(compare=False)
-    type: str
+
+@dataclass(frozen=True)
+class TypedOperand:
+    operand: Operand = field(compare=False)
+    type: OperandType
+
+    @property
+    def name(self) -> str:
+        return str(self.operand)
 
 
 @dataclass(frozen=True)
@@ -150,7 +163,7 @@ class BlockKernel:
     """In elements. None where a segment of a parameter is one block, as long as it is."""
     fields: tuple[Field, ...]
     """Of the messages that the kernel reads or writes."""
-    operands: tuple[Operand, ...]
+    operands: tuple[TypedOperand, ...]
     inputs: str
     gather: Section | None
     main: Section
@@ -162,7 +175,7 @@ class BlockKernel:
     @property
     def digest(self) -> str:
         """Equal for kernels that differ only in names."""
-        parts = (self.dtype, self.block, self.fields, [o.type for o in self.operands], self.inputs)
+        parts = (self.dtype, self.block, self.fields, [o.type.value for o in self.operands], self.inputs)
         sections = (self.gather.structure if self.gather else "", self.main.structure)
         return hashlib.sha256(repr((parts, sections)).encode()).hexdigest()[:10]
 
@@ -233,7 +246,7 @@ class Builder:
         )
 
 
-SCALAR_TYPES = ("cell", "block")
+SCALAR_TYPES = (OperandType.SCALAR, OperandType.BLOCK)
 """Types of operands that have one number for all elements of a block."""
 
 
@@ -241,20 +254,20 @@ SCALAR_TYPES = ("cell", "block")
 class Operands:
     """The operands of a kernel, numbered in the order in which they are first used."""
 
-    by_name: dict[str, Operand] = field(default_factory=dict)
+    types: dict[Operand, OperandType] = field(default_factory=dict)
 
-    def number(self, name: str, type: str) -> int:
-        self.by_name.setdefault(name, Operand(name, type))
-        return list(self.by_name).index(name)
+    def number(self, operand: Operand, type: OperandType) -> int:
+        self.types.setdefault(operand, type)
+        return list(self.types).index(operand)
 
-    def load(self, builder: Builder, name: str, type: str) -> int:
-        value = builder.add("operand", detail=self.number(name, type), per_element=type not in SCALAR_TYPES)
-        builder.name(value, name)
+    def load(self, builder: Builder, operand: Operand, type: OperandType) -> int:
+        value = builder.add("operand", detail=self.number(operand, type), per_element=type not in SCALAR_TYPES)
+        builder.name(value, str(operand))
         return value
 
-    def store(self, builder: Builder, name: str, type: str, value: int) -> None:
-        builder.store("operand", value, type not in SCALAR_TYPES, self.number(name, type))
+    def store(self, builder: Builder, operand: Operand, type: OperandType, value: int) -> None:
+        builder.store("operand", value, type not in SCALAR_TYPES, self.number(operand, type))
 
     @property
-    def all(self) -> tuple[Operand, ...]:
-        return tuple(self.by_name.values())
+    def all(self) -> tuple[TypedOperand, ...]:
+        return tuple(TypedOperand(*entry) for entry in self.types.items())

@@ -19,6 +19,7 @@ from relaxc.compiler.codegen.program_plan import program_plan
 from relaxc.compiler.ir.paths import GradientExchange, PathBody, Paths
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import Program
+from relaxc.kinds import Endpoint
 from relaxc.manifest import FORMAT, BodyPlan, Manifest, ParameterPlan, TransferPlan
 from relaxc.protocol.parameters import ITEM_BYTES, Parameter
 from relaxc.version import __version__
@@ -135,4 +136,7 @@ def _body(body: PathBody, facts: BodyFacts, kernels: Kernels) -> BodyPlan:
 
 
 def _gradient(gradient: GradientExchange, kernels: Kernels) -> TransferPlan:
-    return TransferPlan(native_exchange(gradient.exchange, kernels), "grad", "grad", block=0, copies=gradient.delay + 1)
+    """Encoded gradients need no exchange buffer unless they are delayed."""
+    exchange, delay = native_exchange(gradient.exchange, kernels), gradient.delay
+    has_buffer = exchange.codec is None or delay > 0
+    return TransferPlan(exchange, Endpoint.GRAD, Endpoint.GRAD, block=0, copies=delay + 1, has_buffer=has_buffer)

@@ -7,31 +7,18 @@ from dataclasses import dataclass, field
 
 from relaxc.compiler.codegen.arithmetic import Arithmetic
 from relaxc.compiler.codegen.codecs import accumulate_messages, decoded, encoded, new_residual, where_finite
-from relaxc.compiler.codegen.exchange_kernels import RESIDUAL, block_of
-from relaxc.compiler.codegen.kernel_ir import BlockKernel, Builder, Operands, Section, real_of
-from relaxc.compiler.codegen.scalars import Scalar, ScalarArguments, literal, plain
-from relaxc.compiler.ir.paths import FINITE, STORED, FusedKernel, PathBody, Store
+from relaxc.compiler.codegen.exchange_kernels import block_of
+from relaxc.compiler.codegen.kernel_ir import BlockKernel, Builder, Operands, OperandType, Section, real_of
+from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, PathBody, Store
 from relaxc.compiler.ir.program import Apply, Codec, Constant, Exchange, Expression, Optimizer, Read, children
+from relaxc.compiler.ir.scalars import Scalar, ScalarArguments, literal, plain
+from relaxc.kinds import OperandKind, Shape
+from relaxc.manifest import GRAD, RESIDUAL, WEIGHT, Operand
 from relaxc.protocol.collectives.routes import WEIGHTED, gathers
 from relaxc.protocol.message_layout import Field
 
-MESSAGE_VALUES = ("arrived", "coded", "own_coded")
-"""Names that mean a message which the kernel itself decodes or encodes (ir/paths.py)."""
-OPTIMIZER = "optimizer."
 BLOCK = 512
 """Elements of a block in a kernel without a codec. The results don't depend on it."""
-
-
-def types_of(body: PathBody) -> dict[str, str]:
-    """The operand type (kernel_ir.Operand) of each name that stands for memory. Other names are host scalars."""
-    types = {"weight": "tensor", "grad": "tensor"}
-    types |= {s.name: _type(s.shape) for s in body.states if s.shape != "number"}
-    types |= {f"saved.{n}": _type(saved.shape) for n, saved in enumerate(body.saved_values)}
-    return types | {f"buffer.{n}": _type(transfer.shape) for n, transfer in enumerate(body.transfers)}
-
-
-def _type(shape: str) -> str:
-    return "cell" if shape == "cell" else "real"
 
 
 @dataclass
@@ -39,7 +26,7 @@ class Scope:
     """The meaning of names in a fused kernel, shared by the sections of its code."""
 
     dtype: str
-    types: Mapping[str, str]
+    body: PathBody
     lets: Mapping[str, Expression]
     operands: Operands = field(default_factory=Operands)
     scalars: ScalarArguments = field(default_factory=ScalarArguments)
@@ -51,7 +38,7 @@ class Scope:
             case Read(name=name):
                 if name in self.lets:
                     return self.is_scalar(self.lets[name])
-                return name not in self.types and name not in MESSAGE_VALUES
+                return name not in self.body.operands
             case Optimizer(tensor=tensor):
                 return not tensor
             case Apply(function=function) if function in (STORED, FINITE):
@@ -59,6 +46,11 @@ class Scope:
             case Constant() | Apply():
                 return all(map(self.is_scalar, children(e)))
         return False
+
+    def type_of(self, operand: Operand) -> OperandType:
+        if self.body.shapes[operand] == Shape.PARAMETER_SCALAR:
+            return OperandType.SCALAR
+        return OperandType.TENSOR if operand in (WEIGHT, GRAD) else OperandType.REAL
 
     def plain(self, e: Expression) -> Scalar:
         return plain(e, self.lets.get)
@@ -73,7 +65,7 @@ class AlgorithmExpressions(Arithmetic):
     """
 
     scope: Scope = field(kw_only=True)
-    message_value: Callable[[str], int] = field(kw_only=True)
+    message_value: Callable[[Operand], int] = field(kw_only=True)
     """Computes one of MESSAGE_VALUES."""
 
     def value(self, e: Expression) -> int:
@@ -85,7 +77,9 @@ class AlgorithmExpressions(Arithmetic):
             return self.builder.add("given", detail=self.scope.scalars.index(scalar))
         match e:
             case Optimizer(name=name):
-                return self.scope.operands.load(self.builder, OPTIMIZER + name, "tensor")
+                return self.scope.operands.load(
+                    self.builder, Operand(OperandKind.OPTIMIZER, name=name), OperandType.TENSOR
+                )
         return super().value(e)
 
     def folded(self, e: Expression) -> Expression:
@@ -114,10 +108,11 @@ class AlgorithmExpressions(Arithmetic):
         return self.names[name]
 
     def compute(self, name: str) -> int:
-        if name in MESSAGE_VALUES:
-            return self.message_value(name)
         if name not in self.scope.lets:
-            return self.scope.operands.load(self.builder, name, self.scope.types[name])
+            operand = self.scope.body.operands[name]
+            if operand in MESSAGE_VALUES:
+                return self.message_value(operand)
+            return self.scope.operands.load(self.builder, operand, self.scope.type_of(operand))
         value = self.value(self.scope.lets[name])
         self.builder.name(value, name)
         return value
@@ -132,7 +127,7 @@ class FusedKernelCode:
     @property
     def depends_on_dtype(self) -> bool:
         """Whether it reads or writes tensors in the parameter's dtype. Otherwise only the arithmetic type matters."""
-        return any(operand.type == "tensor" for operand in self.kernel.operands)
+        return any(operand.type == OperandType.TENSOR for operand in self.kernel.operands)
 
 
 def build_fused_kernel(symbol: str, body: PathBody, kernel: FusedKernel, dtype: str) -> FusedKernelCode:
@@ -155,9 +150,8 @@ class _KernelBuilder:
     """With error feedback: the encoded value, which is the sum of the given value and the residual."""
 
     def __post_init__(self) -> None:
-        self.scope = Scope(self.dtype, types_of(self.body), {let.name: let.value for let in self.fused.lets})
+        self.scope = Scope(self.dtype, self.body, {let.name: let.value for let in self.fused.lets})
         self.expressions = AlgorithmExpressions(self.builder, {}, scope=self.scope, message_value=self.message_value)
-        self.states = {s.name for s in self.body.states}
         numbers = [n for n in (self.fused.encodes, self.fused.decodes) if n is not None]
         self.transfer = self.body.transfers[numbers[0]] if numbers else None
 
@@ -193,23 +187,26 @@ class _KernelBuilder:
         return codec
 
     def store(self, store: Store) -> None:
-        type = self.scope.types[store.target]
+        type = self.scope.type_of(store.target)
         value = self.expressions.number(store.value)
-        if self.corrected is not None and store.target == f"buffer.{self.fused.encodes}":
+        if self.corrected is not None and (store.target.kind, store.target.number) == (
+            OperandKind.BUFFER,
+            self.fused.encodes,
+        ):
             value = self.corrected  # the buffer holds the decode reference, which is the encoded value
-        if store.target in self.states:
+        if store.target.kind == OperandKind.STATE:
             value = where_finite(self.builder, value, self.scope.operands.load(self.builder, store.target, type))
-        if type == "cell" and self.builder.values[value].per_element:
+        if type == OperandType.SCALAR and self.builder.values[value].per_element:
             raise TypeError(f"{store.target} is one number per parameter, and a tensor is stored to it")
         self.scope.operands.store(self.builder, store.target, type, value)
 
     # --- messages
 
-    def message_value(self, name: str) -> int:
-        match name:
-            case "coded":
+    def message_value(self, operand: Operand) -> int:
+        match operand.kind:
+            case OperandKind.CODED:
                 return self.coded()
-            case "arrived":
+            case OperandKind.ARRIVED:
                 return self.arrived()
         return self.own_coded()
 
@@ -225,10 +222,12 @@ class _KernelBuilder:
         value = self.expressions.number(self.fused.value)
         if self.transfer.exchange.feedback == "none":
             return encoded(self.builder, self.codec, real_of(self.dtype), value, self.scope.operands)
-        old = self.scope.operands.load(self.builder, RESIDUAL, "real")
+        old = self.scope.operands.load(self.builder, RESIDUAL, OperandType.REAL)
         self.corrected = value = self.builder.add("add", value, old)
         message = encoded(self.builder, self.codec, real_of(self.dtype), value, self.scope.operands)
-        self.scope.operands.store(self.builder, RESIDUAL, "real", new_residual(self.builder, value, message, old))
+        self.scope.operands.store(
+            self.builder, RESIDUAL, OperandType.REAL, new_residual(self.builder, value, message, old)
+        )
         return message
 
     def arrived(self) -> int:
@@ -260,13 +259,16 @@ class _KernelBuilder:
         others."""
         if self.codec.guard is None:
             return self.reference(builder)
-        if not isinstance(self.fused.near, Read) or self.scope.types[self.fused.near.name] != "real":
+        near = self.body.operands[self.fused.near.name] if isinstance(self.fused.near, Read) else None
+        if near is None or self.scope.type_of(near) != OperandType.REAL:
             raise TypeError("a decode reference from another worker has the arithmetic type")
-        return builder.add("near", detail=self.scope.operands.number(self.fused.near.name, "real"), per_element=True)
+        return builder.add("near", detail=self.scope.operands.number(near, OperandType.REAL), per_element=True)
 
     def messages(self) -> tuple[int | None, tuple[Field, ...], str]:
         """The block, the fields and the inputs of the BlockKernel."""
-        whole = self.scope.has_reduction or any(self.scope.types[s.target] == "cell" for s in self.fused.stores)
+        whole = self.scope.has_reduction or any(
+            self.scope.type_of(s.target) == OperandType.SCALAR for s in self.fused.stores
+        )
         if self.transfer is None:
             return None if whole else BLOCK, (), "none"
         if whole:

@@ -22,7 +22,7 @@ from jinja2.bccache import Bucket
 from relaxc import checked_files, resources
 from relaxc.compiler.codegen.arithmetic import PLAIN, integral
 from relaxc.compiler.codegen.exchange_kernels import value_kernels
-from relaxc.compiler.codegen.kernel_ir import SCALAR_TYPES, BlockKernel, Operand, Section, Value
+from relaxc.compiler.codegen.kernel_ir import SCALAR_TYPES, BlockKernel, OperandType, Section, TypedOperand, Value
 from relaxc.compiler.codegen.loops import LoopNest, is_blockwise
 from relaxc.compiler.ir.program import Codec
 from relaxc.protocol.message_layout import Field
@@ -132,7 +132,7 @@ class Array:
     """An operand. `kind` is the type of its elements in memory."""
 
     number: int
-    operand: Operand
+    operand: TypedOperand
     kind: str
     name: str
     loaded: bool
@@ -195,7 +195,7 @@ class KernelView:
         self.counts_blocks = bool(self.references) or has_check
         self.scalars = sorted({int(v.detail or 0) for v in self.values if v.op == "given"})
         """Numbers of the host scalars that it reads."""
-        self.stores_cell = any(a.stored and a.operand.type == "cell" for a in self.arrays)
+        self.stores_scalar = any(a.stored and a.operand.type == OperandType.SCALAR for a in self.arrays)
 
     def has(self, op: str) -> bool:
         return any(v.op == op for v in self.values)
@@ -222,7 +222,7 @@ def sections(kernel: BlockKernel) -> list[Section]:
 
 def _array(kernel: BlockKernel, number: int) -> Array:
     operand = kernel.operands[number]
-    kind = kernel.dtype if operand.type == "tensor" else kernel.real
+    kind = kernel.dtype if operand.type == OperandType.TENSOR else kernel.real
     loaded = any(v.op == "operand" and v.detail == number for s in sections(kernel) for v in s.values)
     stored = any(s.target == "operand" and s.number == number for section in sections(kernel) for s in section.stores)
     name = f"{re.sub(r'[^A-Za-z0-9]', '_', operand.name)}_p{number}"

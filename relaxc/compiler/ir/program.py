@@ -6,12 +6,13 @@ a spec has its span.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
 
 from relaxc.compiler.syntax.source import Span
+from relaxc.kinds import ExchangeKind, Shape
 from relaxc.protocol.message_layout import EXACT as EXACT_LAYOUT
-from relaxc.protocol.message_layout import Layout
+from relaxc.protocol.message_layout import CodecFormat
 from relaxc.protocol.topology.topology import Topology
 
 # --- expressions
@@ -116,8 +117,7 @@ class Decode:
 class Exchange:
     """Communication of one value between workers.
 
-    `kind` is mean or sum (over all workers, with equal bits on each), mix or push (over the neighbours in `topology`,
-    with its weights), or relay (along the edges of a tree).
+    A mean or sum has equal bits on all workers. The other kinds use the neighbours and weights of `topology`.
 
     `value` is a tensor, an encoded message, or a scalar. A tensor is encoded by `codec`, unless that is None. An
     encoded message is sent as it is; `codec` is then None and `feedback` none. A scalar or the value of a relay is not
@@ -130,7 +130,7 @@ class Exchange:
     reference/exchange.py) and has no codec.
     """
 
-    kind: str
+    kind: ExchangeKind
     value: Expression
     codec: Codec | None
     feedback: str
@@ -190,8 +190,8 @@ class DecodeCheck:
 
 
 @dataclass(frozen=True)
-class Codec:
-    """A codec with the values of its arguments. `text` is its full form, `minmax(bits = 8, block = 512, ...)`.
+class Codec(CodecFormat):
+    """A codec with the values of its arguments.
 
     `steps` compute the fields of the message. `receive` is the decoded value: it reads fields, and lets in `steps` that
     depend on fields and constants only. `dithers` tells that the encoding uses random numbers.
@@ -200,8 +200,6 @@ class Codec:
     for a block, the sender sends its exact values, and the block is decoded with these as the reference.
     """
 
-    text: str
-    layout: Layout
     steps: tuple[CodecLet | Send, ...]
     receive: Expression
     dithers: bool
@@ -249,11 +247,11 @@ EXACT = Codec("exact", EXACT_LAYOUT, (Send(0, "value", Read("x")),), Read("value
 
 @dataclass(frozen=True)
 class State:
-    """A value that lasts across iterations, with its initial value. `shape` is the text of a Shape."""
+    """A value that lasts across iterations, with its initial value."""
 
     name: str
     initial: Expression
-    shape: str
+    shape: Shape
     span: Span | None = field(default=None, compare=False, repr=False)
 
 
@@ -385,6 +383,20 @@ def children(e: Expression) -> tuple[Expression, ...]:
     return ()
 
 
+def map_children(e: Expression, function: Callable[[Expression], Expression]) -> Expression:
+    """Return `e` with `function` applied to each of its children, from left to right."""
+    match e:
+        case Apply():
+            return replace(e, arguments=tuple(map(function, e.arguments)))
+        case Reduce() | StochasticRound() | Transform():
+            return replace(e, argument=function(e.argument))
+        case Encode() | Exchange():
+            return replace(e, value=function(e.value))
+        case Decode():
+            return replace(e, message=function(e.message))
+    return e
+
+
 def subexpressions(e: Expression) -> Iterator[Expression]:
     """`e` and all its subexpressions, inner ones first, from left to right."""
     for child in children(e):
@@ -409,6 +421,11 @@ def exchanges(statements: tuple[Statement, ...]) -> Iterator[Exchange]:
     for statement in flattened(statements):
         if isinstance(statement, Let | Assign):
             yield from (e for e in subexpressions(statement.value) if isinstance(e, Exchange))
+
+
+def name_of(e: Read | Optimizer) -> str:
+    """The key of a name among numbers and tensors."""
+    return f"optimizer.{e.name}" if isinstance(e, Optimizer) else e.name
 
 
 def reads(e: Expression) -> frozenset[str]:

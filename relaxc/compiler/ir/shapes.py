@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from enum import IntEnum
+from dataclasses import dataclass, replace
 
 from relaxc.compiler.ir.program import (
     Apply,
@@ -23,23 +22,7 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.spec.builtins import READABLE
-
-
-class Shape(IntEnum):
-    """A value that depends on several others has the largest of their shapes.
-
-    A host scalar is known to the host. A parameter scalar depends on the tensor of a parameter, as its norm, or has
-    been exchanged; it has one element for each parameter, in the same memory as tensors.
-    """
-
-    HOST_SCALAR = 0
-    PARAMETER_SCALAR = 1
-    TENSOR = 2
-    MESSAGE = 3
-
-    def __str__(self) -> str:
-        """The name in programs and plans."""
-        return ("number", "cell", "tensor", "code")[self]
+from relaxc.kinds import Shape, largest
 
 
 @dataclass(frozen=True)
@@ -51,7 +34,7 @@ class ValueType:
     known_at_step: bool = False
 
     def join(self, other: ValueType) -> ValueType:
-        return ValueType(max(self.shape, other.shape), self.known_at_step or other.known_at_step)
+        return ValueType(largest(self.shape, other.shape), self.known_at_step or other.known_at_step)
 
 
 HOST_SCALAR, PARAMETER_SCALAR, TENSOR, MESSAGE = (ValueType(shape) for shape in Shape)
@@ -123,4 +106,4 @@ def type_of(e: Expression, types: Types) -> ValueType:
 
 def _tensor_for_message(value: ValueType) -> ValueType:
     """A message in arithmetic counts as a tensor. It is an error that another check reports, and must not spread."""
-    return ValueType(min(value.shape, Shape.TENSOR), value.known_at_step)
+    return replace(value, shape=Shape.TENSOR) if value.shape == Shape.MESSAGE else value

@@ -27,7 +27,8 @@ from relaxc.compiler.ir.program import (
     reads,
     subexpressions,
 )
-from relaxc.compiler.ir.shapes import BUILT_IN_TYPES, Shape, ValueType, infer_types, type_of
+from relaxc.compiler.ir.shapes import BUILT_IN_TYPES, ValueType, infer_types, type_of
+from relaxc.kinds import Shape
 from relaxc.protocol.collectives.routes import NEIGHBOURLY, route_of
 
 FEEDBACKS = ("none", "worker", "both")
@@ -92,7 +93,7 @@ def _check_states(body: Body) -> None:
     types = infer_types(body)
     for state in body.states:
         shape = types[state.name].shape
-        _require(state.shape == str(shape), f"state {state.name} has another shape than its values")
+        _require(state.shape == shape, f"state {state.name} has another shape than its values")
         _require(shape is not Shape.MESSAGE, f"state {state.name} is an encoded message")
 
 

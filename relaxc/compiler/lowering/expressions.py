@@ -30,6 +30,7 @@ from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.collector import Report, did_you_mean
 from relaxc.compiler.syntax.diagnostics import SpecError
 from relaxc.compiler.syntax.source import Span
+from relaxc.kinds import ExchangeKind
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE, GATHER, NEIGHBOURLY
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.protocol.topology.topology import Topology
@@ -278,7 +279,16 @@ class Expressions:
         if isinstance(value, Encode) or (isinstance(value, Read) and value.name in self.messages):
             self.check_knobs_of_encoded(e, knobs)
             route = "" if e.function in NEIGHBOURLY else DEFAULT_ROUTE
-            return Exchange(e.function, value, None, "none", route, topology, self.encoding_ids.next(), self.span_of(e))
+            return Exchange(
+                ExchangeKind(e.function),
+                value,
+                None,
+                "none",
+                route,
+                topology,
+                self.encoding_ids.next(),
+                self.span_of(e),
+            )
         use = self.reader.codec(knobs["compress"]) if "compress" in knobs else None
         if use is not None and rank_of(use):
             return self.low_rank_exchange(e, value, knobs, use)
@@ -290,7 +300,7 @@ class Expressions:
         if codec is None and (e.function in NEIGHBOURLY or route != DEFAULT_ROUTE):
             codec = EXACT
         return Exchange(
-            e.function, value, codec, feedback, route, topology, self.encoding_ids.next(), self.span_of(e)
+            ExchangeKind(e.function), value, codec, feedback, route, topology, self.encoding_ids.next(), self.span_of(e)
         )  # fmt: skip
 
     def check_knobs_of_encoded(self, e: tree.Call, knobs: Mapping[str, tree.Expression]) -> None:
@@ -347,7 +357,8 @@ class Expressions:
         feedback = "none" if written is Feedback.NONE else "worker"
         encoding_id = self.encoding_ids.next()
         return Exchange(
-            e.function, value, None, feedback, DEFAULT_ROUTE, None, encoding_id, self.span_of(e), rank_of(use)
+            ExchangeKind(e.function), value, None, feedback, DEFAULT_ROUTE, None, encoding_id, self.span_of(e),
+            rank_of(use),
         )  # fmt: skip
 
     def report_low_rank(self, e: tree.Expression, message: str) -> None:

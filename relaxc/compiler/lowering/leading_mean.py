@@ -34,6 +34,7 @@ from relaxc.compiler.ir.program import (
     flattened,
     reads,
 )
+from relaxc.kinds import ExchangeKind
 from relaxc.protocol.scalar_expressions import evaluate
 
 GRAD = Read("grad")
@@ -100,7 +101,7 @@ def _simplified_call(function: str, arguments: Sequence[Expression]) -> Expressi
         case "/", _ if tuple(arguments) == SHARE.arguments:
             return SHARE
         case "*", [Exchange() as total, _] | [_, Exchange() as total] if SHARE in arguments:
-            return replace(total, kind="mean") if total.kind == "sum" and total.codec is None else None
+            return replace(total, kind=ExchangeKind.MEAN) if total.kind == "sum" and total.codec is None else None
     return None
 
 

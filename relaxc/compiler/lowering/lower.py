@@ -15,6 +15,7 @@ from relaxc.compiler.spec.params import name_span
 from relaxc.compiler.spec.spec import Spec, Use
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.collector import Report
+from relaxc.kinds import Shape
 
 
 def lower(spec: Spec) -> Program:
@@ -49,13 +50,13 @@ def _states(use: Use, expressions: Expressions) -> Iterator[State]:
         if isinstance(statement, tree.State):
             name = expressions.names.bind(statement.name)
             initial = expressions.initial(statement.value)
-            yield State(name, initial, "tensor", expressions.span_of(statement))
+            yield State(name, initial, Shape.TENSOR, expressions.span_of(statement))
 
 
 def with_state_shapes(body: Body) -> Body:
     """`body` with the shape of each state: the largest shape that is ever assigned to it."""
     forms = infer_types(body)
-    states = tuple(replace(state, shape=str(forms[state.name].shape)) for state in body.states)
+    states = tuple(replace(state, shape=forms[state.name].shape) for state in body.states)
     return replace(body, states=states)
 
 

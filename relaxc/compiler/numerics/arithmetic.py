@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from relaxc.compiler.ir.program import Apply, Constant, Expression, Optimizer, Read, Reduce, SelfWeight
+from relaxc.compiler.ir.program import Apply, Constant, Expression, Optimizer, Read, Reduce, SelfWeight, name_of
 from relaxc.compiler.numerics.functions import ALGORITHM, Array, Function, norm, power
 from relaxc.protocol import scalar_expressions
 from relaxc.protocol.topology.topology import Topology
@@ -24,11 +24,6 @@ SelfWeights = Callable[[Topology], float]
 
 def no_round(topology: Topology) -> float:
     raise ValueError(f"own({topology}) is only known in a round of the topology")
-
-
-def name_of(e: Read | Optimizer) -> str:
-    """The key of a name among numbers and tensors."""
-    return f"optimizer.{e.name}" if isinstance(e, Optimizer) else e.name
 
 
 def is_number(e: Expression, numbers: Container[str]) -> bool:

@@ -15,23 +15,15 @@ iteration, in stages.
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field, replace
 
 from relaxc.compiler.analysis.summary import split_gradient_exchange
-from relaxc.compiler.ir.paths import (
-    STAGES,
-    FusedKernel,
-    Operation,
-    Path,
-    PathBody,
-    Paths,
-    SavedValue,
-    Transfer,
-    expressions,
-)
-from relaxc.compiler.ir.program import EXACT, After, Body, Expression, Program, Step
+from relaxc.compiler.ir.paths import FusedKernel, PathBody, Paths, Transfer, expressions
+from relaxc.compiler.ir.program import EXACT, After, Body, Program, Step
+from relaxc.compiler.ir.scalars import plain
 from relaxc.compiler.passes.fused_kernels import fused_kernel, initial_state_kernels
-from relaxc.compiler.passes.fusion import Entry, FusionGroup, ScheduleMark, fuse, has_decode_reference
+from relaxc.compiler.passes.fusion import Entry, FusionGroup, fuse, has_decode_reference
 from relaxc.compiler.passes.normalize import NormalForm, normalize, spec_error
 from relaxc.compiler.passes.placement import assign_stages, reason
 from relaxc.compiler.passes.predicates import control_of, reachable_combinations
@@ -39,6 +31,8 @@ from relaxc.compiler.passes.rematerialize import AvailableValues, rematerialize
 from relaxc.compiler.passes.specialize import ScalarNames, Specializer, StraightLine, scalar_reads
 from relaxc.compiler.passes.steps import Block, ExchangeUse, all_items
 from relaxc.compiler.passes.verify_paths import verify_paths
+from relaxc.kinds import Endpoint, OperationKind, Shape, Stage
+from relaxc.manifest import Operand, OperationPlan, PathPlan, SavedValuePlan
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE, NEIGHBOURLY
 
 
@@ -59,8 +53,8 @@ def _build_body(body: Body) -> PathBody:
 
 
 def _transfer(use: ExchangeUse) -> Transfer:
-    """Decide whether messages are encoded and decoded by fused kernels ("message"), or whether the exchange reads and
-    writes a buffer ("buffer")."""
+    """Decide whether messages are encoded and decoded by fused kernels, or whether the exchange reads and writes a
+    buffer."""
     exchange = use.exchange
     if exchange.kind in NEIGHBOURLY and exchange.codec is None:
         exchange = replace(exchange, codec=EXACT, feedback="none")
@@ -69,7 +63,7 @@ def _transfer(use: ExchangeUse) -> Transfer:
         codec is None
         or exchange.route not in ("", DEFAULT_ROUTE)
         or exchange.kind == "relay"
-        or use.shape == "cell"
+        or use.shape == Shape.PARAMETER_SCALAR
     )  # fmt: skip
     # The decode reference of a codec with error feedback is value + residual, which no fused kernel has.
     reference_has_residual = has_decode_reference(exchange) and exchange.feedback != "none"
@@ -77,11 +71,13 @@ def _transfer(use: ExchangeUse) -> Transfer:
         message = "a codec with states can't have several of its exchanges in flight"
         help = "let the exchanges be further apart than their delay, or write a number in place of `auto`"
         raise spec_error("RX0368", message, exchange.span, help)
+    buffers_result = uses_buffers or use.delayed or reference_has_residual
     return Transfer(
         exchange,
         pre_encoded=use.message is not None,
-        sends_from="buffer" if uses_buffers else "message",
-        receives_into="buffer" if uses_buffers or use.delayed or reference_has_residual else "message",
+        sends_from=Endpoint.BUFFER if uses_buffers else Endpoint.MESSAGE,
+        receives_into=Endpoint.BUFFER if buffers_result else Endpoint.MESSAGE,
+        has_buffer=buffers_result or (codec is not None and codec.guard is not None),
         block=use.block,
         copies=use.copies,
         after=use.after,
@@ -99,12 +95,13 @@ class _BodyBuilder:
     scalar_names: ScalarNames = field(default_factory=ScalarNames)
     kernels: dict[FusedKernel, int] = field(default_factory=dict)
     """Each kernel with its number."""
-    reusable: dict[str, list[int]] = field(default_factory=lambda: {"tensor": [], "cell": []})
+    reusable: dict[Shape, list[int]] = field(default_factory=lambda: {shape: [] for shape in Shape})
     """Numbers of the saved values that are read in the iteration that saves them, by shape. All paths use these."""
+    settings: dict[str, str] = field(default_factory=dict)
 
     def build(self) -> PathBody:
         normal, body = self.normal, self.body
-        self.saved: list[SavedValue] = list(normal.saved)
+        self.saved: list[SavedValuePlan] = list(normal.saved)
         self.transfers = tuple(map(_transfer, normal.exchanges))
         start = tuple(self.kernel_number(kernel) for kernel in initial_state_kernels(body.states))
         paths = tuple(map(self.path, reachable_combinations(normal.predicates, body.locations)))
@@ -124,61 +121,64 @@ class _BodyBuilder:
             start=start,
             paths=paths,
             span=body.span,
-            self_weights=tuple(normal.self_weights),
+            settings=self.settings,
+            self_weights=normal.self_weights,
             async_applies=async_applies,
         )
 
     def kernel_number(self, kernel: FusedKernel) -> int:
         return self.kernels.setdefault(kernel, len(self.kernels))
 
-    def path(self, predicate_values: tuple[bool, ...]) -> Path:
+    def path(self, predicate_values: tuple[bool, ...]) -> PathPlan:
         line = Specializer(self.normal, predicate_values, self.scalar_names).run()
         return self.schedule(predicate_values, line)
 
-    def async_apply(self, block: Block) -> Path:
+    def async_apply(self, block: Block) -> PathPlan:
         """The path that applies an asynchronous exchange outside of an iteration."""
         predicate_values = tuple(number == block.predicate for number in range(len(self.normal.predicates)))
         line = Specializer(self.normal, predicate_values, self.scalar_names).run_async_apply(block)
         return self.schedule(predicate_values, line)
 
-    def schedule(self, predicate_values: tuple[bool, ...], line: StraightLine) -> Path:
+    def schedule(self, predicate_values: tuple[bool, ...], line: StraightLine) -> PathPlan:
         entries = rematerialize(line, self.transfers, fuse(line, self.normal.exchanges, self.transfers))
-        available, saved_names = AvailableValues(line, self.transfers, entries), self.saved_names(line, entries)
-        stages: dict[str, list[Operation]] = {}
+        available, saved = AvailableValues(line, self.transfers, entries), self.saved_operands(line, entries)
+        stages: dict[Stage, tuple[OperationPlan, ...]] = {}
         scalars: set[str] = set()
         for stage, entry in assign_stages(line, entries):
-            if isinstance(entry, ScheduleMark):
-                operation = Operation(entry.kind, entry.number, entry.delayed)
-            else:
-                kernel = fused_kernel(line, entry, available.operands(entry), saved_names.__getitem__)
+            why = reason(stage, entry, line)
+            if isinstance(entry, FusionGroup):
+                kernel = fused_kernel(line, entry, available.operands(entry), saved)
                 scalars.update(name for e in expressions(kernel) for name in scalar_reads(e))
-                operation = Operation("compute", self.kernel_number(kernel))
-            stages.setdefault(stage, []).append(replace(operation, reason=reason(stage, entry, line)))
-        return Path(
-            predicate_values, _needed_scalars(line, scalars), tuple(line.last.items()),
-            tuple((name, tuple(stages[name])) for name in STAGES if name in stages), line.steps, tuple(line.captures),
-        )  # fmt: skip
+                operation = OperationPlan(OperationKind.COMPUTE, self.kernel_number(kernel), why=why)
+            else:
+                operation = OperationPlan(entry.kind, entry.number, entry.delayed, why)
+            stages[stage] = (*stages.get(stage, ()), operation)
+        needed = _needed_scalars(line, scalars)
+        self.settings |= {name: key for name, key in line.settings.items() if name in needed}
+        numbers = tuple((name, plain(e)) for name, e in line.numbers.items() if name in needed)
+        captures = tuple((block, name, plain(e)) for block, name, e in line.captures)
+        return PathPlan(predicate_values, numbers, tuple(line.last.items()), stages, line.steps, captures)
 
-    def saved_names(self, line: StraightLine, entries: list[Entry]) -> dict[str, str]:
-        """A name `saved.N` for each value that is saved within the path."""
-        used = {"tensor": 0, "cell": 0}
-        names: dict[str, str] = {}
+    def saved_operands(self, line: StraightLine, entries: list[Entry]) -> dict[str, Operand]:
+        """The operand of each value that is saved within the path."""
+        used: Counter[Shape] = Counter()
+        operands: dict[str, Operand] = {}
         for value in (v for entry in entries if isinstance(entry, FusionGroup) for v in entry.saves):
             shape = line.shapes[value]
-            if value in names:
+            if value in operands:
                 continue
             if used[shape] == len(self.reusable[shape]):
                 self.reusable[shape].append(len(self.saved))
-                self.saved.append(SavedValue(shape, 1))
-            names[value] = f"saved.{self.reusable[shape][used[shape]]}"
+                self.saved.append(SavedValuePlan(shape, 1))
+            operands[value] = Operand.saved(self.reusable[shape][used[shape]])
             used[shape] += 1
-        return names
+        return operands
 
 
-def _needed_scalars(line: StraightLine, used: set[str]) -> tuple[tuple[str, Expression], ...]:
-    """The definitions of the host scalars that kernels, states and `after` blocks need, in order."""
+def _needed_scalars(line: StraightLine, used: set[str]) -> set[str]:
+    """The host scalars that kernels, states and `after` blocks need, directly or through other scalars."""
     needed = used | set(line.last.values()) | {n for _, _, e in line.captures for n in scalar_reads(e)}
     for name in reversed(line.numbers):
         if name in needed:
             needed.update(scalar_reads(line.numbers[name]))
-    return tuple((name, e) for name, e in line.numbers.items() if name in needed)
+    return needed

@@ -15,39 +15,51 @@ becomes
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from relaxc.compiler.ir.paths import FINITE, STORED, FusedKernel, Store
-from relaxc.compiler.ir.program import Apply, Expression, Let, Optimizer, Read, Reduce, State, reads, subexpressions
+from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, Store
+from relaxc.compiler.ir.program import (
+    Apply,
+    Expression,
+    Let,
+    Optimizer,
+    Read,
+    State,
+    map_children,
+    reads,
+    subexpressions,
+)
 from relaxc.compiler.passes.fusion import FusionGroup
-from relaxc.compiler.passes.rematerialize import SAVED, Operands
-from relaxc.compiler.passes.specialize import AFTER_STEP, StraightLine
+from relaxc.compiler.passes.rematerialize import UNNUMBERED, Locations
+from relaxc.compiler.passes.specialize import Origin, StraightLine
+from relaxc.kinds import OperandKind, Shape
+from relaxc.manifest import GRAD, WEIGHT, Operand
 
 MAX_INLINED = 12
 """The most definitions that are put into one another before one of them becomes a let."""
 
 
 def fused_kernel(
-    line: StraightLine, group: FusionGroup, operands: Operands, saved_name: Callable[[str], str]
+    line: StraightLine, group: FusionGroup, operands: Locations, saved: Mapping[str, Operand]
 ) -> FusedKernel:
-    """Return the kernel of `group`, which reads values from `operands`. `saved_name` gives the name of the memory in
-    which a value is saved."""
-    return _KernelWriter(line, group, operands, saved_name).run()
+    """Return the kernel of `group`, which reads values from `operands`. `saved` has the operand of each value
+    that is saved within the path."""
+    return _KernelWriter(line, group, operands, saved).run()
 
 
 @dataclass
 class _KernelWriter:
     line: StraightLine
     group: FusionGroup
-    operands: Operands
-    saved_name: Callable[[str], str]
+    operands: Locations
+    saved: Mapping[str, Operand]
     lets: list[Let] = field(default_factory=list)
     written: dict[str, Expression] = field(default_factory=dict)
     """For each computed value, the expression that stands where the value is read."""
     depths: dict[str, int] = field(default_factory=dict)
     """For each value that is not a let, how many definitions its expression contains."""
-    delayed: set[str] = field(default_factory=set)
+    delayed: set[Operand] = field(default_factory=set)
     versions: Counter[str] = field(default_factory=Counter)
 
     def run(self) -> FusedKernel:
@@ -57,11 +69,11 @@ class _KernelWriter:
             self.write(value)
         encoded = None if group.value is None else self.value(group.value)
         near = None if group.near is None else self.value(group.near)
-        stores = [Store(target, self.stored_value(target, v)) for target, v in group.stores]
-        stores += [Store(self.saved_name(v), self.value(v)) for v in group.saves]
+        stores = [Store(target, self.stored_value(v)) for target, v in group.stores]
+        stores += [Store(self.saved[v], self.value(v)) for v in group.saves]
         return FusedKernel(
             tuple(self.lets), tuple(stores), group.encodes, encoded, group.decodes, tuple(sorted(self.delayed)),
-            group.computes_norm, near,
+            group.writes_scalars, near,
         )  # fmt: skip
 
     def definition(self, value: str) -> Expression | None:
@@ -99,13 +111,13 @@ class _KernelWriter:
         if target is None or not isinstance(e, Apply):
             return False
         if e.function == STORED:
-            return target in ("weight", "grad")
+            return target in (WEIGHT, GRAD)
         if e.function != FINITE:
             return False
         _, old = e.arguments
         return isinstance(old, Read) and self.operands.get(old.name) == target
 
-    def stored_value(self, target: str, value: str) -> Expression:
+    def stored_value(self, value: str) -> Expression:
         if value in self.operands or value in self.written:
             return self.value(value)
         e = self.definition(value)
@@ -117,32 +129,27 @@ class _KernelWriter:
 
     def operand(self, value: str) -> Expression:
         operand = self.operands[value]
-        if operand.startswith(SAVED):
-            return Read(self.saved_name(value))
-        if operand.startswith("optimizer."):
-            return Optimizer(operand.removeprefix("optimizer.").removesuffix(AFTER_STEP), tensor=True)
-        if value.startswith("late."):
+        if operand == UNNUMBERED:
+            operand = self.saved[value]
+        elif operand.kind == OperandKind.OPTIMIZER:
+            return Optimizer(operand.name, tensor=True)
+        elif value in self.line.inputs[Origin.DELAYED]:
             self.delayed.add(operand)
-        return Read(operand)
+        return Read(str(operand))
 
     def let_name(self, value: str) -> str:
         """A name with a version that counts from 1 in each kernel, so that equal kernels of different paths are
         equal."""
-        base, at, _ = value.partition("@")
-        if not at:
-            return f"{value}@0" if value in ("arrived", "coded", "own_coded") else value
+        base = self.line.variables.get(value)
+        if base is None:
+            return f"{value}@0" if value in map(str, MESSAGE_VALUES) else value
         self.versions[base] += 1
         return f"{base}@{self.versions[base]}"
 
     def over_operands(self, e: Expression) -> Expression:
-        match e:
-            case Read(name=name) if name in self.line.shapes:
-                return self.value(name)
-            case Apply(function=function, arguments=arguments):
-                return Apply(function, tuple(map(self.over_operands, arguments)))
-            case Reduce(function=function, argument=argument):
-                return Reduce(function, self.over_operands(argument))
-        return e
+        if isinstance(e, Read) and e.name in self.line.shapes:
+            return self.value(e.name)
+        return map_children(e, self.over_operands)
 
 
 def _all_reads(e: Expression) -> list[str]:
@@ -156,10 +163,10 @@ def initial_state_kernels(states: tuple[State, ...]) -> list[FusedKernel]:
     Neighbouring states of one shape share a kernel. A norm of a state needs the whole state, so it begins a new one.
     """
     groups: list[list[State]] = []
-    for state in (s for s in states if s.shape != "number"):
+    for state in (s for s in states if s.shape != Shape.HOST_SCALAR):
         previous = groups[-1] if groups else []
         fits = bool(previous) and previous[-1].shape == state.shape
-        if fits and not (state.shape == "cell" and reads(state.initial) & {s.name for s in previous}):
+        if fits and not (state.shape == Shape.PARAMETER_SCALAR and reads(state.initial) & {s.name for s in previous}):
             previous.append(state)
         else:
             groups.append([state])
@@ -175,17 +182,12 @@ def _initial_state_kernel(states: list[State]) -> FusedKernel:
         if state.name in read:
             lets.append(Let(f"{state.name}@1", value))
             value = Read(f"{state.name}@1")
-        stores.append(Store(state.name, value))
-    return FusedKernel(tuple(lets), tuple(stores), computes_norm=states[0].shape == "cell")
+        stores.append(Store(Operand.state(state.name), value))
+    return FusedKernel(tuple(lets), tuple(stores), writes_scalars=states[0].shape == Shape.PARAMETER_SCALAR)
 
 
 def _with_versions(e: Expression, lets: frozenset[str]) -> Expression:
     """`e` with lets in place of the states that the same kernel has computed."""
-    match e:
-        case Read(name=name):
-            return Read(f"{name}@1" if f"{name}@1" in lets else name)
-        case Apply(function=function, arguments=arguments):
-            return Apply(function, tuple(_with_versions(a, lets) for a in arguments))
-        case Reduce(function=function, argument=argument):
-            return Reduce(function, _with_versions(argument, lets))
-    return e
+    if isinstance(e, Read) and f"{e.name}@1" in lets:
+        return Read(f"{e.name}@1")
+    return map_children(e, lambda child: _with_versions(child, lets))

@@ -5,10 +5,10 @@ the line in text order, adds each operation to the current FusionGroup, and begi
 the result of an exchange in flight, where a second message has to be encoded, or where the user's code or optimizer has
 its turn. `step  weight = mix(weight, ring) + b` gives the schedule
 
-    optimizer_stepped
+    OPTIMIZER_STEPPED
     FusionGroup(encodes=0)        encode weight
     start 0
-    deferred                      from here on, wait only when weights are needed
+    DEFERRED                      from here on, wait only when weights are needed
     finish 0
     FusionGroup(decodes=0)        decode the neighbours' messages, add b, store weight
 
@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from enum import Enum, auto
 
 from relaxc.compiler.ir.paths import Transfer
 from relaxc.compiler.ir.program import Exchange
@@ -29,12 +30,15 @@ from relaxc.compiler.passes.specialize import (
     EnterDelayed,
     Event,
     OptimizerStepped,
+    Origin,
     SaveForLater,
     StartExchange,
     StoreEvent,
     StraightLine,
 )
 from relaxc.compiler.passes.steps import ExchangeUse
+from relaxc.kinds import OperandKind, OperationKind, Shape
+from relaxc.manifest import GRAD, WEIGHT, Operand, OperationPlan
 from relaxc.protocol.collectives.routes import gathers
 
 
@@ -42,7 +46,7 @@ from relaxc.protocol.collectives.routes import gathers
 class FusionGroup:
     """The operations of one fused kernel. Values are names of the StraightLine."""
 
-    stores: list[tuple[str, str]] = field(default_factory=list)
+    stores: list[tuple[Operand, str]] = field(default_factory=list)
     """Target and value."""
     saves: list[str] = field(default_factory=list)
     """Values that later groups of the path need (rematerialize.py)."""
@@ -59,11 +63,11 @@ class FusionGroup:
     own_message: str | None = None
     """The message that this worker has sent, where the kernel decodes the messages of all workers, its own included."""
     norms: list[str] = field(default_factory=list)
-    computes_norm: bool = False
+    writes_scalars: bool = False
     """Whether this is a group for norms and parameter scalars."""
     starts: list[int] = field(default_factory=list)
     """Transfers that start when the kernel has run."""
-    delayed_operands: set[str] = field(default_factory=set)
+    delayed_operands: set[Operand] = field(default_factory=set)
     """The buffers and saved values of an earlier iteration that it reads."""
 
     @property
@@ -76,17 +80,19 @@ class FusionGroup:
         return values + [v for v in (self.value, self.near) if v is not None]
 
 
-@dataclass(eq=False)
-class ScheduleMark:
-    """`kind` is start or finish, of transfer `number`; or a boundary between stages of the iteration, see
-    placement.py. A finish with `delayed` awaits a transfer that an earlier iteration started."""
+class Boundary(Enum):
+    """A boundary between two stages of the iteration."""
 
-    kind: str
-    number: int = -1
-    delayed: bool = False
+    EXCHANGES_STARTED = auto()
+    """The end of the first stage, whose exchanges overlap with forward and backward."""
+    BACKWARD_RETURNED = auto()
+    OPTIMIZER_STEPPED = auto()
+    DEFERRED = auto()
+    """The beginning of the last stage, which runs when weights are next needed."""
 
 
-Entry = FusionGroup | ScheduleMark
+Entry = FusionGroup | OperationPlan | Boundary
+"""An entry of a schedule. An OperationPlan starts or finishes a transfer."""
 
 
 def fuse(line: StraightLine, exchanges: list[ExchangeUse], transfers: tuple[Transfer, ...]) -> list[Entry]:
@@ -133,19 +139,19 @@ class _Fuser:
 
     def event(self, event: Event) -> None:
         match event:
-            case StoreEvent(name=name, value=value):
-                self.store(name, value)
+            case StoreEvent(target=target, value=value):
+                self.store(target, value)
             case StartExchange():
                 self.start(event)
             case SaveForLater(number=number, value=value):
-                self.store(f"saved.{number}", value)
+                self.store(Operand.saved(number), value)
             case OptimizerStepped():
                 self.close_group()
-                self.schedule.append(ScheduleMark("optimizer_stepped"))
+                self.schedule.append(Boundary.OPTIMIZER_STEPPED)
                 self.after_optimizer = True
             case BackwardReturned():
                 self.close_group()
-                self.schedule.append(ScheduleMark("backward_returned"))
+                self.schedule.append(Boundary.BACKWARD_RETURNED)
                 self.after_optimizer = not self.line.steps
 
     # --- the first stage: exchanges that overlap with forward and backward
@@ -160,7 +166,7 @@ class _Fuser:
         self.close_group()
         saved: list[Event] = [e for e in self.events if isinstance(e, SaveForLater) and self.save_at_start(e)]
         if self.schedule:
-            self.schedule.append(ScheduleMark("exchanges_started"))
+            self.schedule.append(Boundary.EXCHANGES_STARTED)
         self.after_optimizer = after_optimizer
         return saved
 
@@ -173,14 +179,14 @@ class _Fuser:
 
     def save_at_start(self, event: SaveForLater) -> bool:
         """Let a kernel of the first stage save the value, if it reads all operands of the value anyway."""
-        if self.line.shapes[event.value] == "cell" or not self.is_initial(event.value):
+        if self.line.shapes[event.value] == Shape.PARAMETER_SCALAR or not self.is_initial(event.value):
             return False
         operands = self.external_operands(event.value)
         for entry in self.schedule:
             if isinstance(entry, FusionGroup) and operands <= {
                 operand for output in entry.outputs() for operand in self.external_operands(output)
             }:
-                entry.stores.append((f"saved.{event.number}", event.value))
+                entry.stores.append((Operand.saved(event.number), event.value))
                 return True
         return False
 
@@ -190,9 +196,10 @@ class _Fuser:
 
     def is_initial(self, value: str) -> bool:
         """Whether `value` depends only on weights, states and host scalars that are known when the iteration begins."""
-        tensors = all("@" not in v and "." not in v and v != "grad" for v in self.external_operands(value))
-        scalars = self.line.scalar_closure(value)
-        return tensors and not any(n == "lr" or n.startswith(("optimizer.", "late.")) for n in scalars)
+        line, initial = self.line, self.line.inputs[Origin.INITIAL]
+        kinds = {initial[v].kind if v in initial else None for v in self.external_operands(value)}
+        known_later = line.settings.keys() | line.delayed_numbers
+        return kinds <= {OperandKind.WEIGHT, OperandKind.STATE} and known_later.isdisjoint(line.scalar_closure(value))
 
     # --- groups
 
@@ -205,16 +212,16 @@ class _Fuser:
         group, self.current = self.current, None
         if group is not None and (group.has_effect or group.decodes is not None):
             self.schedule.append(group)
-            self.schedule.extend(ScheduleMark("start", number) for number in group.starts)
+            self.schedule.extend(OperationPlan(OperationKind.START, number) for number in group.starts)
 
-    def group_for(self, value: str, target: str = "") -> FusionGroup:
+    def group_for(self, value: str, target: Operand) -> FusionGroup:
         """The current group, or a new one, which can compute `value` and store it to `target`.
 
         A buffer has one name for this iteration's value and for that of an earlier iteration, so a group may not use
         both.
         """
         self.await_operands(value)
-        group, delayed_operands = self.open_group(), self.delayed_operands(value)
+        group, delayed_operands = self.open_group(), self.line.operands(value, Origin.DELAYED)
         targets = {t for t, _ in group.stores} | {target}
         if targets & (delayed_operands | group.delayed_operands):
             self.close_group()
@@ -222,22 +229,23 @@ class _Fuser:
         group.delayed_operands |= delayed_operands
         return group
 
-    def delayed_operands(self, value: str) -> set[str]:
-        """The buffers and saved values of an earlier iteration that `value` is computed from."""
-        return {
-            v.removeprefix("late.") for v in self.line.closure(value) if v.startswith(("late.saved.", "late.buffer."))
-        }
+    def decoded_messages(self, value: str) -> list[str]:
+        """The messages whose decoded values `value` is computed from."""
+        return sorted(self.line.decoded[v] for v in self.line.closure(value) if v in self.line.decoded)
+
+    def transfers_of(self, value: str, origin: Origin) -> set[int]:
+        """The transfers of this iteration (RESULT) or an earlier one (DELAYED) that `value` is computed from."""
+        return {operand.number for operand in self.line.operands(value, origin) if operand.kind == OperandKind.BUFFER}
 
     def await_operands(self, value: str) -> None:
         """Schedule all that `value` needs: encoding the messages that it decodes, finishing exchanges, and norms."""
-        operands = list(self.line.closure(value))
-        for message in sorted(v.removeprefix("coded.") for v in operands if v.startswith("coded.")):
+        for message in self.decoded_messages(value):
             self.start(self.exchange_of_message(message))
-        for number in sorted(_numbers_of(operands, "exchange.")):
+        for number in sorted(self.transfers_of(value, Origin.RESULT)):
             self.finish(number)
-        for number in sorted(_numbers_of(operands, "late.buffer.")):
+        for number in sorted(self.transfers_of(value, Origin.DELAYED)):
             self.finish_delayed(number)
-        for norm in sorted(v for v in operands if v in self.line.norms):
+        for norm in sorted(v for v in self.line.closure(value) if v in self.line.norms):
             self.compute_norm(norm)
 
     def exchange_of_message(self, name: str) -> StartExchange:
@@ -247,8 +255,8 @@ class _Fuser:
             raise spec_error("RX0343", message, self.line.spans.get(name), help)
         return self.message_exchanges[name]
 
-    def store(self, target: str, value: str) -> None:
-        if self.line.shapes[value] == "cell":
+    def store(self, target: Operand, value: str) -> None:
+        if self.line.shapes[value] == Shape.PARAMETER_SCALAR:
             self.await_operands(value)
             self.norm_group(value, target).stores.append((target, value))
         else:
@@ -256,13 +264,13 @@ class _Fuser:
 
     def start(self, event: StartExchange) -> None:
         """Encode or store the value that is sent, and start the exchange after this kernel."""
-        number, value, target = event.number, event.value, f"buffer.{event.number}"
+        number, value, target = event.number, event.value, Operand.buffer(event.number)
         if number in self.started:
             return
         transfer = self.transfers[number]
-        if transfer.shape == "cell":
+        if transfer.shape == Shape.PARAMETER_SCALAR:
             self.store(target, value)
-            self.schedule.append(ScheduleMark("start", number))
+            self.schedule.append(OperationPlan(OperationKind.START, number))
             self.started.add(number)
             return
         encodes = transfer.sends_from == "message"
@@ -286,32 +294,31 @@ class _Fuser:
             self.computed_norms.add(norm)
             self.norm_group(norm).norms.append(norm)
 
-    def norm_group(self, value: str, target: str = "") -> FusionGroup:
+    def norm_group(self, value: str, target: Operand | None = None) -> FusionGroup:
         """A group for norms that can compute `value` and store it to `target`. It runs before the current group, unless
         `value` needs a message that the current group encodes or decodes."""
         norm = self.line.norms.get(value)
         for operand in sorted(self.line.values(norm)) if norm is not None else (value,):
             self.await_operands(operand)
-        operands = set(self.line.closure(value))
         current = self.current
         if current is not None and (
-            f"exchange.{current.decodes}" in operands
-            or any(self.encoders.get(v.removeprefix("coded.")) is current for v in operands if v.startswith("coded."))
+            current.decodes in self.transfers_of(value, Origin.RESULT)
+            or any(self.encoders.get(message) is current for message in self.decoded_messages(value))
         ):
             self.close_group()
         last = self.schedule[-1] if self.schedule else None
-        if not isinstance(last, FusionGroup) or not last.computes_norm or self.conflicts(last, value, target):
-            last = FusionGroup(computes_norm=True)
+        if not isinstance(last, FusionGroup) or not last.writes_scalars or self.conflicts(last, value, target):
+            last = FusionGroup(writes_scalars=True)
             self.schedule.append(last)
-        last.delayed_operands |= self.delayed_operands(value)
+        last.delayed_operands |= self.line.operands(value, Origin.DELAYED)
         return last
 
-    def conflicts(self, group: FusionGroup, value: str, target: str) -> bool:
+    def conflicts(self, group: FusionGroup, value: str, target: Operand | None) -> bool:
         """Whether `value` is a norm that needs another norm of `group`, or whether the group would use one buffer for
         this and for an earlier iteration."""
         nested = value in self.line.norms and set(self.line.closure(value)) & set(group.norms) - {value}
         targets = {t for t, _ in group.stores} | {target}
-        return bool(nested or targets & (group.delayed_operands | self.delayed_operands(value)))
+        return bool(nested or targets & (group.delayed_operands | self.line.operands(value, Origin.DELAYED)))
 
     # --- waiting
 
@@ -324,12 +331,12 @@ class _Fuser:
             raise AssertionError(f"exchange {number} is read before it has started")
         self.start_available()
         self.close_group()
-        self.wait(ScheduleMark("finish", number))
+        self.wait(OperationPlan(OperationKind.FINISH, number))
         self.finished.add(number)
         transfer = self.transfers[number]
         if transfer.receives_into == "message":
             event = next(e for e in self.events if isinstance(e, StartExchange) and e.number == number)
-            near = f"buffer.{number}" if needs_reference_buffer(transfer) else event.value
+            near = str(Operand.buffer(number)) if needs_reference_buffer(transfer) else event.value
             gathered = gathers(transfer.exchange.kind, transfer.pre_encoded, transfer.exchange.route)
             self.current = FusionGroup(
                 decodes=number,
@@ -342,7 +349,7 @@ class _Fuser:
         if number not in self.finished_delayed and not self.exchanges[number].used_at_once:
             self.start_available()
             self.close_group()
-            self.wait(ScheduleMark("finish", number, delayed=True))
+            self.wait(OperationPlan(OperationKind.FINISH, number, delayed=True))
             self.finished_delayed.add(number)
 
     def start_available(self) -> None:
@@ -355,19 +362,18 @@ class _Fuser:
 
     def is_available(self, value: str) -> bool:
         """Whether `value` can be computed without a wait or a norm."""
-        operands = list(self.line.closure(value))
-        awaited = set(_numbers_of(operands, "exchange.")) - self.finished
-        awaited |= set(_numbers_of(operands, "late.buffer.")) - self.finished_delayed
-        return not awaited and not any(v.startswith("coded.") or v in self.line.norms for v in operands)
+        awaited = self.transfers_of(value, Origin.RESULT) - self.finished
+        awaited |= self.transfers_of(value, Origin.DELAYED) - self.finished_delayed
+        return not awaited and not any(v in self.line.decoded or v in self.line.norms for v in self.line.closure(value))
 
-    def wait(self, mark: ScheduleMark) -> None:
+    def wait(self, mark: OperationPlan) -> None:
         """The first wait after the optimizer's step begins the deferred stage, which runs when weights are next needed.
 
         Low-rank exchanges are not deferred. Their steps are collective operations, which all workers reach together
         inside of optimizer.step(), whereas each worker needs weights at its own time.
         """
         if self.after_optimizer and not self.deferred and not self.awaits_low_rank():
-            self.schedule.append(ScheduleMark("deferred"))
+            self.schedule.append(Boundary.DEFERRED)
             self.deferred = True
         self.schedule.append(mark)
 
@@ -382,7 +388,7 @@ class _Fuser:
                 self.finish_delayed(number)
         for number in sorted(self.started - self.finished):
             if self.exchanges[number].used_at_once or not self.exchanges[number].delayed:
-                self.wait(ScheduleMark("finish", number))
+                self.wait(OperationPlan(OperationKind.FINISH, number))
                 self.finished.add(number)
 
 
@@ -399,24 +405,19 @@ def needs_reference_buffer(transfer: Transfer) -> bool:
     return has_decode_reference(transfer.exchange) and (transfer.receives_into == "buffer" or has_check)
 
 
-def _numbers_of(values: list[str], prefix: str) -> Iterator[int]:
-    """The N of all values that are called prefixN."""
-    return (int(v.removeprefix(prefix)) for v in values if v.startswith(prefix) and v.removeprefix(prefix).isdigit())
-
-
 def _without_dead_stores(events: list[Event]) -> Iterator[Event]:
     """Leave out stores that a later store replaces, unless the user's code can read the value between them."""
     kept: list[Event] = []
-    overwritten: set[str] = set()
+    overwritten: set[Operand] = set()
     for event in reversed(events):
         match event:
             case OptimizerStepped():
-                overwritten -= {"weight", "grad"}
+                overwritten -= {WEIGHT, GRAD}
             case BackwardReturned():
-                overwritten -= {"grad"}
-            case StoreEvent(name=name):
-                if name in overwritten:
+                overwritten -= {GRAD}
+            case StoreEvent(target=target):
+                if target in overwritten:
                     continue
-                overwritten.add(name)
+                overwritten.add(target)
         kept.append(event)
     return reversed(kept)

@@ -15,11 +15,12 @@ block waits for it two iterations later, and computes `moved` then.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from relaxc.compiler.analysis.async_blocks import async_blocks_of
-from relaxc.compiler.ir.paths import Predicate, SavedValue
 from relaxc.compiler.ir.program import (
     After,
     Apply,
@@ -41,8 +42,10 @@ from relaxc.compiler.ir.program import (
     Step,
     expressions,
     flattened,
+    map_children,
     reads,
 )
+from relaxc.compiler.ir.scalars import plain
 from relaxc.compiler.ir.shapes import BUILT_IN_TYPES
 from relaxc.compiler.passes.steps import (
     BackwardBoundary,
@@ -54,14 +57,16 @@ from relaxc.compiler.passes.steps import (
     Item,
     NormStep,
     all_items,
+    decoded_name,
+    result_name,
     value_of,
 )
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, SpecError
 from relaxc.compiler.syntax.source import Span
-from relaxc.protocol.topology.topology import Topology
+from relaxc.kinds import ControlKind, Shape, largest
+from relaxc.manifest import GRAD, WEIGHT, ControlPlan, Operand, SavedValuePlan
+from relaxc.protocol.topology.topology import to_plain
 
-SHAPES = ("number", "cell", "tensor")
-"""From the smallest; an expression has the largest shape of its operands."""
 NEVER_CHANGING = frozenset({"workers", "rank"})
 
 
@@ -70,29 +75,35 @@ class NormalForm:
     """A body as items, with tables of the names that occur in them."""
 
     items: tuple[Item, ...] = ()
-    predicates: list[Predicate] = field(default_factory=list)
+    assignable: tuple[Operand, ...] = ()
+    """The weight, the gradient, and the states that are in memory."""
+    predicates: list[ControlPlan] = field(default_factory=list)
     exchanges: list[ExchangeUse] = field(default_factory=list)
     messages: dict[str, EncodeStep] = field(default_factory=dict)
     """Encoded messages."""
-    self_weights: list[tuple[Topology, int]] = field(default_factory=list)
+    results: dict[str, int] = field(default_factory=dict)
+    """The exchange of each name that stands for a result."""
+    decoded: dict[str, str] = field(default_factory=dict)
+    """The message of each name that stands for a decoded value."""
+    self_weights: dict[str, tuple[Any, int]] = field(default_factory=dict)
     """Topology, and the block whose runs count its rounds."""
-    shapes: dict[str, str] = field(default_factory=dict)
+    shapes: dict[str, Shape] = field(default_factory=dict)
     """Of all names except those of encoded messages."""
     lets: dict[str, Expression] = field(default_factory=dict)
-    saved: list[SavedValue] = field(default_factory=list)
+    saved: list[SavedValuePlan] = field(default_factory=list)
 
-    def shape(self, e: Expression) -> str:
+    def shape(self, e: Expression) -> Shape:
         match e:
             case Constant():
-                return "number"
+                return Shape.HOST_SCALAR
             case Read(name=name):
                 return self.shapes[name]
             case Optimizer(tensor=tensor):
-                return "tensor" if tensor else "number"
+                return Shape.TENSOR if tensor else Shape.HOST_SCALAR
             case Apply(arguments=arguments):
-                return max((self.shape(a) for a in arguments), key=SHAPES.index)
+                return largest(*map(self.shape, arguments))
             case Reduce():
-                return "cell"
+                return Shape.PARAMETER_SCALAR
         raise TypeError(f"no shape: {e}")
 
     def block_of(self, predicate: int) -> int:
@@ -129,10 +140,9 @@ class _Scope:
 
 class _Normalizer:
     def __init__(self, body: Body, statements: tuple[Statement, ...]) -> None:
-        shapes = {name: str(form.shape) for name, form in BUILT_IN_TYPES.items()} | {
-            s.name: s.shape for s in body.states
-        }
-        self.normal = NormalForm(shapes=shapes)
+        shapes = {name: form.shape for name, form in BUILT_IN_TYPES.items()} | {s.name: s.shape for s in body.states}
+        states = (Operand.state(s.name) for s in body.states if s.shape != Shape.HOST_SCALAR)
+        self.normal = NormalForm(assignable=(WEIGHT, GRAD, *states), shapes=shapes)
         self.statements = statements
         self.async_blocks = async_blocks_of(statements)
         self.depths: dict[str, int] = {}
@@ -145,6 +155,7 @@ class _Normalizer:
         gradients = [s for s in flattened(statements) if isinstance(s, Assign) and s.name == "grad"]
         self.last_gradient = gradients[-1] if gradients else None
         self.items: list[Item] = []
+        self.generated: Counter[str] = Counter()
 
     def run(self) -> NormalForm:
         self.normal.items = self.block(self.statements, _Scope(-1, 1.0, set(), 0))
@@ -190,7 +201,11 @@ class _Normalizer:
         if self.needs_exchange(value, scope):
             self.exchanged.add(name)
 
-    def bind(self, name: str, shape: str, scope: _Scope) -> None:
+    def new_name(self, prefix: str) -> str:
+        self.generated[prefix] += 1
+        return f"{prefix}.{self.generated[prefix] - 1}"
+
+    def bind(self, name: str, shape: Shape, scope: _Scope) -> None:
         self.normal.shapes[name] = shape
         self.depths[name] = scope.depth
         scope.defined.add(name)
@@ -205,12 +220,10 @@ class _Normalizer:
         if isinstance(e, Constant) or (reads(e) <= NEVER_CHANGING and not isinstance(e, Optimizer | Reduce)):
             return e
         if self.needs_exchange(e, scope):
-            if isinstance(e, Apply):
-                return replace(e, arguments=tuple(self.name_available_parts(name, a, scope) for a in e.arguments))
+            return map_children(e, lambda child: self.name_available_parts(name, child, scope))
+        if isinstance(e, Read) and (e.name in self.normal.lets or e.name in self.normal.decoded):
             return e
-        if isinstance(e, Read) and (e.name in self.normal.lets or e.name.startswith("coded.")):
-            return e
-        part = f"{name}.{sum(1 for n in self.normal.lets if n.startswith(name + '.'))}"
+        part = self.new_name(name)
         self.define(part, e, scope)
         return Read(part)
 
@@ -218,7 +231,7 @@ class _Normalizer:
         number = len(self.normal.predicates)
         self.normal.predicates.append(self.predicate(s, scope))
         if isinstance(s, After) and s.asynchronous:
-            self.normal.predicates.append(Predicate("start", scope.predicate, s.block, delay=s.delay))
+            self.normal.predicates.append(ControlPlan(ControlKind.START, scope.predicate, s.block, delay=s.delay))
         if isinstance(s, After):
             inner = _Scope(number, scope.interval, set(), scope.depth + 1)
         else:
@@ -228,14 +241,14 @@ class _Normalizer:
         scope.defined |= inner.defined
         self.items.append(Block(number, s, items, captured))
 
-    def predicate(self, s: Every | Phase | After, scope: _Scope) -> Predicate:
+    def predicate(self, s: Every | Phase | After, scope: _Scope) -> ControlPlan:
         match s:
             case Every(block=block, how=how, period=period):
-                return Predicate("every", scope.predicate, block, how=how, period=self.flatten(period, scope))
+                return ControlPlan(ControlKind.EVERY, scope.predicate, block, how, plain(self.flatten(period, scope)))
             case Phase(block=block, first=first, end=end):
-                return Predicate("phase", scope.predicate, block, first=first, end=end)
+                return ControlPlan(ControlKind.PHASE, scope.predicate, block, first=first, end=end)
             case After(block=block, delay=delay, max_staleness=max_staleness):
-                return Predicate("apply", scope.predicate, block, delay=delay, max_staleness=max_staleness)
+                return ControlPlan(ControlKind.APPLY, scope.predicate, block, delay=delay, max_staleness=max_staleness)
 
     # --- values that an `after` takes from the iteration that started it
 
@@ -258,8 +271,8 @@ class _Normalizer:
             return captured
         copies = 1 if after.asynchronous else int(min(after.delay + 1, after.delay // scope.interval + 1))
         if self.in_flight(name, after, scope):
-            if name.startswith("exchange."):
-                number = int(name.removeprefix("exchange."))
+            if name in self.normal.results:
+                number = self.normal.results[name]
                 use = self.normal.exchanges[number]
                 use.after, use.copies = after.block, copies
                 return replace(captured, exchanges=(*captured.exchanges, number))
@@ -267,9 +280,10 @@ class _Normalizer:
             for operand in sorted(reads(value), key=_text_order(self.depths)):
                 captured = self.capture(operand, after, captured, scope)
             return replace(captured, lets=(*captured.lets, Let(name, value)))
-        if self.normal.shapes[name] == "number":
+        if self.normal.shapes[name] == Shape.HOST_SCALAR:
             return replace(captured, numbers=(*captured.numbers, name))
-        self.normal.saved.append(SavedValue(self.normal.shapes[name], copies, after.block))
+        block = self.normal.block_of(scope.predicate)
+        self.normal.saved.append(SavedValuePlan(self.normal.shapes[name], copies, after.block, block))
         return replace(captured, saved=(*captured.saved, (name, len(self.normal.saved) - 1)))
 
     def in_flight(self, name: str, after: After, scope: _Scope) -> bool:
@@ -280,8 +294,8 @@ class _Normalizer:
         """
         if name not in self.exchanged or self.depths[name] != scope.depth:
             return False
-        if name.startswith("exchange."):
-            use = self.normal.exchanges[int(name.removeprefix("exchange."))]
+        if name in self.normal.results:
+            use = self.normal.exchanges[self.normal.results[name]]
             block = after.block if use.asynchronous else self.normal.block_of(scope.predicate)
             return use.block == block and use.after in (-1, after.block)
         operands = reads(self.normal.lets[name]) & self.exchanged if name in self.normal.lets else frozenset()
@@ -296,27 +310,21 @@ class _Normalizer:
             case Exchange():
                 return self.exchange(e, scope)
             case Decode(message=message):
-                return Read(f"coded.{self.message_name(message, scope)}")
+                return Read(decoded_name(self.message_name(message, scope)))
             case Reduce():
                 return self.norm(e, scope)
             case SelfWeight(topology=topology):
-                name = f"self_weight.{len(self.normal.self_weights)}"
-                self.normal.self_weights.append((topology, self.normal.block_of(scope.predicate)))
-                self.bind(name, "number", scope)
+                name = self.new_name("self_weight")
+                self.normal.self_weights[name] = to_plain(topology), self.normal.block_of(scope.predicate)
+                self.bind(name, Shape.HOST_SCALAR, scope)
                 return Read(name)
-            case Apply(function=function, arguments=arguments):
-                return Apply(function, tuple(self.flatten(a, scope) for a in arguments))
-            case Read(name=name):
-                return Read(name)  # without its span, as all expressions of paths
-            case Optimizer(name=name, tensor=tensor):
-                return Optimizer(name, tensor)
-        return e
+        return map_children(e, lambda child: self.flatten(child, scope))
 
     def norm(self, e: Reduce, scope: _Scope) -> Expression:
         argument = self.flatten(e.argument, scope)
-        name = f"norm.{sum(n.startswith('norm.') for n in self.normal.shapes)}"
+        name = self.new_name("norm")
         self.items.append(NormStep(name, Reduce(e.function, argument)))
-        self.bind(name, "cell", scope)
+        self.bind(name, Shape.PARAMETER_SCALAR, scope)
         if self.needs_exchange(argument, scope):
             self.exchanged.add(name)
         return Read(name)
@@ -336,9 +344,10 @@ class _Normalizer:
         self.items.append(step)
         self.normal.messages[name] = step
         scope.defined.add(name)
-        self.bind(f"coded.{name}", "tensor", scope)
+        self.normal.decoded[decoded_name(name)] = name
+        self.bind(decoded_name(name), Shape.TENSOR, scope)
         if self.needs_exchange(step.value, scope):
-            self.exchanged.add(f"coded.{name}")
+            self.exchanged.add(decoded_name(name))
         return name
 
     def exchange(self, e: Exchange, scope: _Scope) -> Expression:
@@ -346,20 +355,21 @@ class _Normalizer:
         block = self.normal.block_of(scope.predicate) if async_block is None else async_block
         message: str | None = None
         value: Expression | None = None
-        shape = "tensor"
+        shape = Shape.TENSOR
         if isinstance(e.value, Encode) or (isinstance(e.value, Read) and self.is_message(e.value.name)):
             message = self.message_name(e.value, scope)
             step = self.normal.messages[message]
             e = replace(e, codec=step.codec, encoding_id=step.encoding_id, feedback="none")
         else:
             value = self.flatten(e.value, scope)
-            shape = "tensor" if self.normal.shape(value) == "tensor" else "cell"
+            shape = Shape.TENSOR if self.normal.shape(value) == Shape.TENSOR else Shape.PARAMETER_SCALAR
         number = len(self.normal.exchanges)
         self.normal.exchanges.append(ExchangeUse(e, message, block, shape=shape, asynchronous=async_block is not None))
         self.items.append(ExchangeStep(number, value, message))
-        self.bind(f"exchange.{number}", shape, scope)
-        self.exchanged.add(f"exchange.{number}")
-        result = Read(f"exchange.{number}")
+        self.normal.results[result_name(number)] = number
+        self.bind(result_name(number), shape, scope)
+        self.exchanged.add(result_name(number))
+        result = Read(result_name(number))
         if e.kind == "mean" and e.codec is None and not e.matrix_rank:  # an all-reduce, which gives the sum
             return Apply("*", (result, Apply("/", (Constant(1.0), Read("workers")))))
         return result
@@ -415,4 +425,4 @@ def _mark_used_at_once(normal: NormalForm) -> None:
     visit(normal.items, frozenset())
     used = _closure(used, lets)
     for number, use in enumerate(normal.exchanges):
-        use.used_at_once = f"exchange.{number}" in used
+        use.used_at_once = result_name(number) in used

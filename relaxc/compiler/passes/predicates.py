@@ -14,41 +14,45 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
-from relaxc.compiler.ir.paths import Control, Predicate, ScalarUpdate
-from relaxc.compiler.ir.program import ASYNC, Assign, Constant, Let, reads
+from relaxc.compiler.ir.program import ASYNC, Assign, Let
+from relaxc.compiler.ir.scalars import plain
 from relaxc.compiler.passes.normalize import NormalForm, spec_error
 from relaxc.compiler.passes.steps import Block, Item, all_items
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.compiler.syntax.source import Span
+from relaxc.kinds import ControlKind, Shape
+from relaxc.manifest import ControlPlan
+from relaxc.protocol.scalar_expressions import names
 
 MAX_PATHS = 64
 
 
-def control_of(normal: NormalForm, span: Span | None) -> Control:
+def control_of(normal: NormalForm, span: Span | None) -> tuple[ControlPlan, ...]:
     """Return the predicates of a body in text order, between them the host scalars that they read.
 
     Raise SpecError (RX0342) where a predicate depends on a scalar that an `after` took from an earlier iteration.
     """
     steps = _scalar_steps(normal, normal.items, -1)
     needed: set[str] = set()
-    pending = {n for step in steps if isinstance(step, Predicate) and step.period for n in reads(step.period)}
+    pending = {n for step in steps if step.kind == ControlKind.EVERY for n in names(step.value)}
     while pending:
         name = pending.pop()
         needed.add(name)
-        pending |= {n for s in steps if isinstance(s, ScalarUpdate) and s.name == name for n in reads(s.value)} - needed
+        pending |= {n for s in steps if s.name == name for n in names(s.value)} - needed
     captured = {n for item in all_items(normal.items) if isinstance(item, Block) for n in item.captured.numbers}
     if unavailable := sorted(captured & needed):
         raise spec_error("RX0342", f"whether a block runs depends on `{unavailable[0]}` of an earlier iteration", span)
-    return tuple(s for s in steps if isinstance(s, Predicate) or s.name in needed)
+    return tuple(s for s in steps if s.kind != ControlKind.SET or s.name in needed)
 
 
-def _scalar_steps(normal: NormalForm, items: tuple[Item, ...], predicate: int) -> list[Predicate | ScalarUpdate]:
+def _scalar_steps(normal: NormalForm, items: tuple[Item, ...], predicate: int) -> list[ControlPlan]:
     """All predicates and all updates of host scalars, in text order."""
-    steps: list[Predicate | ScalarUpdate] = []
+    steps: list[ControlPlan] = []
     for item in items:
         match item:
-            case Let(name=name, value=value) | Assign(name=name, value=value) if normal.shapes[name] == "number":
-                steps.append(ScalarUpdate(name, value, predicate))
+            case Let(name=name, value=value) | Assign(name=name, value=value):
+                if normal.shapes[name] == Shape.HOST_SCALAR:
+                    steps.append(ControlPlan(ControlKind.SET, predicate, value=plain(value), name=name))
             case Block(predicate=number, body=body):
                 steps.append(normal.predicates[number])
                 if normal.predicates[number].delay == ASYNC:
@@ -57,7 +61,7 @@ def _scalar_steps(normal: NormalForm, items: tuple[Item, ...], predicate: int) -
     return steps
 
 
-def reachable_combinations(predicates: list[Predicate], places: Sequence[Span]) -> list[tuple[bool, ...]]:
+def reachable_combinations(predicates: list[ControlPlan], places: Sequence[Span]) -> list[tuple[bool, ...]]:
     """Return the combinations of values that the predicates can have in one iteration.
 
     Raise SpecError (RX0340), shown at `places`, where there are more than MAX_PATHS.
@@ -79,35 +83,34 @@ of a block depend on the same run number."""
 
 
 def _extended(
-    predicate: Predicate, predicates: list[Predicate], values: tuple[bool, ...], runs: dict[int, int]
+    predicate: ControlPlan, predicates: list[ControlPlan], values: tuple[bool, ...], runs: dict[int, int]
 ) -> list[_Partial]:
     """The combinations that begin with `values` and continue with a value of `predicate`."""
-    if predicate.kind != "apply" and predicate.parent >= 0 and not values[predicate.parent]:
+    if predicate.kind != ControlKind.APPLY and predicate.parent >= 0 and not values[predicate.parent]:
         return [((*values, False), runs)]
-    if predicate.kind == "start" and values[-1]:
+    if predicate.kind == ControlKind.START and values[-1]:
         # The predicate before it says that the previous exchange of this block is applied now. The next one starts in
         # a later iteration.
         return [((*values, False), runs)]
-    if predicate.kind != "phase":
+    if predicate.kind != ControlKind.PHASE:
         return [((*values, value), runs) for value in _possible_values(predicate)]
     parent = predicate.parent
     candidates = [runs[parent]] if parent in runs else _distinct_runs(predicates, parent)
     return [((*values, _is_active(predicate, run)), {**runs, parent: run}) for run in candidates]
 
 
-def _possible_values(predicate: Predicate) -> tuple[bool, ...]:
-    period = predicate.period
-    always = predicate.kind == "every" and isinstance(period, Constant) and period.value <= 1
+def _possible_values(predicate: ControlPlan) -> tuple[bool, ...]:
+    always = predicate.kind == ControlKind.EVERY and isinstance(predicate.value, float) and predicate.value <= 1
     return (True,) if always else (True, False)
 
 
-def _is_active(phase: Predicate, run: int) -> bool:
+def _is_active(phase: ControlPlan, run: int) -> bool:
     return phase.first <= run and (phase.end is None or run < phase.end)
 
 
-def _distinct_runs(predicates: list[Predicate], parent: int) -> list[int]:
+def _distinct_runs(predicates: list[ControlPlan], parent: int) -> list[int]:
     """One run number of the block `parent` for each set of phases that are active together."""
-    phases = [p for p in predicates if p.kind == "phase" and p.parent == parent]
+    phases = [p for p in predicates if p.kind == ControlKind.PHASE and p.parent == parent]
     borders = {0} | {p.first for p in phases} | {p.end for p in phases if p.end is not None}
     distinct: dict[tuple[bool, ...], int] = {}
     for run in sorted(borders):
@@ -118,15 +121,15 @@ def _distinct_runs(predicates: list[Predicate], parent: int) -> list[int]:
 # The number of combinations is computed without listing them, since there can be very many.
 
 
-def _count(predicates: list[Predicate], parent: int) -> int:
+def _count(predicates: list[ControlPlan], parent: int) -> int:
     """The number of combinations inside of a block that runs."""
     children = [n for n, p in enumerate(predicates) if p.parent == parent]
     count = prod(
         _count(predicates, n) + (_count_skipped(predicates, n) if len(_possible_values(predicates[n])) == 2 else 0)
         for n in children
-        if predicates[n].kind not in ("phase", "start")
+        if predicates[n].kind not in (ControlKind.PHASE, ControlKind.START)
     )
-    phases = [n for n in children if predicates[n].kind == "phase"]
+    phases = [n for n in children if predicates[n].kind == ControlKind.PHASE]
     if not phases:
         return count
     return count * sum(
@@ -135,16 +138,17 @@ def _count(predicates: list[Predicate], parent: int) -> int:
     )
 
 
-def _count_skipped(predicates: list[Predicate], number: int) -> int:
+def _count_skipped(predicates: list[ControlPlan], number: int) -> int:
     """The number of combinations where block `number` does not run. An `after async` may then start an exchange or
     not."""
     return _count_idle(predicates, number) * (2 if predicates[number].delay == ASYNC else 1)
 
 
-def _count_idle(predicates: list[Predicate], parent: int) -> int:
+def _count_idle(predicates: list[ControlPlan], parent: int) -> int:
     """The number of combinations inside of a block that does not run. Only its `after` blocks can run, with values of
     earlier iterations."""
     children = [n for n, p in enumerate(predicates) if p.parent == parent]
     return prod(
-        _count_idle(predicates, n) + (_count(predicates, n) if predicates[n].kind == "apply" else 0) for n in children
+        _count_idle(predicates, n) + (_count(predicates, n) if predicates[n].kind == ControlKind.APPLY else 0)
+        for n in children
     )

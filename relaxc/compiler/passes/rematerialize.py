@@ -16,15 +16,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from relaxc.compiler.ir.paths import Transfer
-from relaxc.compiler.passes.fusion import Entry, FusionGroup, ScheduleMark
-from relaxc.compiler.passes.specialize import AFTER_BACKWARD, AFTER_STEP, StraightLine
+from relaxc.compiler.ir.paths import ARRIVED, CODED, OWN_CODED, Transfer
+from relaxc.compiler.passes.fusion import Boundary, Entry, FusionGroup, needs_reference_buffer
+from relaxc.compiler.passes.specialize import Origin, StraightLine
+from relaxc.compiler.passes.steps import decoded_name, result_name
+from relaxc.kinds import Endpoint, OperandKind, OperationKind, Shape
+from relaxc.manifest import GRAD, Operand, OperationPlan
 
-SAVED = "saved "
-"""Begins the operand of a value that is saved within the path. Its number is assigned later."""
+UNNUMBERED = Operand(OperandKind.SAVED)
+"""The operand of a value that is saved within the path. build_paths.py assigns its number."""
 
-Operands = dict[str, str]
-"""For each value that is in memory, the operand to read: `weight`, `buffer.1`, ..."""
+Locations = dict[str, Operand]
+"""For each value that a kernel can read, its operand."""
 
 
 class AvailableValues:
@@ -33,77 +36,61 @@ class AvailableValues:
     def __init__(self, line: StraightLine, transfers: tuple[Transfer, ...], schedule: list[Entry]) -> None:
         self.line, self.transfers, self.schedule = line, transfers, schedule
 
-    def operands(self, group: FusionGroup) -> Operands:
+    def operands(self, group: FusionGroup) -> Locations:
         """The values that the kernel of `group` can read."""
         return self.readable(group, self.before(self.schedule.index(group)))
 
-    def before(self, position: int) -> Operands:
+    def before(self, position: int) -> Locations:
         """The values in memory before the entry at `position`."""
-        memory: dict[str, str] = {}
-        """The current value of weight, grad, states and tensors of the optimizer, once they have changed."""
-        marks = {entry.kind for entry in self.schedule if isinstance(entry, ScheduleMark)}
-        unavailable = {"grad"} if "exchanges_started" in marks else set[str]()
-        operands: Operands = {}
+        inputs = self.line.inputs
+        memory = {operand: value for value, operand in inputs[Origin.INITIAL].items()}
+        """The current value of the weight, the gradient, the states and the tensors of the optimizer."""
+        has_gradient = Boundary.EXCHANGES_STARTED not in self.schedule  # the first stage runs before the forward pass
+        in_flight = {Operand.buffer(e.number) for e in self.schedule if isinstance(e, OperationPlan) and e.delayed}
+        operands: Locations = {}
         for entry in self.schedule[:position]:
-            if isinstance(entry, FusionGroup):
-                memory.update((t, v) for t, v in entry.stores if not t.startswith(("saved.", "buffer.")))
-                operands.update((v, SAVED + v) for v in entry.saves)
-            else:
-                self.apply_mark(entry, memory, unavailable, operands)
-        operands.update((value, name) for name, value in memory.items() if name not in unavailable)
-        changed = unavailable | memory.keys()
-        operands.update((n, n) for n in self.initial() if n not in changed and f"{n}{AFTER_STEP}" not in memory)
-        awaited = {f"late.buffer.{e.number}" for e in self.schedule if isinstance(e, ScheduleMark) and e.delayed}
-        delayed = (n for n in self.line.shapes if n.startswith(("late.saved.", "late.buffer.")) and n not in awaited)
-        operands.update((n, n.removeprefix("late.")) for n in delayed)
-        return operands
+            match entry:
+                case FusionGroup():
+                    memory.update((target, value) for target, value in entry.stores if not target.is_temporary)
+                    operands.update(dict.fromkeys(entry.saves, UNNUMBERED))
+                case Boundary.EXCHANGES_STARTED:
+                    has_gradient = True
+                case Boundary.BACKWARD_RETURNED:
+                    memory.update((operand, value) for value, operand in inputs[Origin.AFTER_BACKWARD].items())
+                case Boundary.OPTIMIZER_STEPPED:
+                    memory = {o: value for o, value in memory.items() if o.kind != OperandKind.OPTIMIZER}
+                    memory.update((operand, value) for value, operand in inputs[Origin.AFTER_STEP].items())
+                case Boundary.DEFERRED:
+                    has_gradient = False  # the user may call zero_grad() before the deferred stage
+                case OperationPlan(delayed=True):
+                    in_flight.remove(Operand.buffer(entry.number))
+                case OperationPlan(kind=OperationKind.FINISH, number=number):
+                    if self.transfers[number].receives_into == Endpoint.BUFFER:
+                        operands[result_name(number)] = Operand.buffer(number)
+        operands.update((value, operand) for operand, value in memory.items() if has_gradient or operand != GRAD)
+        return operands | {value: o for value, o in inputs[Origin.DELAYED].items() if o not in in_flight}
 
-    def initial(self) -> Iterator[str]:
-        """The values that memory holds when the iteration begins. Each has the name of its memory."""
-        for name in self.line.shapes:
-            plain = name not in self.line.defined and "@" not in name and "." not in name
-            if plain or (name.startswith("optimizer.") and not name.endswith(AFTER_STEP)):
-                yield name
-
-    def apply_mark(self, mark: ScheduleMark, memory: dict[str, str], unavailable: set[str], operands: Operands) -> None:
-        match mark.kind:
-            case "exchanges_started":
-                unavailable.discard("grad")  # the first stage runs before the forward pass
-            case "optimizer_stepped":
-                memory["weight"] = f"weight{AFTER_STEP}"
-                for name in self.line.shapes:
-                    if name.startswith("optimizer."):
-                        memory[name.removesuffix(AFTER_STEP)] = f"{name.removesuffix(AFTER_STEP)}{AFTER_STEP}"
-            case "backward_returned":
-                memory["grad"] = f"grad{AFTER_BACKWARD}"
-            case "deferred":
-                unavailable.add("grad")  # the user may call zero_grad() before the deferred stage
-            case "finish" if mark.delayed:
-                operands[f"late.buffer.{mark.number}"] = f"buffer.{mark.number}"
-            case "finish" if self.transfers[mark.number].receives_into == "buffer":
-                operands[f"exchange.{mark.number}"] = f"buffer.{mark.number}"
-
-    def readable(self, group: FusionGroup, operands: Operands) -> Operands:
-        """Those of `operands` that `group` can read, and the messages that its kernel itself encodes or decodes.
+    def readable(self, group: FusionGroup, operands: Locations) -> Locations:
+        """The `operands` that `group` can read, and the messages that its kernel itself encodes or decodes.
 
         A buffer has one name for the value of this iteration and for that of an earlier one. The group can read only
         the one that it doesn't store or read otherwise.
         """
-        targets = {t for t, _ in group.stores}
+        targets, inputs = {t for t, _ in group.stores}, self.line.inputs
         readable = {
             value: operand
             for value, operand in operands.items()
-            if not (value.startswith("late.") and operand in targets)
-            and not (value.startswith("exchange.") and operand in group.delayed_operands)
+            if not (value in inputs[Origin.DELAYED] and operand in targets)
+            and not (value in inputs[Origin.RESULT] and operand in group.delayed_operands)
         }
         if group.decodes is not None:
-            readable[f"exchange.{group.decodes}"] = "arrived"
-        if group.near is not None and group.near.startswith("buffer."):
-            readable[group.near] = group.near
+            readable[result_name(group.decodes)] = ARRIVED
+            if group.near is not None and needs_reference_buffer(self.transfers[group.decodes]):
+                readable[group.near] = Operand.buffer(group.decodes)
         if group.own_message is not None:
-            readable[f"coded.{group.own_message}"] = "own_coded"
+            readable[decoded_name(group.own_message)] = OWN_CODED
         if group.message is not None:
-            readable[f"coded.{group.message}"] = "coded"
+            readable[decoded_name(group.message)] = CODED
         return readable
 
 
@@ -144,7 +131,7 @@ class Rematerializer:
         for operand in sorted(self.line.values(self.line.defined.get(value) or self.line.norms[value])):
             self.provide(group, operand)
 
-    def missing(self, group: FusionGroup, value: str, operands: Operands) -> list[str]:
+    def missing(self, group: FusionGroup, value: str, operands: Locations) -> list[str]:
         """The values that `value` is computed from and that `group` can neither read nor compute."""
         missing: set[str] = set()
         seen, pending = {value}, [value]
@@ -165,7 +152,7 @@ class Rematerializer:
         """Save `value` in the last group before `group` that can compute it, or in a new group. Return False if memory
         never holds all that `value` needs."""
         position = self.schedule.index(group)
-        is_scalar = self.line.shapes[value] == "cell"
+        is_scalar = self.line.shapes[value] == Shape.PARAMETER_SCALAR
         for earlier in reversed(self.schedule[:position]):
             if not isinstance(earlier, FusionGroup):
                 continue
@@ -174,11 +161,11 @@ class Rematerializer:
                 self.provide(earlier, value)
                 return True
             operands = self.available.operands(earlier)
-            if earlier.computes_norm == is_scalar and not self.missing(earlier, value, operands):
+            if earlier.writes_scalars == is_scalar and not self.missing(earlier, value, operands):
                 earlier.saves.append(value)
                 return True
         for before in range(position, -1, -1):
-            saving = FusionGroup(saves=[value], computes_norm=is_scalar)
+            saving = FusionGroup(saves=[value], writes_scalars=is_scalar)
             if not self.missing(saving, value, self.available.readable(saving, self.available.before(before))):
                 self.schedule.insert(before, saving)
                 return True
@@ -196,7 +183,7 @@ def _with_saves(line: StraightLine, transfers: tuple[Transfer, ...], schedule: l
 
 
 def _copy(entry: Entry) -> Entry:
-    if isinstance(entry, ScheduleMark):
+    if not isinstance(entry, FusionGroup):
         return entry
     return replace(entry, stores=list(entry.stores), saves=list(entry.saves), norms=list(entry.norms))
 
@@ -211,16 +198,18 @@ def _with_later_store(
     saved_values = {v for e in saved if isinstance(e, FusionGroup) for v in e.saves}
     for position, entry in enumerate(schedule):
         for target, value in entry.stores if isinstance(entry, FusionGroup) else ():
-            if target not in saved_values or target in ("weight", "grad"):
+            if target.kind != OperandKind.STATE or target.name not in saved_values:
                 continue
             for later in range(position + 1, len(schedule)):
                 group = schedule[later]
-                if isinstance(group, FusionGroup) and group.computes_norm == (line.shapes[value] == "cell"):
+                if isinstance(group, FusionGroup) and group.writes_scalars == (
+                    line.shapes[value] == Shape.PARAMETER_SCALAR
+                ):
                     moved = _with_store_moved(schedule, position, later, (target, value))
                     yield moved, _with_saves(line, transfers, moved)
 
 
-def _with_store_moved(schedule: list[Entry], source: int, destination: int, store: tuple[str, str]) -> list[Entry]:
+def _with_store_moved(schedule: list[Entry], source: int, destination: int, store: tuple[Operand, str]) -> list[Entry]:
     copy = [_copy(entry) for entry in schedule]
     old, new = copy[source], copy[destination]
     assert isinstance(old, FusionGroup) and isinstance(new, FusionGroup)

@@ -7,10 +7,8 @@ line is
               b@1      = finite(weight@1, b)
     events:   StoreEvent(weight, weight@1), StoreEvent(b, b@1)
 
-`StraightLine.defined` holds the values that are computed. All others come from outside: `weight`, `grad` and states as
-the iteration finds them; `weight@after_step`, what the user's optimizer leaves; `grad@after_backward`, what the user's
-loop leaves; results of exchanges, decoded messages and norms; `late.saved.N` and `late.buffer.N`, values of the earlier
-iteration that started an `after`.
+`StraightLine.defined` holds the values that are computed. `StraightLine.inputs` says where each other value comes from,
+except for norms. A name only identifies a value; no pass reads a meaning from its spelling.
 """
 
 from __future__ import annotations
@@ -18,6 +16,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from enum import Enum, auto
 
 from relaxc.compiler.ir.paths import FINITE, STORED
 from relaxc.compiler.ir.program import (
@@ -29,24 +28,50 @@ from relaxc.compiler.ir.program import (
     Let,
     Optimizer,
     Read,
-    Reduce,
     Step,
+    map_children,
+    name_of,
     reads,
     subexpressions,
 )
 from relaxc.compiler.passes.normalize import NormalForm
-from relaxc.compiler.passes.steps import BackwardBoundary, Block, EncodeStep, ExchangeStep, Item, NormStep, all_items
+from relaxc.compiler.passes.steps import (
+    BackwardBoundary,
+    Block,
+    EncodeStep,
+    ExchangeStep,
+    Item,
+    NormStep,
+    all_items,
+    result_name,
+)
 from relaxc.compiler.syntax.source import Span
+from relaxc.kinds import ControlKind, OperandKind, Shape
+from relaxc.manifest import GRAD, WEIGHT, Operand
 
 LARGEST = sys.float_info.max
-AFTER_STEP, AFTER_BACKWARD = "@after_step", "@after_backward"
+
+
+class Origin(Enum):
+    """Where a value comes from that the line doesn't compute."""
+
+    INITIAL = auto()
+    """The operand as the iteration finds it."""
+    AFTER_STEP = auto()
+    """The operand as the user's optimizer leaves it."""
+    AFTER_BACKWARD = auto()
+    """The gradient as the user's loop leaves it."""
+    RESULT = auto()
+    """The result of an exchange of this iteration."""
+    DELAYED = auto()
+    """A saved value or a result of the earlier iteration that started an `after`."""
 
 
 @dataclass(frozen=True)
 class StoreEvent:
     """`value` is stored to weight, grad or a state."""
 
-    name: str
+    target: Operand
     value: str
 
 
@@ -98,14 +123,23 @@ class StraightLine:
     """A Reduce for each norm."""
     order: list[str] = field(default_factory=list)
     """The names in `defined` and `norms`, in text order."""
+    inputs: dict[Origin, dict[str, Operand]] = field(default_factory=lambda: {origin: {} for origin in Origin})
+    decoded: dict[str, str] = field(default_factory=dict)
+    """The message of each value that is a decoded message."""
+    variables: dict[str, str] = field(default_factory=dict)
+    """For each value that is a version of a variable, the name of the variable."""
     messages: dict[str, str] = field(default_factory=dict)
     """For each encoded message, the value that it encodes."""
     spans: dict[str, Span | None] = field(default_factory=dict)
     """Where each message is encoded."""
-    shapes: dict[str, str] = field(default_factory=dict)
+    shapes: dict[str, Shape] = field(default_factory=dict)
     """Of tensors and parameter scalars."""
     numbers: dict[str, Expression] = field(default_factory=dict)
     """Definitions of host scalars."""
+    settings: dict[str, str] = field(default_factory=lambda: {"lr": "lr"})
+    """The host scalars that are settings of the optimizer, each with its key in the parameter group."""
+    delayed_numbers: set[str] = field(default_factory=set)
+    """The host scalars that come from an earlier iteration."""
     last: dict[str, str] = field(default_factory=dict)
     """For each host scalar that is a state, the name of its last value."""
     captures: list[tuple[int, str, Expression]] = field(default_factory=list)
@@ -130,6 +164,10 @@ class StraightLine:
             seen |= new
             pending.extend(sorted(new))
 
+    def operands(self, name: str, origin: Origin) -> set[Operand]:
+        """The operands of the inputs with this origin that the value `name` is computed from."""
+        return {self.inputs[origin][value] for value in self.closure(name) if value in self.inputs[origin]}
+
     def scalar_closure(self, name: str) -> set[str]:
         """All host scalars that the value `name` is computed from."""
         definitions = [self.definition(value) for value in self.closure(name)]
@@ -145,7 +183,7 @@ class StraightLine:
 
 def scalar_reads(e: Expression) -> list[str]:
     """The names that `e` reads, settings of the optimizer as `optimizer.NAME`."""
-    settings = [f"optimizer.{part.name}" for part in subexpressions(e) if isinstance(part, Optimizer)]
+    settings = [name_of(part) for part in subexpressions(e) if isinstance(part, Optimizer)]
     return settings + list(reads(e))
 
 
@@ -163,7 +201,10 @@ class ScalarNames:
 class Specializer:
     def __init__(self, normal: NormalForm, predicate_values: tuple[bool, ...], names: ScalarNames) -> None:
         self.normal, self.predicate_values, self.names = normal, predicate_values, names
-        self.line = StraightLine(shapes={n: s for n, s in normal.shapes.items() if s != "number"})
+        shapes: dict[str, Shape] = {n: s for n, s in normal.shapes.items() if s != Shape.HOST_SCALAR}
+        self.line = StraightLine(shapes=shapes, decoded=normal.decoded)
+        self.line.inputs[Origin.INITIAL] = {str(operand): operand for operand in normal.assignable}
+        self.line.inputs[Origin.RESULT] = {name: Operand.buffer(number) for name, number in normal.results.items()}
         self.current = {name: name for name in normal.shapes}
         """The current value of each name."""
         self.versions: dict[str, int] = {}
@@ -196,23 +237,24 @@ class Specializer:
             case Step() if self.has_gradient:
                 line.events.append(OptimizerStepped())
                 line.steps = True
-                self.bind("weight", f"weight{AFTER_STEP}")
+                self.bind("weight", "weight@after_step", Origin.AFTER_STEP, WEIGHT)
             case BackwardBoundary():
                 line.events.append(BackwardReturned())
-                self.bind("grad", f"grad{AFTER_BACKWARD}")
+                self.bind("grad", "grad@after_backward", Origin.AFTER_BACKWARD, GRAD)
             case NormStep(name=name, value=value):
                 line.norms[name] = self.convert(value)
                 line.order.append(name)
             case EncodeStep(name=name, value=value):
                 line.spans[name] = item.span
-                line.messages[name] = self.value(f"{name}@value", value)
+                line.messages[name] = self.value(self.version(name, "value"), value)
             case ExchangeStep(number=number) if not self.starts(number):
                 pass
             case ExchangeStep(number=number, message=str(message)):
                 line.events.append(StartExchange(number, line.messages[message], message))
             case ExchangeStep(number=number, value=value) if value is not None:
-                shape = self.normal.shapes[f"exchange.{number}"]
-                line.events.append(StartExchange(number, self.value(f"exchange.{number}@value", value, shape), None))
+                name = result_name(number)
+                sent = self.value(self.version(name, "value"), value, self.normal.shapes[name])
+                line.events.append(StartExchange(number, sent, None))
             case Block():
                 self.nested_block(item)
 
@@ -220,28 +262,34 @@ class Specializer:
         """Whether this path starts the exchange. An asynchronous one has a predicate for that."""
         use = self.normal.exchanges[number]
         return not use.asynchronous or any(
-            value and predicate.kind == "start" and predicate.block == use.block
+            value and predicate.kind == ControlKind.START and predicate.block == use.block
             for predicate, value in zip(self.normal.predicates, self.predicate_values, strict=True)
         )
 
-    def bind(self, name: str, value: str) -> None:
+    def version(self, variable: str, version: int | str) -> str:
+        name = f"{variable}@{version}"
+        self.line.variables[name] = variable
+        return name
+
+    def bind(self, name: str, value: str, origin: Origin, operand: Operand) -> None:
         """From here on, `name` means `value`, which comes from outside."""
         self.current[name] = value
+        self.line.inputs[origin][value] = operand
         self.line.shapes[value] = self.normal.shapes[name]
 
     def let(self, name: str, value_name: str, e: Expression) -> None:
-        if self.normal.shapes[name] == "number":
+        if self.normal.shapes[name] == Shape.HOST_SCALAR:
             self.line.numbers[value_name] = self.renamed(e)
         else:
             value_name = self.value(value_name, e, self.normal.shapes[name])
         self.current[name] = value_name
 
-    def define(self, name: str, e: Expression, shape: str) -> None:
+    def define(self, name: str, e: Expression, shape: Shape) -> None:
         self.line.defined[name] = e
         self.line.order.append(name)
         self.line.shapes[name] = shape
 
-    def value(self, name: str, e: Expression, shape: str = "tensor") -> str:
+    def value(self, name: str, e: Expression, shape: Shape = Shape.TENSOR) -> str:
         """Define `name` as `e` and return it. Where `e` is only another value, return this one."""
         converted = self.convert(e)
         if isinstance(converted, Read) and converted.name in self.line.shapes:
@@ -253,19 +301,19 @@ class Specializer:
         name, old = item.name, Read(self.current[item.name])
         self.has_gradient = self.has_gradient or name == "grad"
         self.versions[name] = self.versions.get(name, 0) + 1
-        new = f"{name}@{self.versions[name]}"
+        new = self.version(name, self.versions[name])
         shape = self.normal.shapes[name]
-        if shape == "number":
+        if shape == Shape.HOST_SCALAR:
             self.line.numbers[new] = _keep_if_nonfinite(old, self.renamed(item.value))
             self.line.last[name] = new
         else:
-            value = self.convert(item.value)
-            if name in ("weight", "grad"):
+            value, target = self.convert(item.value), self.line.inputs[Origin.INITIAL][name]
+            if target in (WEIGHT, GRAD):
                 value = Apply(STORED, (value,))
             elif not _is_finite_constant(value):
                 value = Apply(FINITE, (value, old))
             self.define(new, value, shape)
-            self.line.events.append(StoreEvent(name, new))
+            self.line.events.append(StoreEvent(target, new))
         self.current[name] = new
 
     # --- blocks
@@ -334,10 +382,11 @@ class Specializer:
         self.line.events.append(EnterDelayed(number, awaited))
         for name in captured.numbers:
             self.current[name] = f"late.{name}"
+            self.line.delayed_numbers.add(self.current[name])
         for name, saved in captured.saved:
-            self.bind(name, f"late.saved.{saved}")
+            self.bind(name, f"late.saved.{saved}", Origin.DELAYED, Operand.saved(saved))
         for exchange in captured.exchanges:
-            self.bind(f"exchange.{exchange}", f"late.buffer.{exchange}")
+            self.bind(result_name(exchange), f"late.buffer.{exchange}", Origin.DELAYED, Operand.buffer(exchange))
         for let in captured.lets:
             self.let(let.name, f"late.{let.name}", let.value)
         self.block(block.body)
@@ -348,23 +397,22 @@ class Specializer:
 
     def convert(self, e: Expression) -> Expression:
         """`e` over current values. Its largest parts that are host scalars are replaced by names."""
-        if self.normal.shape(e) == "number":
+        if self.normal.shape(e) == Shape.HOST_SCALAR:
             return self.scalar(e)
         match e:
             case Read(name=name):
                 return Read(self.current[name])
             case Optimizer(name=name):
                 return Read(self.optimizer_state(name))
-            case Apply(function=function, arguments=arguments):
-                return Apply(function, tuple(map(self.convert, arguments)))
-            case Reduce(function=function, argument=argument):
-                return Reduce(function, self.convert(argument))
-        raise TypeError(f"no arithmetic: {e}")
+        return map_children(e, self.convert)
 
     def optimizer_state(self, name: str) -> str:
         """The value of a tensor in the user's optimizer, which changes when the optimizer steps."""
-        value = f"optimizer.{name}{AFTER_STEP if self.line.steps else ''}"
-        self.line.shapes[value] = "tensor"
+        operand = Operand(OperandKind.OPTIMIZER, name=name)
+        value, origin = (
+            (f"{operand}@after_step", Origin.AFTER_STEP) if self.line.steps else (str(operand), Origin.INITIAL)
+        )
+        self.line.inputs[origin][value], self.line.shapes[value] = operand, Shape.TENSOR
         return value
 
     def scalar(self, e: Expression) -> Expression:
@@ -380,9 +428,9 @@ class Specializer:
         match e:
             case Read(name=name):
                 return Read(self.current[name])
-            case Apply(function=function, arguments=arguments):
-                return Apply(function, tuple(self.renamed(a) for a in arguments))
-        return e
+            case Optimizer(name=name):
+                self.line.settings[name_of(e)] = name
+        return map_children(e, self.renamed)
 
 
 def _assigns_gradient(block: Block) -> bool:

@@ -20,6 +20,15 @@ from dataclasses import dataclass
 
 from relaxc.compiler.ir.program import After, Assign, Codec, Every, Exchange, Expression, Let, Phase, Step
 from relaxc.compiler.syntax.source import Span
+from relaxc.kinds import Shape
+
+
+def result_name(exchange: int) -> str:
+    return f"exchange.{exchange}"
+
+
+def decoded_name(message: str) -> str:
+    return f"coded.{message}"
 
 
 @dataclass(frozen=True)
@@ -71,7 +80,7 @@ class CapturedValues:
 
     @property
     def names(self) -> frozenset[str]:
-        results = (f"exchange.{n}" for n in self.exchanges)
+        results = map(result_name, self.exchanges)
         return frozenset([*self.numbers, *(n for n, _ in self.saved), *results, *(let.name for let in self.lets)])
 
 
@@ -116,8 +125,7 @@ class ExchangeUse:
     """The `after` block that reads the result in a later iteration, -1 for none."""
     used_at_once: bool = False
     """Whether the iteration that starts the exchange also reads the result."""
-    shape: str = "tensor"
-    """tensor or cell"""
+    shape: Shape = Shape.TENSOR
     asynchronous: bool = False
 
     @property

@@ -29,7 +29,8 @@ from relaxc.compiler.ir.program import (
     flattened,
     subexpressions,
 )
-from relaxc.compiler.ir.shapes import Shape, infer_types, type_of
+from relaxc.compiler.ir.shapes import infer_types, type_of
+from relaxc.kinds import Shape
 from relaxc.protocol.collectives.operations import Route
 from relaxc.protocol.collectives.routes import (
     NEIGHBOURLY,

@@ -9,7 +9,6 @@ from relaxc.manifest import CodecPlan
 from relaxc.planner.cost.network import CodecCost, LinearCost, Network
 from relaxc.protocol.collectives.operations import Kernel
 from relaxc.protocol.message_layout import Layout
-from relaxc.schedule.routes import layout_of
 
 MEMORY_RATE = 4e9
 """Bytes per second that a kernel reads and writes, where no codec was measured. About the copy rate of one core."""
@@ -33,7 +32,7 @@ class KernelCosts:
 
     def codec(self, codec: CodecPlan) -> CodecCost:
         """The measured cost if the network has it, or else an estimate from the bytes that are read and written."""
-        return self.network.codec_costs.get(codec.text) or _estimated(layout_of(codec))
+        return self.network.codec_costs.get(codec.text) or _estimated(codec.layout)
 
     def route_kernel(self, kernel: Kernel, codec: CodecPlan, elements: int, inputs: int) -> KernelCost:
         """The cost of a route's kernel, which decodes and adds its inputs and may encode the sum."""

@@ -6,6 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from relaxc.kinds import Stage
 from relaxc.manifest import FusedKernelPlan, OperationPlan, PathPlan, ProgramPlan
 from relaxc.planner.predict.events import Compute, Simulator, Thread
 from relaxc.planner.predict.kernel_costs import KernelCosts
@@ -113,7 +114,7 @@ class LockstepGroup:
         self.t += 1
 
     def stage(self, name: str) -> tuple[OperationPlan, ...]:
-        return self.path.stages.get(name, ())
+        return self.path.stage(Stage(name))
 
     def peers(self, number: int) -> Peers:
         """The peers of a transfer in this iteration. With `ready_pairs`, any neighbour will do."""

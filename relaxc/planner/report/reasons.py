@@ -11,7 +11,7 @@ from relaxc.manifest import CodecPlan, ExchangePlan, Manifest
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE
 from relaxc.protocol.message_layout import EXACT
 from relaxc.schedule.nodes import exchange_with_local_size
-from relaxc.schedule.routes import layout_of, other_routes
+from relaxc.schedule.routes import other_routes
 from relaxc.units import format_seconds
 
 STAGE_NAMES = {
@@ -80,7 +80,7 @@ def _on_other_routes(
 def _codec_text(exchange: ExchangePlan) -> str:
     if exchange.rank:
         return f"lowrank({exchange.rank})"
-    if exchange.codec is None or layout_of(exchange.codec) == EXACT:
+    if exchange.codec is None or exchange.codec.layout == EXACT:
         return "none"
     return exchange.codec.text
 

@@ -7,23 +7,21 @@ each parameter.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import torch
 
-from relaxc.manifest import CodecPlan, ExchangePlan, TransferPlan
+from relaxc.kinds import OperandKind, Shape
+from relaxc.manifest import CodecPlan, ExchangePlan, Operand, TransferPlan
 from relaxc.protocol.low_rank import factors_of
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.model.parameters import DTYPES
 from relaxc.schedule.plan_schedule import ScheduledBucket
 from relaxc.schedule.residuals import residual_of
-from relaxc.schedule.routes import layout_of
 
 HOST = torch.device("cpu")
-CODEC = "codec"
-"""The prefix of a codec's states, in the names of operands and in the keys of checkpoints."""
 
 
 @dataclass(frozen=True)
@@ -87,20 +85,13 @@ class BucketState:
     codecs: tuple[dict[str, FlatBuffer], ...] = ()
     factors: tuple[FlatBuffer, ...] = ()
 
-    def of(self, name: str, version: int) -> tuple[FlatBuffer, bool]:
-        """Return the buffer that a kernel's operand names, and whether it holds parameter scalars."""
-        kind, _, number = name.partition(".")
-        if kind == "saved" and number.isdigit():
-            return self.saved_values[int(number)][version], int(number) in self.scalar_saved_values
-        if kind == "buffer" and number.isdigit():
-            return self.exchange_buffers[int(number)][version], int(number) in self.scalar_buffers
-        return self.states[name], name in self.scalar_states
-
-    def has_parameter_scalars(self, names: Iterable[str]) -> bool:
-        """Whether one of `names` is a parameter scalar, which parameters without elements have, too."""
-        saved = {f"saved.{n}" for n in self.scalar_saved_values}
-        buffers = {f"buffer.{n}" for n in self.scalar_buffers}
-        return not (self.scalar_states | saved | buffers).isdisjoint(names)
+    def of(self, operand: Operand, version: int) -> tuple[FlatBuffer, bool]:
+        """Return the buffer of a kernel's operand, and whether it holds parameter scalars."""
+        if operand.kind == OperandKind.SAVED:
+            return self.saved_values[operand.number][version], operand.number in self.scalar_saved_values
+        if operand.kind == OperandKind.BUFFER:
+            return self.exchange_buffers[operand.number][version], operand.number in self.scalar_buffers
+        return self.states[operand.name], operand.name in self.scalar_states
 
     def named(self) -> Iterator[NamedBuffer]:
         """All buffers. A residual that the exchange keeps is listed even if this worker has no elements of it."""
@@ -113,7 +104,7 @@ class BucketState:
             for version, flat in enumerate(self.exchange_buffers[number]):
                 yield NamedBuffer("buffer", f"{name}.{version}", flat, number in self.scalar_buffers, transfer)
             for state, flat in self.codecs[number].items():
-                yield NamedBuffer(CODEC, f"{name}.{state}", flat, transfer=transfer)
+                yield NamedBuffer("codec", f"{name}.{state}", flat, transfer=transfer)
             if exchange.rank:
                 yield NamedBuffer("factor", name, self.factors[number], transfer=transfer)
             if exchange.feedback != "none" and (exchange.codec or exchange.rank):
@@ -137,8 +128,8 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketS
             total += elements
         return FlatBuffer(torch.zeros(total, dtype=dtype, device=device), offsets, numels, owned_from or {})
 
-    def of_shape(shape: str, dtype: torch.dtype = real) -> FlatBuffer:
-        return allocate(lambda p: 1 if shape == "cell" else p.elements, dtype=dtype)
+    def of_shape(shape: Shape, dtype: torch.dtype = real) -> FlatBuffer:
+        return allocate(lambda p: 1 if shape == Shape.PARAMETER_SCALAR else p.elements, dtype=dtype)
 
     def residuals(exchange: ExchangePlan) -> ErrorFeedback:
         shares = {p.number: residual_of(exchange, p, workers, rank) for p in members}
@@ -151,7 +142,7 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketS
     def codec_states(codec: CodecPlan | None) -> dict[str, FlatBuffer]:
         if codec is None or not codec.states:
             return {}
-        layout = layout_of(codec)
+        layout = codec.layout
         states = {name: allocate(lambda p: -(-p.elements // layout.block_of(p.elements))) for name, _ in codec.states}
         for name, value in codec.states:
             states[name].tensor.fill_(value)
@@ -165,14 +156,14 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketS
     return BucketState(
         program.transfers,
         {name: of_shape(shape) for name, shape in tensors.items()},
-        frozenset(name for name, shape in tensors.items() if shape == "cell"),
+        frozenset(name for name, shape in tensors.items() if shape == Shape.PARAMETER_SCALAR),
         tuple(tuple(of_shape(saved.shape) for _ in range(saved.copies)) for saved in program.saved_values),
-        frozenset(n for n, saved in enumerate(program.saved_values) if saved.shape == "cell"),
+        frozenset(n for n, saved in enumerate(program.saved_values) if saved.shape == Shape.PARAMETER_SCALAR),
         tuple(
             tuple(of_shape(t.shape, sent) for _ in range(t.copies if t.has_buffer else 0)) for t in program.transfers
         ),
         tuple(residuals(exchange) for exchange in transfers),
-        frozenset(n for n, t in enumerate(program.transfers) if t.shape == "cell"),
+        frozenset(n for n, t in enumerate(program.transfers) if t.shape == Shape.PARAMETER_SCALAR),
         tuple(codec_states(exchange.codec) for exchange in transfers),
         tuple(factors(exchange.rank) for exchange in transfers),
     )

@@ -13,20 +13,18 @@ from typing import Any
 import torch
 
 from relaxc.errors import ModelError
-from relaxc.manifest import FusedKernelPlan, KernelPlan, ProgramPlan
+from relaxc.kinds import OperandKind
+from relaxc.manifest import GRAD, RESIDUAL, WEIGHT, FusedKernelPlan, KernelPlan, Operand, ProgramPlan
 from relaxc.protocol.parameters import Parameter
-from relaxc.runtime.exchange.buffers import CODEC, BucketState, FlatBuffer, real_type
+from relaxc.runtime.exchange.buffers import BucketState, FlatBuffer, real_type
 from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.plain_tensors import is_plain
 from relaxc.runtime.model.sharded_parameter import local_part
 from relaxc.schedule.pieces import Range
 from relaxc.schedule.plan_schedule import ScheduledBucket
 
-BufferVersions = Mapping[str, int]
-"""The version of each saved value or exchange buffer that a kernel uses. Names with a single version are left out."""
-WEIGHT = "weight"
-OPTIMIZER = "optimizer."
-CODEC_STATE = f"{CODEC}."
+BufferVersions = Mapping[Operand, int]
+"""The version of each saved value or exchange buffer that a kernel uses."""
 
 
 @dataclass(frozen=True)
@@ -74,7 +72,7 @@ class BoundBucket:
         """The variant of a fused kernel for the dtype of this bucket."""
         return next(k for k in fused_kernel.kernels if k.dtype == self.dtype)
 
-    def segments(self, kernel: KernelPlan, ranges: Iterable[Range], bind: Callable[[str, Range], Any]) -> list[Any]:
+    def segments(self, kernel: KernelPlan, ranges: Iterable[Range], bind: Callable[[Operand, Range], Any]) -> list[Any]:
         """`bind` makes the operand of a name and a range."""
         return [
             self.runtime.Segment(
@@ -92,29 +90,30 @@ class BoundBucket:
 
     def codec_state_operand(self, name: str, transfer: int, range: Range) -> Any:
         """A codec's state has one element for each block, so this starts at the first block of the range."""
-        flat = self.memory.codecs[transfer][name.removeprefix(CODEC_STATE)]
+        flat = self.memory.codecs[transfer][name]
         codec = self.program.transfers[transfer].exchange.codec
         assert codec is not None
-        block = codec.block if codec.unit == "block" else range.elements
-        return self.buffer_operand(flat, range.parameter, range.first // max(block, 1))
+        block = codec.layout.block_of(range.elements)
+        return self.buffer_operand(flat, range.parameter, range.first // block)
 
     def operand(
-        self, name: str, range: Range, versions: BufferVersions, written: Sequence[str], encoded: int | None
+        self, operand: Operand, range: Range, versions: BufferVersions, written: Sequence[Operand], encoded: int | None
     ) -> Any:
-        """The operand `name` of a fused kernel. `encoded` is the transfer whose messages the kernel encodes, if any."""
+        """Bind an operand of a fused kernel. `encoded` is the transfer whose messages the kernel encodes, if any."""
         source = self.sources[range.parameter]
-        if name in (WEIGHT, "grad"):
-            return self.runtime.Operand("weight" if name == WEIGHT else "gradient", source, written=name in written)
-        if name.startswith(OPTIMIZER):
-            state = optimizer_state(self.optimizer, source, name.removeprefix(OPTIMIZER))
-            return self.runtime.Operand("buffer", state, range.first)
-        if name == "residual":
+        if operand in (WEIGHT, GRAD):
+            return self.runtime.Operand(
+                "weight" if operand == WEIGHT else "gradient", source, written=operand in written
+            )
+        if operand.kind == OperandKind.OPTIMIZER:
+            return self.runtime.Operand("buffer", optimizer_state(self.optimizer, source, operand.name), range.first)
+        if operand == RESIDUAL:
             assert encoded is not None
             return self.buffer_operand(self.memory.residuals[encoded].worker, range.parameter, range.first)
-        if name.startswith(CODEC_STATE):
+        if operand.kind == OperandKind.CODEC:
             assert encoded is not None
-            return self.codec_state_operand(name, encoded, range)
-        flat, is_scalar = self.memory.of(name, versions.get(name, 0))
+            return self.codec_state_operand(operand.name, encoded, range)
+        flat, is_scalar = self.memory.of(operand, versions.get(operand, 0))
         return self.buffer_operand(flat, range.parameter, 0 if is_scalar else range.first)
 
 
@@ -153,7 +152,7 @@ def optimizer_state(optimizer: torch.optim.Optimizer | None, source: GradientSou
 def reads_optimizer(bucket: BoundBucket, number: int) -> bool:
     """Whether a fused kernel reads states of the optimizer, which may replace their tensors at any step."""
     kernel = bucket.typed_kernel(bucket.program.fused_kernels[number])
-    return any(name.startswith(OPTIMIZER) for name in kernel.operands)
+    return any(operand.kind == OperandKind.OPTIMIZER for operand in kernel.operands)
 
 
 def plain_calls(bucket: BoundBucket, number: int, versions: BufferVersions) -> list[Any]:
@@ -162,8 +161,7 @@ def plain_calls(bucket: BoundBucket, number: int, versions: BufferVersions) -> l
     kernel = bucket.typed_kernel(fused_kernel)
     key = (number, *((name, versions[name]) for name in kernel.operands if name in versions))
     if key not in bucket.cache or reads_optimizer(bucket, number):
-        has_scalars = bucket.memory.has_parameter_scalars(fused_kernel.writes)
-        ranges = [Range(p.number, 0, p.elements) for p in bucket.members if p.elements or has_scalars]
+        ranges = [Range(p.number, 0, p.elements) for p in bucket.members if p.elements or fused_kernel.writes_scalars]
         bucket.cache[key] = [_call(bucket, number, kernel, ranges, versions)]
     return bucket.cache[key]
 
@@ -196,8 +194,8 @@ def _call(
 ) -> Any:  # fmt: skip
     fused_kernel = bucket.program.fused_kernels[number]
 
-    def bind(name: str, range: Range) -> Any:
-        return bucket.operand(name, range, versions, fused_kernel.writes, fused_kernel.encodes)
+    def bind(operand: Operand, range: Range) -> Any:
+        return bucket.operand(operand, range, versions, fused_kernel.writes, fused_kernel.encodes)
 
     transfer = fused_kernel.encodes if fused_kernel.encodes is not None else fused_kernel.decodes
     encoding_id = 0 if transfer is None else bucket.program.transfers[transfer].exchange.encoding_id

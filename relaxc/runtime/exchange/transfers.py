@@ -10,8 +10,9 @@ from typing import Any
 
 import torch
 
+from relaxc.kinds import OperandKind
+from relaxc.manifest import RESIDUAL, SUM, VALUE, Operand
 from relaxc.runtime.exchange.kernel_calls import (
-    CODEC_STATE,
     BoundBucket,
     BufferVersions,
     message_call,
@@ -295,17 +296,17 @@ def _route_kernel_call(
     inputs = [messages[i] for i in action.inputs]
     sums = message_operands(bucket.runtime, inputs.pop(), action.ranges, bucket.dtype) if kernel.reads_sum else {}
 
-    def bind(name: str, range: Range) -> Any:
-        if name == "sum":
+    def bind(operand: Operand, range: Range) -> Any:
+        if operand == SUM:
             return sums[range]
-        if name.startswith(CODEC_STATE):
-            return bucket.codec_state_operand(name, number, range)
-        if name == "residual" and kernel.owner:
+        if operand.kind == OperandKind.CODEC:
+            return bucket.codec_state_operand(operand.name, number, range)
+        if operand == RESIDUAL and kernel.owner:
             return bucket.buffer_operand(residual.owner, range.parameter, range.first)
-        if name == "residual":
+        if operand == RESIDUAL:
             position = residual.worker.position(range.parameter, range.first)
             return bucket.runtime.Operand("residual", residual.worker.tensor, position)
-        assert name == "value", f"a route's kernel has no operand {name}"
+        assert operand == VALUE, f"a route's kernel has no operand {operand}"
         if bucket.bucket.holds_gradients:  # the reducer provides its address in each iteration
             return bucket.runtime.Operand("value")
         return bucket.buffer_operand(bucket.memory.exchange_buffers[number][version], range.parameter, range.first)

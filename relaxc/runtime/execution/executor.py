@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from relaxc.manifest import FusedKernelPlan, OperationPlan
+from relaxc.manifest import FusedKernelPlan, Operand, OperationPlan
 from relaxc.runtime.exchange.kernel_calls import BoundBucket, plain_calls
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
@@ -63,7 +63,7 @@ class Executor:
             return group.async_exchanges[transfer.block].reserve_messages(number)
         buckets = sorted((b for segment in starting for b in segment.group.buckets), key=lambda bucket: bucket.number)
         peers = group.peer_schedules[number].peers_at(group.flow.rounds[transfer.block])
-        version = group.buffer_version(f"buffer.{number}", delayed=False)
+        version = group.buffer_version(Operand.buffer(number), delayed=False)
         job = self._transfers.start(buckets, number, peers, version, group.t)
         return lambda bucket: self._transfers.release_bucket(job, bucket)
 
@@ -72,7 +72,7 @@ class Executor:
             self._compute(group, bucket, operation.number)
             self.results += group.applies_collective(operation.number)
         elif operation.kind == "finish" and not group.program.transfers[operation.number].asynchronous:
-            version = group.buffer_version(f"buffer.{operation.number}", operation.delayed)
+            version = group.buffer_version(Operand.buffer(operation.number), operation.delayed)
             self._transfers.wait(bucket, operation.number, version)
 
     def _compute(self, group: LockstepGroup, bucket: BoundBucket, number: int) -> None:
@@ -87,10 +87,14 @@ class Executor:
         versions = group.buffer_versions(bucket.typed_kernel(fused_kernel).operands, fused_kernel.delayed_operands)
         encoded, decoded = encoded_transfer(group.program, fused_kernel), decoded_transfer(group.program, fused_kernel)
         if encoded is not None:
-            transfer = self._transfers.active(bucket, encoded, group.buffer_version(f"buffer.{encoded}", delayed=False))
+            transfer = self._transfers.active(
+                bucket, encoded, group.buffer_version(Operand.buffer(encoded), delayed=False)
+            )
             return self._transfers.encodes(bucket, number, transfer, versions), None
         if decoded is not None:
-            transfer = self._transfers.active(bucket, decoded, group.buffer_version(f"buffer.{decoded}", delayed=False))
+            transfer = self._transfers.active(
+                bucket, decoded, group.buffer_version(Operand.buffer(decoded), delayed=False)
+            )
             return self._transfers.decodes(bucket, number, transfer, versions), list(transfer.peers.weights) or None
         return plain_calls(bucket, number, versions), None
 
@@ -109,7 +113,13 @@ def _exchange_key(group: LockstepGroup, number: int) -> tuple[int, ...]:
     if transfer.asynchronous:
         return group.buckets[0].number, number, -1
     round = group.peer_schedules[number].round_of(group.flow.rounds[transfer.block])
-    return group.buckets[0].bucket.body, number, round, group.buffer_version(f"buffer.{number}", delayed=False), group.t
+    return (
+        group.buckets[0].bucket.body,
+        number,
+        round,
+        group.buffer_version(Operand.buffer(number), delayed=False),
+        group.t,
+    )
 
 
 class DeferredWork:

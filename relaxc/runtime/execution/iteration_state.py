@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from enum import Enum
 
 from relaxc.errors import ExchangeError, ModelError
+from relaxc.manifest import WEIGHT
 from relaxc.runtime.asynchronous.async_exchange import STAGES
 from relaxc.runtime.execution.executor import DeferredWork, Executor
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
@@ -17,7 +18,7 @@ from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, t
 from relaxc.runtime.model.gradient_source import GradientSource
 
 
-class Stage(Enum):
+class Reached(Enum):
     """The last stage that is done."""
 
     IDLE = "none"
@@ -32,7 +33,7 @@ class IterationState:
 
     def __init__(self, lockstep_groups: Sequence[LockstepGroup], executor: Executor) -> None:
         self.lockstep_groups, self.executor = tuple(lockstep_groups), executor
-        self.reached = Stage.IDLE
+        self.reached = Reached.IDLE
         self.backwards = 0
         self.iterations = 0
         self.saved: list[GroupSnapshot] = []
@@ -53,7 +54,7 @@ class IterationState:
 
     @property
     def weights_pending(self) -> bool:
-        return self.reached is Stage.POST_STEP_DONE
+        return self.reached is Reached.POST_STEP_DONE
 
     @property
     def updated_by_programs(self) -> list[GradientSource]:
@@ -78,35 +79,35 @@ class IterationState:
 
     def start(self) -> None:
         self.complete()
-        if self.reached is Stage.IDLE:
+        if self.reached is Reached.IDLE:
             if self.restart:
                 self.executor.initialize_states(self.lockstep_groups)
                 self.restart = False
             self.saved = [take_snapshot(group) for group in self.lockstep_groups]
             for group in self.lockstep_groups:
                 group.choose_path()
-            self._run("start", Stage.STARTED)
+            self._run("start", Reached.STARTED)
             self.record_versions()
 
     def backward(self) -> None:
         self.start()
-        if self.reached is Stage.STARTED:
-            self._run("backward", Stage.BACKWARD_DONE)
+        if self.reached is Reached.STARTED:
+            self._run("backward", Reached.BACKWARD_DONE)
 
     def pre_step(self) -> None:
         self._refuse_new_strides()
         self.backward()
         for group in self.lockstep_groups:
-            if self.reached is not Stage.PRE_STEP_DONE:
+            if self.reached is not Reached.PRE_STEP_DONE:
                 group.apply_arrivals()
             group.freeze_hyperparameters()
-        if self.reached is not Stage.PRE_STEP_DONE:  # A step that is retried has already run this stage.
+        if self.reached is not Reached.PRE_STEP_DONE:  # A step that is retried has already run this stage.
             if self._sent_weights_at_start():
                 self._refuse_changed("change them in a hook on optimizer.step() that is registered before attach")
-            self._run("pre_step", Stage.PRE_STEP_DONE)
+            self._run("pre_step", Reached.PRE_STEP_DONE)
 
     def post_step(self) -> None:
-        self._run("post_step", Stage.POST_STEP_DONE)
+        self._run("post_step", Reached.POST_STEP_DONE)
         self.backwards = 0
         self.iterations += 1
         self.record_versions()
@@ -115,14 +116,14 @@ class IterationState:
 
     def complete(self) -> None:
         """Run the deferred stage, which completes the weights, and end the iteration."""
-        if self.reached is not Stage.POST_STEP_DONE:
+        if self.reached is not Reached.POST_STEP_DONE:
             return
         if self.deferred is None:
             self._refuse_changed_before_deferred()
-            self._run("deferred", Stage.IDLE)
+            self._run("deferred", Reached.IDLE)
         else:
             self.deferred.complete_all()
-            self.reached, self.deferred = Stage.IDLE, None
+            self.reached, self.deferred = Reached.IDLE, None
         for group in self.lockstep_groups:
             group.commit()
 
@@ -132,7 +133,7 @@ class IterationState:
             self._refuse_changed_before_deferred()
             self.deferred = DeferredWork(self.lockstep_groups, self.executor)
 
-    def _run(self, stage: str, reached: Stage) -> None:
+    def _run(self, stage: str, reached: Reached) -> None:
         self.executor.run_stage(self.lockstep_groups, stage)
         self.reached = reached
 
@@ -154,12 +155,12 @@ class IterationState:
     def apply_arrived(self) -> None:
         """Apply the asynchronous exchanges that have completed, between two iterations. An iteration that has started
         starts again, with the new weights."""
-        if self.reached not in (Stage.IDLE, Stage.STARTED):
+        if self.reached not in (Reached.IDLE, Reached.STARTED):
             raise ExchangeError(
                 "RX0615", "the program is in the middle of an iteration, between backward() and optimizer.step()",
                 "call it after optimizer.step()",
             )  # fmt: skip
-        if self.reached is Stage.STARTED:
+        if self.reached is Reached.STARTED:
             self.restore()
         for group in self.lockstep_groups:
             for exchange in group.async_exchanges.values():
@@ -175,11 +176,11 @@ class IterationState:
         """Undo the start of the iteration."""
         for group, snapshot in zip(self.lockstep_groups, self.saved, strict=True):
             restore(group, flatten(snapshot))
-        self.reached = Stage.IDLE
+        self.reached = Reached.IDLE
 
     def reset(self) -> None:
         """Forget the iteration that has started, since states are about to be loaded."""
-        self.reached, self.backwards, self.deferred = Stage.IDLE, 0, None
+        self.reached, self.backwards, self.deferred = Reached.IDLE, 0, None
         self.restart, self.resumed = False, True
 
     # --- checks that nothing else has changed the weights
@@ -207,7 +208,7 @@ class IterationState:
     def _sent_weights_at_start(self) -> bool:
         """Whether the messages that were sent at the start depend on weights, and not on states alone."""
         return any(
-            "weight" in kernel.operands
+            WEIGHT in kernel.operands
             for group in self.lockstep_groups
             for operation in group.stage("start")
             if operation.kind == "compute"

@@ -10,13 +10,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from relaxc.manifest import FusedKernelPlan, PathPlan, ProgramPlan
+from relaxc.kinds import OperandKind, OperationKind, Stage
+from relaxc.manifest import FusedKernelPlan, Operand, PathPlan, ProgramPlan, predicates_of
 from relaxc.protocol.scalar_expressions import evaluate
+from relaxc.protocol.topology.mixing_weights import self_weight
+from relaxc.protocol.topology.topology import from_plain
 from relaxc.runtime.asynchronous.async_exchange import AsyncExchange
 from relaxc.runtime.exchange.kernel_calls import BoundBucket, BufferVersions
-from relaxc.runtime.execution.predicates import applying_predicates, arrivals_can_wait_for_step
+from relaxc.runtime.execution.predicates import arrivals_can_wait_for_step
 from relaxc.schedule.control_flow import ASYNC, Control, IterationControl, LazyScalars, set_finite
-from relaxc.schedule.peers import PeerSchedule, SelfWeights
+from relaxc.schedule.peers import PeerSchedule
 
 
 @dataclass(frozen=True)
@@ -33,47 +36,30 @@ class Settings:
     optimizer: Any
     group: int
 
-    def read(self, name: str) -> float:
-        return float(self.optimizer.param_groups[self.group][name.removeprefix("optimizer.")])
+    def read(self, key: str) -> float:
+        return float(self.optimizer.param_groups[self.group][key])
 
 
-SelfWeight = Callable[[str, Mapping[int, int]], float]
-"""Returns this worker's self weight by its name, self_weight.N, and the rounds of the blocks."""
+class Inputs(dict[str, float]):
+    """The scalars that the expressions of a path may read. `read` gives settings and self weights on demand."""
 
+    def __init__(self, scalars: Mapping[str, float], read: Callable[[str], float]) -> None:
+        super().__init__(scalars)
+        self._read = read
 
-class Inputs(Mapping[str, float]):
-    """The scalars that the expressions of a path may read. Settings and self weights are read when they are needed."""
-
-    def __init__(
-        self, scalars: Mapping[str, float], settings: Settings | None, self_weight: SelfWeight, flow: IterationControl
-    ) -> None:
-        self._scalars, self._settings, self._self_weight, self._flow = scalars, settings, self_weight, flow
-
-    def __getitem__(self, name: str) -> float:
-        if name in self._scalars:
-            return self._scalars[name]
-        if name.startswith("self_weight."):
-            return self._self_weight(name, self._flow.rounds)
-        if self._settings is None:
-            raise KeyError(name)
-        return self._settings.read(name)
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._scalars)
-
-    def __len__(self) -> int:
-        return len(self._scalars)
+    def __missing__(self, name: str) -> float:
+        return self._read(name)
 
 
 def starts_exchange(program: ProgramPlan, path: PathPlan) -> bool:
     """Whether a path starts a synchronous exchange."""
-    started = (o.number for operations in path.stages.values() for o in operations if o.kind == "start")
+    started = path.numbers_of(OperationKind.START)
     return any(not program.transfers[number].asynchronous for number in started)
 
 
 def _waits_for_all(program: ProgramPlan, path: PathPlan) -> bool:
     """Whether a path has a synchronous mean or sum over all workers."""
-    finished = (o.number for operations in path.stages.values() for o in operations if o.kind == "finish")
+    finished = path.numbers_of(OperationKind.FINISH)
     transfers = [program.transfers[number] for number in finished]
     return any(not t.asynchronous and t.exchange.topology is None for t in transfers)
 
@@ -96,11 +82,10 @@ class LockstepGroup:
         self.peer_schedules = [
             PeerSchedule(t.exchange, worker.workers, worker.rank, worker.seed) for t in program.transfers
         ]
-        self._self_weights = SelfWeights(program.self_weights, worker.workers, worker.rank, worker.seed)
+        self._topologies = {name: from_plain(topology) for name, (topology, _) in program.self_weights.items()}
         self._paths = {path.predicate_values: path for path in program.paths}
         self._collective_paths = {path.predicate_values for path in program.paths if _waits_for_all(program, path)}
-        self._predicates = [c for c in program.control if c.kind != "set"]
-        self._applying = applying_predicates(program)
+        self._predicates = predicates_of(program.control)
         self._applies_before_step = arrivals_can_wait_for_step(program)
         self.control = Control(program.control, self.scalars, worker.workers, worker.seed)
         self.async_exchanges: Mapping[int, AsyncExchange] = {}
@@ -118,10 +103,16 @@ class LockstepGroup:
         worker = self.worker
         return {**self.scalars, "t": float(self.t), "workers": float(worker.workers), "rank": float(worker.rank)}
 
-    def _self_weight(self, name: str, rounds: Mapping[int, int]) -> float:
-        topology, block = self.program.self_weights[int(name.removeprefix("self_weight."))]
+    def _read_input(self, name: str) -> float:
+        """Read a setting of the optimizer, or this worker's self weight in the current round."""
+        if name not in self.program.self_weights:
+            assert self.settings is not None
+            return self.settings.read(self.program.settings[name])
+        (topology, block), worker = self.program.self_weights[name], self.worker
         if block not in self.async_exchanges:
-            return self._self_weights(name, rounds)
+            return self_weight(
+                self._topologies[name], worker.workers, self.flow.rounds[block], worker.seed, worker.rank
+            )
         transfer = next(n for n, t in enumerate(self.program.transfers) if t.exchange.topology == topology)
         return self.async_exchanges[block].self_weight(transfer, self.worker.rank)
 
@@ -130,7 +121,7 @@ class LockstepGroup:
     def before_first_iteration(self) -> None:
         """Prepare the kernels that initialize the states: they may read fixed scalars only."""
         self.flow = IterationControl(0, (), {0: 0}, {})
-        self.values = LazyScalars((), Inputs(self._fixed_scalars, None, self._self_weight, self.flow))
+        self.values = LazyScalars((), Inputs(self._fixed_scalars, self._read_input))
 
     def choose_path(self) -> None:
         """Evaluate the predicates of iteration `t`. If asynchronous exchanges make no difference before the optimizer's
@@ -148,7 +139,7 @@ class LockstepGroup:
         self._set_values(captured)
 
     def _set_values(self, captured: Mapping[str, float]) -> None:
-        inputs = Inputs({**self._fixed_scalars, **captured}, self.settings, self._self_weight, self.flow)
+        inputs = Inputs({**self._fixed_scalars, **captured}, self._read_input)
         self.values = LazyScalars(self.path.numbers, inputs)
 
     def _pop_captured(self) -> Iterator[dict[str, float]]:
@@ -162,9 +153,8 @@ class LockstepGroup:
     def freeze_hyperparameters(self) -> None:
         """Read all settings that the path needs: a scheduler may change the learning rate before the iteration ends."""
         expressions = [value for _, value in self.path.numbers] + [value for _, _, value in self.path.captures]
-        for operations in self.path.stages.values():
-            fused_kernels = (self.program.fused_kernels[o.number] for o in operations if o.kind == "compute")
-            expressions += [number for fused_kernel in fused_kernels for number in fused_kernel.numbers]
+        for number in self.path.numbers_of(OperationKind.COMPUTE):
+            expressions += self.program.fused_kernels[number].numbers
         for expression in expressions:
             evaluate(expression, self.values)
 
@@ -210,44 +200,28 @@ class LockstepGroup:
 
     def stage(self, name: str) -> tuple[Any, ...]:
         """The operations of a stage."""
-        return self.path.stages.get(name, ())
+        return self.path.stage(Stage(name))
 
     def applies_collective(self, number: int) -> bool:
         """Whether fused kernel `number` changes weights, gradients or states, in an iteration that uses a mean or sum
         over all workers."""
         writes = self.program.fused_kernels[number].writes
-        changes = any(not name.startswith(("saved.", "buffer.")) for name in writes)
+        changes = any(not operand.is_temporary for operand in writes)
         return changes and self.path.predicate_values in self._collective_paths
 
     def scalars_of(self, fused_kernel: FusedKernelPlan) -> list[float]:
         """The host scalars that a fused kernel takes."""
         return [evaluate(number, self.values) for number in fused_kernel.numbers]
 
-    def buffer_versions(self, names: Sequence[str], delayed: Sequence[str]) -> BufferVersions:
-        """For the buffers among `names` that exist several times, the one to use."""
-        return {name: self.buffer_version(name, name in delayed) for name in names if self._version_count(name) > 1}
+    def buffer_versions(self, operands: Sequence[Operand], delayed: Sequence[Operand]) -> BufferVersions:
+        """The version to use of each saved value and exchange buffer among `operands`."""
+        return {o: self.buffer_version(o, o in delayed) for o in operands if o.is_temporary}
 
-    def buffer_version(self, name: str, delayed: bool) -> int:
+    def buffer_version(self, operand: Operand, delayed: bool) -> int:
         """A saved value or an exchange buffer exists several times if several exchanges may be in flight.
 
         `delayed`: the buffer belongs to the exchange that is applied in this iteration, not to the one that starts.
         """
-        count = self._version_count(name)
-        if count == 1:
-            return 0
-        predicate = self._applying.get(name, -1)
-        rounds = self.flow.applied_rounds[predicate] if delayed else self.flow.rounds
-        return rounds.get(self._block_of(name, predicate), 0) % count
-
-    def _block_of(self, name: str, predicate: int) -> int:
-        kind, _, number = name.partition(".")
-        if kind == "buffer":
-            return self.program.transfers[int(number)].block
-        parent = self._predicates[predicate].parent if predicate >= 0 else -1
-        return self._predicates[parent].block if parent >= 0 else 0
-
-    def _version_count(self, name: str) -> int:
-        kind, _, number = name.partition(".")
-        if not number.isdigit() or kind not in ("saved", "buffer"):
-            return 1
-        return (self.program.saved_values if kind == "saved" else self.program.transfers)[int(number)].copies
+        plans = self.program.saved_values if operand.kind == OperandKind.SAVED else self.program.transfers
+        plan = plans[operand.number]
+        return self.flow.rounds.get(plan.after if delayed else plan.block, 0) % plan.copies

@@ -13,9 +13,10 @@ from typing import Any
 import torch
 
 from relaxc.errors import ExchangeError
+from relaxc.kinds import Stage
 from relaxc.runtime.asynchronous.async_exchanges import AsyncExchanges
 from relaxc.runtime.exchange.transfers import TransferCache
-from relaxc.runtime.execution.iteration_state import IterationState, Stage
+from relaxc.runtime.execution.iteration_state import IterationState, Reached
 from relaxc.runtime.execution.module_waits import ModuleWaits, refuse_early_read
 
 
@@ -51,7 +52,7 @@ class ProgramRuntime:
 
     @property
     def exchange_in_backward(self) -> bool:
-        return any(path.stages.get("backward") for group in self.lockstep_groups for path in group.program.paths)
+        return any(path.stage(Stage.BACKWARD) for group in self.lockstep_groups for path in group.program.paths)
 
     @property
     def is_synchronous(self) -> bool:
@@ -63,7 +64,7 @@ class ProgramRuntime:
         """Whether weights may be read: the model's forward has waited for them, or each module will wait."""
         if self.waits is not None and self.waits.active:
             return True
-        return all(state.reached is Stage.STARTED and not state.backwards for state in self.iteration_states)
+        return all(state.reached is Reached.STARTED and not state.backwards for state in self.iteration_states)
 
     # --- events of the training loop, in their order
 
@@ -136,9 +137,9 @@ class ProgramRuntime:
         """Run the backward stage on unscaled gradients, because program states must not depend on the loss scale."""
         if not state.has_work("backward"):
             return
-        if state.reached is Stage.BACKWARD_DONE and state.only_saves_in_backward:
-            state.reached = Stage.STARTED
-        if state.reached is not Stage.STARTED:
+        if state.reached is Reached.BACKWARD_DONE and state.only_saves_in_backward:
+            state.reached = Reached.STARTED
+        if state.reached is not Reached.STARTED:
             raise ExchangeError(
                 "RX0615", "a second backward() before optimizer.step(), and this program exchanges gradients in each",
                 "accumulate within relaxed.no_sync(), all micro-batches but the last",
@@ -190,7 +191,7 @@ class ProgramRuntime:
         """Other weights are about to be loaded, on all workers. An iteration that has started with the old weights
         starts again."""
         self.complete()
-        started = [state for state in self.iteration_states if state.reached is Stage.STARTED]
+        started = [state for state in self.iteration_states if state.reached is Reached.STARTED]
         if self.async_exchanges is not None and self._trained_since_load:
             self._trained_since_load = False
             self.async_exchanges.quiesce()
@@ -222,7 +223,7 @@ class ProgramRuntime:
             return
         self.complete()
         self.async_exchanges.quiesce()
-        if any(state.has_work("start") for state in self.iteration_states if state.reached is Stage.STARTED):
+        if any(state.has_work("start") for state in self.iteration_states if state.reached is Reached.STARTED):
             self.transfers.discard()
         with torch.no_grad():
             for state in self.iteration_states:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from relaxc.errors import ModelError
+from relaxc.kinds import OperationKind
 from relaxc.manifest import BodyPlan, Manifest, PathPlan, ProgramPlan
 from relaxc.protocol.parameters import elements_before
 from relaxc.protocol.scalar_expressions import names
@@ -73,7 +74,7 @@ def _refuse_unused(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any
     if not any(_updates_weights(program, path) for path in program.paths):
         return
     for name in USED_BY_STEP:
-        if settings.get(name) and name not in program.settings:
+        if settings.get(name) and name not in program.settings.values():
             raise ModelError(
                 "RX0415", f"the program of `{body.statement}` makes its own update, without the optimizer's {name} = "
                 f"{settings[name]:g}",
@@ -82,8 +83,8 @@ def _refuse_unused(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any
 
 
 def _refuse_missing(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any]) -> None:
-    for name in program.settings:
-        if not isinstance(settings.get(name), NUMBER):
+    for name in program.settings.values():
+        if name != "lr" and not isinstance(settings.get(name), NUMBER):
             numbers = ", ".join(key for key, value in settings.items() if isinstance(value, NUMBER))
             raise ModelError(
                 "RX0417", f"the optimizer has no number {name}, which the program of `{body.statement}` reads as "
@@ -96,18 +97,9 @@ def _updates_weights(program: ProgramPlan, path: PathPlan) -> bool:
 
     A path without a step may also wait for a delayed gradient. It doesn't read the learning rate then.
     """
-    operations = [o for stage in path.stages.values() for o in stage if o.kind == "compute"]
-    scalars = [n for o in operations for n in program.fused_kernels[o.number].numbers]
+    scalars = [n for number in path.numbers_of(OperationKind.COMPUTE) for n in program.fused_kernels[number].numbers]
     read = {name for expression in [*scalars, *(value for _, value in path.numbers)] for name in names(expression)}
     return not path.steps and ("lr" in read or not any(other.steps for other in program.paths))
-
-
-def reads_settings(program: ProgramPlan) -> bool:
-    """Whether the program reads settings of an optimizer group, such as the learning rate."""
-    expressions = [n for kernel in program.fused_kernels for n in kernel.numbers]
-    expressions += [value for path in program.paths for _, value in path.numbers]
-    expressions += [value for path in program.paths for _, _, value in path.captures]
-    return any(name == "lr" or name.startswith("optimizer.") for e in expressions for name in names(e))
 
 
 def optimizer_settings(optimizers: Sequence[torch.optim.Optimizer]) -> list[str]:

@@ -12,8 +12,8 @@ from relaxc.build.cuda_kernels import Capability, rebuilt_cubin, usable_cubin
 from relaxc.build.plan_directory import usable_library
 from relaxc.build.targets import Targets
 from relaxc.errors import BuildError, ModelError
-from relaxc.manifest import FieldPlan, LaunchPlan, Manifest
-from relaxc.protocol.message_layout import FLOAT_BYTES
+from relaxc.manifest import LaunchPlan, Manifest
+from relaxc.protocol.message_layout import FLOAT_BYTES, Field
 from relaxc.runtime.attach_results import LoadedKernels
 from relaxc.runtime.model.parameters import ModelParameters
 
@@ -115,14 +115,14 @@ def _launch(plan: LaunchPlan) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _field(field: FieldPlan, real_bytes: int) -> dict[str, Any]:
+def _field(field: Field, real_bytes: int) -> dict[str, Any]:
     """The arguments of the runtime's FieldBytes."""
-    values = field.values
+    values = field.wire.values
     return {
         "per_element": field.per_element,
-        "bytes": 0 if field.bits else FLOAT_BYTES.get(field.kind, real_bytes),
-        "bits": field.bits,
-        "part": field.part,
-        "values": [_field(f, real_bytes) for f in values.fields] if values else [],
-        "values_block": values.block if values else 0,
+        "bytes": 0 if field.wire.bits else FLOAT_BYTES.get(field.wire.kind, real_bytes),
+        "bits": field.wire.bits,
+        "part": field.wire.part,
+        "values": [_field(f, real_bytes) for f in values.layout.fields] if values else [],
+        "values_block": values.layout.block if values else 0,
     }

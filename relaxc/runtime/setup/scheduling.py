@@ -9,7 +9,7 @@ import torch
 
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.manifest import BodyPlan, Manifest, ProgramPlan
-from relaxc.runtime.model.optimizer_groups import OptimizerGroup, find_groups, reads_settings, refuse_settings
+from relaxc.runtime.model.optimizer_groups import OptimizerGroup, find_groups, refuse_settings
 from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.remedies import or_plain_delay
 from relaxc.runtime.setup.worker_counts import refuse_topologies
@@ -43,7 +43,7 @@ def schedule_model(
 
 def _lockstep_key(program: ProgramPlan | None, group: OptimizerGroup) -> OptimizerGroup:
     """Parameters of several groups of an optimizer take the same path unless the program reads settings of a group."""
-    return group if program is not None and reads_settings(program) else replace(group, group=0)
+    return group if program is not None and program.settings else replace(group, group=0)
 
 
 def _refuse_large(manifest: Manifest, parameters: ModelParameters, bodies: Sequence[int]) -> None:
@@ -58,8 +58,8 @@ def _refuse_large(manifest: Manifest, parameters: ModelParameters, bodies: Seque
 def _has_tensor_blocks(body: BodyPlan) -> bool:
     """Whether some kernel treats a tensor, or a worker's chunk of it, as one block."""
     fused_kernels = body.program.fused_kernels if body.program is not None else ()
-    norms = any(kernel.label == "measure" for kernel in fused_kernels)
-    return norms or any(e.codec is not None and e.codec.unit != "block" for e in body.exchanges)
+    norms = any(kernel.computes_norm for kernel in fused_kernels)
+    return norms or any(e.codec is not None and e.codec.layout.unit != "block" for e in body.exchanges)
 
 
 def _refuse_lbfgs(manifest: Manifest, optimizers: Sequence[torch.optim.Optimizer]) -> None:

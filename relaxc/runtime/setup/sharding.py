@@ -64,7 +64,7 @@ def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParame
 
 
 def _check_program(program: ProgramPlan, name: str) -> None:
-    if takes_norm(program):
+    if any(kernel.computes_norm for kernel in program.fused_kernels):
         raise ModelError(
             "RX0426", f"the spec uses the norm of each parameter, and this worker has only a part of {name}",
             "use a spec without norm(), or clip with torch.nn.utils.clip_grad_norm_",
@@ -76,16 +76,6 @@ def _check_program(program: ProgramPlan, name: str) -> None:
             "ranks of a sharded replica",
             "use a synchronous spec, such as `relax updates { every = 10, delay = 1 }`",
         )  # fmt: skip
-
-
-def takes_norm(program: ProgramPlan) -> bool:
-    """Whether a kernel that computes parameter scalars reads a tensor, which it can only do for a norm."""
-    scalars = {state.name for state in program.states if state.shape == "cell"}
-    scalars |= {f"saved.{n}" for n, saved in enumerate(program.saved_values) if saved.shape == "cell"}
-    sent = {n for n, transfer in enumerate(program.transfers) if transfer.shape == "cell"}
-    scalars |= {f"buffer.{n}" for n in sent}
-    of_scalars = [k for k in program.fused_kernels if k.label == "measure" or sent & {k.encodes, k.decodes}]
-    return any(not scalars.issuperset(kernel.kernels[0].operands) for kernel in of_scalars)
 
 
 def _check_ranks(name: str, tensor: Any, other_workers: set[int]) -> None:

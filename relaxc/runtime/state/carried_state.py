@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 
 import torch
 
-from relaxc.manifest import ProgramPlan
+from relaxc.manifest import Operand, ProgramPlan
 from relaxc.runtime.attach_results import Connection
 from relaxc.runtime.execution.iteration_state import IterationState
 from relaxc.runtime.execution.lockstep_group import LockstepGroup, starts_exchange
@@ -85,7 +85,7 @@ def changes_states_at_start(program: ProgramPlan) -> bool:
     """Whether a program changes states when it starts a mean or sum over all workers, and not only by the result."""
     if any(transfer.exchange.topology is not None for transfer in program.transfers):
         return False
-    states = {state.name for state in program.states}
+    states = {Operand.state(state.name) for state in program.states}
     starting = (path for path in program.paths if starts_exchange(program, path))
     operations = (o for path in starting for stage in path.stages.values() for o in stage if o.kind == "compute")
     kernels = (program.fused_kernels[o.number] for o in operations)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.execution.iteration_state import IterationState, Stage
+from relaxc.runtime.execution.iteration_state import IterationState, Reached
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.snapshot import flatten, restore, take_snapshot
 from relaxc.runtime.state.saved_state import SavedState, another_plan
@@ -23,9 +23,9 @@ def control_prefix(group: LockstepGroup) -> str:
 def current_scalars(iteration: IterationState) -> list[dict[str, float]]:
     """The host scalars and counters of each lockstep group at the start of the iteration. An asynchronous round that
     has not been matched is started again."""
-    if iteration.reached is Stage.IDLE:
+    if iteration.reached is Reached.IDLE:
         all_scalars = [flatten(take_snapshot(group)) for group in iteration.lockstep_groups]
-    elif iteration.reached is Stage.STARTED or not iteration.has_work("backward"):
+    elif iteration.reached is Reached.STARTED or not iteration.has_work("backward"):
         all_scalars = [flatten(saved) for saved in iteration.saved]
     else:
         raise ExchangeError(

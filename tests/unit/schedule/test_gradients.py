@@ -14,7 +14,6 @@ from relaxc.schedule.buckets import buckets_by_size
 from relaxc.schedule.pieces import chunk_bytes, cut_pieces, cut_whole
 from relaxc.schedule.plan_schedule import govern, schedule_plan, unused_bodies
 from relaxc.schedule.residuals import residual_of
-from relaxc.schedule.routes import layout_of
 
 KIB = 1024
 MATRICES = (">=", "ndim", 2)
@@ -53,7 +52,7 @@ def test_bodies_and_dtypes_share_no_bucket() -> None:
 @pytest.mark.parametrize("workers", [1, 3, 4])
 def test_pieces_cover_every_block_once(workers: int) -> None:
     given = parameters(1, 700, 33, 0, 2048)
-    layout = layout_of(by_hand.MINMAX)
+    layout = by_hand.MINMAX.layout
     pieces = cut_pieces(given, layout, workers, 32 * KIB)
     seen: Counter[tuple[int, int]] = Counter()
     for piece in pieces:
@@ -68,7 +67,7 @@ def test_pieces_cover_every_block_once(workers: int) -> None:
 def test_pieces_have_about_the_same_size() -> None:
     """A range just above the limit is divided into halves."""
     given = parameters(4096)
-    layout = layout_of(by_hand.MINMAX)
+    layout = by_hand.MINMAX.layout
     sizes = [chunk_bytes(piece[0], layout, 4) for piece in cut_pieces(given, layout, 4, 256 * KIB)]
     assert len(sizes) == 2
     assert max(sizes) - min(sizes) <= 520
@@ -147,7 +146,7 @@ def test_unused_bodies() -> None:
 
 
 def test_a_run_that_is_one_block_is_not_divided() -> None:
-    layout = layout_of(by_hand.HALF)
+    layout = by_hand.HALF.layout
     given = parameters(4096, 2, 4096)
     whole = cut_whole(given, layout, 64 * KIB)
     assert [[(r.parameter, r.first, r.elements) for r in piece[0]] for piece in whole] == [

@@ -13,7 +13,6 @@ from cases import pairs
 from pool import Pool
 
 from relaxc.protocol.ownership import shares
-from relaxc.schedule.routes import layout_of
 
 GRADIENTS = "relax gradients { compress = 2bit, feedback = both, route = hierarchy }"
 PROGRAM = """
@@ -82,7 +81,7 @@ def test_residuals_of_leaders_are_kept_by_leaders(
         theirs = [after[key.format(parameter) + str(r)] for r in range(new[0])]
         assert any(part.any() for part in mine)
         np.testing.assert_allclose(sum(theirs) / new[0], sum(mine) / old[0], rtol=1e-5, atol=1e-7)
-        owned = shares(number, tensor.numel(), layout_of(exchange.codec), new[0])
+        owned = shares(number, tensor.numel(), exchange.codec.layout, new[0])
         for rank, kept in enumerate(theirs):
             for owner, (start, end) in enumerate(owned):
                 assert owner % new[1] == rank % new[1] or not kept[start:end].any()

@@ -6,11 +6,13 @@ import math
 from typing import Any
 
 import pytest
+from operands import operands
 
 from relaxc.manifest import (
     ControlPlan,
     ExchangePlan,
     FusedKernelPlan,
+    Operand,
     OperationPlan,
     PathPlan,
     ProgramPlan,
@@ -19,7 +21,6 @@ from relaxc.manifest import (
 )
 from relaxc.protocol.random_numbers import geometric
 from relaxc.runtime.execution.lockstep_group import LockstepGroup, Worker
-from relaxc.runtime.execution.predicates import applying_predicates
 from relaxc.runtime.execution.snapshot import flatten, restore, take_snapshot
 from relaxc.schedule.control_flow import Control, IterationControl, LazyScalars
 from relaxc.schedule.peers import PeerSchedule
@@ -158,7 +159,7 @@ def program(**fields: Any) -> ProgramPlan:
         "start": (),
         "paths": (path(()),),
     }
-    return ProgramPlan(**{**made, **fields}, settings=())
+    return ProgramPlan(**{**made, **fields})
 
 
 def number(name: str, initial: Any) -> StatePlan:
@@ -228,23 +229,22 @@ def test_control_resumes_from_a_snapshot() -> None:
 
 def test_each_exchange_in_flight_has_its_own_saved_value() -> None:
     """Two exchanges can be in flight, and each delayed block finds the value of its own."""
-    reads = FusedKernelPlan((), (), (), None, None, ("saved.0",), "update")
+    reads = FusedKernelPlan((), (), (), None, None, operands("saved.0"))
     stage = {"post_step": (OperationPlan("compute", 0, False, ""),)}
     plan = program(
         control=(every(2.0), after(3, parent=0, block=2)),
-        saved_values=(SavedValuePlan("tensor", 2),),
+        saved_values=(SavedValuePlan("tensor", 2, after=2, block=1),),
         fused_kernels=(reads,),
         paths=tuple(path((a, b), stages=stage if b else {}) for a in (True, False) for b in (True, False)),
     )
-    assert applying_predicates(plan) == {"saved.0": 1}
     group = LockstepGroup(plan, (), None, Worker(0, 1, SEED))
     written, read = [], []
     for _ in range(12):
         group.choose_path()
         if group.flow.predicate_values[0]:
-            written.append(group.buffer_version("saved.0", delayed=False))
+            written.append(group.buffer_version(Operand.saved(0), delayed=False))
         if group.flow.predicate_values[1]:
-            read.append(group.buffer_version("saved.0", delayed=True))
+            read.append(group.buffer_version(Operand.saved(0), delayed=True))
         group.commit()
     assert written == [0, 1, 0, 1, 0, 1] and read == [0, 1, 0, 1]
 

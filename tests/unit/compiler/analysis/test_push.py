@@ -44,8 +44,8 @@ def codes(text: str) -> list[str]:
 @pytest.mark.parametrize("exchange", ["mean(m)", "sum(m)", "mix(m, ring)", "push(m, exponential)", "relay(m, chain)"])
 def test_a_state_that_receives_an_exchanged_number_is_a_parameter_scalar(exchange: str) -> None:
     (body,) = program(algorithm(f"step m = {exchange} weight *= m", "state m = 1")).bodies
-    assert [state.shape for state in body.states] == ["cell"]
-    assert [t.shape for t in to_paths(Program((body,))).bodies[0].transfers] == ["cell"]
+    assert [state.shape for state in body.states] == ["parameter_scalar"]
+    assert [t.shape for t in to_paths(Program((body,))).bodies[0].transfers] == ["parameter_scalar"]
 
 
 def test_the_mean_of_equal_numbers_is_the_number() -> None:
@@ -77,18 +77,18 @@ def test_the_masses_of_all_workers_add_up_to_their_number(tmp_path: Path) -> Non
 
 def test_a_pushed_scalar_state_starts_with_the_iteration() -> None:
     body = to_paths(program("relax with sgp")).bodies[0]
-    stages = {stage: [o.kind for o in operations] for stage, operations in body.paths[0].stages}
+    stages = {stage: [o.kind for o in operations] for stage, operations in body.paths[0].stages.items()}
     assert stages["start"] == ["compute", "start"]
     assert [(t.shape, t.sends_from, t.receives_into) for t in body.transfers] == [
         ("tensor", "message", "message"),
-        ("cell", "buffer", "buffer"),
+        ("parameter_scalar", "buffer", "buffer"),
     ]
 
 
 def test_value_and_mass_are_applied_together() -> None:
     body = to_paths(program("relax with osgp { late = 2 }")).bodies[0]
-    assert [(t.shape, t.copies, t.after) for t in body.transfers] == [("tensor", 3, 1), ("cell", 3, 1)]
-    assert sorted(k.shape for k in body.saved_values if k.after >= 0) == ["cell", "tensor"]
+    assert [(t.shape, t.copies, t.after) for t in body.transfers] == [("tensor", 3, 1), ("parameter_scalar", 3, 1)]
+    assert sorted(k.shape for k in body.saved_values if k.after >= 0) == ["parameter_scalar", "tensor"]
 
 
 @pytest.mark.parametrize(

@@ -24,11 +24,12 @@ from relaxc.compiler.ir.program import (
     State,
 )
 from relaxc.compiler.ir.replication import Replication, replication_facts, replication_of
-from relaxc.compiler.ir.shapes import Shape, ValueType, infer_types, type_of
+from relaxc.compiler.ir.shapes import ValueType, infer_types, type_of
 from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import SpecError
 from relaxc.compiler.syntax.source import Source
+from relaxc.kinds import Shape
 from relaxc.protocol.message_layout import Field, Layout, WireType
 from relaxc.protocol.topology.registry import TOPOLOGIES, max_laplacian_eigenvalue, unsupported_size
 from relaxc.protocol.topology.spectrum import smallest_eigenvalue
@@ -62,11 +63,11 @@ def exchange(kind: str, value: str) -> Exchange:
     [
         (Constant(1.0), "number", False), (Read("s"), "number", False), (Read("lr"), "number", True),
         (SelfWeight(RING), "number", False), (Optimizer("eps", tensor=False), "number", True),
-        (Optimizer("exp_avg", tensor=True), "tensor", True), (Apply("+", (Read("s"), Read("c"))), "cell", False),
+        (Optimizer("exp_avg", tensor=True), "tensor", True), (Apply("+", (Read("s"), Read("c"))), "parameter_scalar", False),
         (Apply("where", (Read("s"), Read("c"), Read("x"))), "tensor", False),
-        (Apply("*", (Read("lr"), Read("x"))), "tensor", True), (Reduce("norm", Read("x")), "cell", False),
+        (Apply("*", (Read("lr"), Read("x"))), "tensor", True), (Reduce("norm", Read("x")), "parameter_scalar", False),
         (exchange("mean", "x"), "tensor", False), (exchange("mix", "q"), "tensor", False),
-        (exchange("mix", "s"), "cell", False), (Encode(Read("x"), codec(dithers=False), 0), "code", False),
+        (exchange("mix", "s"), "parameter_scalar", False), (Encode(Read("x"), codec(dithers=False), 0), "message", False),
         (Decode(Read("q")), "tensor", False),
     ],
 )  # fmt: skip
@@ -113,7 +114,7 @@ def body_of(statements: str) -> Body:
     [
         ("state a = 0 state b = 0 step a += 1 b += a weight += b", "number number"),
         ("state a = 0 step a += weight weight = mean(a)", "tensor"),
-        ("state a = 0 state b = 0 step a = b b = norm(weight) weight *= a", "cell cell"),
+        ("state a = 0 state b = 0 step a = b b = norm(weight) weight *= a", "parameter_scalar parameter_scalar"),
         ("state a = 0 state b = 0 state c = 0 step a = b b = c c = grad weight = mean(a)", "tensor tensor tensor"),
         ("state a = weight step weight = mean(a)", "tensor"),
         ("state a = 0 step every 2 { a = t } weight += a", "number"),

@@ -8,23 +8,19 @@ import msgspec
 import pytest
 from fused_kernel_cases import CASES, G, W, body, transfer
 from manual_codecs import apply
+from operands import operands, store_to
 
 from relaxc import manifest, pipeline
 from relaxc.compiler.codegen.plan import Sources, emit
 from relaxc.compiler.ir.paths import (
     FusedKernel,
     GradientExchange,
-    Operation,
-    Path,
     PathBody,
     Paths,
-    Predicate,
-    SavedValue,
-    ScalarUpdate,
-    Store,
 )
-from relaxc.compiler.ir.program import Constant, Exchange, Optimizer, Program, Read, State
+from relaxc.compiler.ir.program import Exchange, Optimizer, Program, Read, State
 from relaxc.compiler.syntax.source import Source, Span
+from relaxc.manifest import ControlPlan, OperationPlan, PathPlan, SavedValuePlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.topology import Topology
 from relaxc.resources import folder
@@ -38,6 +34,7 @@ class Known:
     replication: str = "local"
     staleness: int = 2
     min_eigenvalue: float = -1.0
+    anchor: str | None = None
 
 
 def emitted(made: PathBody, parameters: list[Parameter] | None = None) -> Sources:
@@ -50,14 +47,14 @@ def program(made: PathBody) -> manifest.ProgramPlan:
     return plan
 
 
-def line(*stages: tuple[str, tuple[Operation, ...]], **more) -> Path:
-    return Path((), (), (), stages, True, **more)
+def line(*stages: tuple[str, tuple[OperationPlan, ...]], **more) -> PathPlan:
+    return PathPlan((), (), (), dict(stages), True, **more)
 
 
 def mixing(codec=None, **changes) -> PathBody:
     """The two kernels of CHOCO."""
-    sends = FusedKernel((), (Store("seen", apply("+", Read("seen"), Read("coded"))),), encodes=0, value=W)
-    receives = FusedKernel((), (Store("weight", apply("+", W, Read("arrived"))),), decodes=0)
+    sends = FusedKernel((), (store_to("seen", apply("+", Read("seen"), Read("coded"))),), encodes=0, value=W)
+    receives = FusedKernel((), (store_to("weight", apply("+", W, Read("arrived"))),), decodes=0)
     made = body(sends, "seen", transfer=transfer("mix", codec or codecs.minmax(8), coded=True))
     return replace(made, fused_kernels=(sends, receives), paths=(line(("deferred", ())),), **changes)
 
@@ -94,15 +91,15 @@ def test_gradient_kernels_work_in_the_dtype_of_the_parameter():
     assert {(k.kernel, k.dtype) for k in kernels} == {
         (name, dtype) for name in ("contribute", "combine", "spread") for dtype in ("f32", "f16", "bf16", "f64")
     }
-    operands = {k.kernel: k.operands for k in kernels}
-    assert operands == {"contribute": ("value", "residual"), "combine": ("residual",), "spread": ("value",)}
+    names = {k.kernel: tuple(map(str, k.operands)) for k in kernels}
+    assert names == {"contribute": ("value", "residual"), "combine": ("residual",), "spread": ("value",)}
     symbols = {(k.kernel, k.dtype): k.symbol for k in kernels}
     assert len({symbols["contribute", d] for d in ("f32", "f16", "bf16", "f64")}) == 4
     assert symbols["combine", "bf16"] == symbols["combine", "f32"] != symbols["combine", "f64"]
 
 
 def test_buffer_kernels_work_in_the_arithmetic_type():
-    buffered = replace(transfer("mix", codecs.minmax(8)), sends_from="buffer", receives_into="buffer")
+    buffered = msgspec.structs.replace(transfer("mix", codecs.minmax(8)), sends_from="buffer", receives_into="buffer")
     made = replace(body(FusedKernel((), ()), transfer=buffered), paths=(line(),))
     (plan,) = emitted(made, [Parameter(0, "a", (2,), "bf16")]).manifest.bodies[0].program.transfers
     assert [(k.kernel, k.dtype, k.symbol[-3:]) for k in plan.exchange.kernels] == [
@@ -121,14 +118,18 @@ def test_buffer_kernels_work_in_the_arithmetic_type():
     ],
 )
 def test_steps_in_fused_kernels_have_no_kernel_of_their_own(kind, sends_from, receives_into, names):
-    moved = replace(transfer(kind, codecs.minmax(8)), sends_from=sends_from, receives_into=receives_into)
+    moved = msgspec.structs.replace(
+        transfer(kind, codecs.minmax(8)), sends_from=sends_from, receives_into=receives_into
+    )
     made = replace(body(FusedKernel((), ()), transfer=moved), paths=(line(),))
     assert [k.kernel for k in program(made).transfers[0].exchange.kernels] == names
 
 
 def test_an_exact_all_reduce_has_neither_codec_nor_kernels():
     plain = transfer("mean", codecs.minmax(8))
-    plain = replace(plain, exchange=replace(plain.exchange, codec=None), sends_from="buffer", receives_into="buffer")
+    plain = msgspec.structs.replace(
+        plain, exchange=replace(plain.exchange, codec=None), sends_from="buffer", receives_into="buffer"
+    )
     made = replace(body(FusedKernel((), ()), transfer=plain), paths=(line(),))
     exchange = program(made).transfers[0].exchange
     assert exchange.codec is None and exchange.kernels == () and exchange.topology is None
@@ -138,68 +139,55 @@ def test_a_codec_and_a_topology_as_data():
     exchange = program(mixing()).transfers[0].exchange
     assert exchange.codec == manifest.CodecPlan(
         "minmax(8, 512, False)",
-        "block",
-        512,
-        (
-            manifest.FieldPlan("low", "f32", 0, False),
-            manifest.FieldPlan("scale", "f32", 0, False),
-            manifest.FieldPlan("level", "uint", 8, True),
-        ),
+        codecs.minmax(8).layout,
     )
     assert exchange.topology == ["ring", []] and exchange.encoded
 
 
 def test_equal_fused_kernels_are_emitted_once():
-    first = FusedKernel((), (Store("a", apply("*", Read("a"), Read("lr"))),))
-    second = FusedKernel((), (Store("b", apply("*", Read("b"), Read("t"))),))
+    first = FusedKernel((), (store_to("a", apply("*", Read("a"), Read("lr"))),))
+    second = FusedKernel((), (store_to("b", apply("*", Read("b"), Read("t"))),))
     made = replace(body(first, "a b"), fused_kernels=(first, second), paths=(line(),))
     plans = program(made).fused_kernels
     assert plans[0].kernels[0].symbol == plans[1].kernels[0].symbol
-    assert (plans[0].kernels[0].operands, plans[1].kernels[0].operands) == (("a",), ("b",))
+    assert (plans[0].kernels[0].operands, plans[1].kernels[0].operands) == (operands("a"), operands("b"))
     assert (plans[0].numbers, plans[1].numbers) == (("lr",), ("t",))
 
 
 def test_the_manifest_of_a_body():
-    number, cell = State("k", apply("+", 1, 2), "number"), State("size", Read("lr"), "cell")
-    start = FusedKernel((), (Store("anchor", W),))
+    number, cell = State("k", apply("+", 1, 2), "number"), State("size", Read("lr"), "parameter_scalar")
+    start = FusedKernel((), (store_to("anchor", W),))
     update = FusedKernel(
-        (), (Store("weight", apply("*", W, Optimizer("momentum_buffer", True))),), delayed_operands=("saved.0",)
+        (),
+        (store_to("weight", apply("*", W, Optimizer("momentum_buffer", True))),),
+        delayed_operands=operands("saved.0"),
     )
-    path = Path(
+    path = PathPlan(
         predicate_values=(True,),
-        numbers=(("k.1", apply("*", Read("k"), Optimizer("momentum", False))),),
+        numbers=(("k.1", ("*", "k", "optimizer.momentum")),),
         states=(("k", "k.1"),),
-        stages=(("pre_step", (Operation("compute", 1, delayed=True, reason="here"),)),),
+        stages={"pre_step": (OperationPlan("compute", 1, delayed=True, why="here"),)},
         steps=False,
-        captures=((2, "number.0", Read("t")),),
+        captures=((2, "number.0", "t"),),
     )
     made = replace(
         body(start),
         states=(number, cell, State("anchor", W, "tensor")),
-        control=(Predicate("every", -1, 1, "number", Read("k")), ScalarUpdate("k", Constant(5.0), 0)),
-        saved_values=(SavedValue("tensor", 2),),
+        control=(ControlPlan("every", -1, 1, "number", "k"), ControlPlan("set", 0, value=5.0, name="k")),
+        saved_values=(SavedValuePlan("tensor", 2),),
         fused_kernels=(start, update),
         start=(0,),
         paths=(path,),
-        self_weights=((Topology("lazy", (Topology("ring"),)), 1),),
     )
     plan = program(made)
     assert [(s.name, s.shape, s.initial) for s in plan.states] == [
-        ("k", "number", 3.0), ("size", "cell", "lr"), ("anchor", "tensor", None),
+        ("k", "number", 3.0), ("size", "parameter_scalar", "lr"), ("anchor", "tensor", None),
     ]  # fmt: skip
-    assert plan.control == (
-        manifest.ControlPlan("every", -1, 1, "number", "k"),
-        manifest.ControlPlan("set", 0, value=5.0, name="k"),
-    )
-    assert plan.paths[0].numbers == (("k.1", ("*", "k", "optimizer.momentum")),)
-    assert plan.paths[0].captures == ((2, "number.0", "t"),) and not plan.paths[0].steps
-    assert plan.paths[0].stages == {"pre_step": (manifest.OperationPlan("compute", 1, True, "here"),)}
-    assert plan.settings == ("momentum",)
-    assert plan.self_weights == ((["lazy", [["ring", []]]], 1),)
+    assert (plan.control, plan.paths) == (made.control, made.paths)
     assert plan.start == (0,) and plan.saved_values == (manifest.SavedValuePlan("tensor", 2),)
-    assert plan.fused_kernels[1].kernels[0].operands == ("weight", "optimizer.momentum_buffer")
+    assert plan.fused_kernels[1].kernels[0].operands == operands("weight", "optimizer.momentum_buffer")
     assert (plan.fused_kernels[1].writes, plan.fused_kernels[1].delayed_operands, plan.fused_kernels[1].label) == (
-        ("weight",), ("saved.0",), "update",
+        operands("weight"), operands("saved.0"), "update",
     )  # fmt: skip
 
 
@@ -211,17 +199,17 @@ def test_the_hash_covers_all_that_decides_results():
     others = [
         mixing(codecs.minmax(4)),
         mixing(selector=("name", "a")),
-        mixing(self_weights=((Topology("ring"), 0),)),
-        mixing(control=(Predicate("phase", -1, 1, end=5),)),
+        mixing(self_weights={"self_weight.0": (["ring", []], 0)}),
+        mixing(control=(ControlPlan("phase", -1, 1, end=5),)),
         replace(base, paths=(line(("pre_step", ())),)),
-        replace(base, transfers=(replace(base.transfers[0], block=1),)),
+        replace(base, transfers=(msgspec.structs.replace(base.transfers[0], block=1),)),
     ]
     moved = replace(base.transfers[0].exchange, topology=Topology("chain"))
-    others.append(replace(base, transfers=(replace(base.transfers[0], exchange=moved),)))
+    others.append(replace(base, transfers=(msgspec.structs.replace(base.transfers[0], exchange=moved),)))
     assert len({hash_of(made) for made in (base, *others)}) == 1 + len(others)
     assert hash_of(mixing()) == hash_of(base)
     told = [
-        replace(base, paths=(line(("pre_step", (Operation("compute", 0, reason=why),))),)) for why in ("here", "there")
+        replace(base, paths=(line(("pre_step", (OperationPlan("compute", 0, why=why),))),)) for why in ("here", "there")
     ]
     assert hash_of(told[0]) == hash_of(told[1]), "the reason of an operation must not change the hash"
 

@@ -6,12 +6,13 @@ import manual_codecs as codecs
 import pytest
 from fused_kernel_cases import CASES, G, W, body, modulo, transfer
 from manual_codecs import apply
+from operands import store_to
 
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.program_kernels import BLOCK, build_fused_kernel
-from relaxc.compiler.codegen.scalars import literal, plain
-from relaxc.compiler.ir.paths import FusedKernel, Store
+from relaxc.compiler.ir.paths import FusedKernel
 from relaxc.compiler.ir.program import Constant, Let, Optimizer, Read, Reduce
+from relaxc.compiler.ir.scalars import literal, plain
 from relaxc.protocol import scalar_expressions
 
 NAMED = {case.name: case for case in CASES}
@@ -82,7 +83,7 @@ kernel k: before bf16, f32 in f32, inputs none
     %6[i] = where(%5, %4, %1)
     field 0[i] <- %2
     operand 1[i] <- %6"""
-    stores = (Store("seen", apply("+", Read("seen"), Read("coded"))),)
+    stores = (store_to("seen", apply("+", Read("seen"), Read("coded"))),)
     fused_kernel = FusedKernel((), stores, encodes=0, value=apply("-", W, Read("seen")))
     made = body(fused_kernel, "seen", transfer=transfer("mix", codecs.cast("bf16"), coded=True))
     assert str(build_fused_kernel("k", made, fused_kernel, "f32").kernel) == text
@@ -115,7 +116,7 @@ def test_a_stored_value_is_rounded_where_it_is_read_again():
 def test_the_digest_of_a_kernel_ignores_names():
     def kernel(state: str, other: str = "grad"):
         fused_kernel = FusedKernel(
-            (Let(f"{state}.1", apply("*", 2, Read(state))),), (Store(state, Read(f"{state}.1")),)
+            (Let(f"{state}.1", apply("*", 2, Read(state))),), (store_to(state, Read(f"{state}.1")),)
         )
         return build_fused_kernel("k", body(fused_kernel, state), fused_kernel, "f32").kernel
 
@@ -127,7 +128,7 @@ def test_the_digest_of_a_kernel_ignores_names():
 def test_states_can_have_names_that_are_keywords_of_cpp():
     """The same holds for names that the template uses."""
     states = "double n first call total segment int32_t WHOLE"
-    stores = tuple(Store(s, apply("+", Read(s), 1)) for s in states.split())
+    stores = tuple(store_to(s, apply("+", Read(s), 1)) for s in states.split())
     fused_kernel = FusedKernel((), stores)
     source = emit_kernels([build_fused_kernel("k", body(fused_kernel, states), fused_kernel, "f32").kernel])
     assert "double_p0" in source and " n_p1" in source
@@ -135,7 +136,10 @@ def test_states_can_have_names_that_are_keywords_of_cpp():
 
 def test_the_largest_host_scalars_are_arguments():
     rate = apply("*", Read("lr"), apply("+", Read("rate.now"), 1))
-    stores = (Store("grad", apply("*", rate, G)), Store("weight", apply("-", W, apply("*", rate, Read("shared")))))
+    stores = (
+        store_to("grad", apply("*", rate, G)),
+        store_to("weight", apply("-", W, apply("*", rate, Read("shared")))),
+    )
     fused_kernel = FusedKernel((Let("shared", apply("/", Optimizer("momentum", False), 2)),), stores)
     made = build_fused_kernel("k", body(fused_kernel), fused_kernel, "f32")
     whole = ("*", "lr", ("+", "rate.now", 1.0))
@@ -156,15 +160,15 @@ def test_constants_are_folded_in_f64():
 
 
 def test_impossible_kernels_are_errors():
-    measured = FusedKernel((), (Store("weight", apply("*", W, Reduce("norm", G))),), encodes=0, value=W)
+    measured = FusedKernel((), (store_to("weight", apply("*", W, Reduce("norm", G))),), encodes=0, value=W)
     with pytest.raises(TypeError, match="computes a norm, which needs a whole parameter"):
         build_fused_kernel("k", body(measured, transfer=transfer("mix", codecs.minmax(8))), measured, "f32")
-    unknown = FusedKernel((), (Store("weight", Read("arrived")),), decodes=0)
+    unknown = FusedKernel((), (store_to("weight", Read("arrived")),), decodes=0)
     with pytest.raises(TypeError, match="without a decode reference"):
         build_fused_kernel("k", body(unknown, transfer=transfer("mix", modulo(8), coded=True)), unknown, "f32")
-    nothing = FusedKernel((), (Store("weight", Read("coded")),))
+    nothing = FusedKernel((), (store_to("weight", Read("coded")),))
     with pytest.raises(TypeError, match="encodes nothing"):
         build_fused_kernel("k", body(nothing), nothing, "f32")
-    tensor = FusedKernel((), (Store("size", G),))
+    tensor = FusedKernel((), (store_to("size", G),))
     with pytest.raises(TypeError, match="is one number"):
-        build_fused_kernel("k", body(tensor, cells="size"), tensor, "f32")
+        build_fused_kernel("k", body(tensor, scalars="size"), tensor, "f32")

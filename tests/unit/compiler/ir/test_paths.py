@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import msgspec
 import pytest
 from cases import pairs
+from operands import store_to
 from path_runner import PathRunner
 from random_programs import check_agreement
 
 from relaxc.compiler.check.check import check
-from relaxc.compiler.ir.paths import Operation, PathBody, Paths, ScalarUpdate, Store
+from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.program import Apply, Constant, Program, Read
 from relaxc.compiler.ir.verifier import VerifyError
 from relaxc.compiler.lowering.lower import lower
@@ -20,6 +22,7 @@ from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import SpecError
 from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source
+from relaxc.manifest import OperationPlan, SavedValuePlan
 from relaxc.protocol.parameters import Parameter
 
 
@@ -49,14 +52,14 @@ def test_the_mean_of_gradients_is_native_and_leaves_no_paths(delay: int, clauses
 def test_statements_after_a_native_mean_become_paths() -> None:
     made = body(algorithm("grad = mean(grad)  m = 0.9 * m + grad  weight -= lr * m", "state m = 0"))
     assert made.gradient is not None
-    assert [(name, len(operations)) for name, operations in made.paths[0].stages] == [("post_step", 1)]
+    assert [(name, len(operations)) for name, operations in made.paths[0].stages.items()] == [("post_step", 1)]
 
 
 @pytest.mark.parametrize("first", ["grad = sum(grad)", "grad = mean(2 * grad)", "phase p for 9 { grad = mean(grad) }"])
 def test_any_other_exchange_of_gradients_is_generic(first: str) -> None:
     made = body(algorithm(f"{first}  step"))
     assert made.gradient is None
-    assert [name for name, _ in made.paths[0].stages] == ["backward"]
+    assert [name for name, _ in made.paths[0].stages.items()] == ["backward"]
 
 
 # --- predicates
@@ -84,7 +87,7 @@ def test_an_after_applies_independently_of_its_parent_and_gates_its_inner_blocks
 def test_scalars_that_predicates_depend_on_are_part_of_control() -> None:
     text = "step  let next = 2 * gap  n += 1  idle += 1  every gap { gap = next + n  weight = mean(weight) }"
     made = body(algorithm(text, "state gap = 1  state n = 0  state idle = 0"))
-    assert [(s.name, s.predicate) for s in made.control if isinstance(s, ScalarUpdate)] == [
+    assert [(s.name, s.parent) for s in made.control if s.kind == "set"] == [
         ("next", -1),
         ("n", -1),
         ("gap", 0),
@@ -225,7 +228,7 @@ def test_further_algorithms(name: str, workers: int, dtype: str) -> None:
 
 def test_a_path_lists_its_captured_host_scalars() -> None:
     path = body(algorithm(*ALGORITHMS["a captured number"])).paths[0]
-    assert path.captures == ((1, "late.rate", Read("rate")),)
+    assert path.captures == ((1, "late.rate", "rate"),)
 
 
 # --- refusals and verification
@@ -261,20 +264,22 @@ def test_verification_finds_what_a_pass_could_break() -> None:
     start = made.fused_kernels[made.start[0]]
     stages = dict(made.paths[0].stages)
     finish, apply = stages["deferred"]
+    reads_saved = replace(receive, stores=(store_to("weight", Read("saved.0")),))
+
+    def with_path(**changes: object) -> PathBody:
+        return broken(made, paths=(msgspec.structs.replace(made.paths[0], **changes),))
+
     cases = [
         broken(made, fused_kernels=(start, replace(send, decodes=0), receive)),
-        broken(made, fused_kernels=(start, replace(send, stores=(Store("nowhere", Constant(0.0)),)), receive)),
-        broken(made, fused_kernels=(start, send, replace(receive, stores=(Store("weight", Read("saved.0")),)))),
+        broken(made, fused_kernels=(start, replace(send, stores=(store_to("nowhere", Constant(0.0)),)), receive)),
+        broken(made, fused_kernels=(start, send, reads_saved), saved_values=(SavedValuePlan("tensor", 1),)),
         broken(made, fused_kernels=(start, send, replace(receive, decodes=None))),
-        broken(made, paths=(replace(made.paths[0], stages=(("post_step", stages["post_step"]),)),)),
-        broken(
-            made,
-            paths=(replace(made.paths[0], stages=(("post_step", stages["post_step"]), ("deferred", (apply, finish)))),),
-        ),
-        broken(made, paths=(replace(made.paths[0], stages=(("deferred", (finish, apply)),)),)),
-        broken(made, paths=(replace(made.paths[0], stages=(*made.paths[0].stages, ("x", (Operation("start", 0),)))),)),
-        broken(made, paths=(replace(made.paths[0], numbers=(("n", Constant(1.0)), ("n", Constant(2.0)))),)),
-        broken(made, paths=(replace(made.paths[0], states=(("n", "n@1"),)),)),
+        with_path(stages={"post_step": stages["post_step"]}),
+        with_path(stages={"post_step": stages["post_step"], "deferred": (apply, finish)}),
+        with_path(stages={"deferred": (finish, apply)}),
+        with_path(stages=stages | {"deferred": (finish, apply, OperationPlan("start", 0))}),
+        with_path(numbers=(("n", 1.0), ("n", 2.0))),
+        with_path(states=(("n", "n@1"),)),
     ]
     verify_paths(Paths((made,)))
     for case in cases:
@@ -302,8 +307,8 @@ def test_a_mix_on_two_workers_is_their_mean() -> None:
 
 def test_an_uncompressed_mean_divides_its_sum() -> None:
     made = body("relax with local_sgd { period = 3 }")
-    (store,) = (s for f in made.fused_kernels for s in f.stores if s.target == "weight")
+    (store,) = (s for f in made.fused_kernels for s in f.stores if str(s.target) == "weight")
     assert isinstance(store.value, Apply)
     number = dict(next(p for p in made.paths if p.predicate_values == (True,)).numbers)
-    assert number == {"number.0": Apply("/", (Constant(1.0), Read("workers")))}
+    assert number == {"number.0": ("/", 1.0, "workers")}
     assert store.value.arguments[1] == Read("number.0")

@@ -11,13 +11,14 @@ import numpy as np
 import pytest
 from fused_kernel_cases import body
 from kernel_calls import Part, Segment, call, expected, measured
+from operands import store_to
 
 from relaxc.build.kernels import build_kernels
 from relaxc.compiler.codegen.arithmetic import PLAIN
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.program_kernels import FusedKernelCode, build_fused_kernel
-from relaxc.compiler.ir.paths import FusedKernel, Store
+from relaxc.compiler.ir.paths import FusedKernel
 from relaxc.compiler.ir.program import Apply, Codec, Expression, Read, Send
 from relaxc.compiler.numerics import functions
 from relaxc.compiler.numerics.arithmetic import Evaluator
@@ -80,7 +81,7 @@ def fused() -> dict[str, FusedKernelCode]:
     return {
         function: build_fused_kernel(f"function_{n}", body(fused_kernel, "a b c"), fused_kernel, "f32")
         for n, function in enumerate(ALL)
-        for fused_kernel in [FusedKernel((), (Store("weight", of(function, *NAMES)),))]
+        for fused_kernel in [FusedKernel((), (store_to("weight", of(function, *NAMES)),))]
     }
 
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from operands import operands, store_to
+
 from relaxc.compiler.check.check import check
-from relaxc.compiler.ir.paths import FusedKernel, Path, PathBody, Store
+from relaxc.compiler.ir.paths import FusedKernel, PathBody
 from relaxc.compiler.ir.program import Apply, Constant, Expression, Let, Optimizer, Read, Reduce, State
 from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.passes.fused_kernels import initial_state_kernels
 from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source
+from relaxc.manifest import PathPlan
 
 WEIGHT, GRAD, ARRIVED, CODED = Read("weight"), Read("grad"), Read("arrived"), Read("coded")
 
@@ -22,10 +25,15 @@ def algorithm(statements: str, states: str = "") -> PathBody:
     return body(f"algorithm a() {{ {states}\n {statements} }} relax with a")
 
 
-def computed(made: PathBody, path: Path | None = None) -> list[FusedKernel]:
+def computed(made: PathBody, path: PathPlan | None = None) -> list[FusedKernel]:
     """The fused kernels of a path in order."""
     chosen = made.paths[0] if path is None else path
-    return [made.fused_kernels[o.number] for _, operations in chosen.stages for o in operations if o.kind == "compute"]
+    return [
+        made.fused_kernels[o.number]
+        for _, operations in chosen.stages.items()
+        for o in operations
+        if o.kind == "compute"
+    ]
 
 
 def plus(a: Expression, b: Expression) -> Apply:
@@ -47,13 +55,13 @@ def finite(new: Expression, old: str) -> Apply:
 def test_choco_has_one_kernel_before_and_one_after_its_exchange() -> None:
     send, receive = computed(body("relax with choco { gamma = 0.5 }"))
     assert send == FusedKernel(
-        (), (Store("seen", plus(Read("seen"), CODED)),), encodes=0, value=minus(WEIGHT, Read("seen"))
+        (), (store_to("seen", plus(Read("seen"), CODED)),), encodes=0, value=minus(WEIGHT, Read("seen"))
     )
     around = Read("around@1")
     moved = plus(WEIGHT, times(Constant(0.5), minus(around, Read("seen"))))
     assert receive == FusedKernel(
         (Let("around@1", finite(plus(Read("around"), ARRIVED), "around")),),
-        (Store("around", around), Store("weight", moved)),
+        (store_to("around", around), store_to("weight", moved)),
         decodes=0,
     )
 
@@ -68,38 +76,38 @@ def test_one_bit_adam_updates_in_the_kernel_that_decodes() -> None:
     assert (send.encodes, send.value, send.stores) == (1, fresh, ())
     assert receive.decodes == 1
     assert receive.lets == (Let("m@1", finite(ARRIVED, "m")),)
-    assert [s.target for s in receive.stores] == ["m", "weight"]
+    assert [str(s.target) for s in receive.stores] == ["m", "weight"]
     step = Apply("/", (times(Read("lr"), Read("m@1")), plus(Apply("sqrt", (Read("v"),)), Constant(1.0))))
     assert receive.stores[1].value == minus(WEIGHT, step)
 
     share, apply, update = computed(made, dense)
-    assert share.stores == (Store("buffer.0", GRAD),)
-    assert apply.stores == (Store("grad", times(Read("buffer.0"), Read("number.0"))),)
+    assert share.stores == (store_to("buffer.0", GRAD),)
+    assert apply.stores == (store_to("grad", times(Read("buffer.0"), Read("number.0"))),)
     assert update.lets[0] == Let(
         "v@1", finite(plus(times(half, Read("v")), times(half, Apply("^", (GRAD, Constant(2.0))))), "v")
     )
-    assert [s.target for s in update.stores] == ["v", "m", "weight"]
+    assert [str(s.target) for s in update.stores] == ["v", "m", "weight"]
 
 
 def test_values_that_the_optimizer_overwrites_are_saved() -> None:
     before, send, receive = computed(algorithm("let old = weight  step  weight = mix(2 * weight - old, ring)"))
-    assert before.stores == (Store("saved.0", WEIGHT),)
+    assert before.stores == (store_to("saved.0", WEIGHT),)
     assert send.value == minus(times(Constant(2.0), WEIGHT), Read("saved.0"))
-    assert receive.stores == (Store("weight", ARRIVED),)
+    assert receive.stores == (store_to("weight", ARRIVED),)
 
 
 def test_values_in_memory_are_read_again() -> None:
     made = algorithm("step  let far = weight - b  weight = mix(weight, ring) + far", "state b = weight")
     _, receive = computed(made)
     assert made.saved_values == ()
-    assert receive.stores == (Store("weight", plus(ARRIVED, minus(WEIGHT, Read("b")))),)
+    assert receive.stores == (store_to("weight", plus(ARRIVED, minus(WEIGHT, Read("b")))),)
 
 
 def test_a_value_is_saved_rather_than_several_operands() -> None:
     made = algorithm("let u = weight * optimizer.exp_avg + a  step  a = 0  weight += u", "state a = weight")
     keeping, using = computed(made)
-    assert keeping.stores == (Store("saved.0", plus(times(WEIGHT, Optimizer("exp_avg", tensor=True)), Read("a"))),)
-    assert set(using.stores) == {Store("a", Constant(0.0)), Store("weight", plus(WEIGHT, Read("saved.0")))}
+    assert keeping.stores == (store_to("saved.0", plus(times(WEIGHT, Optimizer("exp_avg", tensor=True)), Read("a"))),)
+    assert set(using.stores) == {store_to("a", Constant(0.0)), store_to("weight", plus(WEIGHT, Read("saved.0")))}
 
 
 def test_a_state_is_stored_later_rather_than_saved() -> None:
@@ -108,7 +116,7 @@ def test_a_state_is_stored_later_rather_than_saved() -> None:
     send, receive = computed(made)
     assert made.saved_values == ()
     assert send.stores == ()
-    assert {s.target for s in receive.stores} == {"a", "weight"}
+    assert {str(s.target) for s in receive.stores} == {"a", "weight"}
 
 
 def test_a_stored_value_is_converted_where_it_is_read_again() -> None:
@@ -117,7 +125,7 @@ def test_a_stored_value_is_converted_where_it_is_read_again() -> None:
         Let("weight@1", Apply("stored", (times(Constant(2.0), WEIGHT),))),
         Let("a@1", finite(plus(Read("a"), Read("weight@1")), "a")),
     )
-    assert both.stores == (Store("weight", Read("weight@1")), Store("a", Read("a@1")), Store("b", Read("a@1")))
+    assert both.stores == (store_to("weight", Read("weight@1")), store_to("a", Read("a@1")), store_to("b", Read("a@1")))
 
 
 def test_a_kernel_encodes_one_message() -> None:
@@ -153,7 +161,7 @@ def test_a_decode_check_needs_the_reference_in_a_buffer() -> None:
     made = algorithm("let q = encode(weight, modulo(8bit))  weight += mix(q, ring) - decode(q)  step")
     assert [(t.sends_from, t.receives_into) for t in made.transfers] == [("message", "message")]
     send, use = computed(made)
-    assert send.stores == (Store("buffer.0", WEIGHT),)
+    assert send.stores == (store_to("buffer.0", WEIGHT),)
     assert (use.decodes, use.near) == (0, Read("buffer.0"))
 
 
@@ -169,8 +177,8 @@ def test_a_delayed_exchange_needs_the_reference_in_a_buffer() -> None:
     (transfer,) = made.transfers
     assert (transfer.sends_from, transfer.receives_into) == ("message", "buffer")
     send, apply = computed(made, next(p for p in made.paths if p.predicate_values == (True,)))
-    assert send.stores == (Store("buffer.0", WEIGHT),)
-    assert apply.delayed_operands == ("buffer.0",)
+    assert send.stores == (store_to("buffer.0", WEIGHT),)
+    assert apply.delayed_operands == operands("buffer.0")
 
 
 def test_an_after_saves_its_operands_when_it_starts() -> None:
@@ -178,23 +186,22 @@ def test_an_after_saves_its_operands_when_it_starts() -> None:
     starting = next(p for p in made.paths if p.predicate_values == (True, False))
     applying = next(p for p in made.paths if p.predicate_values == (False, True))
     (send,), (apply,) = computed(made, starting), computed(made, applying)
-    assert send.stores == (Store("saved.0", WEIGHT),)
-    assert apply.stores == (Store("weight", plus(WEIGHT, minus(Read("buffer.0"), Read("saved.0")))),)
-    assert apply.delayed_operands == ("buffer.0", "saved.0")
+    assert send.stores == (store_to("saved.0", WEIGHT),)
+    assert apply.stores == (store_to("weight", plus(WEIGHT, minus(Read("buffer.0"), Read("saved.0")))),)
+    assert apply.delayed_operands == operands("buffer.0", "saved.0")
 
 
 def test_start_and_apply_in_one_iteration_are_two_kernels() -> None:
     made = algorithm("step  every 2 { let own = 2 * weight  after 2 { weight += own } }")
     start, apply = computed(made, next(p for p in made.paths if p.predicate_values == (True, True)))
-    assert (start.stores[0].target, apply.delayed_operands) == ("saved.0", ("saved.0",))
+    assert (str(start.stores[0].target), apply.delayed_operands) == ("saved.0", operands("saved.0"))
 
 
 def test_the_largest_host_scalar_gets_one_name() -> None:
     made = algorithm("m = 0.5 * m + grad  weight -= lr / (1 - 0.5 ^ (t + 1)) * m", "state m = 0")
     (update,) = computed(made)
-    assert update.stores[-1] == Store("weight", minus(WEIGHT, times(Read("number.0"), Read("m@1"))))
-    power = Apply("^", (Constant(0.5), plus(Read("t"), Constant(1.0))))
-    assert made.paths[0].numbers == (("number.0", Apply("/", (Read("lr"), minus(Constant(1.0), power)))),)
+    assert update.stores[-1] == store_to("weight", minus(WEIGHT, times(Read("number.0"), Read("m@1"))))
+    assert made.paths[0].numbers == (("number.0", ("/", "lr", ("-", 1.0, ("^", 0.5, ("+", "t", 1.0))))),)
 
 
 def test_a_scalar_state_has_a_name_for_each_value() -> None:
@@ -209,8 +216,8 @@ def test_norms_are_computed_by_kernels_of_their_own() -> None:
     measure, apply = computed(algorithm("step  weight -= 0.1 * weight / norm(weight - a)", "state a = weight"))
     assert measure == FusedKernel(
         (Let("norm.0", Reduce("norm", minus(WEIGHT, Read("a")))),),
-        (Store("saved.0", Read("norm.0")),),
-        computes_norm=True,
+        (store_to("saved.0", Read("norm.0")),),
+        writes_scalars=True,
     )
     assert Read("saved.0") in apply.stores[0].value.arguments[1].arguments  # type: ignore[union-attr]
 
@@ -218,7 +225,11 @@ def test_norms_are_computed_by_kernels_of_their_own() -> None:
 def test_paths_share_equal_kernels() -> None:
     made = algorithm("step  every 2 { a = a + weight }  weight = mix(weight, ring)", "state a = 0")
     receivers = {
-        o.number for p in made.paths for _, s in p.stages for o in s if made.fused_kernels[o.number].decodes == 0
+        o.number
+        for p in made.paths
+        for _, s in p.stages.items()
+        for o in s
+        if made.fused_kernels[o.number].decodes == 0
     }
     assert len(receivers) == 1
 
@@ -227,15 +238,15 @@ def test_initial_values_can_read_earlier_states() -> None:
     states = (
         State("n", Constant(2.0), "number"),
         State("a", WEIGHT, "tensor"),
-        State("c", Reduce("norm", Read("a")), "cell"),
+        State("c", Reduce("norm", Read("a")), "parameter_scalar"),
         State("b", times(Read("c"), Read("a")), "tensor"),
         State("d", plus(Read("b"), Read("n")), "tensor"),
     )
     assert initial_state_kernels(states) == [
-        FusedKernel((), (Store("a", WEIGHT),)),
-        FusedKernel((), (Store("c", Reduce("norm", Read("a"))),), computes_norm=True),
+        FusedKernel((), (store_to("a", WEIGHT),)),
+        FusedKernel((), (store_to("c", Reduce("norm", Read("a"))),), writes_scalars=True),
         FusedKernel(
             (Let("b@1", times(Read("c"), Read("a"))),),
-            (Store("b", Read("b@1")), Store("d", plus(Read("b@1"), Read("n")))),
+            (store_to("b", Read("b@1")), store_to("d", plus(Read("b@1"), Read("n")))),
         ),
     ]

@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from relaxc.compiler.check.check import check
-from relaxc.compiler.ir.paths import Path, PathBody
+from relaxc.compiler.ir.paths import PathBody
 from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source
+from relaxc.manifest import PathPlan
 
 
 def body(text: str) -> PathBody:
@@ -20,13 +21,13 @@ def algorithm(statements: str, states: str = "") -> PathBody:
     return body(f"algorithm a() {{ {states}\n {statements} }} relax with a")
 
 
-def placed(path: Path) -> list[tuple[str, str]]:
+def placed(path: PathPlan) -> list[tuple[str, str]]:
     """Stage and kind of every operation."""
-    return [(stage, operation.kind) for stage, operations in path.stages for operation in operations]
+    return [(stage, operation.kind) for stage, operations in path.stages.items() for operation in operations]
 
 
-def whys(path: Path, kind: str) -> list[str]:
-    return [o.reason for _, operations in path.stages for o in operations if o.kind == kind]
+def whys(path: PathPlan, kind: str) -> list[str]:
+    return [o.why for _, operations in path.stages.items() for o in operations if o.kind == kind]
 
 
 def test_a_mix_of_weights_overlaps_with_forward_and_backward() -> None:
@@ -78,7 +79,7 @@ def test_the_first_stage_changes_no_state() -> None:
     made = algorithm(text, "state seen = 0  state around = 0")
     (path,) = made.paths
     targets = {
-        s.target for o in path.stage("start") if o.kind == "compute" for s in made.fused_kernels[o.number].stores
+        str(s.target) for o in path.stage("start") if o.kind == "compute" for s in made.fused_kernels[o.number].stores
     }
     assert targets == {"saved.0"}
 
@@ -92,9 +93,11 @@ def test_available_exchanges_start_before_any_wait() -> None:
 def test_the_deferred_stage_does_not_read_gradients() -> None:
     """The user may call zero_grad() before this stage runs."""
     made = algorithm("let g = grad  weight -= lr * g  weight = mix(weight, ring) - g")
-    keeping, using = (made.fused_kernels[o.number] for _, s in made.paths[0].stages for o in s if o.kind == "compute")
-    assert [s.target for s in keeping.stores] == ["saved.0"]
-    assert [s.target for s in using.stores] == ["weight"]
+    keeping, using = (
+        made.fused_kernels[o.number] for _, s in made.paths[0].stages.items() for o in s if o.kind == "compute"
+    )
+    assert [str(s.target) for s in keeping.stores] == ["saved.0"]
+    assert [str(s.target) for s in using.stores] == ["weight"]
 
 
 def test_an_unused_result_is_awaited_too() -> None:
@@ -119,6 +122,6 @@ def test_the_optimizer_does_not_step_without_a_gradient() -> None:
 
 def test_a_path_without_step_updates_weights_after_backward() -> None:
     dense, compressed = body("relax with one_bit_adam").paths
-    assert [stage for stage, _ in dense.stages] == ["backward", "post_step"]
-    assert [stage for stage, _ in compressed.stages] == ["post_step", "deferred"]
+    assert [stage for stage, _ in dense.stages.items()] == ["backward", "post_step"]
+    assert [stage for stage, _ in compressed.stages.items()] == ["post_step", "deferred"]
     assert not dense.steps

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from relaxc.compiler.ir.program import Apply, Constant, Expression, Optimizer, Read
+from relaxc.compiler.ir.program import Apply, Constant, Expression, Optimizer, Read, name_of
 from relaxc.protocol.scalar_expressions import evaluate
 
 Scalar = float | str | tuple[object, ...]
@@ -26,8 +26,8 @@ def plain(e: Expression, definition: Callable[[str], Expression | None] = lambda
         case Read(name=name):
             defined = definition(name)
             return name if defined is None else plain(defined, definition)
-        case Optimizer(name=name, tensor=False):
-            return f"optimizer.{name}"
+        case Optimizer(tensor=False):
+            return name_of(e)
         case Apply(function=function, arguments=arguments):
             return _folded((function, *(plain(a, definition) for a in arguments)))
     raise TypeError(f"{e} is not a host scalar")

@@ -1,0 +1,107 @@
+"""The enums that the compiler, the manifest and the runtime share. Their values are the text in `manifest.json`."""
+
+from __future__ import annotations
+
+from enum import StrEnum, auto
+
+
+class Shape(StrEnum):
+    """The shape of a value, from the smallest to the largest."""
+
+    HOST_SCALAR = "number"
+    """A number that the host knows."""
+    PARAMETER_SCALAR = auto()
+    """One number for each parameter, such as its norm or an exchanged number. It is stored like a tensor."""
+    TENSOR = auto()
+    MESSAGE = auto()
+
+
+def largest(*shapes: Shape) -> Shape:
+    """Return the shape of a value that is computed from values of these shapes."""
+    return max(shapes, key=tuple(Shape).index)
+
+
+class Stage(StrEnum):
+    """The parts of an iteration, in order."""
+
+    START = auto()
+    """After the previous iteration, or at attach."""
+    BACKWARD = auto()
+    """When backward has computed the gradients, before it returns."""
+    PRE_STEP = auto()
+    """In optimizer.step(), before the user's optimizer."""
+    POST_STEP = auto()
+    """In optimizer.step(), after the user's optimizer."""
+    DEFERRED = auto()
+    """When the weights are next read, usually by the next forward pass."""
+
+
+class OperationKind(StrEnum):
+    """An operation of a path runs a fused kernel, starts a transfer, or waits for a transfer."""
+
+    COMPUTE = auto()
+    START = auto()
+    FINISH = auto()
+
+
+class ControlKind(StrEnum):
+    """The kinds of predicates, and the update of a host scalar that predicates read."""
+
+    EVERY = auto()
+    """An `every` block is due."""
+    PHASE = auto()
+    """A `phase` block is active."""
+    APPLY = auto()
+    """An `after` block applies a result."""
+    START = auto()
+    """An `after async` block starts its exchanges, because none is in flight and no result is applied now."""
+    SET = auto()
+
+
+class ExchangeKind(StrEnum):
+    """A mean or sum is over all workers. A mix or push is over neighbours, and a relay along the edges of a tree."""
+
+    MEAN = auto()
+    SUM = auto()
+    MIX = auto()
+    PUSH = auto()
+    RELAY = auto()
+
+
+class Endpoint(StrEnum):
+    """Where a transfer takes its value from, or leaves its result."""
+
+    MESSAGE = auto()
+    """A fused kernel encodes or decodes the messages."""
+    BUFFER = auto()
+    """The value is in the exchange buffer, and the kernels of the route encode or decode it."""
+    GRAD = auto()
+    """The gradient exchange works on `.grad`, in the dtype of the parameter. The reducer starts it during backward."""
+
+
+class OperandKind(StrEnum):
+    """The kinds of values that a kernel reads or writes."""
+
+    WEIGHT = auto()
+    GRAD = auto()
+    STATE = auto()
+    """A state of the program."""
+    OPTIMIZER = auto()
+    """A tensor in the state of the user's optimizer."""
+    SAVED = auto()
+    """A value that one fused kernel stores for a later one."""
+    BUFFER = auto()
+    """The exchange buffer of a transfer, with the value to send or the result."""
+    RESIDUAL = auto()
+    CODEC = auto()
+    """A state of the codec."""
+    VALUE = auto()
+    """In the kernel of a route: the tensor that is exchanged."""
+    SUM = auto()
+    """In the kernel of a route: a sum in a message, which is not encoded."""
+    ARRIVED = auto()
+    """The result of the exchange whose messages a fused kernel decodes."""
+    CODED = auto()
+    """The decoded value of the message that a fused kernel encodes."""
+    OWN_CODED = auto()
+    """The decoded value of the worker's own message, in a fused kernel that decodes the messages of all neighbours."""

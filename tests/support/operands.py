@@ -1,0 +1,24 @@
+"""Operands by their printed names, for kernels and plans that tests write by hand."""
+
+from __future__ import annotations
+
+from relaxc.compiler.ir.paths import Store
+from relaxc.compiler.ir.program import Expression
+from relaxc.kinds import OperandKind
+from relaxc.manifest import Operand
+
+
+def operand(text: str) -> Operand:
+    """The operand that is printed as `text`, such as `weight`, `saved.0` or the name of a state."""
+    kind, _, rest = text.partition(".")
+    if kind not in tuple(OperandKind):
+        return Operand.state(text)
+    return Operand(OperandKind(kind), int(rest)) if rest.isdigit() else Operand(OperandKind(kind), name=rest)
+
+
+def operands(*texts: str) -> tuple[Operand, ...]:
+    return tuple(map(operand, texts))
+
+
+def store_to(target: str, value: Expression) -> Store:
+    return Store(operand(target), value)
