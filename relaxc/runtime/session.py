@@ -309,10 +309,43 @@ class AttachedPlan:
         sharding = Checkpoint(self._attachment.scheduled, self._attachment.connection).sharding
         self.load_state_dict(read_checkpoint(folder, key, sharding, schedule.rank, schedule.workers))
 
+    def metrics(self, reader: str = "") -> dict[str, float | str]:
+        """Return figures that show whether the plan works, for the interval since the last call.
+
+        The method sends nothing and waits for nothing, so one worker may call it alone. The guide "Watch a run" defines
+        each figure.
+
+        Args:
+            reader: A name of your choice. Each reader has its own intervals, and the first one begins with attach.
+
+        Returns:
+            This worker's figures by name. A figure that is not known yet, or doesn't apply to the plan, is left out.
+            All values are numbers, except `worst_parameter`.
+
+            - `iterations`, `seconds`, `bytes_sent`: the totals of the interval.
+            - `wait_share`: the share of the time in which the loop waited for exchanges. Not known over NCCL.
+            - `bytes_share`: `bytes_sent` as a share of the bytes that DDP would have sent.
+            - `compression_error`: the norm of the error of an encoding, relative to the norm of the encoded values.
+              `worst_compression_error` is the largest value of one parameter, which `worst_parameter` names.
+            - `drift`: the distance of the replicas from their average, relative to the norm of the weights.
+            - `staleness`: the iterations between the start of an exchange and the use of its result.
+            - `members`: the number of workers that take part now.
+
+            The compression error and the drift are measured now and then, and have their latest values.
+
+        Example:
+            >>> train_step()
+            >>> metrics = relaxed.metrics()
+            >>> metrics["iterations"], metrics["members"]
+            (1, 2)
+        """
+        return self._attachment.metrics(reader)
+
     def stats(self) -> dict[str, float | int]:
         """Return counters since attach. Bytes and seconds are this worker's.
 
         - `iterations`, `workers`, `buckets`.
+        - `steps`: steps of the last optimizer. `ddp_bytes`: the bytes that DDP would have sent for these steps.
         - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
         - `bytes_sent`: all messages to other workers. `control_bytes` of them are not exchanges of the plan: they
           belong to attach, `consensus()`, checks, `join()` and transfers of state.
@@ -324,7 +357,8 @@ class AttachedPlan:
         - `staleness`: the largest number of iterations between the start of an exchange and its result.
 
         A plan with asynchronous exchanges counts them in `started`, `applied` and `dropped`. `matching_seconds` is how
-        long they waited for their peers, and `lost_workers` is the number of dead workers.
+        long they waited for their peers, and `lost_workers` is the number of dead workers. `summed_staleness` is the
+        sum over the applied results.
 
         Returns:
             The counters by name.

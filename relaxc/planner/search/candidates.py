@@ -24,6 +24,7 @@ from relaxc.planner.profile.profile import Profile
 from relaxc.planner.search import measurements
 from relaxc.protocol.parameters import assign
 from relaxc.schedule.control_flow import ASYNC
+from relaxc.schedule.ddp import ddp_bytes
 from relaxc.schedule.routes import other_routes
 
 DEFAULT_STEPS = 1000
@@ -53,7 +54,7 @@ class Target:
     @property
     def ddp_bytes(self) -> float:
         """The bytes that a worker of DistributedDataParallel sends in an iteration."""
-        return 2 * (self.workers - 1) / self.workers * sum(p.bytes for p in parameters_of(self.profile))
+        return ddp_bytes(parameters_of(self.profile), self.workers)
 
 
 @dataclass(frozen=True)

@@ -71,6 +71,7 @@ class AsyncStats:
     """The time that rounds have waited for their peers while training went on."""
     exposed_seconds: float = 0.0
     """The time that training has waited for rounds that had reached their staleness limit."""
+    summed_staleness: int = 0
     max_staleness: int = 0
     """In iterations."""
 
@@ -298,6 +299,7 @@ class AsyncExchange:
         work, self.applying = self.applying, None
         if work is not None:
             self.stats.applied += 1
+            self.stats.summed_staleness += t - work.t
             self.stats.max_staleness = max(self.stats.max_staleness, t - work.t)
             self.on_event(event, self, work, t)
 

@@ -117,6 +117,7 @@ class AsyncExchanges:
         return {
             "started": sum(s.started for s in stats),
             "applied": sum(s.applied for s in stats),
+            "summed_staleness": sum(s.summed_staleness for s in stats),
             "dropped": sum(s.dropped for s in stats),
             "matching_seconds": sum(s.matching_seconds for s in stats),
             "lost_workers": len(self.matchmaker.live_ranks.dead),

@@ -13,6 +13,7 @@ from torch import nn
 from torch._compile import _disable_dynamo
 
 from relaxc.errors import ExchangeError
+from relaxc.log import logger
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.process_groups import CollectiveError
@@ -21,6 +22,7 @@ from relaxc.runtime.loop.consensus import Tensors
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.hooks import ModuleHook, register_gradient_hooks, register_hooks, weak_call
 from relaxc.runtime.loop.iteration import Iteration
+from relaxc.runtime.loop.metrics import LOG_INTERVAL, LOG_READER, Intervals, Metrics, log_line, metrics_of
 from relaxc.runtime.loop.stats import COUNTERS, stats_of
 from relaxc.runtime.membership.end_of_run import finish
 from relaxc.runtime.membership.progress import Progress
@@ -28,6 +30,7 @@ from relaxc.runtime.model.registry import register, unregister
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.next_view import join_next_view
 from relaxc.runtime.state.carried_state import collect
+from relaxc.schedule.ddp import ddp_bytes
 
 
 class Attachment:
@@ -48,6 +51,8 @@ class Attachment:
         self.options, self.progress, training = options, progress, checked.training
         self._earlier_stats: dict[str, float | int] = {}
         """The counters of the views that have ended."""
+        self._steps = 0
+        """The iterations that this worker has completed with the current members."""
         self._exchanges = self._requires_sync = True
         self.iteration: Iteration
         if options.membership is None:
@@ -57,6 +62,8 @@ class Attachment:
                 training, options.check_every, options.membership, progress, self._change_view
             )
         self.iteration.connect(scheduled, connection)
+        self.iteration.on_iteration_end = weak_call(self._end_iteration)
+        self._intervals = Intervals(self.stats())
         self._handles = register_hooks(checked, connection.programs, self.iteration)
         self._handles.append(training.model.register_forward_pre_hook(ModuleHook(self._read_sync_flag), prepend=True))
         self._gradient_handles = register_gradient_hooks(self.iteration)
@@ -116,6 +123,7 @@ class Attachment:
         self._reducer.start(self._failures)
         self._reducer.set_on_backward(weak_call(self.iteration.backward_done))
         queues = [self.connection.gradient_engine, *((programs.async_exchanges, programs.engine) if programs else ())]
+        queues.append(self.iteration.drift.exchange)
         self._finalizer = weakref.finalize(self, _stop, self._reducer, queues, self._failures)
         if programs is not None:
             if programs.async_exchanges is not None:
@@ -142,6 +150,7 @@ class Attachment:
         for handle in self._gradient_handles:
             handle.remove()
         self.scheduled, self.connection = join_next_view(self.checked, self.options, self.progress, carried)
+        self._steps = 0
         self.iteration.connect(self.scheduled, self.connection)
         self._gradient_handles = register_gradient_hooks(self.iteration)
         self._start()
@@ -200,9 +209,26 @@ class Attachment:
         """The counters of all views so far."""
         stats, control = stats_of(self.scheduled, self.connection), self.connection.groups.traffic
         stats["control_bytes"], stats["control_seconds"] = control.bytes_sent, control.exposed_seconds
+        stats["steps"] = self._steps
+        stats["ddp_bytes"] = self._steps * ddp_bytes(self.checked.parameters.parameters, self.connection.groups.workers)
         stats["bytes_sent"] += control.bytes_sent
         stats["exposed_seconds"] += control.exposed_seconds
         return {name: value + self._earlier_stats.get(name, 0) for name, value in stats.items()}
+
+    def metrics(self, reader: str) -> Metrics:
+        """See AttachedPlan.metrics."""
+        totals = self.stats()
+        grown, members = self._intervals.advance(reader, totals), int(totals["workers"] - totals.get("lost_workers", 0))
+        return metrics_of(grown, members, self.iteration.drift.latest, self.scheduled, self.connection)
+
+    def _end_iteration(self) -> None:
+        self._steps += 1
+        # A membership counts the iterations of the run, after this call.
+        iteration = self._steps if self.options.membership is None else self.progress.iterations + 1
+        if iteration % LOG_INTERVAL == 0:
+            metrics = self.metrics(LOG_READER)  # on all workers, since another one may become rank 0
+            if self.connection.groups.rank == 0:
+                logger.info("%s", log_line(iteration, metrics))
 
     def detach(self) -> None:
         """See AttachedPlan.detach."""

@@ -17,6 +17,7 @@ from relaxc.errors import ExchangeError
 from relaxc.manifest import BodyPlan
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.loop.consensus import Consensus
+from relaxc.runtime.loop.drift import Drift
 from relaxc.runtime.loop.dropped_gradients import DroppedGradients
 from relaxc.runtime.loop.join import Join
 from relaxc.runtime.loop.misuse_checks import ForwardChecks, ReplicaCheck, StepChecks
@@ -43,6 +44,8 @@ class Iteration:
 
     def __init__(self, training: TrainingObjects, check_every: int) -> None:
         self._training, self._check_every = training, check_every
+        self.on_iteration_end: Callable[[], None] = lambda: None
+        """Called after the step of the last optimizer, also if a GradScaler has skipped it."""
         self.paused = False
         """Whether consensus() or swap() has replaced the weights. No iteration of a program starts then."""
 
@@ -53,6 +56,7 @@ class Iteration:
         self._sources, self._model, self._bodies = connection.sources, training.model, scheduled.manifest.bodies
         self._replicated_gradients = ReplicatedGradients(training, scheduled, connection)
         self.consensus = Consensus(training.model, scheduled)
+        self.drift = Drift(scheduled, connection)
         self.join = Join(scheduled, connection, self._replicated_gradients)
         self.dropped_gradients = [
             DroppedGradients(scheduled, connection, training.scaler, n) for n in range(len(training.optimizers))
@@ -140,15 +144,20 @@ class Iteration:
         self._restore_gradients(number)
         if self._programs is not None:
             with torch.no_grad():
+                self.drift.after_step(number)
                 self._programs.post_step(number)
-        if number == len(self._step_checks) - 1 and not self.join.active:
-            self._replica_check.post_step(self.complete_deferred)
+        if number == len(self._step_checks) - 1:
+            if not self.join.active:
+                self._replica_check.post_step(self.complete_deferred)
+            self.on_iteration_end()
 
     def skipped_step(self, number: int) -> None:
         """Called instead of `pre_step` and `post_step` if a GradScaler skips the step."""
         if self._programs is not None:
             with torch.no_grad():
                 self._programs.skipped_step(number)
+        if number == len(self._step_checks) - 1:
+            self.on_iteration_end()
 
     def undo_pre_step(self, number: int) -> None:
         """The step has raised an exception. It may be tried again with the same gradients."""

@@ -10,7 +10,7 @@ from relaxc.runtime.state.entries import entries
 COUNTERS = (
     "bytes_sent", "exchange_seconds", "kernel_seconds", "exposed_seconds", "exchanges", "resent_blocks",
     "predicted_bytes", "program_exchanges", "started", "applied", "dropped", "matching_seconds", "control_bytes",
-    "control_seconds",
+    "control_seconds", "steps", "ddp_bytes", "summed_staleness",
 )  # fmt: skip
 """The keys whose values only grow while a plan is attached."""
 

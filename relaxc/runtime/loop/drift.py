@@ -1,0 +1,155 @@
+"""Estimates how far the replicas are apart, without a message that the training loop waits for.
+
+Now and then a worker computes a sketch of its weights: a few sums with random signs, which are the same on all workers.
+The distance between two sketches estimates the distance between the weights (Charikar et al., 2002). A thread writes
+the sketch to the store, and reads the sketches of the other workers.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+import msgspec
+import numpy as np
+import torch
+
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.comm.process_groups import ProcessGroups
+from relaxc.runtime.execution.lockstep_group import starts_exchange
+
+ITERATIONS_BETWEEN_SKETCHES = 50
+SECONDS_BETWEEN_SKETCHES = 20.0
+"""For asynchronous plans, whose workers are in different iterations at the same time."""
+SUMS = 251
+"""The length of a sketch, which gives an error of about 5 %. It is prime, so that a sum doesn't follow a column."""
+ROWS_AT_A_TIME = 4096
+"""Limits the temporary memory on the device."""
+MOST_WORKERS = 8
+"""Of more workers, evenly spaced ranks stand for all. This limits the work of the store."""
+PAUSES = (0.02, 0.1, 0.3, 1.0, 2.0, 4.0, 8.0)
+"""Seconds before each look for the sketches that are still missing."""
+
+
+class Sketch(msgspec.Struct, frozen=True):
+    """`moment` is equal for the sketches that are compared. `sums` are f32, and `norm` is the norm of the weights."""
+
+    moment: int
+    sums: bytes
+    norm: float
+
+
+def make_sketch(weights: Sequence[torch.Tensor], moment: int) -> Sketch:
+    """Cut the weights into rows of SUMS elements, and add up the rows with random signs."""
+    random, device = np.random.default_rng(moment), weights[0].device
+    sums, norms = torch.zeros(SUMS, dtype=torch.float32, device=device), []
+    for weight in weights:
+        for part in weight.detach().as_strided((weight.numel(),), (1,)).split(SUMS * ROWS_AT_A_TIME):
+            rows = torch.nn.functional.pad(part.float(), (0, -part.numel() % SUMS)).view(-1, SUMS)
+            signs = torch.from_numpy(random.choice(np.array([-1, 1], np.float32), (len(rows), 1)))
+            sums += (rows * signs.to(device, non_blocking=True)).sum(0)
+            norms.append(rows.norm())
+    return Sketch(moment, sums.cpu().numpy().tobytes(), float(torch.stack(norms).norm()))
+
+
+def relative_drift(sketches: Sequence[Sketch], workers: int) -> float:
+    """Return the root mean square distance of `workers` replicas from their average, relative to their norm.
+
+    `sketches` come from at least two of the replicas.
+    """
+    sums = np.stack([np.frombuffer(sketch.sums, np.float32) for sketch in sketches]).astype(np.float64)
+    with np.errstate(all="ignore"):  # the weights of a run that has diverged give NaN
+        variance = sums.var(0, ddof=1).sum() * (workers - 1) / workers
+        return float(np.sqrt(variance / np.mean(np.square([sketch.norm for sketch in sketches]))))
+
+
+class SketchExchange:
+    """A thread that exchanges sketches through the store. `drift` is the latest result, or None before the first."""
+
+    def __init__(self, groups: ProcessGroups) -> None:
+        self.drift: float | None = None
+        self._store, self._traffic, self._workers = groups.store, groups.traffic, groups.workers
+        self._keys = [f"sketch/{rank}" for rank in range(0, groups.workers, -(-groups.workers // MOST_WORKERS))]
+        self._own_key = f"sketch/{groups.rank}"
+        self._pending: tuple[int, bytes] = (0, b"")
+        self._stopped, self._wake = False, threading.Event()
+        self._thread = threading.Thread(target=self._run, name="relaxc drift", daemon=True)
+
+    def compare(self, weights: Sequence[torch.Tensor], moment: int) -> None:
+        """Start the comparison of the replicas at `moment`, and return at once."""
+        message = msgspec.msgpack.encode(make_sketch(weights, moment)) if self._own_key in self._keys else b""
+        self._traffic.bytes_sent += len(message)
+        self._pending = moment, message
+        self._wake.set()
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def stop(self) -> None:
+        """End the thread, which must not use torch while the interpreter ends. Give up if the store does not answer."""
+        self._stopped = True
+        self._wake.set()
+        if self._thread.is_alive():
+            self._thread.join(1.0)
+
+    def _run(self) -> None:
+        while self._wake.wait():
+            self._wake.clear()
+            if self._stopped:
+                return
+            moment, message = self._pending
+            with suppress(RuntimeError):  # the failure detector reports a lost store
+                if message:
+                    self._store.set(self._own_key, message)  # type: ignore[arg-type]  # the store takes bytes, too
+                for pause in PAUSES:
+                    if self._wake.wait(pause) or self._read(moment):
+                        break
+
+    def _read(self, moment: int) -> bool:
+        """Update `drift` from the sketches of `moment`. Return whether all have arrived."""
+        keys = self._keys if self._store.check(self._keys) else [k for k in self._keys if self._store.check([k])]
+        latest = [msgspec.msgpack.decode(raw, type=Sketch) for raw in (self._store.multi_get(keys) if keys else ())]
+        sketches = [sketch for sketch in latest if sketch.moment == moment]
+        if len(sketches) > 1:
+            self.drift = relative_drift(sketches, self._workers)
+        return len(sketches) == len(self._keys)
+
+
+class Drift:
+    """Decides when the replicas are compared. All workers decide alike without a message."""
+
+    def __init__(self, scheduled: ScheduledPlan, connection: Connection) -> None:
+        self._programs, self._weights = connection.programs, scheduled.parameters.local
+        self._may_differ = connection.groups.workers > 1 and bool(scheduled.weights_with("local", "runs"))
+        self.exchange = SketchExchange(connection.groups)
+        self._interval: int | None = None
+        """The number of the last interval that needs no sketch any more."""
+
+    @property
+    def latest(self) -> float | None:
+        """The latest estimate, or None before the first. It is 0 if the plan keeps the weights equal."""
+        return self.exchange.drift if self._may_differ else 0.0
+
+    def after_step(self, optimizer: int) -> None:
+        """Called after the optimizer's step and before the program goes on.
+
+        A synchronous plan is measured in an iteration with an exchange, since its replicas are farthest apart then.
+        """
+        programs = self._programs
+        if not self._may_differ or programs is None:
+            return
+        state = programs.iteration_states[0]
+        if state is not programs.by_optimizer[optimizer]:
+            return
+        if programs.async_exchanges is not None:
+            moment = interval = int(time.time() / SECONDS_BETWEEN_SKETCHES)
+        else:
+            moment = state.lockstep_groups[0].t + 1
+            interval = moment // ITERATIONS_BETWEEN_SKETCHES
+        if self._interval is None:
+            self._interval = interval
+        exchanges = (starts_exchange(group.program, group.path) for group in state.lockstep_groups)
+        if interval != self._interval and (not programs.is_synchronous or any(exchanges)):
+            self._interval = interval
+            self.exchange.compare(self._weights, moment)

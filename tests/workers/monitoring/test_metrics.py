@@ -1,0 +1,160 @@
+"""Each figure of metrics() against a value that the test computes in another way."""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from pool import Pool
+
+from relaxc.runtime.comm.process_groups import ProcessGroups
+from relaxc.runtime.loop import drift
+
+DILOCO = "relax with diloco { period = 3 }"
+LOCAL = "relax with local_sgd { period = 2 }"
+GOSSIP = "relax with dpsgd_atc"
+ASYNCHRONOUS = "relax weights { topology = ring, delay = async }"
+FAMILIES = [loops.EXACT, loops.CODED, loops.LATE, LOCAL, DILOCO, GOSSIP, ASYNCHRONOUS]
+
+
+class Run:
+    def __init__(self, spec: str, rank: int, width: int = 16, seed: int = 0) -> None:
+        self.model, self.rank, self.t = loops.mlp(seed, width), rank, 0
+        self.optimizer = loops.sgd(self.model, lr=0.01)
+        self.relaxed = loops.plan(spec).attach(self.model, self.optimizer, timeout=30)
+
+    def train(self, steps: int) -> None:
+        for _ in range(steps):
+            loops.step(self.model, self.optimizer, self.rank, self.t)
+            self.t += 1
+
+    def drift(self) -> float:
+        """Wait for the first estimate, which a thread computes."""
+        end = time.monotonic() + 30
+        while "drift" not in (metrics := self.relaxed.metrics("drift")) and time.monotonic() < end:
+            time.sleep(0.01)
+        return float(metrics["drift"])
+
+
+def readers(rank: int, workers: int, spec: str) -> None:
+    run = Run(spec, rank)
+    run.train(4)
+    if rank == 0:
+        with patch.object(ProcessGroups, "collective", side_effect=AssertionError):
+            assert run.relaxed.metrics()["iterations"] == 4
+    run.train(2)
+    own, other = run.relaxed.metrics(), run.relaxed.metrics("other")
+    assert (own["iterations"], other["iterations"], own["members"]) == (2 if rank == 0 else 6, 6, workers)
+    assert own.get("staleness") == (2 if spec == loops.LATE else 0) or spec == ASYNCHRONOUS
+    empty = run.relaxed.metrics()
+    assert empty["iterations"] == 0 and "bytes_share" not in empty
+    run.relaxed.detach()
+
+
+@pytest.mark.parametrize("spec", FAMILIES)
+def test_each_reader_has_its_own_intervals_and_needs_no_other_worker(pool: Pool, spec: str) -> None:
+    pool.run(readers, 2, spec)
+
+
+def logged(rank: int, _workers: int) -> list[str]:
+    run, lines = Run(loops.EXACT, rank, width=3000), []
+    handler = logging.Handler()
+    handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
+    logger = logging.getLogger("relaxc")
+    with patch.object(logger, "handlers", [handler]), patch.object(logger, "isEnabledFor", lambda _level: True):
+        run.train(150)
+        assert run.relaxed.metrics()["iterations"] == 150
+        run.train(50)
+    run.relaxed.detach()
+    return lines
+
+
+def test_rank_0_logs_a_line_every_100_iterations(pool: Pool) -> None:
+    (first, second), none = pool.run(logged, 2)
+    assert not none and first.startswith("iteration 100: waited ") and second.startswith("iteration 200: waited ")
+    assert second.endswith("% of the time, sent 100% of DDP's bytes, drift 0, staleness 0, members 2")
+
+
+def waited(rank: int, _workers: int) -> Any:
+    run = Run(loops.EXACT, rank)
+    run.train(1)
+    before = run.relaxed.stats()["exposed_seconds"]
+    run.relaxed.metrics()
+    time.sleep(0.2 * rank)
+    run.train(1)
+    metrics, exposed = run.relaxed.metrics(), run.relaxed.stats()["exposed_seconds"] - before
+    assert metrics["wait_share"] * metrics["seconds"] == pytest.approx(exposed)
+    run.relaxed.detach()
+    return metrics
+
+
+def test_a_pause_of_a_worker_is_not_counted_as_its_wait(pool: Pool) -> None:
+    early, late = pool.run(waited, 2)
+    assert 0 < early["wait_share"] <= 1 and (1 - late["wait_share"]) * late["seconds"] >= 0.2
+
+
+def true_drift(weights: list[torch.Tensor], workers: int) -> float:
+    replicas = torch.stack([torch.cat([w.flatten() for w in own]) for own in loops.everywhere(weights, workers)])
+    return float((replicas - replicas.mean(0)).norm() / replicas.norm())
+
+
+def drifted(rank: int, workers: int, spec: str, measured_after: int) -> None:
+    model, seen = loops.mlp(width=500), []
+    optimizer = loops.sgd(model, lr=0.01)
+    optimizer.register_step_post_hook(lambda *_: seen.append(loops.weights(model)))  # before the program goes on
+    with patch.object(loops, "mlp", return_value=model), patch.object(loops, "sgd", return_value=optimizer):
+        run = Run(spec, rank)
+    run.train(measured_after - 1)
+    assert "drift" not in run.relaxed.metrics()
+    run.train(1)
+    assert run.drift() == pytest.approx(true_drift(seen[-1], workers), rel=0.2)
+    run.relaxed.detach()
+
+
+@pytest.mark.parametrize(("spec", "measured_after"), [(LOCAL, 50), (DILOCO, 51), (GOSSIP, 50)])
+def test_drift_is_the_distance_of_the_replicas_before_an_exchange(pool: Pool, spec: str, measured_after: int) -> None:
+    pool.run(drifted, 3, spec, measured_after)
+
+
+def asynchronous(rank: int, workers: int, folder: str) -> None:
+    """The workers make different numbers of steps. Then the clock reaches the next interval."""
+    model, seen = loops.mlp(width=500), []
+    optimizer = loops.sgd(model, lr=0.01)
+    optimizer.register_step_post_hook(lambda *_: seen.append(loops.weights(model)))
+    with patch.object(loops, "mlp", return_value=model), patch.object(loops, "sgd", return_value=optimizer):
+        run = Run(ASYNCHRONOUS, rank)
+    with patch.object(drift, "time") as clock, run.relaxed.record(folder):
+        clock.time.return_value = 0
+        for _ in range(20 + 10 * rank):
+            run.train(1)
+            time.sleep(0.005)
+        with run.relaxed.consensus():  # applies a result for certain
+            dist.barrier()
+        clock.time.return_value = drift.SECONDS_BETWEEN_SKETCHES
+        run.train(1)
+        staleness = run.relaxed.metrics()["staleness"]
+    assert run.drift() == pytest.approx(true_drift(seen[-1], workers), rel=0.2)
+    events = [json.loads(line) for line in Path(folder, f"rank{rank}.jsonl").read_text().splitlines()]
+    starts = {e["round"]: e["t"] for e in events if e["event"] == "start"}
+    ages = [e["t"] - starts[e["round"]] for e in events if e["event"] in ("apply", "flush")]
+    assert staleness == pytest.approx(sum(ages) / len(ages))
+    run.relaxed.detach()
+
+
+def test_drift_and_staleness_of_an_asynchronous_plan(pool: Pool, tmp_path: Path) -> None:
+    pool.run(asynchronous, 2, str(tmp_path))
+
+
+def test_a_few_of_many_workers_estimate_the_drift_of_all() -> None:
+    torch.manual_seed(0)
+    replicas = torch.randn(1, 30_000) + 0.01 * torch.randn(64, 30_000)
+    sketches = [drift.make_sketch([replica.bfloat16()], moment=1) for replica in replicas[::8]]
+    assert drift.relative_drift(sketches, 64) == pytest.approx(0.01, rel=0.1)
