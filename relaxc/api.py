@@ -116,7 +116,7 @@ def _cluster(
 ) -> tuple[Network, int] | None:
     """The network and the number of workers to optimize the plan for. None if one of them is unknown.
 
-    `declared` is the `cluster` of the spec. Raise ModelError (RX044x, RX0456).
+    `declared` is the `cluster` of the spec. Raises ModelError (RX044x, RX0456).
     """
     from relaxc.errors import ModelError
     from relaxc.planner.cost.network_file import require_workers

@@ -88,7 +88,7 @@ def _open(path: str) -> Nvrtc | None:
 
 
 def check_architecture(nvrtc: Nvrtc, architecture: str) -> None:
-    """Raise BuildError RX0531 if this NVRTC does not compile for `architecture`, such as sm_80."""
+    """Raises BuildError RX0531 if this NVRTC does not compile for `architecture`, such as sm_80."""
     supported = [f"sm_{number}" for number in nvrtc.architectures]
     if architecture not in supported:
         message = f"{nvrtc} does not compile for {architecture}"

@@ -138,7 +138,7 @@ def series(version: str) -> tuple[str, ...]:
 
 
 def _check_replaceable(target: Path, shown: Path) -> None:
-    """Raise BuildError RX0515 if `target` is anything but an empty folder or a plan."""
+    """Raises BuildError RX0515 if `target` is anything but an empty folder or a plan."""
     if not target.exists():
         return
     if not target.is_dir():

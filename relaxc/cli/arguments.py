@@ -14,7 +14,7 @@ SPEC_HELP = "a name from `relaxc specs`, a file, the folder of a plan, the text 
 
 
 def add_spec(parser: ArgumentParser, name: str, help: str = SPEC_HELP, **options: Any) -> None:
-    """Add an argument or an option for `spec_commands.read_spec`. `options` are those of `add_argument`."""
+    """Add an argument or an option for `spec_commands.read_spec`. `options` are passed to `add_argument`."""
     action = parser.add_argument(name, metavar="SPEC", help=help, **options)
     action.completer = _specs_and_files  # type: ignore[attr-defined]
 

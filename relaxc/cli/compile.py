@@ -40,7 +40,7 @@ class CompileOptions(NamedTuple):
 def compile(spec: str, settings: dict[str, str], **given: Any) -> int:
     """Compile a spec into the folder of a plan. Return the exit status.
 
-    Raise UsageError, SpecError, ModelError (RX04) and BuildError (RX05).
+    Raises UsageError, SpecError, ModelError (RX04) and BuildError (RX05).
     """
     options = CompileOptions(**given)
     _check_early(options)
@@ -83,7 +83,7 @@ def compile(spec: str, settings: dict[str, str], **given: Any) -> int:
 def _check_early(options: CompileOptions) -> None:
     """Check the network and the number of workers before a model is measured, which takes longer.
 
-    Raise UsageError, ModelError (RX044x).
+    Raises UsageError, ModelError (RX044x).
     """
     from relaxc.planner.cost.network_file import require_workers
     from relaxc.planner.cost.network_text import parse_network
@@ -99,7 +99,7 @@ def _check_early(options: CompileOptions) -> None:
 
 
 def _read_model(options: CompileOptions) -> Sequence[Parameter] | None:
-    """The parameters of --model, if it is given. Raise UsageError, ModelError (RX04)."""
+    """The parameters of --model, if it is given. Raises UsageError, ModelError (RX04)."""
     if options.model is None:
         return None
     from relaxc.cli.model_option import load_model
@@ -109,7 +109,7 @@ def _read_model(options: CompileOptions) -> Sequence[Parameter] | None:
 
 
 def _measure_model(factory: str, sample: str, shards: int) -> tuple[Sequence[Parameter], Profile]:
-    """The parameters of --model, and its times on --sample. Raise UsageError, ModelError (RX04)."""
+    """The parameters of --model, and its times on --sample. Raises UsageError, ModelError (RX04)."""
     from relaxc.cli.model_option import load_model
     from relaxc.planner.profile.profile import with_shards
     from relaxc.planner.profile.sample import parse_sample
@@ -121,7 +121,7 @@ def _measure_model(factory: str, sample: str, shards: int) -> tuple[Sequence[Par
 
 
 def _choose(options: CompileOptions, source: Source, settings: dict[str, str], name: str, profile: Profile) -> Source:
-    """The spec with a codec and a route in place of each `auto`. Raise SpecError."""
+    """The spec with a codec and a route in place of each `auto`. Raises SpecError."""
     from relaxc.planner.search.choose import resolved
 
     return resolved(source, settings, name, profile, partial(_cluster, options), _print, options.cores)
@@ -130,7 +130,7 @@ def _choose(options: CompileOptions, source: Source, settings: dict[str, str], n
 def _cluster(options: CompileOptions, declared: Cluster | None) -> tuple[Network, int] | None:
     """The network and the number of workers to optimize the plan for. None if neither is given.
 
-    `declared` is the `cluster` of the spec. Raise UsageError, ModelError (RX044x).
+    `declared` is the `cluster` of the spec. Raises UsageError, ModelError (RX044x).
     """
     given = options.network is not None or options.workers is not None
     if options.sample is None or not (given or (declared is not None and declared.workers is not None)):
@@ -170,7 +170,7 @@ def _print(line: str) -> None:
 
 
 def _targets(options: CompileOptions) -> Targets | None:
-    """The processors in --target and --arch. Raise BuildError (RX053x) for unknown ones."""
+    """The processors in --target and --arch. Raises BuildError (RX053x) for unknown ones."""
     if options.target is None and options.arch is None:
         return None
     from relaxc.build.targets import targets_of

@@ -1,4 +1,4 @@
-"""`relaxc hosts` and `relaxc demo`: they train on emulated hosts, to show what happens on a slow network."""
+"""`relaxc hosts` and `relaxc demo`: they train on emulated hosts, to show the effect of a slow network."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def _run(emulated: Hosts, command: list[str]) -> int:
 
 
 def _environment(emulated: Hosts, rank: int, port: int) -> dict[str, str]:
-    """The variables for a script (env://), and those that torchrun reads instead of its options."""
+    """The variables for a script (env://), and the variables that torchrun reads instead of its options."""
     return {
         "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),  # the hosts share the cores of this machine
         "LOCAL_WORLD_SIZE": "1",

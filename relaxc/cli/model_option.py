@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 def load_model(option: str) -> nn.Module:
     """Import the object in `option`, and call it if it is not a model itself.
 
-    Raise UsageError for another form of `option`, BuildError (RX0502) without torch, and ModelError (RX0420) if the
+    Raises UsageError for another form of `option`, BuildError (RX0502) without torch, and ModelError (RX0420) if the
     user's code fails, with its line, or returns something else than a model.
     """
     module_name, colon, name = option.partition(":")

@@ -1,4 +1,4 @@
-"""What the commands that predict an iteration share: the profile of a model, the network."""
+"""The model's profile and the network, for all commands that predict an iteration."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WIDE = 160
 
 
 def profile_of(model: str, sample: str, shards: int = 1) -> Profile:
-    """Load the model in the option `model`, and measure it on `sample`. Raise UsageError, ModelError (RX04)."""
+    """Load the model in the option `model`, and measure it on `sample`. Raises UsageError, ModelError (RX04)."""
     from relaxc.cli.model_option import load_model
     from relaxc.planner.profile.profile import with_shards
     from relaxc.planner.profile.sample import parse_sample
@@ -36,7 +36,7 @@ def profile_of(model: str, sample: str, shards: int = 1) -> Profile:
 def network_of(text: str | None, declared: Cluster | None) -> Network:
     """The network in `text`, the option --network, or else the `cluster` that the spec declares.
 
-    Raise ModelError (RX044x), or UsageError if there is neither.
+    Raises ModelError (RX044x), or UsageError if there is neither.
     """
     from relaxc.planner.cost.network_text import network_of as of_cluster
     from relaxc.planner.cost.network_text import parse_network
@@ -49,9 +49,9 @@ def network_of(text: str | None, declared: Cluster | None) -> Network:
 
 
 def workers_of(workers: int | None, network: Network) -> int:
-    """The number of workers: the option --workers, or else that of the network.
+    """The number of workers: the option --workers, or else the number in the network's description.
 
-    Raise UsageError if there is neither, and ModelError (RX0442) if they differ, or if the workers don't fill the
+    Raises UsageError if there is neither, and ModelError (RX0442) if they differ, or if the workers don't fill the
     nodes.
     """
     from relaxc.planner.cost.network_file import require_workers
@@ -90,7 +90,7 @@ def resolved(
 ) -> Source:  # fmt: skip
     """The spec with the codecs and routes that `relaxc compile` would choose for each `auto`. The choice is printed.
 
-    Raise SpecError.
+    Raises SpecError.
     """
     from relaxc.planner.search.choose import resolved as choose
 
@@ -102,7 +102,7 @@ def resolved(
 
 
 def write(*files: tuple[Path, str]) -> None:
-    """Write each text to its path. Raise UsageError if one can't be written; usually none is written then."""
+    """Write each text to its path. Raises UsageError if one can't be written; usually none is written then."""
     for path, _ in files:
         if path.is_dir():
             raise UsageError(f"can't write {str(path)!r}: it is a folder")

@@ -21,7 +21,7 @@ START = (
 def probe(output: Path) -> int:
     """Measure together with the other workers. Rank 0 prints the network and writes it to `output`.
 
-    Return the exit status. Raise UsageError if torchrun did not start this process, or `output` can't be written.
+    Return the exit status. Raises UsageError if torchrun did not start this process, or `output` can't be written.
     """
     if "WORLD_SIZE" not in os.environ or "RANK" not in os.environ:
         raise UsageError(START)

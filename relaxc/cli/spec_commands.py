@@ -1,4 +1,4 @@
-"""`relaxc check`, `format`, `specs` and `new`, and what all commands with a spec share."""
+"""`relaxc check`, `format`, `specs` and `new`, and the helpers of all commands that read a spec."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def check(specs: Sequence[str], settings: dict[str, str], workers: Sequence[int]
 
 
 def format_(specs: Sequence[str], check_only: bool, write: bool, json: bool, color: str) -> int:
-    """`relaxc format`: print specs in canonical layout, write them back, or name those that would change.
+    """`relaxc format`: print specs in canonical layout, write them back, or name the specs that would change.
 
     Return the exit status.
     """
@@ -62,7 +62,7 @@ def format_(specs: Sequence[str], check_only: bool, write: bool, json: bool, col
 
 
 def read_spec(spec: str) -> Source:
-    """Return `pipeline.read_spec(spec)`, or standard input for `-`. Raise UsageError if it can't be read."""
+    """Return `pipeline.read_spec(spec)`, or standard input for `-`. Raises UsageError if it can't be read."""
     from relaxc import pipeline
     from relaxc.compiler.syntax.source import Source, decode
 
@@ -89,7 +89,7 @@ def unwritable(path: Path, error: OSError) -> UsageError:
 def check_spec(source: Source, settings: dict[str, str], workers: Sequence[int] = ()) -> CheckedProgram:
     """The program of a spec that `relaxc check` accepts.
 
-    Raise SpecError with all mistakes of the first stage that finds one.
+    Raises SpecError with all mistakes of the first stage that finds one.
     """
     from relaxc import pipeline
 
@@ -105,7 +105,7 @@ def counts_of(spec: Spec) -> list[int]:
 
 
 def formatted(source: Source) -> str:
-    """The text of a spec in canonical layout. Raise SpecError."""
+    """The text of a spec in canonical layout. Raises SpecError."""
     from relaxc.compiler.syntax.formatter import format
     from relaxc.compiler.syntax.parser import parse
 
@@ -159,7 +159,7 @@ def output_formatted(name: str, source: Source, text: str, check_only: bool, wri
 
 
 def rewrite(path: Path, text: str) -> None:
-    """Replace the text of a file in one step. Raise UsageError if it can't be written; the file is then unchanged."""
+    """Replace the text of a file in one step. Raises UsageError if it can't be written; the file is then unchanged."""
     import shutil
     import tempfile
 
@@ -219,7 +219,7 @@ def list_specs() -> int:
 
 
 def new(name: str, origin: str) -> int:
-    """`relaxc new`: write a copy of the spec `origin` to NAME.relax. Raise UsageError if the file exists."""
+    """`relaxc new`: write a copy of the spec `origin` to NAME.relax. Raises UsageError if the file exists."""
     source, path = read_spec(origin), Path(f"{name}.relax")
     text = copy_of(source, name)
     try:
@@ -236,7 +236,7 @@ def new(name: str, origin: str) -> int:
 def copy_of(origin: Source, name: str) -> str:
     """The text of a spec, in which an algorithm that has the name of the spec is renamed to `name`.
 
-    Raise RelaxError (RX0112) if `name` can't be a name.
+    Raises RelaxError (RX0112) if `name` can't be a name.
     """
     if not NAME.fullmatch(name):
         raise RelaxError("RX0112", f"`{name}` is not a name", "use letters, digits and _, and no digit first")

@@ -8,7 +8,7 @@ from relaxc.errors import UsageError
 
 
 def store(port: int) -> int:
-    """Serve a TCPStore until the process is interrupted. Raise UsageError if the port is taken."""
+    """Serve a TCPStore until the process is interrupted. Raises UsageError if the port is taken."""
     from relaxc.runtime.membership.store import serve
 
     try:

@@ -24,7 +24,7 @@ def tune(
 ) -> int:  # fmt: skip
     """Rank the variants of a spec, or plans of all kinds, and print the result. Return the exit status.
 
-    relaxc/cli/commands.py describes the arguments. Raise UsageError, SpecError and ModelError (RX04).
+    relaxc/cli/commands.py describes the arguments. Raises UsageError, SpecError and ModelError (RX04).
     """
     from relaxc.cli import tune_measure, tune_output
     from relaxc.planner.cost.network import LinearCost, Network

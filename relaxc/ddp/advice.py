@@ -1,4 +1,4 @@
-"""What a plan needs from a script beyond what DDP needs."""
+"""The requirements that a plan has for a script, beyond DDP's requirements."""
 
 from __future__ import annotations
 

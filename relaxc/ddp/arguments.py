@@ -1,4 +1,4 @@
-"""Sorts the arguments of `relaxc.DistributedDataParallel` into DDP's and those of `Plan.attach`."""
+"""Sorts the arguments of `relaxc.DistributedDataParallel` into arguments for DDP and arguments for `Plan.attach`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def sort_arguments(
 
     Raises:
         TypeError: Neither function has an argument of this name.
-        ModelError: (RX0457) No plan can do what an argument or the module asks for.
+        ModelError: (RX0457) No plan supports an argument or the module.
     """
     _refuse_module(module)
     names_of_attach = inspect.signature(relaxc.Plan.attach).parameters.keys() - {"self", "model"}

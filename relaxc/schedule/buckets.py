@@ -59,7 +59,7 @@ def buckets_by_size(
     """Divide parameters into buckets by their size.
 
     `bodies` and `groups` have an entry for each parameter. `first_bytes` is the limit of the first bucket and
-    `limit_bytes` that of all others, by body. The parameter that reaches the limit is the last one of its bucket.
+    `limit_bytes` the limit of all others, by body. The parameter that reaches the limit is the last one of its bucket.
     Sharded parameters count as a whole: as many of them are ready at the same time as without shards.
     """
     groups = groups if groups is not None else [None] * len(parameters)

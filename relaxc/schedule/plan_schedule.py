@@ -146,7 +146,7 @@ def schedule_plan(
 
 
 def govern(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[int, ...]:
-    """The number of the body that governs each parameter. Raise ModelError (RX0401) where there is none."""
+    """The number of the body that governs each parameter. Raises ModelError (RX0401) where there is none."""
     bodies = assign([body.selector for body in manifest.bodies], parameters)
     missing = [p.name for p, body in zip(parameters, bodies, strict=True) if body is None]
     if missing:

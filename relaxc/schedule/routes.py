@@ -36,8 +36,8 @@ def phases_of(
 ) -> tuple[tuple[Phase, ...], int]:
     """The phases of a piece, and how many tags it uses.
 
-    For an exchange with neighbours, `targets` are the ranks to send to and `sources` those to receive from. They may
-    include this rank.
+    For an exchange with neighbours, `targets` are the ranks to send to and `sources` the ranks to receive from. They
+    may include this rank.
     """
     if exchange.kind == "relay":
         return relay_phases(rank, [p for p in sources if p != rank]), 1

@@ -26,9 +26,9 @@ class MessageCall:
     piece: int
     ranges: Chunk
     buffers: tuple[int, ...]
-    """The buffer of the message to encode, or those of the messages to decode, in order."""
+    """The buffer of the message to encode, or the buffers of the messages to decode, in order."""
     own: int = -1
-    """The position of this worker's own message among those to decode; -1 for none."""
+    """The position of this worker's own message among the messages to decode; -1 for none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +50,8 @@ def schedule_transfer(
 ) -> TransferSchedule:  # fmt: skip
     """Schedule the exchange of a bucket with the parameters `members`, which have the same dtype.
 
-    For an exchange with neighbours, `targets` are the ranks to send to and `sources` those to receive from. They may
-    include this rank.
+    For an exchange with neighbours, `targets` are the ranks to send to and `sources` the ranks to receive from. They
+    may include this rank.
     """
     exchange = transfer.exchange
     members = members_of(transfer, members)
@@ -82,7 +82,7 @@ def schedule_transfer(
 
 
 def dense_elements(exchange: ExchangePlan, parameter: Parameter) -> int:
-    """The elements of a parameter that are all-reduced: all, or those of both low-rank factors."""
+    """The elements of a parameter that are all-reduced: all, or the elements of both low-rank factors."""
     if not exchange.rank:
         return parameter.elements
     factors = factors_of(parameter.shape, exchange.rank)
@@ -90,7 +90,7 @@ def dense_elements(exchange: ExchangePlan, parameter: Parameter) -> int:
 
 
 def members_of(transfer: TransferPlan, members: Sequence[Parameter]) -> Sequence[Parameter]:
-    """What is exchanged for each parameter: the tensor, or a single scalar."""
+    """The value that is exchanged for each parameter: the tensor, or a single scalar."""
     return [replace(p, shape=()) for p in members] if transfer.shape == Shape.PARAMETER_SCALAR else members
 
 

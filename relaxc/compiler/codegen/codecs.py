@@ -27,7 +27,7 @@ LARGEST = 2.0**127
 def encoded(builder: Builder, codec: Codec, real: str, value: int, operands: Operands) -> int:
     """Encode `value`: store the fields of its message. Return the decoded message, as the sender computes it.
 
-    `real` is the arithmetic type; `operands` are those of the kernel, for the states of the codec.
+    `real` is the arithmetic type; `operands` are the kernel's operands, for the states of the codec.
     """
     scope = Arithmetic(builder, {"x": value, "index": _index(builder), **_states(builder, codec, operands)})
     for step in codec.steps:

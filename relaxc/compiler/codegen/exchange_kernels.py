@@ -1,4 +1,5 @@
-"""The kernels of an exchange's route: encode, sum, decode, and what else protocol/collectives/routes.py asks for.
+"""The kernels of an exchange's route: encode, sum, decode, and the other kernels that protocol/collectives/routes.py
+asks for.
 
 `native_exchange` is for the gradient exchange, which works on `.grad` directly. `buffer_exchange` is for exchanges of a
 program, which work on exchange buffers; steps that a fused kernel does by itself are left out there.
@@ -24,7 +25,7 @@ from relaxc.protocol.topology.topology import to_plain
 def build_kernel(symbol: str, codec: Codec, kernel: Kernel, dtype: str) -> BlockKernel:
     """Return the kernel of one step of a route.
 
-    `symbol` is the name of the generated function, `dtype` (f32, f16, bf16, f64) that of the operand `value`.
+    `symbol` is the name of the generated function, `dtype` (f32, f16, bf16, f64) the type of the operand `value`.
     """
     return _RouteKernelBuilder(EXACT if kernel.exact else codec, kernel, dtype).build(symbol)
 

@@ -1,7 +1,7 @@
 """The part of code generation that all targets share: how types, numbers, message fields and operands are written.
 
 The templates in codegen/*.j2 contain the text of the kernels. They get `KernelView` and `SectionView` objects, which
-answer what is to be written. Each target extends both classes.
+supply the names and expressions. Each target extends both classes.
 """
 
 from __future__ import annotations

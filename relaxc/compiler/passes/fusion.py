@@ -12,8 +12,8 @@ its turn. `step  weight = mix(weight, ring) + b` gives the schedule
     finish 0
     FusionGroup(decodes=0)        decode the neighbours' messages, add b, store weight
 
-Exchanges that need only what the iteration begins with are started first of all. Norms are computed by groups of their
-own, since they need whole parameters.
+Exchanges that need only values from the start of the iteration are started first of all. Norms are computed by groups
+of their own, since they need whole parameters.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ Entry = FusionGroup | OperationPlan | Boundary
 def fuse(line: StraightLine, exchanges: list[ExchangeUse], transfers: tuple[Transfer, ...]) -> list[Entry]:
     """Return the schedule of a path. `exchanges` and `transfers` describe the same exchanges of the body.
 
-    Raise SpecError (RX0343) where an encoded message is decoded in a path that doesn't exchange it.
+    Raises SpecError (RX0343) where an encoded message is decoded in a path that doesn't exchange it.
     """
     return _Fuser(line, exchanges, transfers).run()
 
@@ -217,7 +217,7 @@ class _Fuser:
     def group_for(self, value: str, target: Operand) -> FusionGroup:
         """The current group, or a new one, which can compute `value` and store it to `target`.
 
-        A buffer has one name for this iteration's value and for that of an earlier iteration, so a group may not use
+        A buffer has one name for this iteration's value and for an earlier iteration's value, so a group may not use
         both.
         """
         self.await_operands(value)

@@ -1,1 +1,1 @@
-"""Process groups, and what happens when an exchange fails."""
+"""Process groups, and the handling of failed exchanges."""

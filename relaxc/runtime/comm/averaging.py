@@ -56,7 +56,7 @@ def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
 
 
 def broadcast(tensors: Sequence[torch.Tensor], rank: int, groups: ProcessGroups) -> None:
-    """Replace `tensors` by those of worker `rank`. Collective.
+    """Replace `tensors` by their values on worker `rank`. Collective.
 
     Many tensors travel in one message: over a long link each message takes a round trip.
     """
@@ -70,7 +70,7 @@ def broadcast(tensors: Sequence[torch.Tensor], rank: int, groups: ProcessGroups)
 
 
 def broadcast_model(model: nn.Module, groups: ProcessGroups) -> None:
-    """Replace all parameters and buffers by those of rank 0. Collective."""
+    """Replace all parameters and buffers by their values on rank 0. Collective."""
     with torch.no_grad():
         broadcast(tensors_of(model), 0, groups)
 
@@ -143,6 +143,6 @@ def check_replicas(
                 raise ExchangeError(
                     "RX0605",
                     f"replicas differ after iteration {iteration}: "
-                    f"parameter {name} of rank {rank} is not equal to that of rank 0",
+                    f"parameter {name} of rank {rank} differs from its value on rank 0",
                     "look for code that changes weights, gradients or the learning rate on some workers only",
                 )

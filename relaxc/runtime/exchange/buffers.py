@@ -28,7 +28,8 @@ HOST = torch.device("cpu")
 class FlatBuffer:
     """`tensor` has `numels[p]` elements of parameter p, from `offsets[p]` on.
 
-    The residual of an owner has only the elements that this worker owns: those of parameter p from `owned_from[p]` on.
+    The residual of an owner has only the elements that this worker owns. The elements of parameter p start at
+    `owned_from[p]`.
     """
 
     tensor: torch.Tensor

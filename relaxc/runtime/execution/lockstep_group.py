@@ -196,7 +196,7 @@ class LockstepGroup:
         for exchange in self.async_exchanges.values():
             exchange.applied(self.t, "flush")
 
-    # --- what the executor asks for
+    # --- methods for the executor
 
     def stage(self, name: str) -> tuple[Any, ...]:
         """The operations of a stage."""

@@ -74,7 +74,7 @@ def _submodule(model: nn.Module, name: str) -> nn.Module | None:
 
 
 def refuse_early_read(state: IterationState, used: Sequence[bool]) -> None:
-    """Raise ExchangeError (RX0616) for a weight that has a gradient, and whose module did not complete it."""
+    """Raises ExchangeError (RX0616) for a weight that has a gradient, and whose module did not complete it."""
     incomplete = state.deferred.pending.values() if state.deferred is not None else ()
     name = next((p.name for _, bucket in incomplete for p in bucket.members if used[p.number]), None)
     if name is not None:

@@ -1,4 +1,4 @@
-"""What the predicates of a program say about its delayed and asynchronous exchanges."""
+"""Reads from the predicates of a program when its delayed and asynchronous exchanges run."""
 
 from __future__ import annotations
 

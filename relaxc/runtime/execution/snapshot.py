@@ -41,7 +41,7 @@ def flatten(snapshot: GroupSnapshot) -> dict[str, float]:
 
 
 def restore(group: LockstepGroup, entries: Mapping[str, float]) -> None:
-    """Take over the entries that `flatten` returned. Raise KeyError if one is missing."""
+    """Take over the entries that `flatten` returned. Raises KeyError if one is missing."""
     counters, queues = BlockCounters(), dict[int, dict[int, dict[int, int]]]()
     group.captured_scalars = {}
     for key, value in entries.items():

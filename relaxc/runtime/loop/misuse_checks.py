@@ -33,8 +33,9 @@ class ForwardChecks:
         )
 
     def pre_forward(self, module: nn.Module) -> None:
-        """Raise ModelError (RX0403) if DistributedDataParallel wraps the model or (RX0413) if a parameter was replaced,
-        ExchangeError (RX0631) if a CUDA graph is captured. Warn once of fp16 autocast without a GradScaler."""
+        """Raises ModelError (RX0403) if DistributedDataParallel wraps the model or (RX0413) if a parameter was
+        replaced, ExchangeError (RX0631) if a CUDA graph is captured. Warn once of fp16 autocast without a
+        GradScaler."""
         if DistributedDataParallel._active_ddp_module is not None:  # noqa: SLF001 - there is no public name
             refuse_under_ddp()
         if torch.is_grad_enabled() and _captures_graph():
@@ -53,7 +54,7 @@ class ForwardChecks:
             )
 
     def _refuse_replaced(self) -> None:
-        """Raise ModelError if a parameter or module was replaced or sharded after attach.
+        """Raises ModelError if a parameter or module was replaced or sharded after attach.
 
         Temporary replacements by torch.func.functional_call and FSDP are allowed, because their gradients still reach
         the original parameters.
@@ -139,7 +140,7 @@ class StepChecks:
         self._iterations = self._previous_iterations = self._reducer.iterations
 
     def pre_step(self, optimizer: torch.optim.Optimizer, has_closure: bool) -> None:
-        """Raise ModelError (RX0409, RX0413, RX0418) or ExchangeError (RX0613, RX0614, RX0617)."""
+        """Raises ModelError (RX0409, RX0413, RX0418) or ExchangeError (RX0613, RX0614, RX0617)."""
         if self._consensus.active:
             raise ExchangeError(
                 "RX0617", "optimizer.step() within relaxed.consensus(), which restores the weights at its end",
@@ -186,9 +187,9 @@ class StepChecks:
         self._group_sizes = _group_sizes(optimizer)
 
     def _refuse_unexchanged(self, optimizer: torch.optim.Optimizer) -> None:
-        """Raise ExchangeError (RX0613) if the step would use gradients that were not exchanged.
+        """Raises ExchangeError (RX0613) if the step would use gradients that were not exchanged.
 
-        All-zero gradients are allowed, because zero_grad(set_to_none=False) leaves them behind.
+        All-zero gradients are allowed, because zero_grad(set_to_none=False) leaves such gradients.
         """
         if self._alone or self._reducer.iterations != self._iterations:
             return
@@ -215,7 +216,7 @@ SETTINGS_INTERVAL = 100
 
 
 class ReplicaCheck:
-    """Checks what keeps replicas equal: the optimizers' settings now and then, and the weights themselves after every
+    """Checks that replicas stay equal: the optimizers' settings now and then, and the weights themselves after every
     `check_every`-th iteration."""
 
     def __init__(
@@ -232,7 +233,7 @@ class ReplicaCheck:
             warnings.warn("check_every has no effect: by this plan all replicas may differ", stacklevel=5)
 
     def post_step(self, complete: Callable[[], None]) -> None:
-        """Raise ExchangeError (RX0605) if a setting or a parameter differs. All workers call this after the same
+        """Raises ExchangeError (RX0605) if a setting or a parameter differs. All workers call this after the same
         step."""
         iterations = self._reducer.iterations
         if not self._parameters or self._groups.workers == 1:

@@ -1,6 +1,6 @@
 """Keeps replicas equal if a loop changes all gradients together, as gradient clipping and a GradScaler do.
 
-A spec may exchange the gradients of some parameters and leave those of others local. Gradient clipping then finds
+A spec may exchange the gradients of some parameters and leave the other gradients local. Gradient clipping then finds
 another norm on each worker, and a GradScaler finds an overflow on some workers only. So each worker would update the
 exchanged gradients in another way, and the replicas would drift apart.
 """

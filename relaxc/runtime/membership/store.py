@@ -26,12 +26,12 @@ T = TypeVar("T")
 
 
 def serve(port: int) -> TCPStore:
-    """A store that lasts as long as the returned object. Raise RuntimeError if the port is taken."""
+    """A store that lasts as long as the returned object. Raises RuntimeError if the port is taken."""
     return TCPStore("0.0.0.0", port, is_master=True, wait_for_workers=False)
 
 
 def call_with_timeout(seconds: float, call: Callable[..., T], *arguments: Any) -> T:
-    """Return `call(*arguments)`, a call of the store. Raise ExchangeError RX0604 if it fails or takes longer.
+    """Return `call(*arguments)`, a call of the store. Raises ExchangeError RX0604 if it fails or takes longer.
 
     torch's own calls wait forever if the host of the store has lost its network, and ignore Ctrl-C.
     """

@@ -35,7 +35,7 @@ def find_groups(
     manifest: Manifest, parameters: ModelParameters, bodies: Sequence[int], optimizers: Sequence[torch.optim.Optimizer],
     workers: int,
 ) -> list[OptimizerGroup]:  # fmt: skip
-    """Raise ModelError (RX0414) for a parameter that has a program and is in no optimizer."""
+    """Raises ModelError (RX0414) for a parameter that has a program and is in no optimizer."""
     positions = {
         id(tensor): (number, group)
         for number, optimizer in reversed(list(enumerate(optimizers)))
@@ -61,7 +61,7 @@ def refuse_settings(
     manifest: Manifest, bodies: Sequence[int], groups: Sequence[OptimizerGroup],
     optimizers: Sequence[torch.optim.Optimizer],
 ) -> None:  # fmt: skip
-    """Raise ModelError: RX0415 for a setting of the optimizer that would have no effect, RX0417 for one that the
+    """Raises ModelError: RX0415 for a setting of the optimizer that would have no effect, RX0417 for one that the
     program reads and the optimizer doesn't have."""
     for body, group in zip((manifest.bodies[b] for b in bodies), groups, strict=True):
         if body.program is not None:

@@ -46,7 +46,7 @@ class ModelParameters:
 
 
 def read_parameters(model: nn.Module) -> ModelParameters:
-    """Raise ModelError (RX04) if no plan can serve the model."""
+    """Raises ModelError (RX04) if no plan can serve the model."""
     _refuse_wrapped(model)
     named = [(plain_name(name), tensor) for name, tensor in model.named_parameters()]
     for name, tensor in named:
@@ -78,7 +78,7 @@ def read_parameters(model: nn.Module) -> ModelParameters:
 
 
 def refuse_other_model(manifest: Manifest, model: ModelParameters) -> None:
-    """Raise ModelError (RX0412) if the plan was compiled for a model with other parameters."""
+    """Raises ModelError (RX0412) if the plan was compiled for a model with other parameters."""
     if manifest.parameters is None:
         return
     expected = [f"{p.name} {p.dtype}{list(p.shape)}" for p in manifest.parameters]

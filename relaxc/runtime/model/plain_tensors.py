@@ -1,4 +1,4 @@
-"""Finds the memory behind a tensor subclass, such as a DTensor or a quantized weight of torchao."""
+"""Finds the memory that underlies a tensor subclass, such as a DTensor or a quantized weight of torchao."""
 
 from __future__ import annotations
 

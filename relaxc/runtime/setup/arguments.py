@@ -30,7 +30,7 @@ class AttachOptions:
 
 
 def check_arguments(model: Any, optimizer: Any, scaler: Any, check_every: Any) -> tuple[torch.optim.Optimizer, ...]:
-    """Return the optimizers. Raise ExchangeError (RX0607) for an argument of the wrong type."""
+    """Return the optimizers. Raises ExchangeError (RX0607) for an argument of the wrong type."""
     single = isinstance(optimizer, torch.optim.Optimizer)
     optimizers: tuple[Any, ...] = (
         (optimizer,) if single else tuple(optimizer if isinstance(optimizer, Iterable) else ())

@@ -49,8 +49,8 @@ def targets_for(read: ModelParameters | None) -> Targets:
 def device_library(runtime: ModuleType, folder: Path | None, plan: Manifest, device: torch.device) -> Any:
     """Return the runtime's DeviceLibrary, which is empty for a plan without kernels.
 
-    Raise BuildError: RX0535 if there is no driver, RX0536 if it loads neither the plan's kernels nor rebuilt ones, and
-    those of `usable_cubin`.
+    Raises BuildError: RX0535 if there is no driver, RX0536 if it loads neither the plan's kernels nor rebuilt ones, and
+    the errors of `usable_cubin`.
     """
     if not plan.launches:
         return runtime.DeviceLibrary(None, device, 0, b"", [])

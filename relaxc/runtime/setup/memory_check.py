@@ -1,4 +1,4 @@
-"""Checks that the model's device has room for what the plan needs, before any of it is allocated."""
+"""Checks that the model's device has room for the plan's buffers, before any buffer is allocated."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ META = torch.device("meta")
 
 
 def check_memory(scheduled: ScheduledPlan) -> None:
-    """Raise ModelError (RX0425) if a GPU has too little free memory for the plan."""
+    """Raises ModelError (RX0425) if a GPU has too little free memory for the plan."""
     needed = bytes_needed(scheduled) + scratch_needed(scheduled.manifest, scheduled.parameters)
     refuse_full(needed, scheduled.parameters.device)
 

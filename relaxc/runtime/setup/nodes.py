@@ -22,7 +22,7 @@ LOCAL_SIZE, LOCAL_RANK = "LOCAL_WORLD_SIZE", "LOCAL_RANK"
 def resolve_nodes(manifest: Manifest, rank: int, workers: int, group: dist.ProcessGroup | None = None) -> Manifest:
     """Return `manifest` with the local size written in wherever it is open. `group` has the workers, if not all.
 
-    Raise ExchangeError (RX0630) if `workers` is not a multiple of the local size.
+    Raises ExchangeError (RX0630) if `workers` is not a multiple of the local size.
     """
     if _is_open(manifest):
         manifest = manifest_with_local_size(manifest, _local_size(rank, workers, group))

@@ -26,7 +26,7 @@ def check_optimizers(
 ) -> list[str]:
     """Return warnings for the user.
 
-    Raise ModelError: RX0419 for an optimizer that communicates itself, RX0429 for one of another model.
+    Raises ModelError: RX0419 for an optimizer that communicates itself, RX0429 for one of another model.
     """
     trained = {id(p) for p in model.tensors}
     known = trained | {id(p) for _, p in model.frozen}
@@ -72,7 +72,7 @@ def _groups_with_prediction(
 
 
 def _is_freed(parameter: torch.Tensor) -> bool:
-    """Whether the memory was freed, as that of gathered weights is."""
+    """Whether the memory was freed, as FSDP does with gathered weights."""
     return is_plain(parameter) and parameter.numel() > 0 and parameter.untyped_storage().size() == 0
 
 
@@ -83,7 +83,8 @@ def _communicates(optimizer: torch.optim.Optimizer) -> bool:
 def optimizer_facts(
     manifest: Manifest, model: ModelParameters, optimizers: Sequence[torch.optim.Optimizer]
 ) -> dict[str, list[str]]:
-    """What must be equal on all workers, for weights that stay equal: settings, and states from a checkpoint."""
+    """The facts that must be equal on all workers if the weights are to stay equal: settings, and states from a
+    checkpoint."""
     if any(body.replication != "replicated" for body in manifest.bodies):
         return {}
     names = {id(t): p.name for p, t in zip(model.parameters, model.tensors, strict=True)}

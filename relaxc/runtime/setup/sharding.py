@@ -21,7 +21,7 @@ PASS_REPLICAS = 'shard the model over mesh["shard"], and pass group=mesh["replic
 def process_group(group: Any) -> dist.ProcessGroup | None:
     """The process group of `group`, which may be a DeviceMesh of one dimension.
 
-    Raise ExchangeError (RX0607) for a mesh with more dimensions.
+    Raises ExchangeError (RX0607) for a mesh with more dimensions.
     """
     if not hasattr(group, "get_group"):
         return group  # type: ignore[no-any-return]
@@ -34,7 +34,7 @@ def process_group(group: Any) -> dist.ProcessGroup | None:
 
 
 def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParameters, options: AttachOptions) -> None:
-    """Raise ModelError if the model is sharded in a way that the plan or the run can't serve.
+    """Raises ModelError if the model is sharded in a way that the plan or the run can't serve.
 
     RX0403: the ranks of a replica are several workers, or FSDP doesn't average all gradients over them. RX0426: the
     plan uses norms. RX0427: it is asynchronous. RX0428: the run has a membership.
@@ -79,7 +79,7 @@ def _check_program(program: ProgramPlan, name: str) -> None:
 
 
 def _check_ranks(name: str, tensor: Any, other_workers: set[int]) -> None:
-    """Raise ModelError (RX0403) if another worker of the plan has a part or copy of the same replica's tensor."""
+    """Raises ModelError (RX0403) if another worker of the plan has a part or copy of the same replica's tensor."""
     rank, mesh = dist.get_rank(), tensor.device_mesh
     shared = other_workers.intersection(mesh.mesh.flatten().tolist())
     if not shared:

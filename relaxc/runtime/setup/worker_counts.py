@@ -31,7 +31,7 @@ def world_size_warnings(manifest: Manifest, workers: int) -> list[str]:
 
 
 def refuse_topologies(program: ProgramPlan, workers: int) -> None:
-    """Raise ExchangeError (RX0608) if a topology does not exist for this number of workers."""
+    """Raises ExchangeError (RX0608) if a topology does not exist for this number of workers."""
     for transfer in program.transfers:
         if transfer.exchange.topology is not None:
             topology = from_plain(transfer.exchange.topology)
@@ -43,7 +43,7 @@ def refuse_topologies(program: ProgramPlan, workers: int) -> None:
 
 
 def refuse_worker_counts(manifest: Manifest, least: int) -> None:
-    """Raise ExchangeError (RX0370, RX0608, RX0630) if the plan doesn't suit some number of workers from `least` on."""
+    """Raises ExchangeError (RX0370, RX0608, RX0630) if the plan doesn't suit some number of workers from `least` on."""
     for workers in range(least, least + WORKER_COUNTS):
         try:
             resolve_nodes(manifest, int(os.environ.get(LOCAL_RANK, "0")), workers)
@@ -59,7 +59,7 @@ def refuse_worker_counts(manifest: Manifest, least: int) -> None:
 
 
 def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:
-    """For topologies with which replicas never reach consensus. Raise ExchangeError (RX0370) if they would diverge."""
+    """For topologies with which replicas never reach consensus. Raises ExchangeError (RX0370) if they would diverge."""
     programs = [body.program for body in manifest.bodies if body.program is not None]
     plain = [t.exchange.topology for program in programs for t in program.transfers if t.exchange.topology is not None]
     disconnected = [

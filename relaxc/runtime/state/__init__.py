@@ -1,1 +1,1 @@
-"""Checkpoints, and what workers keep or take over when the members of a run change."""
+"""Checkpoints, and the state that workers keep or take over when the members of a run change."""

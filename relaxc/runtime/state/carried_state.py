@@ -1,4 +1,4 @@
-"""What a worker keeps of a plan when the members of the run change: residuals, states of programs, and counters.
+"""The state that a worker keeps when the members of the run change: residuals, states of programs, and counters.
 
 The engines are made anew for the new members. Exchanges in flight are dropped on all workers, with the values that were
 saved for their results.
@@ -39,8 +39,8 @@ class CarriedState:
     backwards: int = 0
     """How many backward passes have exchanged gradients since the run began."""
     has_lost_a_round: bool = False
-    """Whether a delayed exchange was dropped that had changed states when it started. They are then no longer equal on
-    all workers, although the plan needs that."""
+    """Whether a delayed exchange was dropped after its start had changed some states. These states then differ between
+    workers, although the plan needs them to be equal."""
 
     def without_residuals(self) -> dict[str, torch.Tensor]:
         """The tensors that another worker can take over. Residuals are compression errors of this worker's messages."""

@@ -13,11 +13,11 @@ RANK = re.compile(r"/rank(\d+)(/|$)")
 
 
 def read_checkpoint(folder: str | Path, key: str, sharding: ShardedState, rank: int, workers: int) -> dict[str, Any]:
-    """Return what `load_state_dict` needs of the state that was saved under `key`. All processes must call it.
+    """Return the entries under `key` that `load_state_dict` needs. All processes must call it.
 
-    With another number of workers it needs the values of all ranks, and else those of its own.
+    With another number of workers it needs the values of all ranks, and else only the values of its own rank.
 
-    Raise ExchangeError (RX0606) if the checkpoint has no such state.
+    Raises ExchangeError (RX0606) if the checkpoint has no such state.
     """
     from torch.distributed.checkpoint.filesystem import FileSystemReader
     from torch.distributed.checkpoint.metadata import TensorStorageMetadata

@@ -87,7 +87,7 @@ class Handover:
         self._common = common
         self._carried = None if groups.rank in behind else carried
         self._latest: dict[str, Any] | None = None
-        """What the donor has changed while this worker received its state."""
+        """The values that the donor has changed while this worker received its state."""
         self._restart_mixes()
 
     def _common_state(self, carried: CarriedState) -> dict[str, Any]:

@@ -13,11 +13,11 @@ from relaxc.schedule.residuals import ResidualShare
 
 LOCAL_SIZES = "machines"
 """The key of the workers per node, for each hierarchical exchange."""
-STATE_DICT = "pass what relaxed.state_dict() returned"
+STATE_DICT = "pass the result of relaxed.state_dict()"
 
 
 class SavedState:
-    """A state, and which worker reads it. `rank`, `workers` and `local_sizes` are those of the current run.
+    """A state, and which worker reads it. `rank`, `workers` and `local_sizes` describe the current run.
 
     Keys end in `/rankR`, where R is the rank that saved the value. All methods take keys without this end. They raise
     ExchangeError RX0606 if a value is missing or has another size.
@@ -29,7 +29,8 @@ class SavedState:
     ) -> None:  # fmt: skip
         self.state = state
         self.other_parts = other_parts
-        """Keys of which the state only has values of other parts of a sharded parameter. The current values stay."""
+        """The keys for which the checkpoint only has the shards of other ranks. These keys keep their current
+        values."""
         self.workers = int(state["workers"])
         """The number of workers that saved the state."""
         self._rank, self._new_workers, self._local_sizes = rank, workers, local_sizes
@@ -91,8 +92,8 @@ class SavedState:
     def worker_residual(self, key: str, parameter: Parameter, shares: Sequence[ResidualShare] | None) -> torch.Tensor:
         """The residual of this worker's messages. `shares`: the elements that it keeps, or None if it keeps all.
 
-        For another number of workers the mean over the workers stays the same, since that is what the residuals would
-        still have added to an average.
+        For another number of workers the mean over the workers stays the same, since the residuals would still have
+        added this value to an average.
         """
         if self.same_workers and (shares is None or self._same_local_sizes):
             return self.own(key, parameter.elements)
@@ -112,7 +113,8 @@ class SavedState:
     ) -> torch.Tensor:
         """The residual of the means that this worker encodes as their owner: elements [first, end) of the parameter.
 
-        `owned` are the elements that this worker owns, `saved` those that each rank owned when the state was saved.
+        `owned` are the elements that this worker owns, `saved` the elements that each rank owned when the state was
+        saved.
         """
         if self.same_workers:
             return self.own(key, owned[1] - owned[0])

@@ -40,7 +40,8 @@ class ShardedState:
         self._shard = {f"{SHARD}{max(parts)}": 1} if parts else {}
 
     def to_distributed(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return `state`, which has the flat values of this rank, with DTensors for those of sharded parameters."""
+        """Return `state`, which has the flat values of this rank, with DTensors for the values of sharded
+        parameters."""
         return dict(self._convert(key, value) for key, value in state.items()) | self._shard
 
     def _convert(self, key: str, value: Any) -> tuple[str, Any]:
@@ -57,7 +58,7 @@ class ShardedState:
         """Return the flat values of this rank, and the keys, without the rank, that were saved with another number of
         shards and are not loaded.
 
-        Raise ExchangeError (RX0606) if `state` is from files of other shards.
+        Raises ExchangeError (RX0606) if `state` is from files of other shards.
         """
         shards = {key for key in state if key.startswith(SHARD)}
         if shards and shards != set(self._shard):
