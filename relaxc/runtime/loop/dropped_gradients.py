@@ -42,7 +42,7 @@ class DroppedGradients:
         # A lower scale means that the scaler has skipped the step.
         if dropped and (self._scaler is None or self._scaler.get_scale() >= self._scale):
             warnings.warn(
-                f"gradients were exchanged and then dropped without optimizer.step(), such as the gradient of {self._name}. "
+                f"gradients were exchanged and then dropped without optimizer.step(), for example for {self._name}. "
                 "Error feedback or a delay still adds them to later gradients. Put a backward() that no step follows "
                 "into `with relaxed.no_sync():`. If you replaced the optimizer, detach and attach again.",
                 stacklevel=6,  # the line that calls backward()
