@@ -32,6 +32,12 @@ class Command(NamedTuple):
 # --- run
 
 
+def _run(parser: ArgumentParser) -> None:
+    add_spec(parser, "--spec", required=True)
+    arguments.add_settings(parser)
+    arguments.add_command(parser, "what starts the workers, such as torchrun or accelerate launch")
+
+
 def _compile(parser: ArgumentParser) -> None:
     add_spec(parser, "spec")
     parser.add_argument("-o", "--output", type=Path, metavar="FOLDER", help="the plan's folder (default: build/SPEC)")
@@ -180,6 +186,12 @@ def _probe(parser: ArgumentParser) -> None:
 
 GROUPS = {
     "run": {
+        "run": Command(
+            "run:run", _run, "Run an unchanged DistributedDataParallel script with a spec.",
+            "It compiles the spec and starts COMMAND, in whose Python processes relaxc.DistributedDataParallel takes "
+            "the place of torch's class. The exit status is that of the command. Example: relaxc run --spec quickstart "
+            "-- torchrun --nproc-per-node 4 train.py",
+        ),
         "compile": Command(
             "compile:compile", _compile, "Compile a spec into a plan.",
             "A plan is a folder, which a script loads with `relaxc.load(FOLDER)`.",

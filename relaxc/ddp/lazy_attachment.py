@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -39,6 +40,7 @@ class LazyAttachment:
 
     def __init__(self, module: nn.Module, plan: Plan, arguments: Mapping[str, Any], advises: bool) -> None:
         self._module, self._plan, self._arguments, self._advises = module, plan, dict(arguments), advises
+        self._trainable_at_wrap = {id(p) for p in module.parameters() if p.requires_grad}
         self._relaxed: AttachedPlan | None = None
         self._plain_average: plain_exchanges.PlainAverage | None = None
         self._optimizers: Sequence[Optimizer] = ()
@@ -91,7 +93,9 @@ class LazyAttachment:
         self._newest_number = newest_number()
         optimizers = self._find_optimizers()
         if not optimizers and self.relaxed is None and self._is_like_ddp:
-            self._plain_average = self._plain_average or plain_exchanges.PlainAverage(self._module, self.group)
+            if self._plain_average is None:
+                with _unfrozen(self._trainable()):
+                    self._plain_average = plain_exchanges.PlainAverage(self._module, self.group)
             return
         scaler = self._find_scaler()
         same_objects = optimizers == self._optimizers and scaler is self._scaler
@@ -146,8 +150,11 @@ class LazyAttachment:
     def _find_optimizers(self) -> list[Optimizer]:
         given = self._arguments.get("optimizer")
         if given is None:
-            return find_optimizers(self._module)
+            return find_optimizers(self._trainable())
         return [given] if isinstance(given, Optimizer) else list(given)
+
+    def _trainable(self) -> list[nn.Parameter]:
+        return [p for p in self._module.parameters() if p.requires_grad or id(p) in self._trainable_at_wrap]
 
     def _find_scaler(self) -> Any:
         if "scaler" in self._arguments:
@@ -166,7 +173,8 @@ class LazyAttachment:
     def _attach(self, optimizers: list[Optimizer], scaler: Any) -> None:
         """Attach, and continue from the state of the plan that was attached until now."""
         self._refuse_attach(optimizers)
-        trained = [p for p in self._module.parameters() if p.requires_grad]
+        optimized = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
+        trained = [p for p in self._trainable() if p.requires_grad or id(p) in optimized]
         previous, state = self.relaxed, None
         own = [] if self._has_membership else list(self._module.buffers())
         if previous is not None and _trained_ids[previous] == list(map(id, trained)):
@@ -179,7 +187,8 @@ class LazyAttachment:
         self.detach()
         self._detach_others()
         arguments = {**self._arguments, "optimizer": optimizers, "scaler": scaler}
-        self._relaxed = self._plan.attach(self._module, **arguments)
+        with _unfrozen(trained):
+            self._relaxed = self._plan.attach(self._module, **arguments)
         _trained_ids[self._relaxed] = list(map(id, trained))
         self._module.__dict__["_relaxc_wrapper_plan"] = KeepAlive(self._relaxed)  # for a later wrapper to detach
         self._optimizers, self._scaler, self._group_sizes = optimizers, scaler, _group_sizes(optimizers)
@@ -212,6 +221,17 @@ class LazyAttachment:
             for advice in advice_for(self._plan.manifest):
                 warnings.warn(advice, stacklevel=1)
         self._advises = False
+
+
+@contextmanager
+def _unfrozen(parameters: Sequence[nn.Parameter]) -> Iterator[None]:
+    """Let the parameters require gradients. A script may have frozen them for one pass, as a GAN's script does."""
+    frozen = [p.requires_grad_(True) for p in parameters if not p.requires_grad]
+    try:
+        yield
+    finally:
+        for parameter in frozen:
+            parameter.requires_grad_(False)
 
 
 def _restore(relaxed: AttachedPlan, tensors: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:

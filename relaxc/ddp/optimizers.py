@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import itertools
 import weakref
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from functools import wraps
 from typing import Any
 
@@ -28,12 +28,12 @@ def newest_number() -> int:
     return max(_numbers.values(), default=0)
 
 
-def find_optimizers(model: nn.Module) -> list[Optimizer]:
-    """Return the optimizers that update the model, in the order of their construction.
+def find_optimizers(parameters: Sequence[nn.Parameter]) -> list[Optimizer]:
+    """Return the optimizers that update some of the parameters, in the order of their construction.
 
     An optimizer counts as replaced if a newer optimizer has one of its parameters.
     """
-    positions = {id(p): position for position, p in enumerate(model.parameters()) if p.requires_grad}
+    positions = {id(p): position for position, p in enumerate(parameters)}
     if len(_optimizers_of(positions)) > 1:
         gc.collect()  # An optimizer that was dropped must be gone on all workers, also if it is part of a cycle.
     found = _without_wrappers(_optimizers_of(positions))

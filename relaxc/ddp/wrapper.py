@@ -313,4 +313,4 @@ def _plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] 
         if settings:
             raise ModelError("RX0457", "settings can't change a compiled plan", "pass them to relaxc.compile")
         return spec
-    return relaxc.load(spec) if os.path.isdir(spec) else relaxc.compile(spec, settings=settings)  # noqa: PTH112
+    return relaxc.compile(spec, settings=settings)

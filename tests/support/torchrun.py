@@ -54,7 +54,7 @@ def torchrun(script: Path, *arguments: str, workers: int = 2, imports: Sequence[
         options = [f"--nproc-per-node={workers}", f"--master-port={free_port()}"]
         return output_of(start("-m", "torch.distributed.run", *options, *command))
     with tempfile.NamedTemporaryFile("r") as log:
-        launcher = FORK_SERVER.Process(target=_fork_workers, args=(command, workers, imports, free_port(), log.name))
+        launcher = FORK_SERVER.Process(target=_launch, args=(command, workers, imports, free_port(), log.name))
         launcher.start()
         try:
             launcher.join(SECONDS)
@@ -66,10 +66,15 @@ def torchrun(script: Path, *arguments: str, workers: int = 2, imports: Sequence[
     return output
 
 
-def _fork_workers(command: list[str], workers: int, imports: Sequence[str], port: int, log: str) -> None:
+def _launch(command: list[str], workers: int, imports: Sequence[str], port: int, log: str) -> None:
     os.setsid()
     for stream in (sys.stdout, sys.stderr):
         os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND), stream.fileno())
+    fork_workers(command, workers, imports, port)
+
+
+def fork_workers(command: list[str], workers: int, imports: Sequence[str], port: int) -> None:
+    """Import the modules, and run the script of `command` in forks of this process, with torchrun's variables."""
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), HF_HUB_OFFLINE="1", TORCHELASTIC_RUN_ID="test")
     os.environ.update(WORLD_SIZE=str(workers), LOCAL_WORLD_SIZE=str(workers), GROUP_RANK="0")
     for module in imports:

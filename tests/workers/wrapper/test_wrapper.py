@@ -193,6 +193,52 @@ def test_parameters_that_are_added_to_the_optimizer_are_exchanged(pool: Pool) ->
     pool.run(unfreeze, 2)
 
 
+def frozen_at_first(rank: int, workers: int) -> None:
+    model = wrap(loops.mlp(), "quickstart")
+    optimizer = loops.sgd(model)
+    for t in range(2):
+        model.module[0].requires_grad_(t > 0)
+        loops.step(model, optimizer, rank, t)
+    model.detach()
+    loops.same(*loops.everywhere(loops.weights(model), workers))
+
+
+def test_parameters_that_are_frozen_during_the_first_pass_are_exchanged_later(pool: Pool) -> None:
+    pool.run(frozen_at_first, 2)
+
+
+def with_membership(rank: int, _workers: int) -> None:
+    dist.destroy_process_group()
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    model = wrap(normalized(0), "quickstart", membership=relaxc.membership(f"127.0.0.1:{store.port}"))
+    optimizer = loops.sgd(model)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    model.attach(state=[scheduler])
+    train(model, optimizer, rank, range(2))
+    assert model.relaxed.iterations == 2
+    loops.refused("RX0458", lambda: train(model, loops.sgd(model), rank, range(1)))
+    model.detach()
+
+
+def test_the_wrapper_takes_a_membership(pool: Pool) -> None:
+    pool.run(with_membership, 1)
+
+
+def with_shards(rank: int, workers: int) -> None:
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = init_device_mesh("cpu", (workers, 1), mesh_dim_names=("replicate", "shard"))
+    model = wrap(fully_shard(loops.mlp(), mesh=mesh["shard"]), "allreduce", device_mesh=mesh["replicate"])
+    train(model, torch.optim.SGD(model.parameters(), 0.1), rank, range(2))
+    model.detach()
+    loops.close([p.full_tensor() for p in model.parameters()], by_hand("allreduce", rank, 2))
+
+
+def test_the_wrapper_takes_a_sharded_model(pool: Pool) -> None:
+    pool.run(with_shards, 2)
+
+
 # --- as DDP
 
 

@@ -1,0 +1,96 @@
+"""`relaxc run`: runs a command in whose processes DistributedDataParallel exchanges as a spec says."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+
+from relaxc import plan_builder
+from relaxc.build.plan_directory import is_plan, read_plan
+from relaxc.cli import spec_commands
+from relaxc.errors import UsageError
+from relaxc.resources import PACKAGE
+from relaxc.run_environment import MARKER, SPEC
+
+STARTUP = PACKAGE / "ddp" / "startup"
+"""The folder with the sitecustomize.py that replaces torch's class."""
+
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+"""The signals by which users and job schedulers end a run, or ask it for a checkpoint."""
+
+NOTHING_WRAPPED = (
+    "relaxc: the spec had no effect: no process on this machine wrapped a model in DistributedDataParallel with it\n"
+    "  = help: start several workers, for example with torchrun, and let the command keep PYTHONPATH. `relaxc run` "
+    "doesn't reach fully_shard, FSDP or DeepSpeed, nor a script that names a spec itself.\n"
+)
+
+
+def run(spec: str, settings: dict[str, str], command: list[str]) -> int:
+    """Compile the spec, run the command, and return its exit status.
+
+    Raises:
+        UsageError: The command can't be started.
+        SpecError: The spec has a mistake.
+        BuildError: (RX05) The plan can't be built or read.
+    """
+    plan = _plan_folder(spec, settings)
+    with tempfile.TemporaryDirectory(prefix="relaxc-run-") as folder:
+        marker = Path(folder, "nothing-wrapped")
+        marker.touch()
+        search_path = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
+        status = _run(command, {**os.environ, "PYTHONPATH": search_path, SPEC: str(plan), MARKER: str(marker)})
+        if status == 0 and marker.exists():
+            sys.stderr.write(NOTHING_WRAPPED)
+    return status
+
+
+def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
+    if is_plan(spec) and not settings:
+        read_plan(Path(spec))
+        return Path(spec).resolve()
+    source = spec_commands.read_spec(spec)
+    program = spec_commands.check_spec(source, settings)
+    spec_commands.show(program.warnings)
+    return plan_builder.build(program.spec, settings, spec_commands.name_of(source), None).resolve()
+
+
+def _run(command: list[str], environment: Mapping[str, str]) -> int:
+    """Run the command, and pass signals on to it. After an exec nobody could tell whether a model was wrapped."""
+    process: subprocess.Popen[bytes] | None = None
+    early: list[int] = []
+
+    def pass_on(number: int, _frame: object) -> None:
+        if process is None:
+            early.append(number)
+        elif number != signal.SIGINT or not _is_in_foreground():  # The terminal sends Ctrl-C to the command, too.
+            process.send_signal(number)
+
+    # A signal that is ignored, as under nohup, gets no handler: the command then inherits that it is ignored.
+    handlers = {n: signal.signal(n, pass_on) for n in SIGNALS if signal.getsignal(n) != signal.SIG_IGN}
+    try:
+        process = subprocess.Popen(command, env=environment, close_fds=False)
+        for number in early:
+            process.send_signal(number)
+        status = process.wait()
+    except OSError as error:
+        raise UsageError(f"can't start {command[0]!r}: {(error.strerror or str(error)).lower()}") from error
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+    return status if status >= 0 else 128 - status
+
+
+def _is_in_foreground() -> bool:
+    return any(_foreground_group(stream) == os.getpgrp() for stream in (0, 1, 2))
+
+
+def _foreground_group(stream: int) -> int | None:
+    try:
+        return os.tcgetpgrp(stream)
+    except OSError:  # the stream is not this process's terminal
+        return None

@@ -1,0 +1,149 @@
+"""`relaxc run` trains scripts that were written for DistributedDataParallel, without a change."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+from contextlib import chdir
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from ports import free_port
+from torchrun import output_of, start, torchrun
+
+from relaxc.cli.main import status
+
+SCRIPTS = Path(__file__).with_name("ddp_scripts")
+IMPORTS = {"gpt": ["torch._dynamo"], "with_trainer": ["transformers.trainer"], "with_lightning": ["lightning"]}
+STEPS = 7
+DILOCO = "relax with diloco { period = 2 }"
+NO_EFFECT = "relaxc: the spec had no effect"
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def relaxc_run(spec: str, *command: str | Path) -> str:
+    """Run Python with the arguments `command`, and return what all processes printed."""
+    return output_of(start("-m", "relaxc", "run", "--spec", spec, "--", sys.executable, *map(str, command)))
+
+
+def forked(spec: str, script: Path) -> str:
+    return relaxc_run(spec, SCRIPTS / "launch.py", script, *IMPORTS.get(script.stem, ()))
+
+
+def losses(output: str) -> list[float]:
+    found = [float(loss) for loss in re.findall(r"^loss (\S+)$", output, re.MULTILINE)]
+    assert len(found) > 1, output
+    return found
+
+
+@cache
+def losses_of_ddp(name: str) -> list[float]:
+    with TemporaryDirectory() as folder, chdir(folder):
+        return losses(torchrun(SCRIPTS / f"{name}.py", imports=IMPORTS[name]))
+
+
+def check_against_ddp(name: str, output: str) -> None:
+    assert losses(output) == pytest.approx(losses_of_ddp(name), rel=1e-5), output
+    assert f"exchanges {STEPS}\n" in output and "no effect" not in output, output
+
+
+@pytest.mark.parametrize("name", IMPORTS)
+def test_allreduce_gives_the_losses_of_ddp(name: str) -> None:
+    check_against_ddp(name, forked("allreduce", SCRIPTS / f"{name}.py"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "launcher"),
+    [
+        ("gpt", "-m torch.distributed.run --nproc-per-node 2 --master-port PORT"),
+        ("gpt", "-m accelerate.commands.launch --multi_gpu --num_processes 2 --main_process_port PORT"),
+        ("gpt", "spawn.py PORT"),
+        ("with_lightning", ""),  # starts its own subprocesses
+    ],
+)
+def test_each_launcher_reaches_its_workers(name: str, launcher: str) -> None:
+    Path("spawn.py").write_text(SPAWN)
+    words = launcher.replace("PORT", str(free_port())).split()
+    check_against_ddp(name, relaxc_run("allreduce", *words, SCRIPTS / f"{name}.py"))
+
+
+SPAWN = """
+import os, runpy, sys
+import torch.multiprocessing
+
+def work(rank):
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=sys.argv[1], RANK=str(rank), WORLD_SIZE="2")
+    runpy.run_path(sys.argv[2])
+
+if __name__ == "__main__":
+    torch.multiprocessing.spawn(work, nprocs=2)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "spec"),
+    [*((name, DILOCO) for name in IMPORTS), *(("gpt", spec) for spec in ("late_gradients", "dpsgd", "swarm"))],
+)
+def test_a_script_trains_with_other_families_and_is_advised_once(name: str, spec: str) -> None:
+    output = forked(spec, SCRIPTS / f"{name}.py")
+    assert losses(output)[-1] < losses(output)[0] and losses(output) != losses_of_ddp(name)
+    assert output.count("model.relaxed.consensus()") == (spec != "late_gradients"), output
+
+
+def test_a_bad_spec_is_refused_before_the_command_starts(capfd: pytest.CaptureFixture[str]) -> None:
+    assert status(["run", "--spec", "relax gradients { compress = 9bit }", "--", "touch", "started"]) == 1
+    assert "RX0201" in capfd.readouterr().err and not Path("started").exists()
+    assert status(["run", "--spec", "allreduce", "--", "./absent"]) == 2
+
+
+def test_a_process_keeps_its_sitecustomize_and_imports_no_torch(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Path("own").mkdir()
+    Path("own/sitecustomize.py").write_text("NAME = 'own'")
+    monkeypatch.setenv("PYTHONPATH", "own", prepend=os.pathsep)
+    program = "import sitecustomize, sys; print(sitecustomize.NAME, {'torch', 'relaxc'} & set(sys.modules))"
+    assert status(["run", "--spec", "allreduce", "--", sys.executable, "-c", program]) == 0
+    output = capfd.readouterr()
+    assert output.out == "own set()\n" and NO_EFFECT in output.err
+
+
+def test_signals_reach_the_command_and_its_status_is_returned() -> None:
+    process = start("-m", "relaxc", "run", "--spec", "allreduce", "--", "sh", "-c", "echo started; exec sleep 100")
+    assert "started\n" in iter(process.stdout.readline, "")
+    process.terminate()
+    process.communicate(timeout=60)
+    assert process.returncode == 128 + signal.SIGTERM
+
+
+NOT_REACHED = """
+import relaxc.ddp.wrapper
+import torch, torch.distributed as dist
+from torch.distributed._composable.replicate import replicate
+from torch.distributed.fsdp import fully_shard
+
+assert torch.nn.parallel.DistributedDataParallel is relaxc.DistributedDataParallel
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+try:
+    replicate(torch.nn.Linear(2, 2))(torch.ones(2))
+except relaxc.errors.ModelError as error:
+    print(error)
+model = fully_shard(torch.nn.Linear(2, 2))
+torch.optim.SGD(model.parameters(), 0.1).step()
+"""
+
+
+def test_replicate_and_fully_shard_are_reported() -> None:
+    output = relaxc_run("allreduce", "-c", NOT_REACHED)
+    assert "RX0457: the script uses replicate()" in output
+    assert "the script trains without DistributedDataParallel" in output and NO_EFFECT in output
