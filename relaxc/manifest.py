@@ -309,6 +309,15 @@ class ProgramPlan(msgspec.Struct, frozen=True):
     self_weights: dict[str, tuple[Any, int]] = {}
     async_applies: tuple[PathPlan, ...] = ()
 
+    @property
+    def initializes_from_weights(self) -> bool:
+        """Whether the initial value of a state depends on the weights, as the anchor of DiLoCo does."""
+        return any(WEIGHT in kernel.operands for number in self.start for kernel in self.fused_kernels[number].kernels)
+
+    @property
+    def writes_weights(self) -> bool:
+        return any(WEIGHT in kernel.writes for kernel in self.fused_kernels)
+
 
 class BodyPlan(msgspec.Struct, frozen=True):
     """The program of the parameters that `selector` matches and no earlier selector does.

@@ -15,6 +15,7 @@ from relaxc.runtime.asynchronous.event_log import EventLog
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.execution.programs import ProgramRuntime
 from relaxc.runtime.loop.attachment import Attachment
+from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import register_module_hooks
 from relaxc.runtime.loop.profiler import profiled
 from relaxc.runtime.loop.stats import residual_norms
@@ -158,6 +159,7 @@ class AttachedPlan:
                 "let all loops end by the same condition, such as `while relaxed.iterations < 10_000:`",
             )  # fmt: skip
         join, handles = self._attachment.iteration.join, []
+        self._attachment.iteration.begin()  # a worker without a batch runs no forward
         join.enter()
         if self._programs is None:  # else the hooks are there
             handles = register_module_hooks(self._attachment.checked.training.model, self._attachment.iteration)
@@ -262,7 +264,9 @@ class AttachedPlan:
         scheduled, connection = self._attachment.scheduled, self._attachment.connection
         if not self._failures.view_ended:
             with self._failures.suppress_lost_worker():
-                return Checkpoint(scheduled, connection).state()
+                return (
+                    Checkpoint(scheduled, connection).state() | self._attachment.iteration.resumed_replica.checksums()
+                )
         warnings.warn("the members of the run are changing, so this state_dict() can't be loaded", stacklevel=2)
         return {INCOMPLETE: 1}
 
@@ -286,7 +290,9 @@ class AttachedPlan:
             message = "with a membership, load_state_dict() can't be called after the run has begun to train"
             raise ExchangeError("RX0606", message, LOAD_BEFORE_ATTACH)
         scheduled, connection = self._attachment.scheduled, self._attachment.connection
-        Checkpoint(scheduled, connection).load(state)
+        of_plan = {key: value for key, value in state.items() if not key.startswith(CHECKSUM)}
+        Checkpoint(scheduled, connection).load(of_plan)
+        self._attachment.iteration.state_loaded(state)
 
     def load_checkpoint(self, folder: str | Path, key: str = "relaxed") -> None:
         """Continue from a checkpoint of torch.distributed.checkpoint. All processes must call it.

@@ -126,6 +126,7 @@ class IterationState:
             self.reached, self.deferred = Reached.IDLE, None
         for group in self.lockstep_groups:
             group.commit()
+        self.record_versions()
 
     def complete_by_bucket(self) -> None:
         """From now on complete each bucket separately, in the module that reads it."""
@@ -219,10 +220,14 @@ class IterationState:
         if self.has_work("deferred"):
             self._refuse_changed("call relaxed.complete() before you change them")
 
+    def changed_weight(self) -> str | None:
+        """The name of a parameter that was changed in place since the program last ran, or None."""
+        return self._first_changed(self._versions) if self._current_versions() != self._versions else None
+
     def _refuse_changed(self, help: str) -> None:
-        if self._current_versions() != self._versions:
+        if (name := self.changed_weight()) is not None:
             raise ExchangeError(
-                "RX0619", f"weights of {self._first_changed(self._versions)} were changed in place after this "
+                "RX0619", f"weights of {name} were changed in place after this "
                 "iteration's exchange had begun with them, which would undo the change",
                 f"{help}; a swap that is undone goes into `with relaxed.swap():`",
             )  # fmt: skip

@@ -6,7 +6,6 @@ they do together: exchanges that wait for nobody, the loss scale, and steps that
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -37,7 +36,6 @@ class ProgramRuntime:
         self.lockstep_groups = [group for state in self.iteration_states for group in state.lockstep_groups]
         self._scaler = scaler
         self._trained_since_load = True
-        self._warned_of_load = False
         self.shadowing = False
         """Whether this worker has run out of batches within join(). A backward without gradients then counts."""
         self.waits: ModuleWaits | None = None
@@ -203,17 +201,6 @@ class ProgramRuntime:
             state.restore()
         for state in self.iteration_states:
             state.restart = state.iterations == 0 and not state.resumed
-        if not self._warned_of_load and any(
-            state.iterations and group.program.start
-            for state in self.iteration_states
-            for group in state.lockstep_groups
-        ):
-            self._warned_of_load = True
-            warnings.warn(
-                "weights were loaded into a model whose plan has states from its own training: load "
-                "relaxed.state_dict() with them, or attach after loading",
-                stacklevel=4,
-            )
 
     # --- exchanges in flight
 

@@ -56,11 +56,9 @@ class Attachment:
         self._exchanges = self._requires_sync = True
         self.iteration: Iteration
         if options.membership is None:
-            self.iteration = Iteration(training, options.check_every)
+            self.iteration = Iteration(training, options)
         else:
-            self.iteration = ElasticIteration(
-                training, options.check_every, options.membership, progress, self._change_view
-            )
+            self.iteration = ElasticIteration(training, options, progress, self._change_view)
         self.iteration.connect(scheduled, connection)
         self.iteration.on_iteration_end = weak_call(self._end_iteration)
         self._intervals = Intervals(self.stats())

@@ -12,9 +12,9 @@ from torch._compile import _disable_dynamo
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.loop.iteration import Closure, Iteration
-from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.training_objects import TrainingObjects
+from relaxc.runtime.setup.arguments import AttachOptions
 
 MAX_STEPS_PER_ITERATION = 100
 """How often the other optimizers may step before the last one does. The view can't change in that time."""
@@ -32,13 +32,13 @@ class ElasticIteration(Iteration):
     def __init__(
         self,
         training: TrainingObjects,
-        check_every: int,
-        membership: Membership,
+        options: AttachOptions,
         progress: Progress,
         change_view: Callable[[], None],
     ) -> None:
-        super().__init__(training, check_every)
-        self._membership, self._progress, self._change_view = membership, progress, change_view
+        super().__init__(training, options)
+        assert options.membership is not None
+        self._membership, self._progress, self._change_view = options.membership, progress, change_view
         self._between_iterations = True
         """Whether no training forward has run since the last iteration ended."""
         self._stepped: list[int] = []

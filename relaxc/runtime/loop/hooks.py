@@ -14,6 +14,7 @@ from torch import nn
 from relaxc.errors import ModelError
 from relaxc.runtime.attach_results import CheckedModel
 from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.loop.checks.misuse import parameters_of, refuse_step_in_backward
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.iteration import Iteration
 from relaxc.runtime.loop.scaler_hooks import ScalerHooks
@@ -116,8 +117,8 @@ def register_hooks(checked: CheckedModel, programs: ProgramRuntime | None, itera
         handles.append(optimizer.register_step_post_hook(hooks.after))
     if training.scaler is not None and follows_all_steps:
         handles += ScalerHooks(training.scaler, training.optimizers, weak_call(iteration.skipped_step)).handles
-    if programs is not None or any(b.gradient is not None and b.gradient.delay for b in checked.compiled.bodies):
-        handles.append(_refuse_other_optimizers(checked, step_hooks))
+    has_delay = any(body.gradient is not None and body.gradient.delay for body in checked.compiled.bodies)
+    handles.append(_refuse_other_optimizers(checked, step_hooks, needs_step_hooks=programs is not None or has_delay))
     return handles + [_refuse_unfrozen(name, p) for name, p in checked.parameters.frozen if p.is_floating_point()]
 
 
@@ -130,10 +131,11 @@ def register_gradient_hooks(iteration: Iteration) -> list[Any]:
     ]
 
 
-def _refuse_other_optimizers(checked: CheckedModel, step_hooks: Sequence[StepHooks]) -> Any:
+def _refuse_other_optimizers(checked: CheckedModel, step_hooks: Sequence[StepHooks], needs_step_hooks: bool) -> Any:
     """Watch all steps, and raise RX0432 if an optimizer that was not passed to attach updates the model.
 
-    The plan's step hooks would not run for such an optimizer.
+    The plan's step hooks would not run for such an optimizer. A plan that needs no step hooks only refuses a step
+    during backward() (RX0475).
     """
     alive = weakref.ref(checked)
 
@@ -144,7 +146,10 @@ def _refuse_other_optimizers(checked: CheckedModel, step_hooks: Sequence[StepHoo
         if optimizer in checked.training.optimizers or any(hooks.running for hooks in step_hooks):
             return  # a wrapper's step calls that of the optimizer within it
         trained = {id(p) for p in checked.parameters.tensors}
-        if any(id(p) in trained for group in optimizer.param_groups for p in group["params"]):
+        if not any(id(p) in trained for p in parameters_of(optimizer)):
+            return
+        refuse_step_in_backward(optimizer)
+        if needs_step_hooks:
             raise ModelError(
                 "RX0432",
                 f"{type(optimizer).__name__} updates parameters of an attached model, and was not given to attach",

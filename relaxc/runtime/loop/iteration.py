@@ -6,7 +6,7 @@ its end. The hooks on the model and the optimizers (relaxc/runtime/loop/hooks.py
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -16,16 +16,19 @@ from torch._compile import _disable_dynamo
 from relaxc.errors import ExchangeError
 from relaxc.manifest import BodyPlan
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.loop.checks.dropped_gradients import DroppedGradients
+from relaxc.runtime.loop.checks.misuse import ForwardChecks, ReplicaCheck, StepChecks
+from relaxc.runtime.loop.checks.resumed_replica import ResumedReplica
+from relaxc.runtime.loop.checks.selection import loop_checks
 from relaxc.runtime.loop.consensus import Consensus
 from relaxc.runtime.loop.drift import Drift
-from relaxc.runtime.loop.dropped_gradients import DroppedGradients
 from relaxc.runtime.loop.join import Join
-from relaxc.runtime.loop.misuse_checks import ForwardChecks, ReplicaCheck, StepChecks
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.remedies import or_plain_delay
+from relaxc.runtime.setup.arguments import AttachOptions
 
 Closure = Callable[[], Any]
 
@@ -42,8 +45,8 @@ class Iteration:
     Each method calls the misuse checks first, then `join`, then the programs.
     """
 
-    def __init__(self, training: TrainingObjects, check_every: int) -> None:
-        self._training, self._check_every = training, check_every
+    def __init__(self, training: TrainingObjects, options: AttachOptions) -> None:
+        self._training, self._options = training, options
         self.on_iteration_end: Callable[[], None] = lambda: None
         """Called after the step of the last optimizer, also if a GradScaler has skipped it."""
         self.paused = False
@@ -65,7 +68,14 @@ class Iteration:
         self._step_checks = [
             StepChecks(training, scheduled, connection, n, self.consensus) for n in range(len(training.optimizers))
         ]
-        self._replica_check = ReplicaCheck(training, scheduled, connection, self._check_every)
+        self._replica_check = ReplicaCheck(training, scheduled, connection, self._options.check_every)
+        self.resumed_replica = ResumedReplica(training.optimizers, scheduled)
+        self._checks = [
+            self.resumed_replica,
+            *loop_checks(training.optimizers, self._options.group, scheduled, connection),
+        ]
+        self._has_begun = False
+        """Whether the checks know that the current iteration has begun."""
         self._hidden: list[list[tuple[GradientSource, torch.Tensor | None]]] = [[] for _ in training.optimizers]
         """By optimizer, the gradients that its running step must not see."""
         if self._programs is not None:
@@ -85,25 +95,38 @@ class Iteration:
         does. In a compiled model only the forward of the whole model counts: each hook would break its graph."""
         if torch.compiler.is_compiling():
             return
-        if self.join.active or (self._programs is not None and not self._programs.reads_are_safe):
+        if self.join.active or (self._programs is not None and not (self._has_begun and self._programs.reads_are_safe)):
             self._start(whole=False)
 
     @_disable_dynamo  # torch.compiler.disable would import the compiler now
     def _start(self, whole: bool) -> None:
         training = torch.is_grad_enabled()
+        if training and not self.paused:
+            self.begin()
         if training and self._reducer.enabled:
             self.join.pre_forward()
         if self._programs is not None:
-            if not self._programs.reads_are_safe:  # weights may change here
+            # The weights may change here. In the middle of a forward, FSDP still needs its gathered weights.
+            if whole and not self._programs.reads_are_safe:
                 drop_gathered_weights(self._model)
             if not self.paused:
                 with torch.no_grad():
                     self._programs.pre_forward(training, whole)
 
+    def begin(self) -> None:
+        """Run the checks that precede an iteration, once for each iteration."""
+        if not self._has_begun:
+            self._has_begun = True
+            for check in self._checks:
+                check.pre_iteration()
+
     # --- backward
 
     def backward_done(self) -> None:
         """At the end of each backward pass outside no_sync()."""
+        self.begin()  # a loop may compute its loss from the parameters, without any forward
+        for check in self._checks:
+            check.backward_done()
         self.join.backward_done()
         if self._programs is not None:
             self._programs.backward_done(self._reducer.used_parameters())
@@ -117,17 +140,20 @@ class Iteration:
     def pre_step(self, number: int, optimizer: torch.optim.Optimizer, closure: Closure | None) -> Closure | None:
         """Return the closure that the step must call instead of `closure`."""
         self._step_checks[number].pre_step(optimizer, closure is not None)
-        self.dropped_gradients[number].pre_step()
-        if self._programs is None or self._programs.by_optimizer[number] is None:
-            if closure is not None:
-                return self._hide_after(number, optimizer, closure)
-            self._step_without_program(number)
-        else:
+        self.dropped_gradients[number].forget()
+        if self._programs is not None and self._programs.by_optimizer[number] is not None:
             if closure is not None:
                 closure = _run_once(closure, self._bodies)
             with torch.no_grad():
                 self._programs.pre_step(number)
-        self._hide_gradients(number, optimizer)
+            self._hide_gradients(number, optimizer)
+        elif closure is not None:
+            closure = self._hide_after(number, optimizer, closure)
+        else:
+            self._step_without_program(number)
+            self._hide_gradients(number, optimizer)
+        for check in self._checks:
+            check.pre_update(number)
         return closure
 
     def _announce_step(self, number: int) -> None:
@@ -142,6 +168,11 @@ class Iteration:
     def post_step(self, number: int) -> None:
         self.consensus.forget()
         self._restore_gradients(number)
+        self._has_begun = False
+        self._step_checks[number].post_step()
+        self.dropped_gradients[number].forget()  # the step has also used the gradients of its closure
+        for check in self._checks:
+            check.post_update(number)
         if self._programs is not None:
             with torch.no_grad():
                 self.drift.after_step(number)
@@ -161,7 +192,6 @@ class Iteration:
 
     def undo_pre_step(self, number: int) -> None:
         """The step has raised an exception. It may be tried again with the same gradients."""
-        self._step_checks[number].undo_pre_step()
         self._restore_gradients(number)
 
     def _hide_gradients(self, number: int, optimizer: torch.optim.Optimizer) -> None:
@@ -208,6 +238,13 @@ class Iteration:
         """Before other weights are loaded into the model."""
         if self._programs is not None:
             self._programs.before_load()
+
+    def state_loaded(self, state: Mapping[str, Any]) -> None:
+        """Called when the plan has loaded `state` from a checkpoint."""
+        self._has_begun = False
+        self.resumed_replica.expect(state)
+        for check in self._checks:
+            check.state_loaded()
 
     def wait_for_module(self, module: nn.Module) -> None:
         """Before a module reads weights, if each module waits for its own."""

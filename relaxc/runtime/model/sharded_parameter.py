@@ -56,7 +56,9 @@ class ShardedParameter:
     `.grad` of the DTensor is the only gradient: the loop, the optimizer and FSDP read and replace it.
     """
 
-    def __init__(self, parameter: nn.Parameter) -> None:
+    def __init__(self, parameter: nn.Parameter, fsdp_group: Any = None) -> None:
+        """`fsdp_group` is FSDP's object for the parameters that it gathers together. None without FSDP."""
+        self._fsdp_group = None if fsdp_group is None else weakref.ref(fsdp_group)  # it holds the modules
         self.parameter, self.local = parameter, local_part(parameter)
         self.offset = first_element(parameter)
         self._handle: Any = None
@@ -80,12 +82,13 @@ class ShardedParameter:
     def connect(self, on_ready: Callable[[], None]) -> None:
         """Call `on_ready` when the gradient is complete: autograd and FSDP run these hooks, one parameter at a time.
 
-        FSDP does so during backward, after it has summed the gradients of this replica's ranks.
+        FSDP does so during backward, after it has summed the gradients of this replica's ranks. A loop
+        that has called `set_requires_all_reduce(False)` accumulates, so the gradient is not complete then.
         """
         alive = weakref.ref(self)  # the garbage collector doesn't see what the hooks of a tensor hold
 
         def ready(_parameter: torch.Tensor) -> None:
-            if (source := alive()) is not None:
+            if (source := alive()) is not None and not source._accumulates():  # noqa: SLF001
                 source._complete_sum()  # noqa: SLF001
                 on_ready()
 
@@ -102,6 +105,10 @@ class ShardedParameter:
             current.dtype == self.local.dtype and current.data_ptr() == self.local.data_ptr()
         )
 
+    def _accumulates(self) -> bool:
+        group = None if self._fsdp_group is None else self._fsdp_group()
+        return group is not None and not group.all_reduce_grads
+
     def _complete_sum(self) -> None:
         """Redistribute the gradient to the parameter's placements. Sequence parallelism leaves it as a partial sum."""
         gradient: Any = self.parameter.grad
@@ -113,6 +120,14 @@ class ShardedParameter:
 def _fsdp_modules(model: nn.Module) -> list[Any]:
     module = sys.modules.get("torch.distributed.fsdp")
     return [m for m in model.modules() if isinstance(m, module.FSDPModule)] if module is not None else []
+
+
+def fsdp_groups(model: nn.Module) -> dict[int, Any]:
+    """Return FSDP's group of each sharded parameter, by the id of the parameter."""
+    states = [module._get_fsdp_state() for module in _fsdp_modules(model)]  # noqa: SLF001 - there is no public name
+    # Older versions of torch have one group for each module.
+    groups = [group for s in states for group in getattr(s, "_fsdp_param_groups", None) or [s._fsdp_param_group]]  # noqa: SLF001
+    return {id(p.sharded_param): group for group in groups if group is not None for p in group.fsdp_params}
 
 
 def uses_fsdp(model: nn.Module) -> bool:

@@ -6,7 +6,7 @@ belongs to one set of connected workers: both are repeated when the members of t
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -24,7 +24,7 @@ from relaxc.runtime.membership.view_monitor import ViewMonitor
 from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.parameters import read_parameters, refuse_other_model
 from relaxc.runtime.model.registry import refuse_attached
-from relaxc.runtime.model.sharded_parameter import ShardedParameter, drop_gathered_weights, is_sharded
+from relaxc.runtime.model.sharded_parameter import ShardedParameter, drop_gathered_weights, fsdp_groups, is_sharded
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.binding import bind_bucket, make_engine
@@ -109,7 +109,7 @@ def connect(
         else gloo_channels(runtime, groups, depth)
     )
     failures = FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership)
-    sources = tuple(_source(runtime, tensor, options.gradient_as_bucket_view) for tensor in parameters.tensors)
+    sources = _sources(runtime, checked.training.model, parameters.tensors, options.gradient_as_bucket_view)
     schedule, engine = scheduled.schedule, make_engine(checked, groups, failures, channels.gradients)
     buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]
     reducer = make_reducer(runtime, engine, buckets, schedule.used_parameters, parameters.parameters, sources)
@@ -119,11 +119,14 @@ def connect(
     return connection if handover is None else handover.restore(connection)
 
 
-def _source(runtime: Any, parameter: nn.Parameter, as_bucket_view: bool) -> GradientSource:
-    """The C++ runtime's access to a parameter."""
-    source: GradientSource
-    if is_sharded(parameter):
-        source = runtime.ShardedSource(ShardedParameter(parameter))
-    else:
-        source = runtime.AutogradSource(parameter, as_bucket_view)
-    return source
+def _sources(
+    runtime: Any, model: nn.Module, parameters: Sequence[nn.Parameter], as_bucket_view: bool
+) -> tuple[GradientSource, ...]:
+    """The C++ runtime's access to each parameter."""
+    groups = fsdp_groups(model)
+    return tuple(
+        runtime.ShardedSource(ShardedParameter(p, groups.get(id(p))))
+        if is_sharded(p)
+        else runtime.AutogradSource(p, as_bucket_view)
+        for p in parameters
+    )

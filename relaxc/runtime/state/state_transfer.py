@@ -6,6 +6,7 @@ import threading
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from operator import methodcaller
 from typing import Any
 
 import torch
@@ -118,8 +119,28 @@ def receive_state(
             if value is not None:
                 tensor.copy_(value)
     for optimizer, values in zip(training.optimizers, state["optimizers"], strict=True):
-        optimizer.load_state_dict({**optimizer.state_dict(), "state": values})
+        _load_exactly(optimizer, values)
     return CarriedState(state["plan"]), latest
+
+
+def _load_exactly(optimizer: torch.optim.Optimizer, states: Mapping[int, Any]) -> None:
+    """Load the states of the parameters, by their positions, without a change of their values.
+
+    `load_state_dict` casts each state to the dtype of its parameter. This worker alone would then train with rounded
+    states, and its weights would drift away from the weights of the others.
+    """
+    optimizer.load_state_dict({**optimizer.state_dict(), "state": states})
+    parameters = [p for group in optimizer.param_groups for p in group["params"]]
+    for position, parameter in enumerate(parameters):
+        for key, sent in states.get(position, {}).items():
+            if _dtypes(sent) != _dtypes(optimizer.state[parameter].get(key, sent)):
+                optimizer.state[parameter][key] = tree_map_only(
+                    torch.Tensor, methodcaller("to", parameter.device), sent
+                )
+
+
+def _dtypes(value: Any) -> list[torch.dtype]:
+    return [tensor.dtype for tensor in _tensors(value)]
 
 
 def _frozen(model: nn.Module, parameters: ModelParameters) -> list[torch.Tensor]:

@@ -188,8 +188,8 @@ def relayed_by(rank: int, workers: int, union: dict[str, Any] | None) -> tuple[d
     """Return the state after some iterations, and the first element of the first parameter after the first one."""
     model, optimizer = kit("")
     relaxed = loops.plan(COUNTED).attach(model, optimizer)
-    if union is not None:
-        relaxed.load_state_dict(union)
+    if union is not None:  # without the checksums, since the weights are not loaded
+        relaxed.load_state_dict({key: value for key, value in union.items() if not key.startswith("checksum/")})
     loops.step(model, optimizer, rank, 3)
     relaxed.complete()
     first = float(relaxed.state_dict()[f"state/heard/0.weight/rank{rank}"])

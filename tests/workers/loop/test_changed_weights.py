@@ -161,24 +161,6 @@ def test_weights_loaded_before_the_first_iteration(pool: Pool, spec: str) -> Non
     pool.run(loaded_first, 2, spec)
 
 
-def loaded_later(rank: int, workers: int) -> list[str]:
-    import warnings
-
-    model = loops.mlp()
-    relaxed, optimizer = attached("relax with diloco { period = 2 }", model)
-    loops.step(model, optimizer, rank, 0)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
-        model.load_state_dict(model.state_dict())
-    relaxed.detach()
-    return [str(w.message) for w in said]
-
-
-def test_weights_loaded_later_cause_a_warning(pool: Pool) -> None:
-    for said in pool.run(loaded_later, 2):
-        assert len(said) == 1 and "load relaxed.state_dict() with them" in said[0]
-
-
 class Inheriting(torch.optim.SGD):
     def step(self, closure: Any = None) -> Any:
         return super().step(closure)

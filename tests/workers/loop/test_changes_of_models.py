@@ -14,7 +14,7 @@ from torch import nn
 
 import relaxc
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.runtime.loop import misuse_checks
+from relaxc.runtime.loop.checks import misuse
 
 GRADIENTS = "relax gradients"
 LOCAL = "relax with local_sgd { period = 2 }"
@@ -252,7 +252,7 @@ def own_scheduler(rank: int, _workers: int) -> str:
     model = loops.mlp()
     optimizer = loops.sgd(model)
     relaxed = loops.plan(GRADIENTS).attach(model, optimizer)
-    for t in range(misuse_checks.SETTINGS_INTERVAL - 1):
+    for t in range(misuse.SETTINGS_INTERVAL - 1):
         if t == 50 and rank == 1:
             optimizer.param_groups[0]["lr"] *= 0.5
         loops.step(model, optimizer, rank, t)

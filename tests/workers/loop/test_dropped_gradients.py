@@ -43,7 +43,7 @@ def warnings_of(rank: int, workers: int, spec: str, loop: str) -> list[str]:
                 with relaxed.no_sync() if loop == "no_sync" else nullcontext():
                     backward(t + 10)  # of another loss, whose gradients in this model are not used
     relaxed.detach()
-    return [str(warning.message) for warning in caught if "no_sync" in str(warning.message)]
+    return [str(warning.message) for warning in caught if "dropped" in str(warning.message)]
 
 
 @pytest.mark.parametrize("loop", ["dropped", "zeroed"])

@@ -27,7 +27,7 @@ class DroppedGradients:
             p for p, gradient in zip(scheduled.parameters.parameters, gradients, strict=True)
             if gradient is not None and gradient.is_remembered and optimizer_of[p.number] == optimizer_index
         ]  # fmt: skip
-        self._name = watched[-1].name if watched else ""
+        self._name, self._number = (watched[-1].name, watched[-1].number) if watched else ("", -1)
         self.source = connection.sources[watched[-1].number] if watched else None
         self._reducer, self._scaler = connection.reducer, scaler
         self._exchanged, self._scale = False, 1.0
@@ -51,7 +51,9 @@ class DroppedGradients:
 
     def backward_done(self) -> None:
         if self.source is not None:
-            self._exchanged, self._scale = self.source.grad is not None, self._reducer.scale
+            is_late = self._number in self._reducer.pending_parameters()  # the plan itself has set it to zero
+            self._exchanged, self._scale = self.source.grad is not None and not is_late, self._reducer.scale
 
-    def pre_step(self) -> None:
+    def forget(self) -> None:
+        """Called before and after a step, which uses the exchanged gradients."""
         self._exchanged = False

@@ -137,10 +137,12 @@ class StepChecks:
         self._alone = connection.groups.workers == 1
         self._has_program = connection.programs is not None and connection.programs.by_optimizer[number] is not None
         self._group_sizes = _group_sizes(optimizer)
-        self._iterations = self._previous_iterations = self._reducer.iterations
+        self._iterations = self._reducer.iterations
+        """The number of backward passes with an exchange at the end of the last step."""
 
     def pre_step(self, optimizer: torch.optim.Optimizer, has_closure: bool) -> None:
-        """Raises ModelError (RX0409, RX0413, RX0418) or ExchangeError (RX0613, RX0614, RX0617)."""
+        """Raises ModelError (RX0409, RX0413, RX0418, RX0475) or ExchangeError (RX0613, RX0614, RX0617)."""
+        refuse_step_in_backward(optimizer)
         if self._consensus.active:
             raise ExchangeError(
                 "RX0617", "optimizer.step() within relaxed.consensus(), which restores the weights at its end",
@@ -156,11 +158,9 @@ class StepChecks:
                 "RX0614", "this optimizer unscales gradients inside its step, where a program can't see them",
                 or_plain_delay("pass the GradScaler to attach(..., scaler=scaler)", self._bodies),
             )  # fmt: skip
-        self._previous_iterations, self._iterations = self._iterations, self._reducer.iterations
 
-    def undo_pre_step(self) -> None:
-        """The step has raised an exception: it may be tried again with the same gradients."""
-        self._iterations = self._previous_iterations
+    def post_step(self) -> None:
+        self._iterations = self._reducer.iterations
 
     def _refuse_converted(self) -> None:
         name = self._reducer.first_lost_hook()
@@ -201,6 +201,15 @@ class StepChecks:
                 "no_sync()",
                 "call backward() on the loss, for the last micro-batch outside no_sync(); autograd.grad is not seen",
             )
+
+
+def refuse_step_in_backward(optimizer: torch.optim.Optimizer) -> None:
+    """Refuse (RX0475) a step while backward() is running, as it is in the hook of a parameter."""
+    if torch._C._current_graph_task_id() != -1:  # noqa: SLF001 - there is no public name
+        raise ModelError(
+            "RX0475", f"{type(optimizer).__name__} steps in a hook of backward(), before gradients are exchanged",
+            "call optimizer.step() after backward(), with one optimizer for all layers",
+        )  # fmt: skip
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

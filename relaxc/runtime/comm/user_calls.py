@@ -1,0 +1,22 @@
+"""Counts the collective calls that the user's code and its libraries make over torch.distributed."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import torch.distributed as dist
+
+
+def count_user_calls(workers: dist.ProcessGroup | None) -> int:
+    """Return the number of collective calls so far, over all process groups that have another member of `workers`.
+
+    The plan's own groups are unknown to torch.distributed, and the groups of FSDP stay within one worker, so neither
+    are counted.
+    """
+    others = set(dist.get_process_group_ranks(workers or dist.group.WORLD)) - {dist.get_rank()}
+    count = 0
+    for group, ranks in list(dist.distributed_c10d._world.pg_group_ranks.items()):  # noqa: SLF001 - no public list
+        if dist.get_rank() in ranks and not others.isdisjoint(ranks):
+            with suppress(RuntimeError):  # only Gloo and NCCL count their calls
+                count += group._get_sequence_number_for_group()  # type: ignore[attr-defined]  # noqa: SLF001
+    return count

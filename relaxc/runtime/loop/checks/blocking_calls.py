@@ -1,0 +1,39 @@
+"""Warns of a loop that waits for all workers in every iteration, although its plan does not."""
+
+from __future__ import annotations
+
+import warnings
+
+import torch.distributed as dist
+
+from relaxc.runtime.comm.user_calls import count_user_calls
+from relaxc.runtime.loop.checks.loop_check import LoopCheck
+
+WATCHED_ITERATIONS = 100
+ITERATIONS_IN_A_ROW = 5
+"""So many successive iterations with a collective call are a habit of the loop, and not an evaluation."""
+
+
+class BlockingCalls(LoopCheck):
+    """Counts the collective calls of the loop in its first iterations. `workers` is the user's process group."""
+
+    def __init__(self, workers: dist.ProcessGroup | None) -> None:
+        self._workers, self._remaining = workers, WATCHED_ITERATIONS
+        self._calls, self._in_a_row = -1, 0
+
+    def pre_iteration(self) -> None:
+        if not self._remaining:
+            return
+        before, self._calls = self._calls, count_user_calls(self._workers)
+        self._in_a_row = self._in_a_row + 1 if 0 <= before < self._calls else 0
+        self._remaining -= 1
+        if self._in_a_row == ITERATIONS_IN_A_ROW:
+            self._remaining = 0
+            if dist.get_rank(self._workers) == 0:
+                warnings.warn(
+                    "this loop makes a collective call of torch.distributed in every iteration, so each step waits for "
+                    "the slowest worker and for the network, which the plan avoids. Reduce losses and metrics less "
+                    "often, and use neither SyncBatchNorm, `sync_dist=True` in training_step, nor Trainer's "
+                    "`average_tokens_across_devices`",
+                    stacklevel=2,
+                )

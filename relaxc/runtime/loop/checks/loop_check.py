@@ -1,0 +1,22 @@
+"""The events of a training loop that a check may follow."""
+
+from __future__ import annotations
+
+
+class LoopCheck:
+    """A check overrides the events that it needs. `optimizer` is the position among the optimizers of attach."""
+
+    def pre_iteration(self) -> None:
+        """Called before the first training forward after attach or after a step."""
+
+    def backward_done(self) -> None:
+        """Called at the end of each backward pass outside no_sync()."""
+
+    def pre_update(self, optimizer: int) -> None:
+        """Called before the optimizer's own update, after the plan has done its part before the step."""
+
+    def post_update(self, optimizer: int) -> None:
+        """Called after the optimizer's own update, before the plan does its part after the step."""
+
+    def state_loaded(self) -> None:
+        """Called when the state of the plan has been loaded from a checkpoint."""

@@ -1,0 +1,125 @@
+"""Refuses optimizers whose step doesn't start from the weights that the plan has left.
+
+Such an optimizer takes the weights from other workers, or from a copy of its own. Both work with
+DistributedDataParallel, which never changes a weight and keeps all gradients equal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from relaxc.errors import ModelError
+from relaxc.runtime.attach_results import Connection
+from relaxc.runtime.comm.averaging import checksum
+from relaxc.runtime.comm.user_calls import count_user_calls
+from relaxc.runtime.loop.checks.loop_check import LoopCheck
+from relaxc.runtime.model.gradient_source import GradientSource
+from relaxc.runtime.model.sharded_parameter import local_part
+
+WATCHED_STEPS = 20
+"""The first steps may change nothing, since a warm-up begins with a learning rate of 0."""
+STEPS_WITH_COPY = 3
+"""A state that equals the weights after so many steps is a copy. An average of the weights equals them only once."""
+SAMPLE = 256
+"""The number of elements of a weight that are compared with the optimizer's states."""
+
+
+class GatheredWeights(LoopCheck):
+    """Finds an optimizer that communicates, and turns gradients that differ between workers into equal weights.
+
+    `sources` has by name the parameters of optimizer `number` whose gradients are each worker's own.
+    """
+
+    def __init__(
+        self, number: int, optimizer: torch.optim.Optimizer, sources: Mapping[str, GradientSource],
+        workers: dist.ProcessGroup | None, connection: Connection,
+    ) -> None:  # fmt: skip
+        self._number, self._name, self._sources = number, type(optimizer).__name__, sources
+        self._workers, self._groups, self._failures = workers, connection.groups, connection.failures
+        self._steps, self._calls, self._communicates = 0, 0, False
+        self._before: list[torch.Tensor] = []
+
+    def pre_update(self, optimizer: int) -> None:
+        if optimizer == self._number and self._steps < WATCHED_STEPS:
+            self._calls = count_user_calls(self._workers)
+            self._before = [self._gradient_sums(), self._weight_sums()] if self._communicates else []
+
+    def post_update(self, optimizer: int) -> None:
+        if optimizer != self._number or self._steps == WATCHED_STEPS:
+            return
+        self._steps += 1
+        self._communicates = count_user_calls(self._workers) > self._calls
+        if self._communicates and self._before:  # all workers are here, since all have taken part in the calls
+            with self._failures.diagnose_failures(self._steps - 1):
+                self._refuse_equal(
+                    torch.stack(self._groups.gather_tensors(torch.stack([*self._before, self._weight_sums()])))
+                )
+
+    def _refuse_equal(self, sums: torch.Tensor) -> None:
+        """`sums` is i64[workers, 3, parameters]: checksums of the gradient, and of the weights before and after."""
+        gradients, before, after = sums.unbind(1)
+        gathered = (gradients != gradients[0]).any(0) & (after != before).any(0) & (after == after[0]).all(0)
+        if gathered.any():
+            raise ModelError(
+                "RX0419", f"{self._name} exchanges weights itself, and expects that all workers have the same "
+                f"gradients: {list(self._sources)[int(gathered.nonzero()[0])]} would learn from one worker alone",
+                "use the optimizer's variant for a single device, or a plan of `relax gradients` alone",
+            )  # fmt: skip
+
+    def _gradient_sums(self) -> torch.Tensor:
+        sources = self._sources.values()
+        return torch.stack([checksum([s.local.new_zeros(1) if s.grad is None else s.grad]) for s in sources])
+
+    def _weight_sums(self) -> torch.Tensor:
+        return torch.stack([checksum([source.local]) for source in self._sources.values()])
+
+
+class MasterWeights(LoopCheck):
+    """Finds an optimizer whose state has a copy of the weights, from which each step would undo the plan's changes.
+
+    `source` is the parameter that is watched: one of optimizer `number` whose weights the plan changes.
+    """
+
+    def __init__(self, number: int, optimizer: torch.optim.Optimizer, source: GradientSource) -> None:
+        self._number, self._optimizer, self._source = number, optimizer, source
+        self._steps, self._steps_with_copy = 0, dict[str, int]()
+        self._before = torch.empty(0, device="cpu")
+
+    def pre_update(self, optimizer: int) -> None:
+        if optimizer == self._number and self._steps < WATCHED_STEPS:
+            self._before = self._sample(self._source.local).clone()
+
+    def post_update(self, optimizer: int) -> None:
+        if optimizer != self._number or self._steps == WATCHED_STEPS:
+            return
+        self._steps += 1
+        weights = self._sample(self._source.local)
+        if torch.equal(weights, self._before):
+            return
+        state = self._optimizer.state.get(self._source.parameter, {})
+        copies = [key for key, value in state.items() if self._is_copy(value, weights)]
+        self._steps_with_copy = {key: self._steps_with_copy.get(key, 0) + 1 for key in copies}
+        for key in copies:
+            if self._steps_with_copy[key] == STEPS_WITH_COPY:
+                raise ModelError(
+                    "RX0474", f"{type(self._optimizer).__name__} keeps its own copy of the weights as {key!r}, so each "
+                    "step would undo the plan's changes of the weights",
+                    "keep the parameters in float32 and use torch.autocast with an ordinary optimizer, or take a plan "
+                    "of `relax gradients` that has no delay",
+                )  # fmt: skip
+
+    def _is_copy(self, value: Any, weights: torch.Tensor) -> bool:
+        is_like_weights = type(value) in {torch.Tensor, type(self._source.parameter)} and value.is_floating_point()
+        return (
+            is_like_weights
+            and value.shape == self._source.parameter.shape
+            and torch.equal(self._sample(value), weights)
+        )
+
+    def _sample(self, tensor: torch.Tensor) -> torch.Tensor:
+        like = self._source.local
+        return local_part(tensor).detach().reshape(-1)[:SAMPLE].to(like.device, like.dtype)

@@ -1,0 +1,260 @@
+"""Mistakes that relaxc finds by the behaviour of a loop, whichever library causes them."""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from pool import Pool
+from torch import nn
+
+FAMILIES = {
+    "exact": "relax gradients",
+    "compressed": "relax gradients { compress = 4bit }",
+    "delayed": "relax gradients { delay = 1 }",
+    "local": "relax with local_sgd { period = 4 }",
+    "diloco": "relax with diloco { period = 4 }",
+    "gossip": "relax with dpsgd",
+    "asynchronous": "relax with swarm",
+}
+EXCHANGE_GRADIENTS = ("exact", "compressed", "delayed")
+each_family = pytest.mark.parametrize("family", FAMILIES)
+
+
+def attach(family: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> Any:
+    return loops.plan(FAMILIES[family]).attach(model, optimizer, timeout=30)
+
+
+def adam(model: nn.Module, lr: float = 0.01) -> torch.optim.Adam:
+    return torch.optim.Adam(model.parameters(), lr=lr)
+
+
+def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: range) -> None:
+    for t in steps:
+        loops.step(model, optimizer, rank, t)
+
+
+@contextmanager
+def warned() -> Iterator[list[str]]:
+    """Collect the texts of the warnings of the block. The list is filled when the block ends."""
+    texts: list[str] = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield texts
+    texts += [str(warning.message) for warning in caught]
+
+
+def ordinary(rank: int, workers: int, family: str) -> list[str]:
+    model = loops.mlp()
+    relaxed = attach(family, model, optimizer := adam(model))
+    with warned() as texts:
+        for t in range(25):
+            optimizer.zero_grad()
+            with relaxed.no_sync():
+                loops.backward(model, rank, 100 + t)
+            optimizer.step(lambda t=t: loops.backward(model, rank, t))  # type: ignore[misc, arg-type]
+            if t % 6 == 5:
+                with relaxed.consensus():
+                    dist.all_reduce(torch.ones(1))
+    relaxed.detach()
+    return texts
+
+
+@each_family
+def test_a_loop_with_accumulation_a_closure_and_evaluations_gets_no_warning(pool: Pool, family: str) -> None:
+    assert pool.run(ordinary, 2, family) == [[], []]
+
+
+# --- weights that change outside of the step
+
+
+def written_before_training(rank: int, workers: int, family: str, whole: bool) -> None:
+    model = loops.mlp()
+    relaxed = attach(family, model, optimizer := adam(model, lr=0.0))
+    for parameter in model.parameters():
+        parameter.data.fill_(0.5)  # torch doesn't count a change through `.data`
+    train(model if whole else nn.Sequential(*model), optimizer, rank, range(9))
+    relaxed.detach()
+    loops.close(loops.weights(model), [torch.full_like(weight, 0.5) for weight in model.parameters()])
+
+
+@each_family
+@pytest.mark.parametrize("whole", [True, False], ids=["model", "layers"])
+def test_the_plan_starts_from_weights_that_are_written_after_attach(pool: Pool, family: str, whole: bool) -> None:
+    pool.run(written_before_training, 2, family, whole)
+
+
+def loaded_later(rank: int, workers: int, with_plan: bool) -> list[str]:
+    model = loops.mlp()
+    relaxed = attach("diloco", model, optimizer := adam(model))
+    train(model, optimizer, rank, range(2))
+    weights, moments, state = copy.deepcopy((model.state_dict(), optimizer.state_dict(), relaxed.state_dict()))
+    train(model, optimizer, rank, range(2, 4))
+    with warned() as texts:
+        for name, tensor in model.state_dict().items():
+            tensor.copy_(weights[name])
+        optimizer.load_state_dict(moments)
+        if with_plan:
+            relaxed.load_state_dict(state)
+        train(model, optimizer, rank, range(2, 6))
+    relaxed.detach()
+    return texts
+
+
+def test_weights_that_are_loaded_later_need_the_state_of_the_plan(pool: Pool) -> None:
+    assert pool.run(loaded_later, 2, True) == [[], []]
+    for (text,) in pool.run(loaded_later, 2, False):
+        assert "were changed outside of optimizer.step()" in text
+
+
+# --- steps that don't start from the plan's weights
+
+
+class Gathering(torch.optim.SGD):
+    """Each worker updates some parameters, and sends them to the others."""
+
+    def step(self, closure: Any = None) -> Any:
+        super().step(closure)
+        for number, parameter in enumerate(self.param_groups[0]["params"]):
+            dist.broadcast(parameter.data, number % dist.get_world_size())
+
+
+class Reporting(torch.optim.SGD):
+    """Communicates, but leaves the weights alone."""
+
+    def step(self, closure: Any = None) -> Any:
+        super().step(closure)
+        dist.all_reduce(torch.ones(1))
+
+
+class WithMaster(torch.optim.SGD):
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> Any:
+        for parameter in self.param_groups[0]["params"]:
+            if parameter.grad is not None:
+                master = self.state[parameter].setdefault("master", parameter.double())
+                parameter.copy_(master.sub_(parameter.grad, alpha=0.1))
+
+
+def stepped(rank: int, workers: int, family: str, kind: str, code: str | None) -> None:
+    model = loops.mlp()
+    relaxed = attach(family, model, optimizer := globals()[kind](model.parameters(), lr=0.1))
+    if code is None:
+        train(model, optimizer, rank, range(6))
+        relaxed.detach()
+    else:
+        assert kind in loops.refused(code, lambda: train(model, optimizer, rank, range(6)))
+        dist.barrier()
+
+
+@each_family
+def test_an_optimizer_that_gathers_weights_needs_equal_gradients(pool: Pool, family: str) -> None:
+    pool.run(stepped, 2, family, "Gathering", None if family in EXCHANGE_GRADIENTS else "RX0419")
+
+
+def test_an_optimizer_may_communicate_otherwise(pool: Pool) -> None:
+    pool.run(stepped, 2, "local", "Reporting", None)
+
+
+@each_family
+def test_an_optimizer_with_master_weights_needs_a_plan_that_changes_no_weights(pool: Pool, family: str) -> None:
+    pool.run(stepped, 2, family, "WithMaster", None if family in {"exact", "compressed"} else "RX0474")
+
+
+def stepped_in_hooks(rank: int, workers: int, family: str, given: bool) -> None:
+    model = loops.mlp()
+    optimizers = {p: torch.optim.Adam([p]) for p in model.parameters()}
+    for parameter in optimizers:
+        parameter.register_post_accumulate_grad_hook(lambda p: optimizers[p].step())  # type: ignore[no-untyped-call]
+    loops.plan(FAMILIES[family]).attach(model, list(optimizers.values()) if given else adam(model), timeout=30)
+    loops.refused("RX0475", lambda: loops.backward(model, rank, 0))
+    dist.barrier()
+
+
+@pytest.mark.parametrize(("family", "given"), [("exact", True), ("exact", False), ("diloco", True), ("diloco", False)])
+def test_an_optimizer_that_steps_in_hooks_is_refused(pool: Pool, family: str, given: bool) -> None:
+    pool.run(stepped_in_hooks, 2, family, given)
+
+
+# --- loops that lose the gain of the plan
+
+
+def with_habit(rank: int, family: str, habit: Callable[[nn.Module], Any]) -> list[str]:
+    model = loops.mlp()
+    relaxed = attach(family, model, optimizer := adam(model))
+    with warned() as texts:
+        for t in range(12):
+            optimizer.zero_grad()
+            habit(model)
+            loops.backward(model, rank, t)
+            optimizer.step()
+    relaxed.detach()
+    return texts
+
+
+def accumulating(rank: int, workers: int, family: str) -> list[str]:
+    return with_habit(rank, family, lambda model: loops.backward(model, rank, 99))
+
+
+def reducing(rank: int, workers: int, family: str) -> list[str]:
+    return with_habit(rank, family, lambda _model: dist.all_reduce(torch.ones(1)))
+
+
+@each_family
+def test_several_exchanges_in_each_step_cause_one_warning(pool: Pool, family: str) -> None:
+    first, second = pool.run(accumulating, 2, family)
+    assert ["each step follows 2 exchanges" in text for text in first] == [True] * (family in EXCHANGE_GRADIENTS)
+    assert not second
+
+
+@each_family
+def test_a_collective_call_in_each_step_of_a_plan_that_exchanges_seldom(pool: Pool, family: str) -> None:
+    first, second = pool.run(reducing, 2, family)
+    assert ["in every iteration" in text for text in first] == [True] * (family in {"local", "diloco", "asynchronous"})
+    assert not second
+
+
+# --- checkpoints that keep one replica
+
+
+def resumed(rank: int, workers: int, family: str, folder: str, own_keys: tuple[str, ...]) -> tuple[str, list[str]]:
+    def parts() -> dict[str, Any]:
+        found = {"model": model.state_dict(), "optimizer": optimizer.state_dict()["state"]}
+        return {f"{key}{rank if key in own_keys else ''}": value for key, value in found.items()}
+
+    model = loops.mlp()
+    relaxed = attach(family, model, optimizer := adam(model))
+    train(model, optimizer, rank, range(6))
+    state = relaxed.state_dict()
+    dcp.save({**parts(), "relaxed": state}, checkpoint_id=folder)  # type: ignore[attr-defined]
+    dcp.load(parts(), checkpoint_id=folder)  # type: ignore[attr-defined]
+    relaxed.load_checkpoint(folder)
+    code = ""
+    with warned() as texts:
+        try:
+            model(loops.batch(rank, 6)[0])
+        except Exception as error:  # noqa: BLE001
+            code = str(getattr(error, "code", error))
+    dist.barrier()
+    return code, texts
+
+
+@each_family
+def test_a_checkpoint_with_one_replica_is_refused_if_replicas_differ(pool: Pool, family: str, tmp_path: Path) -> None:
+    codes = {code for code, _ in pool.run(resumed, 2, family, str(tmp_path), ())}
+    assert codes - {""} == (set() if family in EXCHANGE_GRADIENTS else {"RX0674"})
+
+
+def test_a_checkpoint_with_a_key_for_each_replica(pool: Pool, tmp_path: Path) -> None:
+    assert pool.run(resumed, 2, "diloco", str(tmp_path / "a"), ("model", "optimizer")) == [("", [])] * 2
+    for code, (text,) in pool.run(resumed, 2, "diloco", str(tmp_path / "b"), ("model",)):
+        assert not code and "another state of the optimizer" in text
