@@ -1,16 +1,19 @@
 # Each of these targets installs what it needs: `make demo`, `make check`, `make test`, `make test-all`, `make lint`, `make docs`,
 # `make bench`, `make bench-quality`, `make gpu-check` (on a machine with a GPU and a CUDA build of torch).
+# `make test-versions` tries other builds of torch, clang and aarch64. It keeps 12 GB of environments in $(ENVIRONMENTS), and needs
+# micromamba or conda, and on Debian: apt-get install clang g++-aarch64-linux-gnu qemu-user. It uses uv if that is installed.
 # Requirements: python3 (3.11 or newer) with venv and headers, g++, make. On Debian:
 #   apt-get install python3-venv python3-dev g++ make
 
 PYTHON ?= python3
 VENV ?= .venv
+ENVIRONMENTS ?= build/versions
 BIN := $(VENV)/bin
 PIP := $(BIN)/pip --disable-pip-version-check --quiet
 INSTALLED := pyproject.toml constraints.txt
 PYTEST_ARGS ?= -n 4 --dist loadfile --no-loadscope-reorder --durations=30  # for 2 cores: many tests wait. The slowest folders are first
 
-.PHONY: demo check test test-all runtime set-up bench bench-quality gpu-check lint docs clean
+.PHONY: demo check test test-all test-versions runtime set-up bench bench-quality gpu-check lint docs clean
 .DELETE_ON_ERROR:
 unexport PYTHONDONTWRITEBYTECODE  # if it is set, each of hundreds of test processes compiles the modules of torch again
 
@@ -25,6 +28,10 @@ test: runtime
 
 test-all: runtime
 	$(BIN)/python -m pytest $(PYTEST_ARGS) --all
+
+# After a failure or an interruption, the next run goes on with the test that did not pass.
+test-versions: $(VENV)/.dev
+	ENVIRONMENTS=$(ENVIRONMENTS) $(BIN)/python -m pytest -v --stepwise tests/versions/check_*.py
 
 runtime: $(VENV)/.dev
 	$(BIN)/python -c "from relaxc.build.runtime_library import build_runtime; build_runtime()"

@@ -59,7 +59,16 @@ def _compiler_seconds(folder_: Path) -> float:
     include = f"-I{folder('runtime')}"
     start = time.perf_counter()
     subprocess.run(
-        [*find().command, *KERNEL_FLAGS, include, str(source), "-o", str(folder_ / "kernels.so")], check=True
+        [
+            *find().command,
+            *KERNEL_FLAGS,
+            *find().own_kernel_flags,
+            include,
+            str(source),
+            "-o",
+            str(folder_ / "kernels.so"),
+        ],
+        check=True,
     )
     return time.perf_counter() - start
 

@@ -1,4 +1,4 @@
-"""Finds the files of relaxc that are not Python (grammar, templates, runtime sources, specs), and the cache folder.
+"""Finds the files of relaxc that are not Python (grammar, templates, runtime sources, specs), the cache and the cores.
 
 An installed package has these files in `relaxc/_share/`. A checkout has them beside the package.
 """
@@ -41,3 +41,8 @@ def cache_folder() -> Path:
         return Path(chosen)
     # expanduser() of pathlib raises an error for a user without a home; this one returns a path that can't be written
     return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "relaxc"  # noqa: PTH111
+
+
+def usable_cores() -> int:
+    """The number of cores that this process may run on. Only Linux can limit a process to some of the cores."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

@@ -119,6 +119,16 @@ class Compiler:
     version: str
     cpu: Cpu
 
+    @property
+    def is_gcc(self) -> bool:
+        return self.version.startswith("gcc")
+
+    @property
+    def own_kernel_flags(self) -> tuple[str, ...]:
+        """The flags that this compiler needs beside KERNEL_FLAGS. They change the speed, but no result."""
+        # g++ 12 would merge the loops of two messages, and then not vectorize them. clang doesn't know the flag.
+        return ("-fno-loop-unroll-and-jam",) if self.is_gcc else ()
+
 
 def find() -> Compiler:
     """The compiler in the variable CXX, or else the first of g++, c++ and clang++ that works.
@@ -234,7 +244,6 @@ KERNEL_FLAGS = (
     "-ffp-contract=off",  # a fused multiply-add rounds once, where the interpreter rounds twice
     "-fno-math-errno",
     "-fno-trapping-math",
-    "-fno-loop-unroll-and-jam",  # g++ 12 would merge the loops of two messages, and then not vectorize them
     "-fPIC",
     "-shared",
 )

@@ -21,11 +21,12 @@ def build_kernels(source: str, report: Report | None = None) -> Path:
     RX0501 if there is no compiler, RX0503 if it fails, RX0504 and RX0505 from the cache.
     """
     compiler, runtime = find(), resources.folder("runtime")
-    key = cache.key_of([source, *headers(runtime), *KERNEL_FLAGS, compiler.version, str(compiler.cpu)])
+    flags = [*KERNEL_FLAGS, *compiler.own_kernel_flags]
+    key = cache.key_of([source, *headers(runtime), *flags, compiler.version, str(compiler.cpu)])
 
     def build(folder: Path) -> None:
         (folder / SOURCE).write_text(source)
-        arguments = [*KERNEL_FLAGS, f"-I{runtime}", SOURCE, "-o", LIBRARY]
+        arguments = [*flags, f"-I{runtime}", SOURCE, "-o", LIBRARY]
         compile_file(compiler, arguments, folder, cache.log_path(folder, key))
 
     return cache.get_or_build(KIND, key, build, what="these kernels", report=report or on_stderr) / LIBRARY

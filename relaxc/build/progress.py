@@ -13,5 +13,10 @@ Report = Callable[[str], None]
 def on_stderr(line: str) -> None:
     """Print a line on stderr, in local rank 0 only: under torchrun all workers of a node request the same build."""
     if os.environ.get("LOCAL_RANK", "0") == "0":
-        sys.stderr.write(f"relaxc: {line}\n")
-        sys.stderr.flush()
+        on_any_rank(line)
+
+
+def on_any_rank(line: str) -> None:
+    """Print a line on stderr. This is for the process that builds, which is whichever gets the lock first."""
+    sys.stderr.write(f"relaxc: {line}\n")
+    sys.stderr.flush()

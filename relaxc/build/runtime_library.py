@@ -15,7 +15,7 @@ from types import ModuleType
 from relaxc import resources
 from relaxc.build import cache
 from relaxc.build.compiler import Compiler, compile_file, find
-from relaxc.build.progress import Report, on_stderr
+from relaxc.build.progress import Report, on_any_rank, on_stderr
 from relaxc.build.torch_flags import MODULE, TorchFlags, import_torch, python_include, torch_flags
 from relaxc.errors import BuildError
 
@@ -37,15 +37,14 @@ def build_runtime(report: Report | None = None) -> Path:
     The library is built if it is not in the cache, which takes about a minute.
 
     Raises BuildError: RX0501 if there is no compiler, RX0502 no torch, RX0503 if compiling fails, RX0504 and RX0505
-    from the cache, RX0506 if Python's headers are missing.
+    from the cache, RX0506 if Python's headers are missing, RX0569 if torch is too old.
     """
-    report = report or on_stderr
     torch, sources = torch_flags(), Sources.read()
     if library := find_cached_runtime(torch, sources):
         return library
-    build = _Build(find(), torch, sources, python_include(), report)
+    build = _Build(find(), torch, sources, python_include(), report or on_any_rank)
     what = f"the runtime for torch {torch.version}"
-    return cache.get_or_build(KIND, build.key, build.make_library, what=what, report=report) / LIBRARY
+    return cache.get_or_build(KIND, build.key, build.make_library, what=what, report=report or on_stderr) / LIBRARY
 
 
 def find_cached_runtime(torch: TorchFlags | None = None, sources: Sources | None = None) -> Path | None:
@@ -153,7 +152,8 @@ class _Build:
 
     def make_library(self, folder: Path) -> None:
         jobs = parallel_jobs(len(self.folders))
-        self.report(f"building the runtime for torch {self.torch.version}, once; takes about {self.duration(jobs)}")
+        who = f"rank {os.environ['RANK']} is building" if "RANK" in os.environ else "building"
+        self.report(f"{who} the runtime for torch {self.torch.version}, once; takes about {self.duration(jobs)}")
         with ThreadPoolExecutor(jobs) as pool:
             try:
                 objects = list(pool.map(self.compile_folder, self.folders))
@@ -182,11 +182,11 @@ class _Build:
 
 def openmp_flags(compiler: Compiler) -> list[str]:
     """Return the flags that enable OpenMP. g++ always comes with OpenMP, clang++ does not."""
-    return [OPENMP] if compiler.version.startswith("gcc") else []
+    return [OPENMP] if compiler.is_gcc else []
 
 
 def parallel_jobs(units: int) -> int:
     """Return how many compilers to run at once: one for each core, at most MAX_JOBS, as for torch's extensions."""
-    cores = len(os.sched_getaffinity(0))
+    cores = resources.usable_cores()
     limit = os.environ.get("MAX_JOBS", "")
     return max(1, min(units, cores, int(limit) if limit.isdigit() else cores))

@@ -18,6 +18,10 @@ from relaxc.errors import BuildError
 MODULE = "relaxc_runtime"
 """The name of the extension module that runtime/binding/ defines."""
 LIBRARIES = ("torch", "torch_cpu", "torch_python", "c10")
+OLDEST_TORCH = (2, 7)
+"""Older versions can't abort a backend from C++, so a worker whose peer has failed would wait for ever in NCCL."""
+HEADER = "include/torch/csrc/utils/pybind.h"
+"""A header that the runtime includes, by which the folder of torch's headers is recognized."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,23 +47,52 @@ def import_torch() -> ModuleType:
 
 
 def torch_flags() -> TorchFlags:
-    """The flags for the installed torch. Raises BuildError RX0502 if there is none."""
+    """The flags for the installed torch. Raises BuildError: RX0502 if there is none, RX0569 if it is too old."""
     torch = import_torch()
-    root = Path(torch.__path__[0])
+    _check_version(torch.__version__)
+    folders, configuration = _folders(Path(torch.__path__[0])), torch.__config__.show()
     abi = int(torch.compiled_with_cxx11_abi())
     git, python = str(torch.version.git_version), str(sysconfig.get_config_var("SOABI"))
+    settings = re.findall(r"Build settings: .*", configuration)  # conda's builds of a version differ only in these
     return TorchFlags(
         version=torch.__version__,
-        binary=cache.key_of([torch.__version__, git, python, platform.machine(), str(abi)]),
+        binary=cache.key_of([torch.__version__, git, *settings, python, platform.machine(), str(abi)]),
         defines=(
-            f"-std={_cxx_standard(torch.__config__.show())}",
+            f"-std={_cxx_standard(configuration)}",
             f"-D_GLIBCXX_USE_CXX11_ABI={abi}",
             f"-DTORCH_EXTENSION_NAME={MODULE}",
             "-DTORCH_API_INCLUDE_EXTENSION_H",
+            *_pybind_defines(torch),
         ),
-        includes=tuple(f"-isystem{root / 'include' / sub}" for sub in ("", "torch/csrc/api/include")),
-        link=(f"-L{root / 'lib'}", f"-Wl,-rpath,{root / 'lib'}", *(f"-l{name}" for name in LIBRARIES)),
+        includes=tuple(f"-isystem{f / 'include' / sub}" for f in folders for sub in ("", "torch/csrc/api/include")),
+        link=(
+            *(f"-L{folder / 'lib'}" for folder in folders),
+            *(f"-Wl,-rpath,{folder / 'lib'}" for folder in folders),
+            *(f"-l{name}" for name in LIBRARIES),
+        ),
     )
+
+
+def _check_version(version: str) -> None:
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) < OLDEST_TORCH:
+        oldest = "{}.{}".format(*OLDEST_TORCH)
+        message = f"torch {version} is installed, and relaxc trains with torch {oldest} or newer"
+        raise BuildError("RX0569", message, f"pip install 'torch>={oldest}'")
+
+
+def _folders(package: Path) -> list[Path]:
+    """The folders with torch's `include` and `lib`: its package and, with conda, the root of the environment."""
+    if (package / HEADER).is_file():
+        return [package]
+    # The compiler searches /usr itself. Naming it again would hide the headers of the C library from those of C++.
+    return [package, *[above for above in package.parents if above != Path("/usr") and (above / HEADER).is_file()][:1]]
+
+
+def _pybind_defines(torch: ModuleType) -> list[str]:
+    """Up to torch 2.8, pybind11 shares types only between modules that claim the same compiler as torch."""
+    names = ("PYBIND11_COMPILER_TYPE", "PYBIND11_STDLIB", "PYBIND11_BUILD_ABI")
+    values = {name: getattr(torch._C, f"_{name}", None) for name in names}  # noqa: SLF001 - as cpp_extension does
+    return [f'-D{name}="{value}"' for name, value in values.items() if value is not None]
 
 
 def _cxx_standard(configuration: str) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,6 +13,7 @@ from relaxc.errors import UsageError
 from relaxc.planner.predict.forecast import simulated_iterations
 from relaxc.planner.search.bucket_fit import fitted
 from relaxc.planner.search.ranking import Times, rank
+from relaxc.resources import usable_cores
 
 if TYPE_CHECKING:
     from relaxc.hosts.hosts import Link
@@ -65,7 +65,7 @@ def measure_plans(
     """
     from relaxc.plan_builder import build
 
-    target = replace(target, cores=max(1, len(os.sched_getaffinity(0)) // target.workers))
+    target = replace(target, cores=max(1, usable_cores() // target.workers))
     ranking = rank(candidates, target)
     ddp, cluster = ranking.rows[0], (target.network, target.workers)
     rows = [row for row in ranking.by_time if row is not ddp and not row.candidate.asynchronous]

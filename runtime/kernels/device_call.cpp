@@ -1,6 +1,7 @@
 #include "kernels/device_call.h"
 
 #include <ATen/ATen.h>
+#include <dlfcn.h>
 
 #include <algorithm>
 #include <cstring>
@@ -13,6 +14,23 @@
 
 namespace relaxc {
 namespace {
+
+// The handle of the current stream for the driver (a CUstream). Null on the CPU.
+//
+// c10::Stream has no such handle in older versions of torch, and the headers of c10::cuda need a CUDA toolkit. All versions
+// have this function in their stable C interface. It is looked up at run time, since a torch for CPUs lacks its library.
+void* current_stream_handle(c10::Device device) {
+  if (!is_asynchronous(device)) return nullptr;
+  using GetStream = int32_t (*)(int32_t device_index, void** stream);  // returns 0 for success
+  static const auto get_stream = [] {
+    void* library = dlopen("libtorch_cuda.so", RTLD_LAZY | RTLD_NOLOAD);
+    return library ? reinterpret_cast<GetStream>(dlsym(library, "aoti_torch_get_current_cuda_stream")) : nullptr;
+  }();
+  void* stream = nullptr;
+  if (!device.is_cuda() || get_stream == nullptr || get_stream(device.index(), &stream) != 0)
+    throw std::runtime_error("torch has no CUDA stream for the device " + device.str());
+  return stream;
+}
 
 constexpr int64_t blocks_per_multiprocessor = 16;  // thread blocks; any number gives the same result
 constexpr int64_t scratch_limit = 64 << 20;        // bytes for all thread blocks: SCRATCH_LIMIT of relaxc/manifest.py

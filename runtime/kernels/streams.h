@@ -16,11 +16,6 @@ inline bool is_asynchronous(c10::Device device) { return device.type() != c10::D
 
 inline c10::Stream current_stream(c10::Device device) { return c10::impl::VirtualGuardImpl(device.type()).getStream(device); }
 
-// The handle of the current stream for the driver (a CUstream). Null on the CPU.
-inline void* current_stream_handle(c10::Device device) {
-  return is_asynchronous(device) ? current_stream(device).native_handle() : nullptr;
-}
-
 // Null on the CPU.
 using StreamEvent = std::shared_ptr<c10::Event>;
 

@@ -87,7 +87,7 @@ def other_relaxc(model: Any) -> Any:
 def other_torch(model: Any) -> Any:
     import torch
 
-    torch.__version__ = torch.torch_version.TorchVersion("2.0.0")
+    torch.__version__ = torch.torch_version.TorchVersion("2.9.1+cu128")
     return model, SPEC, {}
 
 
@@ -114,7 +114,6 @@ DIFFERENCES = {
     "checks": ["differ in argument of attach: rank 0 has check_every = 0, rank 2 has check_every = 2"],
     "scales": ["differ in argument of attach: rank 0 has scaler = False, rank 2 has scaler = True"],
     "other_relaxc": ["differ in version of relaxc: rank 0 has ", ", rank 2 has 0.0.0-other"],
-    "other_torch": ["differ in version of torch: rank 0 has ", ", rank 2 has 2.0.0"],
     "smaller_pieces": ["ranks 0 and 2 differ in the sizes of their messages"],
 }
 
@@ -145,6 +144,11 @@ def differ(rank: int, workers: int, names: list[str]) -> list[tuple[str, str, fl
     return results
 
 
+def test_workers_may_have_different_versions_of_torch(pool: Pool) -> None:
+    """`make test-versions` trains real pairs."""
+    assert [results[0][1] for results in pool.run(differ, 2, ["other_torch"])] == ["attached"] * 2
+
+
 @cache
 def make_plan(spec: str, piece_bytes: int | None) -> Any:
     import msgspec
@@ -167,7 +171,7 @@ def attach(plan: Any, model: Any, arguments: dict[str, Any]) -> tuple[str, str]:
     from relaxc.errors import RelaxError
 
     try:
-        plan.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), timeout=TIMEOUT, **arguments)
+        plan.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), timeout=TIMEOUT, **arguments).detach()
     except RelaxError as error:
         return type(error).__name__, str(error)
     return "", "attached"

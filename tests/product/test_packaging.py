@@ -95,7 +95,7 @@ def test_metadata(dist: Path) -> None:
     wheel = zipfile.ZipFile(only(dist, "*.whl"))
     (path,) = [n for n in wheel.namelist() if n.endswith("METADATA")]
     lines = wheel.read(path).decode().splitlines()
-    assert "Requires-Dist: torch>=2.13" in lines
+    assert "Requires-Dist: torch" in lines, "a bound would make pip replace the torch of some users"
     assert "License-Expression: Apache-2.0" in lines
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -23,6 +22,7 @@ from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source
 from relaxc.planner.search.candidates import Target, check_edits, compiled, compiled_if_valid
 from relaxc.planner.search.ranking import Ranking, Row, efficiency_of, rank
+from relaxc.resources import usable_cores
 from relaxc.units import format_seconds
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ def resolved(
 
 def cores_of(network: Network, given: int | None = None) -> int:
     """Return `given`, or else the cores that this process may use, divided by the workers of a node."""
-    return given or max(1, len(os.sched_getaffinity(0)) // network.per_machine)
+    return given or max(1, usable_cores() // network.per_machine)
 
 
 def choose(source: Source, settings: Mapping[str, str], name: str, target: Target) -> Selection:

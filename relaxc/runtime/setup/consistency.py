@@ -10,7 +10,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
-import torch
 from torch._C._distributed_c10d import Store  # not exported to type checkers
 
 from relaxc import version
@@ -76,7 +75,6 @@ def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
     parameters, training = checked.parameters, checked.training
     return {
         "version of relaxc": version.__version__,
-        "version of torch": str(torch.__version__),
         "plan": checked.compiled.hash[:12],
         "argument of attach": [f"check_every = {check_every}", f"scaler = {training.scaler is not None}"],
         PART: part_facts(parameters),

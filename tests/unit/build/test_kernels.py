@@ -24,6 +24,16 @@ def test_builds_and_loads(root: Path) -> None:
     assert kernels.build_kernels(SOURCE + "\n") != library
 
 
+@pytest.mark.parametrize(("version", "gets_it"), [("gcc 12.2.0", True), ("clang 14.0.6", False)])
+def test_only_gcc_gets_its_own_flag(root: Path, monkeypatch: pytest.MonkeyPatch, version: str, gets_it: bool) -> None:
+    """`make test-versions` builds with a real clang, which refuses the flag."""
+    given: list[str] = []
+    monkeypatch.setattr(kernels, "find", lambda: replace(compiler.find(), version=version))
+    monkeypatch.setattr(kernels, "compile_file", lambda _, arguments, *rest: given.extend(arguments))
+    kernels.build_kernels(SOURCE)
+    assert ("-fno-loop-unroll-and-jam" in given) == gets_it
+
+
 def test_the_entry_depends_on_cpu_and_compiler(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     here = compiler.find()
     library = kernels.build_kernels(SOURCE)

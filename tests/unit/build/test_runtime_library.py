@@ -56,6 +56,15 @@ def test_the_runtime_is_built_once_and_loaded(sources: Path, unloaded: None) -> 
     assert runtime_library.load_runtime(path).answer() == 42
 
 
+def test_the_rank_that_builds_says_so(
+    sources: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("RANK", "6")
+    monkeypatch.setenv("LOCAL_RANK", "2")
+    runtime_library.build_runtime()
+    assert capsys.readouterr().err.startswith("relaxc: rank 6 is building the runtime for torch ")
+
+
 def test_the_digest_covers_only_included_headers(sources: Path) -> None:
     before = runtime_library.Sources.read().digest
     (sources / "relaxrt" / "kernel.h").write_text("// of generated kernels\n")
@@ -139,6 +148,29 @@ def test_no_torch_or_a_broken_one(tmp_path: Path, module: str, message: str) -> 
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "BuildError: RX0502" in done.stderr
     assert message in done.stderr
+
+
+def test_the_headers_of_condas_torch_are_in_its_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    package = tmp_path / "lib" / "python3.13" / "site-packages" / "torch"
+    (tmp_path / torch_flags.HEADER).parent.mkdir(parents=True)
+    (tmp_path / torch_flags.HEADER).touch()
+    monkeypatch.setattr("torch.__path__", [str(package)])
+    flags = torch_flags.torch_flags()
+    assert f"-isystem{tmp_path}/include" in flags.includes and f"-L{tmp_path}/lib" in flags.link
+
+
+def test_an_older_torch_passes_on_the_names_of_its_pybind11(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("torch._C._PYBIND11_BUILD_ABI", "_cxxabi1016", raising=False)
+    assert '-DPYBIND11_BUILD_ABI="_cxxabi1016"' in torch_flags.torch_flags().defines
+
+
+def test_a_torch_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    for version in ("2.7.0+cu126", "2.10.0a0+git1234", "3.0"):
+        monkeypatch.setattr("torch.__version__", version)
+        assert torch_flags.torch_flags().version == version
+    monkeypatch.setattr("torch.__version__", "2.6.0+cu124")
+    with pytest.raises(BuildError, match=r"RX0569: torch 2\.6\.0\+cu124 is installed"):
+        torch_flags.torch_flags()
 
 
 def test_the_cxx_standard_is_that_of_torch() -> None:
