@@ -20,8 +20,8 @@ pytestmark = pytest.mark.timeout(3600)  # the first run downloads several gigaby
 ENVIRONMENTS = {
     "oldest": lambda: Environment(with_pip("oldest", OLDEST), "g++"),
     "newest": lambda: Environment(with_pip("newest", NEWEST), "g++"),
-    "conda": lambda: Environment(with_conda(), "g++"),
-    "clang": lambda: Environment(with_pip("oldest", OLDEST), Path(program("clang++")).name),
+    "conda": lambda: Environment(with_conda("conda", "2.9.1"), "g++"),
+    "clang": lambda: Environment(with_conda("clang", "2.8.0"), Path(program("clang++")).name),
 }
 Python = tuple[str | Path, dict[str, str]]
 """An interpreter and the variables of its process."""
@@ -46,7 +46,8 @@ def built(name: str) -> Python:
 def trained(*names: str) -> dict[str, str]:
     """Run worker.py with one rank in each environment, and return the digests, which all ranks must agree on."""
     rendezvous = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(len(names))}
-    arguments = [ROOT / "tests" / "versions" / "worker.py", str(free_port())]
+    arguments = [ROOT / "tests" / "versions" / "worker.py"]
+    arguments += [] if "oldest" in names else [str(free_port())]  # it has no memberships
     with ExitStack() as stack:
         workers = []
         for rank, (python, variables) in enumerate([built(name) for name in names]):
@@ -67,7 +68,7 @@ def test_each_build_trains_to_the_same_bits(name: str) -> None:
     assert digests == trained("development", "development")
 
 
-@pytest.mark.parametrize("names", [("clang", "newest"), ("conda", "oldest")], ids="-with-".join)
+@pytest.mark.parametrize("names", [("oldest", "newest"), ("clang", "newest")], ids="-with-".join)
 def test_different_builds_train_together(names: tuple[str, str]) -> None:
     assert trained(*names) == trained("development", "development")
 
@@ -84,3 +85,8 @@ def test_a_build_for_cuda_has_what_the_gpu_path_needs(name: str, tmp_path: Path)
         print(*relaxc.compile("quickstart", target="cuda").manifest.architectures)
     """
     assert "sm_80 sm_90" in run(built(name), "-c", script)
+
+
+def test_the_oldest_torch_refuses_a_membership() -> None:
+    with pytest.raises(AssertionError, match="RX0669"):
+        run(built("oldest"), "-c", "import relaxc; relaxc.membership('127.0.0.1:1')")

@@ -13,7 +13,6 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = Path(os.environ.get("ENVIRONMENTS", ROOT / "build" / "versions")).absolute()
 OLDEST, NEWEST = "torch==2.7.0", "torch==2.16.0"
-CONDA = ("python=3.13", "pytorch=2.9.1=cpu_generic*", "pip")
 
 
 @dataclass(frozen=True)
@@ -43,14 +42,14 @@ def with_pip(name: str, torch: str) -> Path:
     return _install(FOLDER / name, torch)
 
 
-def with_conda() -> Path:
-    """Return the Python of an environment with the torch of conda-forge."""
-    prefix = FOLDER / "conda"
-    if not _is_done(prefix / "created", CONDA):
+def with_conda(name: str, version: str) -> Path:
+    """Return the Python of an environment with this version of conda-forge's torch."""
+    prefix, wanted = FOLDER / name, ("python=3.13", f"pytorch={version}=cpu_generic*", "pip")
+    if not _is_done(prefix / "created", wanted):
         shutil.rmtree(prefix, ignore_errors=True)
         create = [program("micromamba", "mamba", "conda"), "create", "--yes", "--quiet", "--prefix", prefix]
-        subprocess.run([*create, "--override-channels", "--channel", "conda-forge", *CONDA], check=True)
-        (prefix / "created").write_text(repr(CONDA))
+        subprocess.run([*create, "--override-channels", "--channel", "conda-forge", *wanted], check=True)
+        (prefix / "created").write_text(repr(wanted))
     return _install(prefix)
 
 

@@ -1,7 +1,7 @@
 """A worker that trains with each family of specs, and prints a JSON object with a digest of its weights for each.
 
 Gradients and steps are exact in every build of torch, so the digests depend on relaxc alone. The environment has the
-variables of torchrun, and the argument is a free port for the store of a membership.
+variables of torchrun, and an optional argument is a free port for the store of a membership.
 """
 
 from __future__ import annotations
@@ -112,8 +112,9 @@ def with_shards(replicas: int) -> str:
     return finish(model, relaxed)
 
 
-def with_a_membership(port: int, results: dict[str, str]) -> None:
-    """Rank 1 joins the run of rank 0, and fails after some steps. Rank 0 goes on alone."""
+def with_a_membership(port: int) -> None:
+    """One rank joins the other. Rank 1 fails after some steps, and rank 0 goes on alone."""
+    _store = serve(port) if RANK == 0 else None
     model, optimizer = start()
     membership = relaxc.membership(f"127.0.0.1:{port}", timeout=TIMEOUT)
     relaxed = relaxc.compile("quickstart", model=model).attach(model, optimizer, membership=membership)
@@ -123,17 +124,13 @@ def with_a_membership(port: int, results: dict[str, str]) -> None:
             time.sleep(0.05)
         train(model, optimizer)
         if RANK == 1:
-            print(json.dumps(results), flush=True)
             os._exit(0)
     digest(model)
     relaxed.detach()
-    print(json.dumps(results))
 
 
 def main() -> None:
     faulthandler.dump_traceback_later(TIMEOUT.total_seconds(), exit=True)
-    port = int(sys.argv[1])
-    _store = serve(port) if RANK == 0 else None
     dist.init_process_group("gloo", timeout=TIMEOUT)
     results = {"DDP": with_ddp()} | {family: with_spec(spec) for family, spec in FAMILIES.items()}
     results["GradScaler"] = with_spec(FAMILIES["local steps"], torch.amp.GradScaler("cpu"))
@@ -145,7 +142,9 @@ def main() -> None:
     with_adam_and_tools()
     dist.barrier()
     dist.destroy_process_group()
-    with_a_membership(port, results)
+    print(json.dumps(results), flush=True)
+    if sys.argv[1:]:
+        with_a_membership(int(sys.argv[1]))
 
 
 if __name__ == "__main__":

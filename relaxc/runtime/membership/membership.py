@@ -300,7 +300,8 @@ def membership(
         The membership to pass to `attach`.
 
     Raises:
-        ExchangeError: RX0604 if the store can't be reached within `timeout`, RX0653 for wrong arguments.
+        ExchangeError: RX0604 if the store can't be reached within `timeout`, RX0653 for wrong arguments, RX0669 with
+            torch 2.7.
 
     Example:
         >>> membership = relaxc.membership(address)  # such as "host0:29400"
@@ -309,6 +310,8 @@ def membership(
         ...     train_step()
         >>> relaxed.detach()
     """
+    if not hasattr(TCPStore, "clone"):  # torch 2.8 brought this method, and Gloo groups that connect at their first use
+        raise ExchangeError("RX0669", "a membership needs torch 2.8 or newer", "pip install 'torch>=2.8'")
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal():
         raise ExchangeError("RX0653", f"{address!r} is no address of a store", 'write it as "host:port"')
