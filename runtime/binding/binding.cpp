@@ -143,7 +143,7 @@ class PyEngine {
     engine->record_kernels();
   }
 
-  // The keys are those of AttachedPlan.stats().
+  // The keys are the same as in AttachedPlan.stats().
   py::dict counters() const {
     py::dict result;
     const Counters& counters = queue_->counters;

@@ -19,7 +19,7 @@ namespace relaxc {
 
 struct Counters {
   std::atomic<uint64_t> exchange_ns{0};    // time in which an exchange was in flight
-  std::atomic<uint64_t> kernel_ns{0};      // time in kernels, those of programs included
+  std::atomic<uint64_t> kernel_ns{0};      // time in kernels, including the kernels of programs
   std::atomic<uint64_t> exposed_ns{0};     // time in which the training loop waited
   std::atomic<uint64_t> exchanges{0};      // started
   std::atomic<uint64_t> failed_blocks{0};  // blocks that were sent again after a failed decode check
@@ -30,7 +30,7 @@ class ExchangeQueue {
   explicit ExchangeQueue(std::unique_ptr<Transport> transport, c10::Device device = c10::DeviceType::CPU);
   ~ExchangeQueue();
   void start();
-  void stop();  // aborts what is in flight, joins the thread, and closes the connections
+  void stop();  // aborts the exchanges in flight, joins the thread, and closes the connections
 
   void push(std::shared_ptr<Work> work);    // throws std::runtime_error after stop() or a failure
   void mark_ready(Work& work, int bucket);  // the bucket can be sent

@@ -1,4 +1,4 @@
-// What one worker does in an exchange, as plain data. relaxc/schedule makes it, and the exchange thread runs it.
+// The actions of one worker in an exchange, as plain data. relaxc/schedule makes it, and the exchange thread runs it.
 #pragma once
 #include <ATen/core/Tensor.h>
 

@@ -1,6 +1,6 @@
 // Triggers the gradient exchange while backward() runs, like the Reducer of c10d.
 //
-// The exchange, its buffers and its residuals are made in Python, like those of any other transfer. Hooks collect the gradients,
+// The exchange, its buffers and its residuals are made in Python, as for any other transfer. Hooks collect the gradients,
 // and tell the exchange queue when a bucket is ready. At the end of backward() the reducer waits for the results and writes them
 // to .grad. With a delay of d iterations it writes the results of the exchange that was started d iterations ago.
 #pragma once

@@ -31,7 +31,7 @@ class GradientWork final : public Work {
   std::vector<char> unused;           // no gradient on this worker: it sends zeros and keeps its residual
   at::Tensor used_parameters;         // a byte each: 1 if this worker has a gradient, after the exchange if any worker has
 
-  // The last bucket has no parameters: its piece exchanges `used_parameters`. Buffer w of the piece is that of worker w.
+  // The last bucket has no parameters: its piece exchanges `used_parameters`. Buffer w of the piece belongs to worker w.
   int usage_bucket() const { return static_cast<int>(schedule->buckets) - 1; }
 
   char* value_address(const Segment& segment) const override { return address_of(gradients[segment.parameter], segment.first); }

@@ -42,7 +42,7 @@ void ExchangeQueue::run_action(WorkState& state, size_t index, const Action& act
 }
 
 // For each input of the call: undefined if its decode check succeeded. Else the values of the kernel's operand, in which the
-// failed blocks are those that the sender has sent again. With them the message decodes to the right values.
+// failed blocks hold the values that the sender has sent again. With them the message decodes to the right values.
 std::vector<at::Tensor> ExchangeQueue::decode_references(WorkState& state, size_t index, const Action& action) {
   const Piece& piece = state.pieces()[index];
   std::vector<at::Tensor> references;

@@ -1,4 +1,4 @@
-// One execution of an exchange: what is ready, what is complete, and its failure, like c10d::Work.
+// One execution of an exchange: its ready and its complete buckets, and its failure, like c10d::Work.
 #pragma once
 #include <ATen/Parallel.h>
 #include <ATen/ThreadLocalState.h>

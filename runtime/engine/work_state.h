@@ -1,4 +1,4 @@
-// What the exchange thread knows of the Work that it runs.
+// The exchange thread's state for the Work that it runs.
 #pragma once
 #include <cstddef>
 #include <memory>
@@ -34,7 +34,7 @@ struct ExchangeQueue::WorkState {
   std::vector<at::Tensor> resent_values;  // live until their sends end
   std::vector<Send> sends;
 
-  // What the thread works on, for the message of a failure.
+  // The bucket and the peer that the thread works on, for the message of a failure.
   int bucket = -1;
   int peer = -1;
 };

@@ -94,7 +94,7 @@ struct Call {
 
 char* address_of(const at::Tensor& tensor, int64_t element);
 
-// Whether the elements of `grad` have the same order in memory as those of the parameter. The stride of a dimension of size 1
+// Whether the elements of `grad` have the same order in memory as the parameter's elements. The stride of a dimension of size 1
 // does not count, since autograd may set it to any value.
 bool same_layout(const at::Tensor& grad, const at::Tensor& parameter);
 

@@ -16,7 +16,7 @@ void load_symbol(void* handle, const char* name, Function& function) {
 
 }  // namespace
 
-// The types are those of cuda.h: CUresult and CUdevice are int, all other handles are pointers.
+// The types come from cuda.h: CUresult and CUdevice are int, all other handles are pointers.
 struct DriverCalls {
   int (*init)(unsigned);
   int (*version)(int*);

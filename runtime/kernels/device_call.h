@@ -1,4 +1,4 @@
-// A generated CUDA kernel and its launch. DeviceKernel is to a GPU what a function of Library is to the CPU.
+// A generated CUDA kernel and its launch. DeviceKernel is the GPU's counterpart of a function of Library.
 #pragma once
 #include <ATen/core/Tensor.h>
 

@@ -8,7 +8,7 @@
 namespace relaxc {
 
 // The reducer, the kernels and the Python code that prepares them reach parameters only through this class. AutogradSource is
-// for ordinary parameters, ShardedSource for those of which a worker holds a part.
+// for ordinary parameters, ShardedSource for parameters of which a worker holds a part.
 class GradientSource {
  public:
   virtual ~GradientSource() = default;
@@ -30,7 +30,7 @@ class GradientSource {
   // `on_compiled` instead, which throws.
   virtual void connect(std::function<void()> on_ready, std::function<void()> on_compiled) = 0;
   virtual void disconnect() = 0;
-  // Whether `on_ready` is still called. It is not after the parameter was converted to another dtype or storage.
+  // Whether the hook still calls `on_ready`. Converting the parameter to another dtype or storage disconnects the hook.
   virtual bool connected() const = 0;
 };
 

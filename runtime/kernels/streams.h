@@ -1,5 +1,5 @@
-// Order between the stream of the training loop and the stream of the exchange thread, on devices that run behind the host.
-// On the CPU a function has finished its work when it returns, so events are null and waiting for them does nothing.
+// Order between the stream of the training loop and the stream of the exchange thread, on devices that run asynchronously to the
+// host. On the CPU a function has finished its work when it returns, so events are null and waiting for them does nothing.
 #pragma once
 #include <c10/core/Device.h>
 #include <c10/core/Event.h>

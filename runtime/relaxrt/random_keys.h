@@ -1,5 +1,5 @@
 // Keys of random numbers, as relaxc/protocol/random_numbers.py defines them. The runtime makes the keys of a message, and
-// kernels make those of a parameter from them.
+// kernels derive the keys of a parameter from them.
 #pragma once
 #include "relaxrt/inline.h"
 #include "relaxrt/integers.h"

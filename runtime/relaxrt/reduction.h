@@ -1,4 +1,4 @@
-// What reductions on the CPU and in CUDA have in common.
+// The code that reductions on the CPU and in CUDA share.
 #pragma once
 #include "relaxrt/bits.h"
 

@@ -1,5 +1,5 @@
 // The ABI between the runtime and the CUDA kernels of a plan, read by g++, nvcc and NVRTC. All pointers point to the memory of
-// the device. Fields without a comment are those of relaxrt/abi.h.
+// the device. Fields without a comment are described in relaxrt/abi.h.
 #pragma once
 #include "relaxrt/integers.h"
 

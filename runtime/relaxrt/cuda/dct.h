@@ -1,4 +1,4 @@
-// The orthonormal cosine transform of a block, computed by all its threads. It is that of relaxrt/cpu/dct.h.
+// The orthonormal cosine transform of a block, computed by all its threads. It matches relaxrt/cpu/dct.h.
 #pragma once
 #include "relaxrt/cosine.h"
 
