@@ -263,3 +263,10 @@ def test_a_sum_without_messages_is_negative_zero(tmp_path: Path) -> None:
     part = Part([np.full(700, 7, np.float32)], 700, 0, 0)
     call(compile_for_cpu([kernel], tmp_path)["nobody"], [part], [], None, 1, [], [], None)
     assert (part.operands[0] == 0).all() and np.signbit(part.operands[0]).all()
+
+
+def test_clang_gets_no_reduction_of_openmp() -> None:
+    """Its minimum of infinite elements would be finite. `make test-versions` compares the bytes with a real clang."""
+    source = emit_kernels([build_kernel("k", codecs.minmax(4), KEPT, "f32")])
+    guarded = re.findall(r"#ifndef __clang__.*\n#pragma omp simd .*reduction\(min.*\n#endif\n", source)
+    assert len(guarded) == source.count("reduction(min") > 0

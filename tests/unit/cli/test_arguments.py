@@ -23,6 +23,7 @@ TEXT = "relax gradients { delay = 1 }"
 MODEL = ["--model", "m", "--sample", "s", "--cores", "2", "--workers", "4"]
 SIMULATION = ["--task", "quadratic", "--workers", "2", "--iterations", "2"]
 USES_OF_A_SPEC = [
+    ["run", "--spec", "SPEC", "--", "true"],
     ["check", "SPEC"],
     ["format", "SPEC"],
     ["new", "copy", "--from", "SPEC"],
