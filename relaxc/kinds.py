@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from enum import StrEnum, auto
+from enum import auto
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from enum import Enum as StrEnum  # mypy's strict equality then rejects a comparison of a member with a string
+else:
+    from enum import StrEnum
 
 
 class Shape(StrEnum):
@@ -77,6 +83,22 @@ class Endpoint(StrEnum):
     """The value is in the exchange buffer, and the kernels of the route encode or decode it."""
     GRAD = auto()
     """The gradient exchange works on `.grad`, in the dtype of the parameter. The reducer starts it during backward."""
+
+
+class ActionKind(StrEnum):
+    """The operations of a route, once they are bound to the buffers of a piece."""
+
+    RUN = auto()
+    SEND = auto()
+    RECEIVE = auto()
+    CHECK = auto()
+    """Runs a decode check, and expects the blocks that fail from `peer`."""
+    RESEND = auto()
+    """Sends `peer` the uncompressed blocks that failed there, as listed in `buffer`."""
+    RECEIVE_RESENT = auto()
+    """Waits for the blocks that failed here, as listed in `buffer`."""
+    SET_DECODE_REFERENCES = auto()
+    """Computes the decode references for a kernel that is not part of the piece."""
 
 
 class OperandKind(StrEnum):

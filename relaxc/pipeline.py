@@ -108,13 +108,13 @@ def try_paths(program: Program) -> None:
 
     `relaxc check` calls this. Only programs with blocks or encoded messages can fail, and the others skip the passes.
     """
-    from relaxc.compiler.ir.program import Assign, Encode, Every, Let, Phase, flattened, subexpressions
+    from relaxc.compiler.ir.program import Assign, Encode, Every, Let, PhaseBlock, flattened, subexpressions
 
     statements = [s for body in program.bodies for s in flattened(body.statements)]
     encodes = (
         isinstance(e, Encode) for s in statements if isinstance(s, Let | Assign) for e in subexpressions(s.value)
     )
-    if any(isinstance(s, Every | Phase) for s in statements) or any(encodes):
+    if any(isinstance(s, Every | PhaseBlock) for s in statements) or any(encodes):
         to_paths(program)
 
 

@@ -31,7 +31,7 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.resources import PLAN_SPEC
 
 if TYPE_CHECKING:
-    from relaxc.compiler.codegen.plan import Sources
+    from relaxc.compiler.codegen.plan import PlanSources
     from relaxc.planner.cost.network import Network
     from relaxc.planner.profile.profile import Profile
 
@@ -130,7 +130,7 @@ def _connections(spec: Spec, network: Network | None) -> int:
     return network.best_connections()
 
 
-def _compile(sources: Sources, targets: Targets, report: Report | None, folder: Path) -> Manifest:
+def _compile(sources: PlanSources, targets: Targets, report: Report | None, folder: Path) -> Manifest:
     """Write the kernels' sources and binaries into `folder`.
 
     Every plan has both the C++ and the CUDA source, so that `attach` can compile kernels for another processor.

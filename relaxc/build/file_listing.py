@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 
-class File(msgspec.Struct, frozen=True):
+class ListedFile(msgspec.Struct, frozen=True):
     bytes: int
     sha256: str
 
@@ -17,13 +17,13 @@ class File(msgspec.Struct, frozen=True):
 class Listing(msgspec.Struct, frozen=True):
     """`files` are keyed by their relative POSIX path."""
 
-    files: dict[str, File]
+    files: dict[str, ListedFile]
 
 
 def write_listing(folder: Path, name: str) -> None:
     """List all files of `folder` in its file `name`, and flush them all to disk."""
     paths = sorted(p for p in folder.rglob("*") if p.is_file() and p != folder / name)
-    listing = Listing({p.relative_to(folder).as_posix(): File(p.stat().st_size, _sha256(p)) for p in paths})
+    listing = Listing({p.relative_to(folder).as_posix(): ListedFile(p.stat().st_size, _sha256(p)) for p in paths})
     (folder / name).write_bytes(msgspec.json.format(msgspec.json.encode(listing), indent=2))
     for path in [*paths, folder / name]:
         _flush_to_disk(path)
@@ -48,7 +48,7 @@ def is_complete(folder: Path, name: str) -> bool:
     return listing is not None and first_damaged(folder, listing) is None
 
 
-def _is_intact(path: Path, file: File) -> bool:
+def _is_intact(path: Path, file: ListedFile) -> bool:
     try:
         return path.stat().st_size == file.bytes and _sha256(path) == file.sha256
     except OSError:

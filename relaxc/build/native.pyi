@@ -7,6 +7,8 @@ import torch
 from torch import Tensor
 from torch.distributed import ProcessGroup
 
+from relaxc.kinds import ActionKind
+
 _Weights: TypeAlias = Sequence[float] | None
 _InFlight: TypeAlias = tuple[float, Tensor]
 
@@ -66,7 +68,7 @@ class Call:
 
 class Action:
     def __init__(
-        self, kind: str, call: Call | None = None, buffer: int = -1, peer: int = -1, tag: int = 0,
+        self, kind: ActionKind, call: Call | None = None, buffer: int = -1, peer: int = -1, tag: int = 0,
         checks: Sequence[int] = ..., block: int = 0, references: DecodeReferences | None = None,
     ) -> None: ...  # fmt: skip
 

@@ -40,7 +40,7 @@ TORCH_SECONDS = 120
 """The time limit for importing torch, which takes long when the disk has not cached it."""
 
 
-class State(StrEnum):
+class CheckResult(StrEnum):
     OK = "ok"
     WARN = "warn"
     """relaxc works, with a limitation."""
@@ -53,7 +53,7 @@ class Finding:
     """`detail` describes what was found. `help` says how to improve it, and is empty if there is nothing to do."""
 
     name: str
-    state: State
+    state: CheckResult
     detail: str
     help: str = ""
 
@@ -81,7 +81,7 @@ def examine(network: Network | None = None) -> list[Finding]:
 
 
 def _python() -> Finding:
-    return Finding("python", State.OK, f"{platform.python_version()} ({sys.executable})")
+    return Finding("python", CheckResult.OK, f"{platform.python_version()} ({sys.executable})")
 
 
 def _relaxc() -> Finding:
@@ -89,16 +89,16 @@ def _relaxc() -> Finding:
         for name in FOLDERS:
             folder(name)
     except MissingResource as error:
-        return Finding("relaxc", State.MISSING, str(error), "pip install --force-reinstall --no-deps relaxc")
-    return Finding("relaxc", State.OK, f"{relaxc.__version__} ({Path(relaxc.__file__).parent})")
+        return Finding("relaxc", CheckResult.MISSING, str(error), "pip install --force-reinstall --no-deps relaxc")
+    return Finding("relaxc", CheckResult.OK, f"{relaxc.__version__} ({Path(relaxc.__file__).parent})")
 
 
 def _compiler() -> Finding:
     try:
         compiler = find()
     except BuildError as error:
-        return Finding("C++ compiler", State.MISSING, error.message, error.help or INSTALL)
-    return Finding("C++ compiler", State.OK, f"{compiler.version} ({' '.join(compiler.command)})")
+        return Finding("C++ compiler", CheckResult.MISSING, error.message, error.help or INSTALL)
+    return Finding("C++ compiler", CheckResult.OK, f"{compiler.version} ({' '.join(compiler.command)})")
 
 
 def _cpu() -> Finding:
@@ -106,16 +106,16 @@ def _cpu() -> Finding:
     vectors = [flag for flag in ("avx2", "avx512f", "sve", "asimd") if flag in cpu.flags]
     detail = f"{cpu.architecture}, {os.cpu_count()} cores, {' '.join(vectors) or 'no wide vectors'}"
     if cpu.flags:
-        return Finding("processor", State.OK, detail)
+        return Finding("processor", CheckResult.OK, detail)
     help = "compile plans on this machine: it can't run those of other machines"
-    return Finding("processor", State.WARN, f"{detail}; its flags are unknown", help)
+    return Finding("processor", CheckResult.WARN, f"{detail}; its flags are unknown", help)
 
 
 def _headers() -> Finding:
     path = Path(sysconfig.get_path("include")) / "Python.h"
     if path.is_file():
-        return Finding("Python.h", State.OK, str(path))
-    return Finding("Python.h", State.MISSING, f"not in {path.parent}", "apt-get install python3-dev (Debian)")
+        return Finding("Python.h", CheckResult.OK, str(path))
+    return Finding("Python.h", CheckResult.MISSING, f"not in {path.parent}", "apt-get install python3-dev (Debian)")
 
 
 # --- torch
@@ -144,27 +144,31 @@ def _ask_torch() -> Mapping[str, Any] | str:
 
 def _torch(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
     if isinstance(torch, str):
-        yield Finding("torch", State.MISSING, torch, "pip install torch")
+        yield Finding("torch", CheckResult.MISSING, torch, "pip install torch")
         return
-    yield Finding("torch", State.OK, str(torch["version"]))
+    yield Finding("torch", CheckResult.OK, str(torch["version"]))
     if torch["gloo"]:
         backends = "gloo, nccl" if torch["nccl"] else "gloo"
-        yield Finding("torch.distributed", State.OK, backends)
+        yield Finding("torch.distributed", CheckResult.OK, backends)
     else:
         help = "install a torch that was built with distributed and gloo"
-        yield Finding("torch.distributed", State.MISSING, "no gloo in this torch", help)
+        yield Finding("torch.distributed", CheckResult.MISSING, "no gloo in this torch", help)
     if torch["gpu"]:
-        yield Finding("GPU", State.WARN, torch["gpu"], "relaxc's kernels for GPUs have not been run on a card yet")
+        yield Finding(
+            "GPU", CheckResult.WARN, torch["gpu"], "relaxc's kernels for GPUs have not been run on a card yet"
+        )
 
 
 def _runtime(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
     if isinstance(torch, str):
         return
     if torch["runtime"]:
-        yield Finding("runtime", State.OK, str(torch["runtime"]))
+        yield Finding("runtime", CheckResult.OK, str(torch["runtime"]))
     else:
         detail = f"not built for torch {torch['version']} yet"
-        yield Finding("runtime", State.WARN, detail, "nothing: the first attach builds it, which takes about a minute")
+        yield Finding(
+            "runtime", CheckResult.WARN, detail, "nothing: the first attach builds it, which takes about a minute"
+        )
 
 
 # --- files, packages and the demo
@@ -175,13 +179,13 @@ def _caches() -> Iterator[Finding]:
     try:
         root = cache.writable_root(warnings.append)
     except BuildError as error:
-        yield Finding("cache", State.MISSING, error.message, error.help or cache.SET_CACHE)
+        yield Finding("cache", CheckResult.MISSING, error.message, error.help or cache.SET_CACHE)
         return
     detail = f"{root}, {format_bytes(_size(root))}, may be deleted at any time"
     if warnings:
-        yield Finding("cache", State.WARN, warnings[0], cache.SET_CACHE)
+        yield Finding("cache", CheckResult.WARN, warnings[0], cache.SET_CACHE)
     else:
-        yield Finding("cache", State.OK, detail)
+        yield Finding("cache", CheckResult.OK, detail)
 
 
 def _size(root: Path) -> int:
@@ -196,8 +200,8 @@ def _size(root: Path) -> int:
 
 def _package(name: str, help: str) -> Finding:
     if importlib.util.find_spec(name):
-        return Finding(name, State.OK, importlib.metadata.version(name))
-    return Finding(name, State.WARN, "not installed: relaxc can load plans, but not compile specs", help)
+        return Finding(name, CheckResult.OK, importlib.metadata.version(name))
+    return Finding(name, CheckResult.WARN, "not installed: relaxc can load plans, but not compile specs", help)
 
 
 def _tcp(network: Network | None) -> Finding:
@@ -205,9 +209,11 @@ def _tcp(network: Network | None) -> Finding:
 
     algorithm = congestion_control() or "unknown"
     if network is None:
-        return Finding("TCP", State.OK, f"{algorithm}; --network FILE says if something else is faster on your network")
+        return Finding(
+            "TCP", CheckResult.OK, f"{algorithm}; --network FILE says if something else is faster on your network"
+        )
     lines = advice(network)
-    return Finding("TCP", State.WARN if lines else State.OK, algorithm, " ".join(lines))
+    return Finding("TCP", CheckResult.WARN if lines else CheckResult.OK, algorithm, " ".join(lines))
 
 
 def _hosts() -> Finding:
@@ -218,8 +224,10 @@ def _hosts() -> Finding:
     elif os.getuid() != 0 and not _may_unshare():
         problem, help = "no user namespaces", "run it as root"
     if problem:
-        return Finding("emulated hosts", State.WARN, f"{problem}: `relaxc hosts` and the demo have no slow links", help)
-    return Finding("emulated hosts", State.OK, "network namespaces and TUN devices")
+        return Finding(
+            "emulated hosts", CheckResult.WARN, f"{problem}: `relaxc hosts` and the demo have no slow links", help
+        )
+    return Finding("emulated hosts", CheckResult.OK, "network namespaces and TUN devices")
 
 
 def _may_unshare() -> bool:
@@ -229,7 +237,7 @@ def _may_unshare() -> bool:
         return False
 
 
-COLORS = {State.OK: "green", State.WARN: "yellow", State.MISSING: "red"}
+COLORS = {CheckResult.OK: "green", CheckResult.WARN: "yellow", CheckResult.MISSING: "red"}
 
 
 def doctor(network: str | None = None) -> int:

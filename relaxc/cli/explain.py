@@ -12,9 +12,9 @@ from relaxc.compiler.analysis.summary import BodySummary, summarize
 from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.printer import print_program, print_selector, print_topology
 from relaxc.compiler.ir.program import ASYNC, Body, Program, State
-from relaxc.compiler.ir.replication import phases_of
+from relaxc.compiler.ir.replication import phase_blocks_of
 from relaxc.compiler.spec.spec import Cluster
-from relaxc.kinds import Shape, Stage
+from relaxc.kinds import ExchangeKind, OperationKind, Shape, Stage
 from relaxc.planner.cost import spec_traffic
 from relaxc.planner.cost.exchange_text import describe_exchange
 from relaxc.planner.cost.spec_traffic import Sent
@@ -45,11 +45,11 @@ clipping: only some of the statements exchange gradients before backward() retur
 ASYNCHRONOUS = "each worker starts it when its previous one has been applied, and trains on until the result arrives"
 
 WHEN = {
-    "start": "before the forward pass",
-    "backward": "at the end of backward",
-    "pre_step": "before the optimizer's step",
-    "post_step": "after the optimizer's step",
-    "deferred": "before the next forward pass",
+    Stage.START: "before the forward pass",
+    Stage.BACKWARD: "at the end of backward",
+    Stage.PRE_STEP: "before the optimizer's step",
+    Stage.POST_STEP: "after the optimizer's step",
+    Stage.DEFERRED: "before the next forward pass",
 }
 
 
@@ -95,15 +95,15 @@ def _statement(
     yield ""
     yield _program(program, body, number)
     yield ""
-    for phase in phases_of(body.statements):
-        yield from _exchanges(body, phase)
+    for phase_block in phase_blocks_of(body.statements):
+        yield from _exchanges(body, phase_block)
     yield from _schedule(paths)
     yield from _states(body.states)
     yield f"  staleness: {_staleness(body, summary)}"
     yield from _replicas(summary)
     yield from _topologies(body, drawn)
-    for phase in phases_of(body.statements):
-        yield from _costs(body, paths, phase, workers)
+    for phase_block in phase_blocks_of(body.statements):
+        yield from _costs(body, paths, phase_block, workers)
 
 
 def _program(program: Program, body: Body, number: int) -> str:
@@ -115,10 +115,10 @@ def _program(program: Program, body: Body, number: int) -> str:
 # --- exchanges
 
 
-def _exchanges(body: Body, phase: str) -> Iterator[str]:
-    sent, asynchronous = spec_traffic.sent_in(body, phase), async_blocks_of(body.statements).exchanges
-    if phase:
-        yield f"  in phase {phase}:" + ("" if sent else " no exchange")
+def _exchanges(body: Body, phase_block: str) -> Iterator[str]:
+    sent, asynchronous = spec_traffic.sent_in(body, phase_block), async_blocks_of(body.statements).exchanges
+    if phase_block:
+        yield f"  in phase {phase_block}:" + ("" if sent else " no exchange")
     for each in sent:
         for line in describe_exchange(body, each):
             yield f"  - {line}"
@@ -149,9 +149,9 @@ def _schedule(paths: PathBody) -> Iterator[str]:
     for path in paths.paths:
         for stage in Stage:
             for operation in path.stage(stage):
-                if operation.kind in ("start", "finish"):
+                if operation.kind in (OperationKind.START, OperationKind.FINISH):
                     exchange = _name(paths, operation.number)
-                    verb = "starts" if operation.kind == "start" else "completes"
+                    verb = "starts" if operation.kind == OperationKind.START else "completes"
                     lines[f"{WHEN[stage]}, {exchange} {verb}: {operation.why}"] = None
     if lines:
         yield "  schedule of an iteration:"
@@ -179,7 +179,7 @@ def _states(states: Sequence[State]) -> Iterator[str]:
 
 def _staleness(body: Body, summary: BodySummary) -> str:
     delay = summary.staleness
-    if any(e.kind == "relay" for e in spec_traffic.all_exchanges(body)):
+    if any(e.kind == ExchangeKind.RELAY for e in spec_traffic.all_exchanges(body)):
         distance = "the number of links between two workers in the tree, minus one"
         return f"{distance}, plus {delay}" if delay else distance
     if delay == ASYNC:
@@ -197,10 +197,10 @@ def _staleness(body: Body, summary: BodySummary) -> str:
 
 def _replicas(summary: BodySummary) -> Iterator[str]:
     yield f"  replicas: {REPLICAS[summary.replication]}"
-    if len(summary.by_phase) > 1 and summary.consensus:
+    if len(summary.by_phase_block) > 1 and summary.consensus:
         words = {"static": "identical", "replicated": "identical", "local": "different"}
-        phases = (f"{name or 'afterwards'} {words[replication]}" for name, replication in summary.by_phase)
-        yield f"    by phase: {', '.join(phases)}"
+        phase_blocks = (f"{name or 'afterwards'} {words[replication]}" for name, replication in summary.by_phase_block)
+        yield f"    by phase: {', '.join(phase_blocks)}"
     if summary.consensus:
         yield f"  {CONSENSUS}"
 
@@ -210,7 +210,7 @@ def _replicas(summary: BodySummary) -> Iterator[str]:
 
 def _topologies(body: Body, drawn: Sequence[int]) -> Iterator[str]:
     topologies = dict.fromkeys(e.topology for e in spec_traffic.all_exchanges(body) if e.topology is not None)
-    mixed = {e.topology for e in spec_traffic.all_exchanges(body) if e.kind == "mix"}
+    mixed = {e.topology for e in spec_traffic.all_exchanges(body) if e.kind == ExchangeKind.MIX}
     min_eigenvalue = summarize(body).min_eigenvalue
     for topology in topologies:
         delay = max_rounds_in_flight(body) if topology in mixed else 0
@@ -275,16 +275,16 @@ def _decoding_range(body: Body, topology: Topology, workers: int) -> Iterator[st
 # --- costs
 
 
-def _costs(body: Body, paths: PathBody, phase: str, workers: Sequence[int]) -> Iterator[str]:
-    when = f" in phase {phase}" if phase else ""
-    sent = spec_traffic.sent_in(body, phase)
+def _costs(body: Body, paths: PathBody, phase_block: str, workers: Sequence[int]) -> Iterator[str]:
+    when = f" in phase {phase_block}" if phase_block else ""
+    sent = spec_traffic.sent_in(body, phase_block)
     shape = ", in one square matrix" if any(each.exchange.matrix_rank for each in sent) else ""
     yield f"  per million f32 parameters{shape} and worker{when}:"
     yield "    workers   sent per iteration   of f32   memory   times encoded"
     impossible = _impossible(body, workers)
     possible = [count for count in workers if count not in impossible]
     for count in possible:
-        size, exact = spec_traffic.per_iteration(body, phase, count)
+        size, exact = spec_traffic.per_iteration(body, phase_block, count)
         plain = round(2 * (count - 1) / count * spec_traffic.MILLION * spec_traffic.REAL_BYTES)
         share = f"{100 * size / plain:.0f} %" if plain else "-"
         memory = format_bytes(spec_traffic.memory_bytes(body, paths, count).total)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from relaxc.errors import UsageError
 
 if TYPE_CHECKING:
-    from relaxc.cli.report import Options
+    from relaxc.cli.report import ReportOptions
     from relaxc.compiler.analysis.typecheck import CheckedProgram
     from relaxc.compiler.syntax.source import Source
     from relaxc.planner.profile.profile import Profile
@@ -25,7 +25,7 @@ def explain(
         return 0
     from relaxc.cli import predict, report, spec_commands
 
-    options, has_model = report.Options(**prediction), model is not None or sample is not None
+    options, has_model = report.ReportOptions(**prediction), model is not None or sample is not None
     as_compiled = not (has_model or settings) and _is_plan_to_predict(spec, options)
     options.check(as_compiled, has_model)
     if as_compiled:
@@ -43,7 +43,7 @@ def explain(
     return 0
 
 
-def _is_plan_to_predict(spec: str, options: Options) -> bool:
+def _is_plan_to_predict(spec: str, options: ReportOptions) -> bool:
     """Whether `spec` is a plan that has the times of a model, or a plan for which the options ask for a prediction."""
     from relaxc.build.plan_directory import is_plan
     from relaxc.planner.profile.profile import PROFILE
@@ -52,7 +52,7 @@ def _is_plan_to_predict(spec: str, options: Options) -> bool:
     return is_plan(spec) and (bool(asked) or Path(spec, PROFILE).is_file())
 
 
-def _explain_spec(source: Source, settings: dict[str, str], profile: Profile | None, options: Options) -> None:
+def _explain_spec(source: Source, settings: dict[str, str], profile: Profile | None, options: ReportOptions) -> None:
     """Print the program, with each `auto` chosen for the first number of workers, and then the predictions."""
     from relaxc import pipeline
     from relaxc.cli import predict, report, spec_commands

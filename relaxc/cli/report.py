@@ -17,12 +17,12 @@ if TYPE_CHECKING:
     from relaxc.manifest import CodecPlan, ExchangePlan, Manifest
     from relaxc.planner.cost.network import Network
     from relaxc.planner.profile.profile import Profile
-    from relaxc.planner.report.page import Report
+    from relaxc.planner.report.page import PageContent
     from relaxc.schedule.timeline import Timeline, TimelineFile
 
 
 @dataclass(frozen=True)
-class Options:
+class ReportOptions:
     """The options of `relaxc explain` that concern the prediction. An option that was not given is None or empty."""
 
     network: str | None
@@ -66,7 +66,7 @@ class _Prediction:
 
 def explain_spec(
     name: str, program_for: Callable[[int], CheckedProgram], declared: Cluster | None, profile: Profile,
-    options: Options,
+    options: ReportOptions,
 ) -> None:  # fmt: skip
     """Show the iteration of the plan that `relaxc compile` would write, for each number of workers.
 
@@ -92,7 +92,7 @@ def explain_spec(
     _show_notes(profile, network)
 
 
-def explain_plan(folder: Path, shards: int | None, options: Options) -> None:
+def explain_plan(folder: Path, shards: int | None, options: ReportOptions) -> None:
     """Show the iteration of a compiled plan. It keeps its buckets, also on another network.
 
     Args:
@@ -124,7 +124,7 @@ def _counts(workers: Sequence[int], network: Network) -> list[int]:
     return [prediction.workers_of(count, network) for count in workers] or [prediction.workers_of(None, network)]
 
 
-def _show(predicted: _Prediction, options: Options) -> None:
+def _show(predicted: _Prediction, options: ReportOptions) -> None:
     from relaxc.planner.report.page import page, trace_events
 
     measurement = _measured(options.measured, predicted.manifest, predicted.workers)
@@ -146,10 +146,10 @@ def _show_notes(profile: Profile, network: Network) -> None:
         print(f"  note: {note}")
 
 
-def _report(predicted: _Prediction, measured: Timeline | None) -> Report:
+def _report(predicted: _Prediction, measured: Timeline | None) -> PageContent:
     from relaxc.planner.predict.forecast import Forecast
     from relaxc.planner.report.buckets import bucket_rows
-    from relaxc.planner.report.page import Report
+    from relaxc.planner.report.page import PageContent
     from relaxc.planner.report.reasons import bucket_reason, codec_reasons, schedule_reasons
     from relaxc.planner.search.bucket_fit import fitted
     from relaxc.units import format_seconds
@@ -163,7 +163,7 @@ def _report(predicted: _Prediction, measured: Timeline | None) -> Report:
     times = f"{format_seconds(timeline.iteration)} an iteration, {format_seconds(timeline.exposed)} of it exposed"
     source = "estimated" if profile.estimated else "measured"
     comparisons = codec_reasons(manifest, predicted.workers, network.per_machine, codecs(), exact(), seconds)
-    return Report(
+    return PageContent(
         manifest.spec, (f"{predicted.setting}: {times}", f"model: {source} on {profile.device}"),
         timeline, bucket_rows(manifest, profile, forecast, timeline),
         [*comparisons, bucket_reason(manifest), *schedule_reasons(manifest)], prediction.notes(profile), measured,

@@ -27,7 +27,7 @@ CHART_WIDTH, CHART_HEIGHT = 64, 14
 
 
 @dataclass(frozen=True)
-class Options:
+class SimulateOptions:
     """The options of the command line. For each that is None, the spec's `cluster` or the task has a value."""
 
     spec: str
@@ -48,7 +48,7 @@ def simulate(**given: Any) -> int:
     from relaxc.simulate import plot
     from relaxc.simulate.curves import conclusions
 
-    options = Options(**given)
+    options = SimulateOptions(**given)
     _check(options)
     sources = [spec_commands.read_spec(name) for name in (options.spec, *options.against)]
     settings = [options.settings, *({} for _ in options.against)]
@@ -73,7 +73,7 @@ def simulate(**given: Any) -> int:
     return spec_commands.OK
 
 
-def _check(options: Options) -> None:
+def _check(options: SimulateOptions) -> None:
     """Raise UsageError for options that would fail only after the training."""
     if options.output is not None:
         from relaxc.simulate.plot import check_output
@@ -85,14 +85,14 @@ def _check(options: Options) -> None:
         raise UsageError("--computation takes seconds from 0 up")
 
 
-def _workers(options: Options, program: CheckedProgram) -> int:
+def _workers(options: SimulateOptions, program: CheckedProgram) -> int:
     declared = spec_commands.counts_of(program.spec)
     if options.workers is None and not declared:
         raise UsageError("say how many workers: --workers 16")
     return options.workers or declared[0]
 
 
-def _network(options: Options, program: CheckedProgram, workers: int) -> Network | None:
+def _network(options: SimulateOptions, program: CheckedProgram, workers: int) -> Network | None:
     from relaxc.planner.cost.network_file import require_workers
     from relaxc.planner.cost.network_text import network_of, parse_network
 
@@ -107,7 +107,7 @@ def _network(options: Options, program: CheckedProgram, workers: int) -> Network
 
 
 def _curves(
-    options: Options, programs: Sequence[CheckedProgram], settings: Sequence[dict[str, str]], workers: int,
+    options: SimulateOptions, programs: Sequence[CheckedProgram], settings: Sequence[dict[str, str]], workers: int,
     network: Network | None,
 ) -> list[Curve]:  # fmt: skip
     from relaxc.simulate.curves import Curve
@@ -160,7 +160,7 @@ def _iteration_seconds(
 
 
 def _train(
-    options: Options, program: CheckedProgram, name: str, workers: int, seed: int, network: Network | None
+    options: SimulateOptions, program: CheckedProgram, name: str, workers: int, seed: int, network: Network | None
 ) -> Training:
     from relaxc.simulate.tasks import load_task
     from relaxc.simulate.training import train

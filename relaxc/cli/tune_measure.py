@@ -25,7 +25,7 @@ MIN_TIMED_ITERATIONS = 4
 """The smallest number of iterations in one measurement."""
 
 
-class Measured(NamedTuple):
+class MeasuredPlan(NamedTuple):
     """One plan on emulated hosts."""
 
     name: str
@@ -48,7 +48,7 @@ def emulated_link(network: str | None, workers: int, shards: int) -> Link:
 
 def measure_plans(
     candidates: Sequence[Candidate], target: Target, link: Link, options: tuple[str, str]
-) -> list[Measured]:
+) -> list[MeasuredPlan]:
     """Measure DistributedDataParallel, the pick and the next best plans.
 
     The hosts share the cores of this machine, so the candidates are ranked again for such hosts. Asynchronous plans are
@@ -80,11 +80,11 @@ def measure_plans(
         return fitted(plan.manifest, target.profile.scaled_to(alone), *cluster, target.cores).timeline.iteration
 
     return [
-        Measured(
+        MeasuredPlan(
             "DistributedDataParallel", Times(of_ddp, ddp.efficiency), predicted(ddp.candidate), ddp is ranking.pick
         ),
         *(
-            Measured(row.name, Times(seconds, row.efficiency), predicted(row.routed), row is ranking.pick)
+            MeasuredPlan(row.name, Times(seconds, row.efficiency), predicted(row.routed), row is ranking.pick)
             for row, seconds in zip(rows, measured, strict=True)
         ),
     ]

@@ -21,7 +21,7 @@ from relaxc.planner.search.ranking import MIN_GAIN, Ranking, Row, Times, one_wor
 from relaxc.units import format_rate, format_seconds
 
 if TYPE_CHECKING:
-    from relaxc.cli.tune_measure import Measured
+    from relaxc.cli.tune_measure import MeasuredPlan
     from relaxc.planner.search.candidates import Candidate, Target
     from relaxc.planner.search.efficiency import Conditions, Efficiency
 
@@ -178,7 +178,7 @@ def print_map(candidates: Sequence[Candidate], target: Target) -> None:
         out.print(f"  *  {ONE_WORKER} is faster")
 
 
-def print_measured(rows: Sequence[Measured]) -> None:
+def print_measured(rows: Sequence[MeasuredPlan]) -> None:
     """Print measured iterations beside the predicted ones. The first row is DistributedDataParallel's."""
     lines = [
         [

@@ -34,7 +34,7 @@ class WorkerFailed(Exception):
 
 
 @dataclass
-class Worker:
+class WorkerProcess:
     """A process that trains. `errors` is its standard error."""
 
     rank: int
@@ -55,7 +55,7 @@ class Worker:
         return WorkerFailed(f"worker {self.rank} {what}; its last lines:\n{self.last_lines()}")
 
 
-def start(hosts: Hosts, settings: Settings, exchanges: Sequence[str]) -> list[Worker]:
+def start(hosts: Hosts, settings: Settings, exchanges: Sequence[str]) -> list[WorkerProcess]:
     """Start a worker on each host. They train with one of `exchanges` after the other."""
     port = hosts.free_port()
     command = [sys.executable, "-m", "relaxc.demo.worker"]
@@ -63,15 +63,17 @@ def start(hosts: Hosts, settings: Settings, exchanges: Sequence[str]) -> list[Wo
     return [start_worker(hosts, rank, port, command) for rank in range(hosts.count)]
 
 
-def start_worker(hosts: Hosts, rank: int, port: int, command: Sequence[str], per_host: int = 1) -> Worker:
+def start_worker(hosts: Hosts, rank: int, port: int, command: Sequence[str], per_host: int = 1) -> WorkerProcess:
     """Start a command as a worker of torch.distributed. Benchmarks use this, too, also with several on a host."""
-    errors = tempfile.TemporaryFile()  # noqa: SIM115 - it is closed and deleted together with the Worker
+    errors = tempfile.TemporaryFile()  # noqa: SIM115 - it is closed and deleted together with the WorkerProcess
     environment = {**ENVIRONMENT, **hosts.rendezvous(rank, port), "WORLD_SIZE": str(hosts.count * per_host)}
     stdout = subprocess.PIPE if rank == 0 else errors
-    return Worker(rank, hosts.spawn(rank // per_host, command, env=environment, stdout=stdout, stderr=errors), errors)
+    return WorkerProcess(
+        rank, hosts.spawn(rank // per_host, command, env=environment, stdout=stdout, stderr=errors), errors
+    )
 
 
-def events(workers: Sequence[Worker]) -> Iterator[Event]:
+def events(workers: Sequence[WorkerProcess]) -> Iterator[Event]:
     """Yield the events of worker 0 until all workers have ended. Raises WorkerFailed if one fails."""
     for line in lines(workers):
         event = from_line(line)
@@ -79,13 +81,13 @@ def events(workers: Sequence[Worker]) -> Iterator[Event]:
             yield event
 
 
-def lines(workers: Sequence[Worker]) -> Iterator[str]:
+def lines(workers: Sequence[WorkerProcess]) -> Iterator[str]:
     """Yield the lines of worker 0 until all workers have ended. Raises WorkerFailed if one fails."""
     yield from _output(workers)
     _finish(workers)
 
 
-def _output(workers: Sequence[Worker]) -> Iterator[str]:
+def _output(workers: Sequence[WorkerProcess]) -> Iterator[str]:
     """Yield the lines of worker 0 until it closes its output. Check all workers meanwhile."""
     stdout = workers[0].process.stdout
     assert stdout is not None
@@ -106,7 +108,7 @@ def _output(workers: Sequence[Worker]) -> Iterator[str]:
             _check(workers, time.monotonic() - last_output, limit)
 
 
-def _check(workers: Sequence[Worker], silent: float, limit: float) -> None:
+def _check(workers: Sequence[WorkerProcess], silent: float, limit: float) -> None:
     """Raises WorkerFailed if a worker has failed, or if there was no output for longer than `limit` seconds."""
     if _failed(workers):
         time.sleep(GRACE)
@@ -115,11 +117,11 @@ def _check(workers: Sequence[Worker], silent: float, limit: float) -> None:
         raise workers[0].failure(f"has printed nothing for {silent:.0f} s")
 
 
-def _failed(workers: Sequence[Worker]) -> list[Worker]:
+def _failed(workers: Sequence[WorkerProcess]) -> list[WorkerProcess]:
     return [worker for worker in workers if worker.process.poll() not in (None, 0)]
 
 
-def _cause(failed: Sequence[Worker]) -> WorkerFailed:
+def _cause(failed: Sequence[WorkerProcess]) -> WorkerFailed:
     """The failure of one worker, with the last line of each other one.
 
     A worker that was ended by a signal comes first, because the others fail when it is gone.
@@ -133,7 +135,7 @@ def _exit_reason(status: int) -> str:
     return f"was ended by signal {-status}" if status < 0 else f"ended with exit status {status}"
 
 
-def _finish(workers: Sequence[Worker]) -> None:
+def _finish(workers: Sequence[WorkerProcess]) -> None:
     """Wait until all workers have ended. Raises WorkerFailed if one fails."""
     since = time.monotonic()
     while any(worker.process.poll() is None for worker in workers):

@@ -149,7 +149,7 @@ class Data:
 
 
 @dataclass
-class Training:
+class DemoTraining:
     """One run with a new model. `seconds` has the time of each step, without evaluation."""
 
     name: str
@@ -209,12 +209,12 @@ def held_out_loss(model: nn.Module, batch: Batch) -> float:
         return average(cross_entropy(model(batch[0]), batch[1]).item())
 
 
-def begin(name: str, settings: Settings, data: Data, report: Report) -> Training:
+def begin(name: str, settings: Settings, data: Data, report: Report) -> DemoTraining:
     torch.manual_seed(settings.seed)
     model = CharTransformer(settings.size)
     optimizer = torch.optim.AdamW(model.parameters(), lr=settings.rate, betas=(0.9, 0.95), fused=True)
     attached = EXCHANGES[name](model, optimizer)
-    return Training(name, settings, data, model, optimizer, attached, report)
+    return DemoTraining(name, settings, data, model, optimizer, attached, report)
 
 
 def warm_up(name: str, settings: Settings, data: Data) -> None:

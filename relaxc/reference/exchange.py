@@ -43,6 +43,7 @@ import numpy as np
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange
 from relaxc.compiler.numerics.codecs import NO_KEYS, States, decode, decode_reference, encode, update_states
 from relaxc.compiler.numerics.functions import Array
+from relaxc.kinds import ExchangeKind
 from relaxc.protocol.collectives.operations import Route
 from relaxc.protocol.collectives.routes import gathers, route_of
 from relaxc.protocol.low_rank import factors_of, first_q
@@ -164,7 +165,7 @@ class ExchangeInstance:
 
     @property
     def relays(self) -> bool:
-        return self.exchange.kind == "relay"
+        return self.exchange.kind == ExchangeKind.RELAY
 
     @property
     def relay(self) -> Relay:
@@ -294,7 +295,7 @@ def add(terms: Sequence[Array]) -> Array:
 def _total(instance: ExchangeInstance, terms: Sequence[Array]) -> Array:
     """The sum of `terms`, or their mean."""
     with np.errstate(all="ignore"):
-        return instance.averaged(add(terms)) if instance.exchange.kind == "mean" else add(terms)
+        return instance.averaged(add(terms)) if instance.exchange.kind == ExchangeKind.MEAN else add(terms)
 
 
 def _gather(instance: ExchangeInstance, worker: int, messages: Sequence[Encoded]) -> Array:
@@ -400,7 +401,7 @@ def run_low_rank(instance: ExchangeInstance) -> list[Array]:
         for w, m in enumerate(matrices if instance.exchange.feedback == "worker" else ()):
             error, residual = m.ravel() - mean, instance.residuals.worker[w]
             residual[...] = np.where(np.isfinite(error), error, residual)
-        result = mean if instance.exchange.kind == "mean" else mean * mean.dtype.type(instance.workers)
+        result = mean if instance.exchange.kind == ExchangeKind.MEAN else mean * mean.dtype.type(instance.workers)
     return [result] * instance.workers
 
 

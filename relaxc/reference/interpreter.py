@@ -63,7 +63,7 @@ from relaxc.compiler.ir.program import (
     Expression,
     Let,
     Optimizer,
-    Phase,
+    PhaseBlock,
     Program,
     Read,
     Statement,
@@ -274,9 +274,9 @@ class Interpreter:
                     self._assign(name, self._evaluate(value, scope), scope)
                 case Step():
                     self._step(scope)
-                case Every() | Phase() if self._is_active(statement, scope):
+                case Every() | PhaseBlock() if self._is_active(statement, scope):
                     yield from self._run_block(statement, scope)
-                case Every() | Phase():
+                case Every() | PhaseBlock():
                     yield from self._apply_within(statement.body, scope)
                 case After(delay=delay) if delay == ASYNC:
                     self.asynchronous.run_block(statement, scope)
@@ -304,15 +304,15 @@ class Interpreter:
                 new = self.optimizer.step(w, scope.parameter, scope.store.weight[w].copy(), scope.grad[w].copy())
                 scope.store.weight[w] = scope.stored(new)
 
-    def _run_block(self, block: Every | Phase, scope: Scope) -> Run:
+    def _run_block(self, block: Every | PhaseBlock, scope: Scope) -> Run:
         """The round number of exchanges in a block is the number of its earlier runs."""
         run = scope.store.runs.get(block.block, 0)
         scope.store.runs[block.block] = run + 1
         yield from self._run(block.body, replace(scope, round=run))
 
-    def _is_active(self, block: Every | Phase, scope: Scope) -> bool:
+    def _is_active(self, block: Every | PhaseBlock, scope: Scope) -> bool:
         """Whether a block runs in this iteration. For a phase, `scope.round` counts the runs of the block around it."""
-        if isinstance(block, Phase):
+        if isinstance(block, PhaseBlock):
             return block.first <= scope.round and (block.end is None or scope.round < block.end)
         return self._is_due(block, scope)
 
@@ -366,7 +366,7 @@ class Interpreter:
                 self.asynchronous.apply_arrived(statement, scope)
             elif isinstance(statement, After):
                 yield from self._apply_due(statement, scope)
-            elif isinstance(statement, Every | Phase):
+            elif isinstance(statement, Every | PhaseBlock):
                 yield from self._apply_within(statement.body, scope)
 
     # --- expressions

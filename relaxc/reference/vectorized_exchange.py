@@ -12,6 +12,7 @@ import numpy as np
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange
 from relaxc.compiler.numerics.codecs import NO_KEYS, Blocks, Keys
 from relaxc.compiler.numerics.functions import Array
+from relaxc.kinds import ExchangeKind
 from relaxc.protocol.collectives.routes import gathers, route_of
 from relaxc.protocol.ownership import shares
 from relaxc.protocol.parameters import Parameter
@@ -97,7 +98,7 @@ def can_vectorize_exchange(exchange: Exchange, values: Rows | EncodedBatch | Seq
     """Whether this module supports the exchange. Others run worker by worker."""
     coded = isinstance(values, EncodedBatch)
     if (
-        exchange.kind == "relay"
+        exchange.kind == ExchangeKind.RELAY
         or exchange.matrix_rank
         or (isinstance(values, list) and not isinstance(values[0], float))
     ):
@@ -138,7 +139,7 @@ class VectorizedExchange:
         return np.broadcast_to(row, (len(self.values), row.size))
 
     def _average(self, total: Array) -> Array:
-        if self.exchange.kind != "mean":
+        if self.exchange.kind != ExchangeKind.MEAN:
             return total
         with np.errstate(all="ignore"):
             mean: Array = total * total.dtype.type(1 / len(self.values))

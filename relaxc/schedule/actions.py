@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
-from relaxc.protocol.collectives.operations import Kernel, Message, Phase, Receive, RouteOperation, Run, Send
+from relaxc.kinds import ActionKind
+from relaxc.protocol.collectives.operations import (
+    Kernel,
+    Message,
+    Phase,
+    ReceiveMessage,
+    RouteOperation,
+    RunKernel,
+    SendMessage,
+)
 from relaxc.protocol.collectives.routes import RESEND_TAG, other_ranks
 from relaxc.protocol.message_layout import EXACT, Layout
 from relaxc.schedule.pieces import Chunk, Range, chunk_bytes
@@ -13,18 +22,9 @@ from relaxc.schedule.pieces import Chunk, Range, chunk_bytes
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One action of the exchange queue. Buffers are numbered within the piece; -1 stands for none.
+    """One action of the exchange queue. Buffers are numbered within the piece; -1 stands for none."""
 
-    `kind` is one of
-
-    - "run", "send", "receive": as in a route.
-    - "check": run a decode check, and expect the blocks that fail from `peer`.
-    - "resend": send `peer` the uncompressed blocks that failed there, as listed in `buffer`.
-    - "receive_resent": wait for the blocks that failed here, as listed in `buffer`.
-    - "set_decode_references": compute the decode references for a kernel that is not part of the piece.
-    """
-
-    kind: str
+    kind: ActionKind
     kernel: Kernel | None = None
     ranges: tuple[Range, ...] = ()
     inputs: tuple[int, ...] = ()
@@ -49,7 +49,7 @@ class Piece:
     @property
     def sent(self) -> int:
         """The bytes that this worker sends."""
-        return sum(self.buffers[a.buffer] for phase in self.phases for a in phase if a.kind == "send")
+        return sum(self.buffers[a.buffer] for phase in self.phases for a in phase if a.kind == ActionKind.SEND)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,8 +105,8 @@ def used_parameters_piece(parameters: int, workers: int, rank: int, tag: int, bu
     all-reduce of so few bytes would take several latencies.
     """
     peers = other_ranks(rank, workers)
-    sends = tuple(Action("send", buffer=rank, peer=peer, tag=tag) for peer in peers)
-    receives = tuple(Action("receive", buffer=peer, peer=peer, tag=tag) for peer in peers)
+    sends = tuple(Action(ActionKind.SEND, buffer=rank, peer=peer, tag=tag) for peer in peers)
+    receives = tuple(Action(ActionKind.RECEIVE, buffer=peer, peer=peer, tag=tag) for peer in peers)
     return Piece(bucket, (parameters,) * workers, (sends, receives))
 
 
@@ -122,7 +122,7 @@ class _Binding:
     buffers: dict[tuple[int, Message], int] = field(default_factory=dict)
 
     def is_empty(self, operation: RouteOperation) -> bool:
-        chunk = operation.chunk if isinstance(operation, Run) else operation.message.chunk
+        chunk = operation.chunk if isinstance(operation, RunKernel) else operation.message.chunk
         return self.bytes[False][chunk] == 0
 
     def buffer(self, made_by: int, message: Message) -> int:
@@ -143,30 +143,34 @@ class _Binding:
 
     def action(self, operation: RouteOperation) -> Action:
         match operation:
-            case Run():
+            case RunKernel():
                 return self._run(operation)
-            case Send(message=Message(kind="values") as message, made_by=made_by, peer=peer, tag=tag):
+            case SendMessage(message=Message(kind="values") as message, made_by=made_by, peer=peer, tag=tag):
                 return Action(
-                    "resend", self.kernels["check"], self.chunks.chunks[message.chunk],
+                    ActionKind.RESEND, self.kernels["check"], self.chunks.chunks[message.chunk],
                     buffer=self.failed_blocks((made_by, message)), peer=peer, tag=self.first_tag + tag,
                     block=self.block,
                 )  # fmt: skip
-            case Receive(message=Message(kind="values") as message, made_by=made_by, peer=peer):
-                return Action("receive_resent", buffer=self.failed_blocks((made_by, message)), peer=peer)
-            case Send(message=message, made_by=made_by, peer=peer, tag=tag):
-                return Action("send", buffer=self.buffer(made_by, message), peer=peer, tag=self.first_tag + tag)
-            case Receive(message=message, made_by=made_by, peer=peer, tag=tag):
-                return Action("receive", buffer=self.buffer(made_by, message), peer=peer, tag=self.first_tag + tag)
+            case ReceiveMessage(message=Message(kind="values") as message, made_by=made_by, peer=peer):
+                return Action(ActionKind.RECEIVE_RESENT, buffer=self.failed_blocks((made_by, message)), peer=peer)
+            case SendMessage(message=message, made_by=made_by, peer=peer, tag=tag):
+                return Action(
+                    ActionKind.SEND, buffer=self.buffer(made_by, message), peer=peer, tag=self.first_tag + tag
+                )
+            case ReceiveMessage(message=message, made_by=made_by, peer=peer, tag=tag):
+                return Action(
+                    ActionKind.RECEIVE, buffer=self.buffer(made_by, message), peer=peer, tag=self.first_tag + tag
+                )
 
-    def _run(self, run: Run) -> Action:
+    def _run(self, run: RunKernel) -> Action:
         inputs = tuple(self.buffer(*key) for key in run.inputs)
         output = -1 if run.output is None else self.buffer(self.rank, run.output)
         own = next((n for n, (maker, _) in enumerate(run.inputs) if maker == self.rank), -1)
         kernel = self.kernels[run.kernel]
-        action = Action("run", kernel, self.chunks.chunks[run.chunk], inputs, output, own=own)
+        action = Action(ActionKind.RUN, kernel, self.chunks.chunks[run.chunk], inputs, output, own=own)
         if kernel.checks:
             peer, tag = run.inputs[0][0], self.first_tag + RESEND_TAG
-            return replace(action, kind="check", peer=peer, tag=tag, block=self.block)
+            return replace(action, kind=ActionKind.CHECK, peer=peer, tag=tag, block=self.block)
         return (
             replace(action, resent=tuple(map(self.failed_blocks, run.resent)), block=self.block)
             if run.resent
@@ -180,7 +184,11 @@ class _Binding:
         if all(buffer < 0 for buffer in action.resent):
             return None
         return Action(
-            "set_decode_references", self.kernels["check"], action.ranges, resent=action.resent, block=self.block
+            ActionKind.SET_DECODE_REFERENCES,
+            self.kernels["check"],
+            action.ranges,
+            resent=action.resent,
+            block=self.block,
         )
 
     @property

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 
+from relaxc.kinds import ControlKind, Shape
 from relaxc.manifest import BucketPlan, Manifest, ProgramPlan
 from relaxc.protocol.parameters import ITEM_BYTES, Parameter
 from relaxc.protocol.random_numbers import stagger_offset
@@ -125,7 +126,7 @@ def stagger_offsets(program: ProgramPlan | None, before: int, total: int, worker
         return ()
     scalars = {"t": 0.0, "workers": float(workers)}
     for state in program.states:
-        if state.shape == "number":
+        if state.shape == Shape.HOST_SCALAR:
             scalars[state.name] = evaluate(state.initial, scalars)
-    staggered = [c for c in program.control if c.kind == "every" and c.how == "staggered"]
+    staggered = [c for c in program.control if c.kind == ControlKind.EVERY and c.how == "staggered"]
     return tuple((c.block, stagger_offset(before, total, evaluate(c.value, scalars))) for c in staggered)

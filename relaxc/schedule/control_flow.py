@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from relaxc.kinds import ControlKind
 from relaxc.manifest import ControlPlan
 from relaxc.protocol.random_numbers import geometric
 from relaxc.protocol.scalar_expressions import evaluate
@@ -114,7 +115,7 @@ class Control:
         """Evaluate the asynchronous blocks of an iteration that `evaluate(t, defer_async=True)` has evaluated."""
         evaluation = _Evaluation(self, flow.t, False)
         evaluation.rounds, evaluation.applied_rounds = dict(flow.rounds), dict(flow.applied_rounds)
-        predicates = (step for step in self.plan if step.kind != "set")
+        predicates = (step for step in self.plan if step.kind != ControlKind.SET)
         for step, value in zip(predicates, flow.predicate_values, strict=True):
             if step.delay == ASYNC:
                 evaluation.evaluate(step)
@@ -141,19 +142,19 @@ class _Evaluation:
 
     def evaluate(self, step: ControlPlan) -> None:
         parent_runs = step.parent < 0 or self.values[step.parent]
-        if step.kind == "set":
+        if step.kind == ControlKind.SET:
             if parent_runs:
                 self._set(step.name, evaluate(step.value, self._scalars))
             return
         self.blocks.append(step.block)
         match step.kind:
-            case "apply" | "start" if step.delay == ASYNC and self._defers_async:
+            case ControlKind.APPLY | ControlKind.START if step.delay == ASYNC and self._defers_async:
                 self.values.append(False)
-            case "apply" if step.delay == ASYNC:
+            case ControlKind.APPLY if step.delay == ASYNC:
                 self.values.append(self._applies_async(step))
-            case "apply":
+            case ControlKind.APPLY:
                 self.values.append(self._applies_delayed(step, starts=parent_runs))
-            case "start":
+            case ControlKind.START:
                 self.values.append(parent_runs and self._starts_async(step))
             case _:
                 self.values.append(parent_runs and self._runs(step))
@@ -166,15 +167,15 @@ class _Evaluation:
 
     def _runs(self, step: ControlPlan) -> bool:
         round = self._counts.runs.get(step.block, 0)
-        if not (self._is_due(step) if step.kind == "every" else self._is_in_phase(step)):
+        if not (self._is_due(step) if step.kind == ControlKind.EVERY else self._is_in_phase_block(step)):
             return False
         self.rounds[step.block] = round
         self._counts.runs[step.block] = round + 1
         return True
 
-    def _is_in_phase(self, phase: ControlPlan) -> bool:
-        round = self._parent_round(phase)
-        return phase.first <= round and (phase.end is None or round < phase.end)
+    def _is_in_phase_block(self, phase_block: ControlPlan) -> bool:
+        round = self._parent_round(phase_block)
+        return phase_block.first <= round and (phase_block.end is None or round < phase_block.end)
 
     def _parent_round(self, step: ControlPlan) -> int:
         return self.rounds[0 if step.parent < 0 else self.blocks[step.parent]]

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from relaxc.schedule.timeline import Span, Timeline, busiest_lane, busy, clip_spans
+from relaxc.schedule.timeline import Activity, Timeline, busiest_lane, busy, clip_spans
 
 PREFIX = "relaxc::"
 MARK = "relaxc::mark/"
@@ -27,7 +27,7 @@ _NAME = re.compile(r"relaxc::(\w+)(?:/bucket(\d+))?$")
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
+class RecordedRange:
     """A recorded range of one thread. Times are in seconds of any clock."""
 
     name: str
@@ -36,7 +36,7 @@ class Range:
     thread: int
 
 
-def timeline_of(ranges: Sequence[Range], varies: bool) -> tuple[Timeline, int]:
+def timeline_of(ranges: Sequence[RecordedRange], varies: bool) -> tuple[Timeline, int]:
     """Make a timeline, and return it with the number of complete iterations that were recorded.
 
     The times are medians over the iterations, and the spans belong to a typical iteration. Where exchanges differ
@@ -64,7 +64,7 @@ def timeline_of(ranges: Sequence[Range], varies: bool) -> tuple[Timeline, int]:
     return Timeline(spans, iteration, min(average(computing), iteration), bound), len(windows)
 
 
-def _typical(by_iteration: Sequence[Sequence[Span]], lengths: Sequence[float], iteration: float) -> int:
+def _typical(by_iteration: Sequence[Sequence[Activity]], lengths: Sequence[float], iteration: float) -> int:
     """The iteration whose length is nearest to `iteration`, among those with the most kinds of spans.
 
     Work of an exchange thread that was delayed into the next iteration would be missing in others.
@@ -73,7 +73,7 @@ def _typical(by_iteration: Sequence[Sequence[Span]], lengths: Sequence[float], i
     return min(range(len(lengths)), key=lambda n: (-kinds[n], abs(lengths[n] - iteration), n))
 
 
-def _spans(ranges: Sequence[Range], marks: Sequence[Range]) -> Iterator[Span]:
+def _spans(ranges: Sequence[RecordedRange], marks: Sequence[RecordedRange]) -> Iterator[Activity]:
     loop = next(m.thread for m in marks)
     exchange_threads = {r.thread for r in ranges if r.name.startswith((PREFIX + "send/", PREFIX + "receive/"))}
     not_computing: list[tuple[float, float]] = []
@@ -89,11 +89,11 @@ def _spans(ranges: Sequence[Range], marks: Sequence[Range]) -> Iterator[Span]:
         elif work == "receive":
             messages[bucket].append((range_.end, -1))
         elif work in LANE_OF:
-            yield Span(LANE_OF[work], range_.start, range_.end, work, bucket)
+            yield Activity(LANE_OF[work], range_.start, range_.end, work, bucket)
         if on_loop and (work in LANE_OF or work == "wait"):
             not_computing.append((range_.start, range_.end))
     for bucket, events in messages.items():
-        yield from (Span("link", start, end, "", bucket) for start, end in _in_flight(events, marks[-1].start))
+        yield from (Activity("link", start, end, "", bucket) for start, end in _in_flight(events, marks[-1].start))
     yield from _computation(marks, loop, not_computing)
 
 
@@ -111,13 +111,15 @@ def _in_flight(events: Iterable[tuple[float, int]], until: float) -> Iterator[tu
         yield since, until
 
 
-def _computation(marks: Sequence[Range], loop: int, not_computing: list[tuple[float, float]]) -> Iterator[Span]:
+def _computation(
+    marks: Sequence[RecordedRange], loop: int, not_computing: list[tuple[float, float]]
+) -> Iterator[Activity]:
     """The time of the training loop's thread between marks, without the work of relaxc."""
     gaps = sorted(not_computing)
     for mark, following in itertools.pairwise(m for m in marks if m.thread == loop):
         label = mark.name.removeprefix(MARK)
         for start, end in _without(mark.start, following.start, gaps):
-            yield Span("compute", start, end, FORWARD if label == BEGIN else label)
+            yield Activity("compute", start, end, FORWARD if label == BEGIN else label)
 
 
 def _without(start: float, end: float, gaps: Sequence[tuple[float, float]]) -> Iterator[tuple[float, float]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from relaxc.kinds import Stage
+from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import Manifest, ProgramPlan
 
 
@@ -16,7 +16,7 @@ def can_defer_by_bucket(program: ProgramPlan) -> bool:
     """
     deferred = [operation for path in program.paths for operation in path.stage(Stage.DEFERRED)]
     has_start_stage = any(path.stage(Stage.START) for path in program.paths)
-    only_completes = all(operation.kind in ("compute", "finish") for operation in deferred)
+    only_completes = all(operation.kind in (OperationKind.COMPUTE, OperationKind.FINISH) for operation in deferred)
     return bool(deferred) and only_completes and not has_start_stage and not any(
         t.asynchronous for t in program.transfers
     )  # fmt: skip

@@ -7,6 +7,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
+from relaxc.kinds import ExchangeKind
 from relaxc.manifest import ExchangePlan
 from relaxc.protocol.collectives.operations import Phase
 from relaxc.protocol.collectives.routes import (
@@ -39,7 +40,7 @@ def phases_of(
     For an exchange with neighbours, `targets` are the ranks to send to and `sources` the ranks to receive from. They
     may include this rank.
     """
-    if exchange.kind == "relay":
+    if exchange.kind == ExchangeKind.RELAY:
         return relay_phases(rank, [p for p in sources if p != rank]), 1
     if not gathers(exchange.kind, exchange.encoded, exchange.route):
         route = route_of(exchange.route)
@@ -101,7 +102,7 @@ Connection = tuple[int, int]
 
 def is_gathered(exchange: ExchangePlan) -> bool:
     """Whether each worker decodes the messages of its peers itself. Otherwise the owner of each chunk does."""
-    return exchange.kind == "relay" or gathers(exchange.kind, exchange.encoded, exchange.route)
+    return exchange.kind == ExchangeKind.RELAY or gathers(exchange.kind, exchange.encoded, exchange.route)
 
 
 @cache

@@ -10,6 +10,7 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
+from relaxc.kinds import Endpoint, OperationKind, Stage
 from relaxc.manifest import FusedKernelPlan, OperationPlan, ProgramPlan
 
 
@@ -19,7 +20,7 @@ class LockstepParameters(Protocol):
     @property
     def program(self) -> ProgramPlan: ...
 
-    def stage(self, name: str) -> Sequence[OperationPlan]:
+    def stage(self, name: Stage) -> Sequence[OperationPlan]:
         """The operations of a stage on the path of this iteration."""
 
 
@@ -35,7 +36,9 @@ class Segment(Generic[G]):
     transfer: int | None
 
 
-def segments(groups: Sequence[G], stage: str, exchange_key: Callable[[G, int], Hashable]) -> Iterator[list[Segment[G]]]:
+def segments(
+    groups: Sequence[G], stage: Stage, exchange_key: Callable[[G, int], Hashable]
+) -> Iterator[list[Segment[G]]]:
     """Yield the segments of a stage. Segments that start the same exchange are yielded as one list.
 
     `exchange_key(group, transfer)` is equal for transfers of several groups that are sent as one exchange.
@@ -67,19 +70,21 @@ def _next_segment(group: G, operations: Sequence[OperationPlan]) -> Segment[G]:
 
 def _started_transfer(program: ProgramPlan, operation: OperationPlan) -> int | None:
     """An encoded message is sent by the fused kernel that encodes it, an exchange buffer by its `start` operation."""
-    if operation.kind == "compute":
+    if operation.kind == OperationKind.COMPUTE:
         return encoded_transfer(program, program.fused_kernels[operation.number])
-    sends_buffer = operation.kind == "start" and program.transfers[operation.number].sends_from == "buffer"
+    sends_buffer = (
+        operation.kind == OperationKind.START and program.transfers[operation.number].sends_from == Endpoint.BUFFER
+    )
     return operation.number if sends_buffer else None
 
 
 def encoded_transfer(program: ProgramPlan, kernel: FusedKernelPlan) -> int | None:
     """The transfer whose messages a fused kernel encodes."""
     number = kernel.encodes
-    return number if number is not None and program.transfers[number].sends_from == "message" else None
+    return number if number is not None and program.transfers[number].sends_from == Endpoint.MESSAGE else None
 
 
 def decoded_transfer(program: ProgramPlan, kernel: FusedKernelPlan) -> int | None:
     """The transfer whose messages a fused kernel decodes."""
     number = kernel.decodes
-    return number if number is not None and program.transfers[number].receives_into == "message" else None
+    return number if number is not None and program.transfers[number].receives_into == Endpoint.MESSAGE else None

@@ -18,7 +18,7 @@ LANES = ("compute", "encode", "link", "decode")
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class Activity:
     """A time in which a lane is busy, in seconds after the iteration begins."""
 
     lane: str
@@ -34,7 +34,7 @@ class Timeline:
     """What happens in one iteration. If some exchanges don't run in each iteration, times are means over a period, and
     the spans are those of an iteration with an exchange."""
 
-    spans: tuple[Span, ...]
+    spans: tuple[Activity, ...]
     iteration: float
     """The time from one iteration to the next, in seconds."""
     alone: float
@@ -53,7 +53,7 @@ class Timeline:
         return max([self.iteration, *(span.end for span in self.spans)])
 
 
-def busy(spans: Iterable[Span], lane: str) -> float:
+def busy(spans: Iterable[Activity], lane: str) -> float:
     """The seconds in which a lane is busy. Spans that overlap count once."""
     total, until = 0.0, float("-inf")
     for start, end in sorted((s.start, s.end) for s in spans if s.lane == lane):
@@ -62,13 +62,13 @@ def busy(spans: Iterable[Span], lane: str) -> float:
     return total
 
 
-def busiest_lane(spans: Sequence[Span]) -> str:
+def busiest_lane(spans: Sequence[Activity]) -> str:
     return max(LANES, key=lambda lane: busy(spans, lane))
 
 
-def clip_spans(spans: Iterable[Span], windows: Sequence[tuple[float, float]]) -> list[list[Span]]:
+def clip_spans(spans: Iterable[Activity], windows: Sequence[tuple[float, float]]) -> list[list[Activity]]:
     """The parts of the spans in each window. Windows must be in order and not overlap."""
-    clipped: list[list[Span]] = [[] for _ in windows]
+    clipped: list[list[Activity]] = [[] for _ in windows]
     starts = [start for start, _ in windows]
     for span in spans:
         number = max(bisect_right(starts, span.start) - 1, 0)
@@ -80,9 +80,9 @@ def clip_spans(spans: Iterable[Span], windows: Sequence[tuple[float, float]]) ->
     return clipped
 
 
-def merge_spans(spans: Iterable[Span], gap: float) -> list[Span]:
+def merge_spans(spans: Iterable[Activity], gap: float) -> list[Activity]:
     """Merge spans of the same lane, bucket and label with at most `gap` seconds between them, for drawing."""
-    result: list[Span] = []
+    result: list[Activity] = []
     last: dict[tuple[str, int, str], int] = {}
     for span in sorted(spans, key=lambda s: (s.start, s.end)):
         label = span.label if span.lane != "link" else ""  # the label of a link has the size of the message

@@ -59,7 +59,7 @@ leaves = (
     | quantities
     | st.builds(tree.String, st.just(NOWHERE), strings)
     | st.builds(tree.Name, st.just(NOWHERE), names)
-    | st.builds(tree.Member, st.just(NOWHERE), names, names)
+    | st.builds(tree.Attribute, st.just(NOWHERE), names, names)
 )
 OPERATORS = ["+", "-", "*", "/", "^", "and", "or", "<", "<=", ">", ">=", "==", "!="]
 
@@ -75,9 +75,9 @@ def inner(e: st.SearchStrategy[tree.Expression]) -> st.SearchStrategy[tree.Expre
 
 expressions = st.recursive(leaves, inner, max_leaves=8)
 clauses = st.lists(st.builds(tree.Clause, st.just(NOWHERE), keys, st.just(NOWHERE), expressions), max_size=3).map(tuple)
-parameters = st.lists(st.builds(tree.Parameter, st.just(NOWHERE), names, st.none() | expressions), max_size=3).map(
-    tuple
-)
+parameters = st.lists(
+    st.builds(tree.FormalParameter, st.just(NOWHERE), names, st.none() | expressions), max_size=3
+).map(tuple)
 simple = (
     st.builds(tree.State, st.just(NOWHERE), names, st.none() | expressions)
     | st.builds(tree.Let, st.just(NOWHERE), names, expressions)
@@ -91,7 +91,7 @@ def blocks(s: st.SearchStrategy[tree.Statement]) -> st.SearchStrategy[tree.State
     return (
         st.builds(tree.Every, st.just(NOWHERE), expressions, body)
         | st.builds(tree.After, st.just(NOWHERE), expressions, body)
-        | st.builds(tree.Phase, st.just(NOWHERE), names, st.none() | expressions, body)
+        | st.builds(tree.PhaseBlock, st.just(NOWHERE), names, st.none() | expressions, body)
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relaxc.compiler.ir.paths import Store
+from relaxc.compiler.ir.paths import FusedStore
 from relaxc.compiler.ir.program import Expression
 from relaxc.kinds import OperandKind
 from relaxc.manifest import Operand
@@ -20,5 +20,5 @@ def operands(*texts: str) -> tuple[Operand, ...]:
     return tuple(map(operand, texts))
 
 
-def store_to(target: str, value: Expression) -> Store:
-    return Store(operand(target), value)
+def store_to(target: str, value: Expression) -> FusedStore:
+    return FusedStore(operand(target), value)

@@ -27,7 +27,7 @@ from relaxc.compiler.ir.program import (
     Expression,
     Let,
     Optimizer,
-    Phase,
+    PhaseBlock,
     Program,
     Read,
     Reduce,
@@ -208,7 +208,7 @@ class Writer:
                 return [Every(number, how, period, body)]
             case "phase":
                 first, last = self.pick((0, 3), (2, 6), (3, None))
-                return [Phase(number, "p", first, last, body)]
+                return [PhaseBlock(number, "p", first, last, body)]
         return [After(number, self.pick(1, 2, 3), body)]
 
     # --- asynchronous exchanges
@@ -241,7 +241,7 @@ class Writer:
                 period = self.pick(Constant(2.0), Read("n"))
                 return [Every(number, self.pick("number", "geometric"), period, tuple(inner))]
             case "phase":
-                return [Phase(number, "q", 1, self.pick(6, None), tuple(inner))]
+                return [PhaseBlock(number, "q", 1, self.pick(6, None), tuple(inner))]
         return inner
 
     def started(self, names: dict[str, str], inner: dict[str, str]) -> list[Statement]:
@@ -298,7 +298,9 @@ class Writer:
             case "now":
                 return (*self.statements(names, 0, 1), Assign("grad", self.tensor(names)))
             case "phase":
-                return (Phase(self.block(), "p", 1, 4, (Assign("grad", mean), *self.statements(dict(names), 0, 1))),)
+                return (
+                    PhaseBlock(self.block(), "p", 1, 4, (Assign("grad", mean), *self.statements(dict(names), 0, 1))),
+                )
             case "every":
                 next_one = After(self.block(), 1, (Assign("grad", Read("g")),))
                 return (Every(self.block(), "number", Constant(3.0), (halved, next_one)),)

@@ -27,7 +27,7 @@ from relaxc.compiler.ir.program import (
     Exchange,
     Expression,
     Let,
-    Phase,
+    PhaseBlock,
     Read,
     Reduce,
     SelfWeight,
@@ -37,14 +37,15 @@ from relaxc.compiler.ir.program import (
     nested,
     subexpressions,
 )
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
+from relaxc.kinds import ExchangeKind
 from relaxc.protocol.topology.registry import changes, directed, has_dynamic_pairs, inner_topologies
 from relaxc.protocol.topology.topology import Topology
 
 MOVE_LET = "move its `let` directly above the `after async`, and read it only there"
 
 
-def check_asynchronous(typed: TypedBody, report: Report) -> None:
+def check_asynchronous(typed: TypedBody, report: Collector) -> None:
     async_blocks = async_blocks_of(typed.body.statements)
     for after in async_statements(typed.body.statements):
         _check_content(after, report)
@@ -60,13 +61,13 @@ def check_asynchronous(typed: TypedBody, report: Report) -> None:
 # --- the content of the block
 
 
-def _check_content(after: After, report: Report) -> None:
+def _check_content(after: After, report: Collector) -> None:
     for statement in flattened(after.body):
         match statement:
             case Step():
                 report.error("RX0353", "`step` inside of an `after async`", span_of(statement),
                              "it would not run in every iteration", "put `step` outside")  # fmt: skip
-            case Every() | Phase():
+            case Every() | PhaseBlock():
                 report.error("RX0353", "a block inside of an `after async`", span_of(statement),
                              "workers would run it in different iterations",
                              "put the `after async` into the block")  # fmt: skip
@@ -82,7 +83,7 @@ def _check_content(after: After, report: Report) -> None:
                                  "exchange before the block")  # fmt: skip
 
 
-def _check_has_exchange(typed: TypedBody, after: After, report: Report) -> None:
+def _check_has_exchange(typed: TypedBody, after: After, report: Collector) -> None:
     inside = (e for s in flattened(after.body) for value in values(s) for e in subexpressions(value))
     if not any(isinstance(e, Exchange) for e in (*captured_expressions(after, typed.lets), *inside)):
         report.error("RX0350", "an `after async` without an exchange", span_of(after), "it reads no result",
@@ -92,7 +93,7 @@ def _check_has_exchange(typed: TypedBody, after: After, report: Report) -> None:
 # --- values from outside of the block
 
 
-def _check_captured(typed: TypedBody, after: After, async_blocks: AsyncBlocks, report: Report) -> None:
+def _check_captured(typed: TypedBody, after: After, async_blocks: AsyncBlocks, report: Collector) -> None:
     siblings = next((s for s in _blocks(typed.body.statements) if after in s), ())
     above = {s.name for s in siblings[: siblings.index(after)] if isinstance(s, Let)} if siblings else set()
     for let in typed.lets.values():
@@ -146,14 +147,14 @@ def _overwritten_after_send(
     }
 
 
-def _check_sent_values(value: Expression, async_blocks: AsyncBlocks, report: Report) -> None:
+def _check_sent_values(value: Expression, async_blocks: AsyncBlocks, report: Collector) -> None:
     for e in subexpressions(value):
         if not isinstance(e, Exchange):
             continue
         sends_awaited = any(isinstance(p, Read) and p.name in async_blocks.awaited for p in subexpressions(e.value))
         if e.encoding_id not in async_blocks.exchanges and not sends_awaited:
             continue
-        if e.kind == "relay":
+        if e.kind == ExchangeKind.RELAY:
             report.error("RX0351", "a relay can't be asynchronous", span_of(e),
                          "workers pass on the values that they have received",
                          "apply it in its own iteration")  # fmt: skip
@@ -163,7 +164,7 @@ def _check_sent_values(value: Expression, async_blocks: AsyncBlocks, report: Rep
             return
 
 
-def _check_other_reads(typed: TypedBody, async_blocks: AsyncBlocks, report: Report) -> None:
+def _check_other_reads(typed: TypedBody, async_blocks: AsyncBlocks, report: Collector) -> None:
     """Report lets of an asynchronous exchange that other statements than its own block read."""
     block_of_statement = {
         id(s): after.block for after in async_statements(typed.body.statements) for s in flattened(after.body)
@@ -186,7 +187,7 @@ def _check_other_reads(typed: TypedBody, async_blocks: AsyncBlocks, report: Repo
 # --- ready_pairs
 
 
-def _check_ready_pairs(value: Expression, async_blocks: AsyncBlocks, report: Report) -> None:
+def _check_ready_pairs(value: Expression, async_blocks: AsyncBlocks, report: Collector) -> None:
     for e in subexpressions(value):
         if not isinstance(e, Exchange | SelfWeight) or e.topology is None or not has_dynamic_pairs(e.topology):
             continue

@@ -11,21 +11,21 @@ from __future__ import annotations
 
 from relaxc.compiler.analysis.typed_body import TypedBody, span_of, values
 from relaxc.compiler.ir.program import Apply, Assign, Constant, Every, Optimizer, Read, Statement, Step, subexpressions
-from relaxc.compiler.ir.replication import LOCAL, phases_of
+from relaxc.compiler.ir.replication import LOCAL, phase_blocks_of
 from relaxc.compiler.ir.shapes import type_of
 from relaxc.compiler.spec.expression_reader import CONDITIONS, report_condition, wrong_period
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.kinds import Shape
 
 
-def check_periods(typed: TypedBody, report: Report) -> None:
+def check_periods(typed: TypedBody, report: Collector) -> None:
     for statement in typed.statements:
         if isinstance(statement, Every):
             _check_period(typed, statement, report)
 
 
-def _check_period(typed: TypedBody, every: Every, report: Report) -> None:
+def _check_period(typed: TypedBody, every: Every, report: Collector) -> None:
     value = type_of(every.period, typed.types)
     if value.shape is not Shape.HOST_SCALAR:
         report.error("RX0311", f"a period that depends on {_cause(typed, every, late=False)}", span_of(every),
@@ -43,7 +43,7 @@ def _check_period(typed: TypedBody, every: Every, report: Report) -> None:
         _check_constant(typed, every, report)
 
 
-def _check_constant(typed: TypedBody, every: Every, report: Report) -> None:
+def _check_constant(typed: TypedBody, every: Every, report: Collector) -> None:
     """Check the value of a period that is a let. Periods that are written in the `every` itself are checked earlier."""
     value = every.period
     while isinstance(value, Read) and value.name in typed.lets:
@@ -68,14 +68,14 @@ def _cause(typed: TypedBody, every: Every, late: bool) -> str:
     return "a norm"
 
 
-def check_order(typed: TypedBody, report: Report) -> None:
+def check_order(typed: TypedBody, report: Collector) -> None:
     if not any(isinstance(s, Step) or _assigns(s, "weight") for s in typed.statements):
         span, *uses = typed.body.locations or (span_of(typed.statements[0] if typed.statements else Step()),)
         report.error("RX0316", "weights never change", span, "there is neither `step` nor an assignment to weight",
                      "add `step`, which runs the user's optimizer",
                      [Label(use, "run here") for use in uses])  # fmt: skip
-    for phase in phases_of(typed.body.statements):
-        statements = typed.in_phase(phase)
+    for phase_block in phase_blocks_of(typed.body.statements):
+        statements = typed.in_phase_block(phase_block)
         last = max((n for n, s in enumerate(statements) if _assigns(s, "grad")), default=None)
         if last is not None:
             _check_weights_after_gradient(statements[:last], statements[last], report)
@@ -87,7 +87,7 @@ def _assigns(statement: Statement, name: str) -> bool:
     return isinstance(statement, Assign) and statement.name == name
 
 
-def _check_weights_after_gradient(before: list[Statement], gradient: Statement, report: Report) -> None:
+def _check_weights_after_gradient(before: list[Statement], gradient: Statement, report: Collector) -> None:
     first = next((s for s in before if isinstance(s, Step) or _assigns(s, "weight")), None)
     if first is not None:
         also = [Label(span_of(first), "weights change here")]
@@ -95,7 +95,7 @@ def _check_weights_after_gradient(before: list[Statement], gradient: Statement, 
                      "it has to be final when backward() returns", "assign `grad` first", also)  # fmt: skip
 
 
-def _check_settings_after_gradient(statement: Statement, gradient: Statement, report: Report) -> None:
+def _check_settings_after_gradient(statement: Statement, gradient: Statement, report: Collector) -> None:
     for value in values(statement):
         for e in subexpressions(value):
             name = "lr" if isinstance(e, Read) and e.name == "lr" else None

@@ -22,9 +22,10 @@ from relaxc.compiler.analysis.stability import (
 )
 from relaxc.compiler.analysis.typed_body import TypedBody, span_of
 from relaxc.compiler.ir.program import Decode, Encode, Exchange, Read
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
 from relaxc.compiler.syntax.diagnostics import Diagnostic
 from relaxc.compiler.syntax.source import Span
+from relaxc.kinds import ExchangeKind
 from relaxc.protocol.topology.registry import changes, directed, max_laplacian_eigenvalue
 from relaxc.protocol.topology.spectrum import EIGENVALUE_TOLERANCE
 from relaxc.protocol.topology.topology import Topology
@@ -33,7 +34,7 @@ LAZY_PAIRS = 0.5
 """The largest eigenvalue of I - W for lazy pairs."""
 
 
-def check_consensus(typed: TypedBody, report: Report) -> None:
+def check_consensus(typed: TypedBody, report: Collector) -> None:
     _check_errors_accumulate(typed, report)
     topology = mixing_topology(typed.body)
     bound = min_stable_eigenvalue(typed.body) if topology is not None and _mixes_weights(typed) else None
@@ -51,7 +52,7 @@ def check_consensus(typed: TypedBody, report: Report) -> None:
         _check_smallest_eigenvalue(typed, topology, bound, report)
 
 
-def _check_smallest_eigenvalue(typed: TypedBody, topology: Topology, bound: float, report: Report) -> None:
+def _check_smallest_eigenvalue(typed: TypedBody, topology: Topology, bound: float, report: Collector) -> None:
     """Compare the bound with the smallest eigenvalue that the topology has for any number of workers."""
     smallest = 1 - max_laplacian_eigenvalue(topology)
     if smallest < bound + EIGENVALUE_TOLERANCE:
@@ -62,7 +63,7 @@ def _check_smallest_eigenvalue(typed: TypedBody, topology: Topology, bound: floa
 
 def warnings_for_any_number(typed: TypedBody) -> tuple[Diagnostic, ...]:
     """The warnings that worker_counts.py replaces by exact ones, when the number of workers is known."""
-    report = Report()
+    report = Collector()
     topology, bound = mixing_topology(typed.body), min_stable_eigenvalue(typed.body)
     if topology is not None and bound is not None and not changes(topology):
         _check_smallest_eigenvalue(typed, topology, bound, report)
@@ -71,10 +72,10 @@ def warnings_for_any_number(typed: TypedBody) -> tuple[Diagnostic, ...]:
 
 def _mixes_weights(typed: TypedBody) -> bool:
     """Mixed gradients are reported by mixing.py (RX0332)."""
-    return any("weight" in typed.names_behind(e.value) for e in typed.exchanges() if e.kind == "mix")
+    return any("weight" in typed.names_behind(e.value) for e in typed.exchanges() if e.kind == ExchangeKind.MIX)
 
 
-def _report_no_consensus(typed: TypedBody, span: Span, report: Report) -> None:
+def _report_no_consensus(typed: TypedBody, span: Span, report: Collector) -> None:
     help_ = "move towards the mix by a factor between 0 and 1: weight += 0.4 * (mix - own)"
     if stability(typed.body, MIDDLE) is Stability.GROWS:
         report.error("RX0370", "replicas diverge for any number of workers", span, "the mix drives them apart", help_)
@@ -94,7 +95,7 @@ def span_of_mix(typed: TypedBody, topology: Topology) -> Span:
     return next(span_of(e) for e in typed.exchanges() if e.topology == topology)
 
 
-def _check_errors_accumulate(typed: TypedBody, report: Report) -> None:
+def _check_errors_accumulate(typed: TypedBody, report: Collector) -> None:
     """Check the messages that their sender decodes, too. The others are reported by encodings.py (RX0331)."""
     parts = list(typed.expressions())
     decoded = {e.message.name for e in parts if isinstance(e, Decode) and isinstance(e.message, Read)}

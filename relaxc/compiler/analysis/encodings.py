@@ -20,8 +20,8 @@ from relaxc.compiler.ir.program import (
     children,
 )
 from relaxc.compiler.ir.shapes import type_of
-from relaxc.compiler.syntax.collector import Report
-from relaxc.kinds import Shape
+from relaxc.compiler.syntax.collector import Collector
+from relaxc.kinds import ExchangeKind, Shape
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE
 from relaxc.protocol.topology.spectrum import TREES, never_a_tree
 
@@ -29,7 +29,7 @@ NOT_BUILT = "in the language, but not in this version"
 SEND_IT = "send it by mean, sum, mix or push, or compute with the value itself"
 
 
-def check_encodings(typed: TypedBody, report: Report) -> None:
+def check_encodings(typed: TypedBody, report: Collector) -> None:
     for state in typed.body.states:
         _check_expression(typed, state.initial, False, report)
     for statement in typed.statements:
@@ -38,7 +38,7 @@ def check_encodings(typed: TypedBody, report: Report) -> None:
     _check_each_sent_once(typed, report)
 
 
-def _check_expression(typed: TypedBody, e: Expression, code_allowed: bool, report: Report) -> None:
+def _check_expression(typed: TypedBody, e: Expression, code_allowed: bool, report: Collector) -> None:
     """`code_allowed` tells whether `e` may be an encoded message."""
     if typed.is_code(e) and not code_allowed:
         report.error("RX0315", "arithmetic with an encoded message", span_of(e), "these are the bytes that are sent",
@@ -65,7 +65,7 @@ def _is_scalar(typed: TypedBody, e: Expression) -> bool:
     return type_of(e, typed.types).shape in (Shape.HOST_SCALAR, Shape.PARAMETER_SCALAR)
 
 
-def _check_exchange(typed: TypedBody, e: Exchange, report: Report) -> None:
+def _check_exchange(typed: TypedBody, e: Exchange, report: Collector) -> None:
     if _is_scalar(typed, e.value):
         if e.codec is not None and (e.codec != EXACT or e.route not in ("", DEFAULT_ROUTE)):
             knob = "compress" if e.codec != EXACT else "route"
@@ -74,13 +74,13 @@ def _check_exchange(typed: TypedBody, e: Exchange, report: Report) -> None:
         return
     encode = typed.encode_of(e.value)
     codec = e.codec if encode is None else encode.codec
-    if e.kind in ("mean", "sum") and codec is not None and codec.near is not None:
+    if e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM) and codec is not None and codec.near is not None:
         help_ = "use it with mix, as in `weight += mix(message, topology) - decode(message)`, or take another codec"
         report.error("RX0318", f"a {e.kind} of messages that each receiver decodes differently", span_of(e),
                      f"{codec.text} decodes near the receiver's own value", help_)  # fmt: skip
 
 
-def _check_each_sent_once(typed: TypedBody, report: Report) -> None:
+def _check_each_sent_once(typed: TypedBody, report: Collector) -> None:
     sent = Counter(e.value.name for e in typed.exchanges() if isinstance(e.value, Read))
     decoded = {e.message.name for e in typed.expressions() if isinstance(e, Decode) and isinstance(e.message, Read)}
     for name, let in typed.lets.items():
@@ -96,7 +96,7 @@ def _check_each_sent_once(typed: TypedBody, report: Report) -> None:
                              "encode the value again for the second exchange")  # fmt: skip
 
 
-def _check_is_sent(let: Let, codec: Codec, sent: bool, decoded: bool, report: Report) -> None:
+def _check_is_sent(let: Let, codec: Codec, sent: bool, decoded: bool, report: Collector) -> None:
     if not sent:
         report.error("RX0319", f"the encoded message `{let.name}` is never sent", span_of(let), "", SEND_IT)
     elif not decoded and codec.biased:
@@ -105,7 +105,7 @@ def _check_is_sent(let: Let, codec: Codec, sent: bool, decoded: bool, report: Re
                     f"keep the error in a state: error = wanted - decode({let.name})")  # fmt: skip
 
 
-def check_low_rank(typed: TypedBody, report: Report) -> None:
+def check_low_rank(typed: TypedBody, report: Collector) -> None:
     for e in typed.exchanges():
         if e.matrix_rank and _is_scalar(typed, e.value):
             report.error("RX0380", "`lowrank` can't compress a number", span_of(e), "only a matrix has a rank",
@@ -119,9 +119,9 @@ def check_low_rank(typed: TypedBody, report: Report) -> None:
                                  "apply it in its own iteration, or use another codec")  # fmt: skip
 
 
-def check_relays(typed: TypedBody, report: Report) -> None:
+def check_relays(typed: TypedBody, report: Collector) -> None:
     for e in typed.exchanges():
-        if e.kind != "relay":
+        if e.kind != ExchangeKind.RELAY:
             continue
         assert e.topology is not None
         if typed.is_code(e.value) or e.codec != EXACT:

@@ -31,13 +31,14 @@ from relaxc.compiler.ir.program import (
     Expression,
     Let,
     Optimizer,
-    Phase,
+    PhaseBlock,
     Read,
     Statement,
     Step,
     expressions,
     reads,
 )
+from relaxc.kinds import ExchangeKind, Shape
 from relaxc.protocol.scalar_expressions import evaluate
 
 MAX_CYCLE = 2000
@@ -52,7 +53,7 @@ class NonlinearBody(Exception):
 
 
 @dataclass(frozen=True)
-class Value:
+class Combination:
     """A linear combination; or a known `number`, which is equal on all workers."""
 
     coefficients: Coefficients = field(default_factory=dict)
@@ -64,12 +65,12 @@ class Value:
         return all(name.startswith("+") for name in self.coefficients)
 
 
-NOTHING = Value()
-INPUT = Value({"+input": 1.0})
+NOTHING = Combination()
+INPUT = Combination({"+input": 1.0})
 
 
 @dataclass(frozen=True)
-class Iteration:
+class Recurrence:
     after: Mapping[str, Coefficients]
     """Weight and the states at the end of the iteration."""
 
@@ -79,28 +80,31 @@ class Iteration:
 
 def state_variables(body: Body) -> tuple[str, ...]:
     """The names of the recurrence's variables: weight, and the states that are tensors."""
-    return ("weight", *(state.name for state in body.states if state.shape == "tensor"))
+    return ("weight", *(state.name for state in body.states if state.shape == Shape.TENSOR))
 
 
-def iteration(body: Body, phase: str, blocks: frozenset[int], eigenvalue: complex, t: float | None = None) -> Iteration:
-    """Return the recurrence of an iteration of `phase` in which `blocks` run, in iteration `t` if the body reads it.
+def iteration(
+    body: Body, phase_block: str, blocks: frozenset[int], eigenvalue: complex, t: float | None = None
+) -> Recurrence:
+    """Return the recurrence of an iteration of `phase_block` in which `blocks` run, in iteration `t` if the body reads
+    it.
 
     Raises NonlinearBody.
     """
-    evaluation = _Evaluation(phase, blocks, eigenvalue, {"t": Value(number=t)} if t is not None else {})
+    evaluation = _Evaluation(phase_block, blocks, eigenvalue, {"t": Combination(number=t)} if t is not None else {})
     for name in state_variables(body):
-        evaluation.names[name] = Value({name: 1.0})
+        evaluation.names[name] = Combination({name: 1.0})
     evaluation.statements(body.statements)
-    return Iteration({name: evaluation.names[name].coefficients for name in state_variables(body)})
+    return Recurrence({name: evaluation.names[name].coefficients for name in state_variables(body)})
 
 
-def block_period(body: Body, phase: str) -> list[frozenset[int]]:
+def block_period(body: Body, phase_block: str) -> list[frozenset[int]]:
     """Return the blocks that run in each iteration of a cycle, after which all of them run as in the beginning. A block
     with a random period counts as one that always runs.
 
     Raises NonlinearBody for a period that is not constant, and for a cycle of more than MAX_CYCLE iterations.
     """
-    statements = tuple(s for s in body.statements if not isinstance(s, Phase) or s.name == phase)
+    statements = tuple(s for s in body.statements if not isinstance(s, PhaseBlock) or s.name == phase_block)
     length = _cycle_length(statements, 1)
     if length > MAX_CYCLE:
         raise NonlinearBody
@@ -113,7 +117,7 @@ def _cycle_length(statements: tuple[Statement, ...], outer: int) -> int:
     for statement in statements:
         if isinstance(statement, Every):
             length = lcm(length, _cycle_length(statement.body, outer * _period(statement)))
-        elif isinstance(statement, Phase):
+        elif isinstance(statement, PhaseBlock):
             length = lcm(length, _cycle_length(statement.body, outer))
     return length
 
@@ -134,7 +138,7 @@ def _running_blocks(statements: tuple[Statement, ...], counts: dict[int, int]) -
             if counts[statement.block] >= _period(statement):
                 counts[statement.block] = 0
                 running += [statement.block, *_running_blocks(statement.body, counts)]
-        elif isinstance(statement, Phase):
+        elif isinstance(statement, PhaseBlock):
             running += _running_blocks(statement.body, counts)
     return running
 
@@ -147,10 +151,10 @@ def reads_time(body: Body) -> bool:
 class _Evaluation:
     """Evaluates the statements of one iteration with linear combinations as values."""
 
-    phase: str
+    phase_block: str
     blocks: frozenset[int]
     eigenvalue: complex
-    names: dict[str, Value]
+    names: dict[str, Combination]
 
     def statements(self, statements: tuple[Statement, ...], top: bool = True) -> None:
         for statement in statements:
@@ -164,20 +168,20 @@ class _Evaluation:
                 self.step()
             case Every(block=block, body=body) if block in self.blocks:
                 self.statements(body, top=False)
-            case Phase(name=name, body=body) if top:
-                self.statements(body if name == self.phase else (), top=False)
-            case After() | Phase():
+            case PhaseBlock(name=name, body=body) if top:
+                self.statements(body if name == self.phase_block else (), top=False)
+            case After() | PhaseBlock():
                 raise NonlinearBody
 
     def step(self) -> None:
         if not self.names.get("grad", INPUT).is_input:
             raise NonlinearBody
-        self.names["weight"] = _sum(self.names["weight"], Value({"+step": 1.0}), 1)
+        self.names["weight"] = _sum(self.names["weight"], Combination({"+step": 1.0}), 1)
 
-    def value(self, e: Expression) -> Value:
+    def value(self, e: Expression) -> Combination:
         match e:
             case Constant(value=value):
-                return Value(number=value)
+                return Combination(number=value)
             case Read(name=name):
                 return self.names.get(name, INPUT if name in ("grad", "rank") else NOTHING)
             case Optimizer(tensor=tensor):
@@ -185,28 +189,28 @@ class _Evaluation:
             case Apply(function=function, arguments=arguments):
                 return _apply(function, [self.value(a) for a in arguments])
             case Encode(value=value, encoding_id=encoding_id):
-                return _sum(self.value(value), Value({f"+error.{encoding_id}": 1.0}), -1)
+                return _sum(self.value(value), Combination({f"+error.{encoding_id}": 1.0}), -1)
             case Decode(message=code):
                 return self.value(code)
             case Exchange():
                 return self.exchange(e)
         raise NonlinearBody
 
-    def exchange(self, e: Exchange) -> Value:
+    def exchange(self, e: Exchange) -> Combination:
         value = self.value(e.value)
-        if e.kind == "mix":
+        if e.kind == ExchangeKind.MIX:
             return _scaled(value, self.eigenvalue)
-        if e.kind == "mean":
+        if e.kind == ExchangeKind.MEAN:
             return value if self.eigenvalue == 1 else NOTHING
-        if e.kind == "sum" and self.eigenvalue != 1:
+        if e.kind == ExchangeKind.SUM and self.eigenvalue != 1:
             return NOTHING
         raise NonlinearBody
 
 
-def _apply(function: str, arguments: list[Value]) -> Value:
+def _apply(function: str, arguments: list[Combination]) -> Combination:
     numbers = [a.number for a in arguments if a.number is not None]
     if len(numbers) == len(arguments):
-        return Value(number=evaluate((function, *numbers), {}))
+        return Combination(number=evaluate((function, *numbers), {}))
     match function, arguments:
         case "neg", [a]:
             return _scaled(a, -1)
@@ -225,13 +229,13 @@ def _apply(function: str, arguments: list[Value]) -> Value:
     return INPUT if any(a.coefficients for a in arguments) else NOTHING
 
 
-def _scaled(a: Value, factor: complex) -> Value:
+def _scaled(a: Combination, factor: complex) -> Combination:
     if a.number is not None:
         return NOTHING
-    return Value({name: factor * share for name, share in a.coefficients.items()})
+    return Combination({name: factor * share for name, share in a.coefficients.items()})
 
 
-def _sum(a: Value, b: Value, sign: int) -> Value:
+def _sum(a: Combination, b: Combination, sign: int) -> Combination:
     """a + sign * b. A constant is equal on all workers, so it adds nothing to a difference."""
     names = {**a.coefficients, **b.coefficients}
-    return Value({name: a.coefficients.get(name, 0) + sign * b.coefficients.get(name, 0) for name in names})
+    return Combination({name: a.coefficients.get(name, 0) + sign * b.coefficients.get(name, 0) for name in names})

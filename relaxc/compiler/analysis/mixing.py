@@ -19,11 +19,12 @@ from relaxc.compiler.ir.program import (
     flattened,
     subexpressions,
 )
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
+from relaxc.kinds import ExchangeKind
 from relaxc.protocol.collectives.routes import WEIGHTED
 from relaxc.protocol.topology.registry import changes, doubly_stochastic
 
-PLURAL = {"mix": "mixes", "push": "pushes"}
+PLURAL = {ExchangeKind.MIX: "mixes", ExchangeKind.PUSH: "pushes"}
 
 
 # --- states that add up mixes (RX0314)
@@ -36,7 +37,7 @@ PLURAL = {"mix": "mixes", "push": "pushes"}
 # mix(weight - anchor) and mix(anchor) - anchor, and a gossip step s += mix(s) - s.
 
 
-def check_mixing(typed: TypedBody, report: Report) -> None:
+def check_mixing(typed: TypedBody, report: Collector) -> None:
     states = {state.name for state in typed.body.states}
     for statement in typed.statements:
         if isinstance(statement, Assign) and statement.name in states:
@@ -44,7 +45,7 @@ def check_mixing(typed: TypedBody, report: Report) -> None:
     _check_gradient_is_averaged(typed, report)
 
 
-def _check_sum_of_mixes(typed: TypedBody, statement: Assign, report: Report) -> None:
+def _check_sum_of_mixes(typed: TypedBody, statement: Assign, report: Collector) -> None:
     state = statement.name
     if state not in typed.local_names_behind(statement.value):
         return
@@ -86,7 +87,7 @@ def _is_difference(e: Expression) -> bool:
     return isinstance(e, Apply) and e.function == "-"
 
 
-def _check_gradient_is_averaged(typed: TypedBody, report: Report) -> None:
+def _check_gradient_is_averaged(typed: TypedBody, report: Collector) -> None:
     mixed: Exchange | None = None
     for e in typed.exchanges():
         names = typed.names_behind(e.value)
@@ -106,13 +107,13 @@ def _check_gradient_is_averaged(typed: TypedBody, report: Report) -> None:
 # keeps the sum over all workers. Each worker also pushes a number, its mass, and value / mass converges to the mean.
 
 
-def check_pushes(typed: TypedBody, report: Report) -> None:
+def check_pushes(typed: TypedBody, report: Collector) -> None:
     unbalanced = [e for e in typed.exchanges() if e.topology is not None and not doubly_stochastic(e.topology)]
-    for e in (e for e in unbalanced if e.kind == "mix"):
+    for e in (e for e in unbalanced if e.kind == ExchangeKind.MIX):
         report.error("RX0364", f"a mix over {e.topology} does not keep the mean", span_of(e),
                      "some workers receive more than others",
                      "use push-sum, as specs/sgp.relax does, or another topology")  # fmt: skip
-    pushed = [e for e in unbalanced if e.kind == "push"]
+    pushed = [e for e in unbalanced if e.kind == ExchangeKind.PUSH]
     if pushed and not _divides_by_pushed(typed):
         report.warn("RX0362", f"values are pushed over {pushed[0].topology} without their mass", span_of(pushed[0]),
                     "some workers receive more than others, so the values are no average",
@@ -133,7 +134,8 @@ def _divides_by_pushed(typed: TypedBody) -> bool:
 
 def _depends_on_push(e: Expression, pushed: set[str]) -> bool:
     return any(
-        (isinstance(part, Exchange) and part.kind == "push") or (isinstance(part, Read) and part.name in pushed)
+        (isinstance(part, Exchange) and part.kind == ExchangeKind.PUSH)
+        or (isinstance(part, Read) and part.name in pushed)
         for part in subexpressions(e)
     )
 
@@ -144,7 +146,7 @@ def _depends_on_push(e: Expression, pushed: set[str]) -> bool:
 # arrives once and in order. An asynchronous message may be dropped.
 
 
-def check_asynchronous_sums(typed: TypedBody, report: Report) -> None:
+def check_asynchronous_sums(typed: TypedBody, report: Collector) -> None:
     states = {state.name for state in typed.body.states}
     for after in typed.statements:
         for statement in flattened(after.body) if isinstance(after, After) and after.delay == ASYNC else ():
@@ -164,4 +166,4 @@ def adds_up_messages(typed: TypedBody, statement: Assign) -> bool:
 
 
 def _is_lossy(e: Exchange) -> bool:
-    return e.kind == "mix" and e.codec is not None and not e.codec.cast
+    return e.kind == ExchangeKind.MIX and e.codec is not None and not e.codec.cast

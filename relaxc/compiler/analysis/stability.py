@@ -10,15 +10,16 @@ from enum import Enum
 from math import log2
 
 from relaxc.compiler.analysis.linear_recurrence import (
-    Iteration,
     NonlinearBody,
+    Recurrence,
     block_period,
     iteration,
     reads_time,
     state_variables,
 )
-from relaxc.compiler.ir.program import Body, Encode, Phase, exchanges
-from relaxc.compiler.ir.replication import phases_of
+from relaxc.compiler.ir.program import Body, Encode, PhaseBlock, exchanges
+from relaxc.compiler.ir.replication import phase_blocks_of
+from relaxc.kinds import ExchangeKind
 from relaxc.protocol.topology.topology import Topology
 
 Matrix = list[list[complex]]
@@ -53,22 +54,24 @@ class Stability(Enum):
 
 def mixing_topology(body: Body) -> Topology | None:
     """The topology of the body's mixes, if all of them have the same one."""
-    topologies = {e.topology for e in exchanges(body.statements) if e.kind == "mix"}
+    topologies = {e.topology for e in exchanges(body.statements) if e.kind == ExchangeKind.MIX}
     return topologies.pop() if len(topologies) == 1 else None
 
 
 def stability(body: Body, eigenvalue: complex) -> Stability | None:
-    """How a difference develops in an eigenvector of W with this eigenvalue. The worst phase of the body counts;
-    phases without a mix don't. None if it can't be computed."""
+    """How a difference develops in an eigenvector of W with this eigenvalue. The worst `phase` block of the body
+    counts; `phase` blocks without a mix don't. None if it can't be computed."""
     if reads_time(body):
         return None
     try:
-        phases = [
-            _phase_stability(body, phase, eigenvalue) for phase in phases_of(body.statements) if _mixes(body, phase)
+        phase_blocks = [
+            _phase_block_stability(body, phase_block, eigenvalue)
+            for phase_block in phase_blocks_of(body.statements)
+            if _mixes(body, phase_block)
         ]
     except NonlinearBody:
         return None
-    return max(phases, key=lambda s: s.value, default=None)
+    return max(phase_blocks, key=lambda s: s.value, default=None)
 
 
 def min_stable_eigenvalue(body: Body) -> float | None:
@@ -96,19 +99,19 @@ def accumulated_error(body: Body, encode: Encode) -> float:
     Return 0 for a share of at most REMAINING_ERROR."""
     error = f"+error.{encode.encoding_id}"
     try:
-        share = max(_share_in_weight(body, phase, error) for phase in phases_of(body.statements))
+        share = max(_share_in_weight(body, phase_block, error) for phase_block in phase_blocks_of(body.statements))
     except NonlinearBody:
         return 0
     return share if share > REMAINING_ERROR else 0
 
 
-def _mixes(body: Body, phase: str) -> bool:
-    statements = tuple(s for s in body.statements if not isinstance(s, Phase) or s.name == phase)
-    return any(e.kind == "mix" for e in exchanges(statements))
+def _mixes(body: Body, phase_block: str) -> bool:
+    statements = tuple(s for s in body.statements if not isinstance(s, PhaseBlock) or s.name == phase_block)
+    return any(e.kind == ExchangeKind.MIX for e in exchanges(statements))
 
 
-def _phase_stability(body: Body, phase: str, eigenvalue: complex) -> Stability:
-    cycle, push = _cycle(body, phase, eigenvalue)
+def _phase_block_stability(body: Body, phase_block: str, eigenvalue: complex) -> Stability:
+    cycle, push = _cycle(body, phase_block, eigenvalue)
     if not push[0]:
         return Stability.SETTLES
     power, exponent = cycle, 0.0
@@ -131,14 +134,14 @@ def _largest_weight(cycle: Matrix, state: Matrix) -> float:
     return largest
 
 
-def _cycle(body: Body, phase: str, eigenvalue: complex) -> tuple[Matrix, Matrix]:
+def _cycle(body: Body, phase_block: str, eigenvalue: complex) -> tuple[Matrix, Matrix]:
     """The matrix of a whole cycle of the body's blocks, and the result of pushes in all of its iterations. The pushes
     have different sizes, so that they don't cancel."""
     names, iterations = state_variables(body), {}
-    cycle = block_period(body, phase)
+    cycle = block_period(body, phase_block)
     for blocks in cycle:
         if blocks not in iterations:
-            iterations[blocks] = iteration(body, phase, blocks, eigenvalue)
+            iterations[blocks] = iteration(body, phase_block, blocks, eigenvalue)
     inputs = sorted({name for i in iterations.values() for name in i.inputs() if not name.startswith("+error")})
     matrix = [[complex(i == j) for j in range(len(names))] for i in range(len(names))]
     push: Matrix = [[0j] * len(inputs) for _ in names]
@@ -151,16 +154,16 @@ def _cycle(body: Body, phase: str, eigenvalue: complex) -> tuple[Matrix, Matrix]
     return matrix, push
 
 
-def _share_in_weight(body: Body, phase: str, error: str) -> float:
+def _share_in_weight(body: Body, phase_block: str, error: str) -> float:
     """The share of an error of the first cycle that is still in the weights after ERROR_CYCLES cycles."""
-    names, cycle, timed = state_variables(body), block_period(body, phase), reads_time(body)
-    iterations: dict[object, Iteration] = {}
+    names, cycle, timed = state_variables(body), block_period(body, phase_block), reads_time(body)
+    iterations: dict[object, Recurrence] = {}
     state, largest = [[0j] for _ in names], 0.0
     for number in range(ERROR_CYCLES * len(cycle)):
         blocks = cycle[number % len(cycle)]
         key = (blocks, number) if timed else blocks
         if key not in iterations:
-            iterations[key] = iteration(body, phase, blocks, 1.0, float(FIRST_ITERATION + number))
+            iterations[key] = iteration(body, phase_block, blocks, 1.0, float(FIRST_ITERATION + number))
         state = _product(_matrix(iterations[key], names, names), state)
         if number < len(cycle):
             errors = _matrix(iterations[key], names, [error])
@@ -172,7 +175,7 @@ def _share_in_weight(body: Body, phase: str, error: str) -> float:
 # --- small matrices
 
 
-def _matrix(one: Iteration, rows: tuple[str, ...], columns: tuple[str, ...] | list[str]) -> Matrix:
+def _matrix(one: Recurrence, rows: tuple[str, ...], columns: tuple[str, ...] | list[str]) -> Matrix:
     return [[complex(one.after[row].get(column, 0)) for column in columns] for row in rows]
 
 

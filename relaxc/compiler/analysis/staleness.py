@@ -20,13 +20,14 @@ from relaxc.compiler.ir.program import (
     Exchange,
     Expression,
     Let,
-    Phase,
+    PhaseBlock,
     Read,
     Statement,
     flattened,
     subexpressions,
 )
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
+from relaxc.kinds import ExchangeKind
 from relaxc.protocol.collectives.routes import WEIGHTED
 from relaxc.protocol.topology.registry import max_laplacian_eigenvalue
 from relaxc.protocol.topology.topology import Topology
@@ -61,7 +62,7 @@ def delayed_blocks(
             case Every(body=body):
                 longer = interval * _min_period(statement)
                 yield from delayed_blocks(body, longer, staggered or statement.how == "staggered")
-            case Phase(body=body):
+            case PhaseBlock(body=body):
                 yield from delayed_blocks(body, interval, staggered)
 
 
@@ -76,7 +77,7 @@ def _min_period(every: Every) -> float:
     return every.period.value if isinstance(every.period, Constant) else inf
 
 
-def check_delays(typed: TypedBody, report: Report) -> None:
+def check_delays(typed: TypedBody, report: Collector) -> None:
     for block in delayed_blocks(typed.body.statements):
         for statement in flattened(block.after.body):
             if isinstance(statement, After):
@@ -88,7 +89,7 @@ def check_delays(typed: TypedBody, report: Report) -> None:
         _check_repeated_correction(typed, block, report)
 
 
-def _check_staggered(block: DelayedBlock, report: Report) -> bool:
+def _check_staggered(block: DelayedBlock, report: Collector) -> bool:
     """Check that a staggered exchange is applied before the same parameters are sent again."""
     delay, interval = block.after.delay, block.interval
     if not block.staggered or delay < interval:
@@ -102,7 +103,7 @@ def _check_staggered(block: DelayedBlock, report: Report) -> bool:
 # --- RX0313
 
 
-def _check_overwritten_weight(typed: TypedBody, block: DelayedBlock, report: Report) -> None:
+def _check_overwritten_weight(typed: TypedBody, block: DelayedBlock, report: Collector) -> None:
     after = block.after
     inside = {s.name for s in flattened(after.body) if isinstance(s, Let)}
     for statement in flattened(after.body):
@@ -135,7 +136,7 @@ def _current_names(typed: TypedBody, e: Expression, inside: set[str]) -> set[str
 # progress of one worker, such as the change of its weights by `step`, contains no difference that is still pending.
 
 
-def _check_repeated_correction(typed: TypedBody, block: DelayedBlock, report: Report) -> None:
+def _check_repeated_correction(typed: TypedBody, block: DelayedBlock, report: Collector) -> None:
     after = block.after
     if block.interval > after.delay:
         return
@@ -186,7 +187,7 @@ def stability_limit(rounds: int) -> float:
     return 2 * sin(pi / (2 * (2 * rounds + 1)))
 
 
-def _check_delayed_mix(typed: TypedBody, block: DelayedBlock, topology: Topology, report: Report) -> None:
+def _check_delayed_mix(typed: TypedBody, block: DelayedBlock, topology: Topology, report: Collector) -> None:
     """Compare the largest eigenvalue of I - W, times the factor of the correction, with the limit."""
     factor = correction_factor(typed, block.after)
     largest = max_laplacian_eigenvalue(topology) * (1 if factor is None else factor)
@@ -238,7 +239,7 @@ def _shares(typed: TypedBody, e: Expression, inside: frozenset[str], delayed: bo
             return {"now" if delayed else "old": 1.0}
         case Read(name=name) if name in typed.lets:
             return _shares(typed, typed.lets[name].value, inside, delayed and name in inside)
-        case Exchange(kind="mix" | "push", value=Read(name="weight")) if not delayed:
+        case Exchange(kind=ExchangeKind.MIX | ExchangeKind.PUSH, value=Read(name="weight")) if not delayed:
             return {"mixed": 1.0}
         case Apply(function=function, arguments=arguments):
             parts = [_shares(typed, a, inside, delayed) for a in arguments]

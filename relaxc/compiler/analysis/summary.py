@@ -18,7 +18,7 @@ from relaxc.compiler.ir.program import (
     Exchange,
     Expression,
     Let,
-    Phase,
+    PhaseBlock,
     Read,
     Statement,
     expressions,
@@ -27,15 +27,16 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.ir.replication import LOCAL, ReplicationFacts, replication_facts
+from relaxc.kinds import ExchangeKind
 
 
 @dataclass(frozen=True)
 class BodySummary:
     replication: str
     """How the weights agree at the end of an iteration: replicated (equal on all workers, to the bit), runs (equal
-    after each run of some block), or local. Of several phases, the worst one counts."""
-    by_phase: tuple[tuple[str, str], ...]
-    """The name of each phase, and whether weights are replicated or local in it."""
+    after each run of some block), or local. Of several `phase` blocks, the worst one counts."""
+    by_phase_block: tuple[tuple[str, str], ...]
+    """The name of each `phase` block, and whether weights are replicated or local in it."""
     staleness: int
     """The largest number of iterations from the start of an exchange until its result is applied; ASYNC where there is
     no bound."""
@@ -55,12 +56,14 @@ class BodySummary:
 
 def summarize(body: Body) -> BodySummary:
     facts = replication_facts(body)
-    by_phase = tuple((name, str(replication)) for name, replication in facts.weight.items())
+    by_phase_block = tuple((name, str(replication)) for name, replication in facts.weight.items())
     asynchronous = any(isinstance(s, After) and s.asynchronous for s in flattened(body.statements))
     min_eigenvalue = min_stable_eigenvalue(body)
     if min_eigenvalue is None:
         min_eigenvalue = -1.0  # no mixing matrix may have -1: it would swap the values of two workers for ever
-    return BodySummary(facts.summary, by_phase, staleness(body), asynchronous, min_eigenvalue, _anchor(body, facts))
+    return BodySummary(
+        facts.summary, by_phase_block, staleness(body), asynchronous, min_eigenvalue, _anchor(body, facts)
+    )
 
 
 def _anchor(body: Body, facts: ReplicationFacts) -> str | None:
@@ -109,7 +112,7 @@ def _staleness(statements: tuple[Statement, ...], lets: Collection[str]) -> int:
             case After(delay=delay, body=body):
                 delay = statement.max_staleness if statement.asynchronous else delay
                 largest = max(largest, (delay if captured_lets(statement, lets) else 0) + _staleness(body, lets))
-            case Every(body=body) | Phase(body=body):
+            case Every(body=body) | PhaseBlock(body=body):
                 largest = max(largest, _staleness(body, lets))
     return largest
 
@@ -145,7 +148,7 @@ def is_mean_of_gradient(e: Expression) -> TypeGuard[Exchange]:
     """Whether `e` is a mean of `grad` that can be the gradient exchange."""
     return (
         isinstance(e, Exchange)
-        and e.kind == "mean"
+        and e.kind == ExchangeKind.MEAN
         and not e.matrix_rank
         and isinstance(e.value, Read)
         and e.value.name == "grad"

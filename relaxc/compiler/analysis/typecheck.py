@@ -17,7 +17,7 @@ from relaxc.compiler.ir.program import Body, Program
 from relaxc.compiler.lowering.expressions import Codecs
 from relaxc.compiler.lowering.lower import lower_uses
 from relaxc.compiler.spec.spec import Spec, Use
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
 from relaxc.compiler.syntax.diagnostics import Diagnostic
 
 CHECKS = (
@@ -42,7 +42,7 @@ def check_program(spec: Spec) -> CheckedProgram:
 
     Raises SpecError with all errors in text order. Bodies are checked only if lowering has found no error.
     """
-    report = Report(warnings=list(spec.warnings))
+    report = Collector(warnings=list(spec.warnings))
     program = lower_uses(spec.uses, report)
     unused = lower_uses(spec.unused, report)
     codecs = Codecs(report)
@@ -57,7 +57,7 @@ def check_program(spec: Spec) -> CheckedProgram:
     return CheckedProgram(spec, program, tuple(summarize(body) for body in program.bodies), report.finish())
 
 
-def check_body(body: Body, report: Report) -> TypedBody:
+def check_body(body: Body, report: Collector) -> TypedBody:
     """Report all errors and warnings of one body."""
     typed, errors = type_body(body), report.error_count
     for check in CHECKS:

@@ -15,7 +15,7 @@ from relaxc.compiler.ir.program import (
     Exchange,
     Expression,
     Let,
-    Phase,
+    PhaseBlock,
     Read,
     Statement,
     children,
@@ -43,12 +43,12 @@ class TypedBody:
         """All statements in text order, including the statements inside blocks."""
         return list(flattened(self.body.statements))
 
-    def in_phase(self, phase: str) -> list[Statement]:
-        """The statements that can run during one of the body's phases."""
+    def in_phase_block(self, phase_block: str) -> list[Statement]:
+        """The statements that can run during one of the body's `phase` blocks."""
         return [
             inner
             for statement in self.body.statements
-            if not isinstance(statement, Phase) or statement.name == phase
+            if not isinstance(statement, PhaseBlock) or statement.name == phase_block
             for inner in flattened((statement,))
         ]
 

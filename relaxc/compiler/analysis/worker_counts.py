@@ -14,11 +14,12 @@ from relaxc.compiler.analysis.mixing import adds_up_messages
 from relaxc.compiler.analysis.stability import accumulated_error, min_stable_eigenvalue
 from relaxc.compiler.analysis.typed_body import TypedBody, span_of, type_body
 from relaxc.compiler.ir.program import Assign, Codec, Encode, Exchange, Program
-from relaxc.compiler.ir.replication import phases_of
+from relaxc.compiler.ir.replication import phase_blocks_of
 from relaxc.compiler.lowering.default_gamma import USE_ANOTHER_CODEC
 from relaxc.compiler.numerics.contraction import contraction, may_amplify_error
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
 from relaxc.compiler.syntax.diagnostics import Diagnostic
+from relaxc.kinds import ExchangeKind
 from relaxc.protocol.collectives.routes import route_of
 from relaxc.protocol.topology.registry import Rows, base_period, changes, directed, rows, unsupported_size
 from relaxc.protocol.topology.spectrum import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE
@@ -27,7 +28,7 @@ from relaxc.protocol.topology.topology import Topology
 
 def check_worker_counts(program: Program, counts: Sequence[int]) -> tuple[Diagnostic, ...]:
     """Return the warnings for these numbers of workers. Raises SpecError if there are errors."""
-    report = Report()
+    report = Collector()
     for body in program.bodies:
         typed = type_body(body)
         check_gamma(typed, report)
@@ -46,14 +47,14 @@ def superseded_warnings(program: Program) -> tuple[Diagnostic, ...]:
     return tuple(warning for body in program.bodies for warning in warnings_for_any_number(type_body(body)))
 
 
-def _check_single_worker(typed: TypedBody, workers: int, report: Report) -> None:
+def _check_single_worker(typed: TypedBody, workers: int, report: Collector) -> None:
     first = next(typed.exchanges(), None)
     if workers == 1 and first is not None:
         report.warn("RX0379", "a single worker has nobody to exchange with", span_of(first),
                     "it trains as without relaxc", "start two workers or more")  # fmt: skip
 
 
-def _check_routes(typed: TypedBody, workers: int, report: Report) -> None:
+def _check_routes(typed: TypedBody, workers: int, report: Collector) -> None:
     for exchange in typed.exchanges():
         reason = route_of(exchange.route).unsupported_size(workers) if exchange.route else None
         if reason is not None:
@@ -61,7 +62,7 @@ def _check_routes(typed: TypedBody, workers: int, report: Report) -> None:
                          "start another number of workers, or leave out `inner`")  # fmt: skip
 
 
-def _check_topology(typed: TypedBody, topology: Topology, workers: int, report: Report) -> None:
+def _check_topology(typed: TypedBody, topology: Topology, workers: int, report: Collector) -> None:
     from relaxc.protocol.topology.spectrum import connected
 
     span = span_of_mix(typed, topology)
@@ -76,7 +77,7 @@ def _check_topology(typed: TypedBody, topology: Topology, workers: int, report: 
         _check_eigenvalues(topology, workers, typed, report)
 
 
-def _check_idle_workers(topology: Topology, workers: int, typed: TypedBody, report: Report) -> None:
+def _check_idle_workers(topology: Topology, workers: int, typed: TypedBody, report: Collector) -> None:
     if workers == 1 or not changes(topology):
         return
     rounds = [rows(topology, workers, round, 0) for round in range(base_period(topology, workers))]
@@ -102,7 +103,7 @@ def idle_workers(rounds: Sequence[Rows]) -> tuple[str, str, str] | None:
     return number, "the graph has no links for them", "start as many workers as have links, or add links to the others"
 
 
-def _check_eigenvalues(topology: Topology, workers: int, typed: TypedBody, report: Report) -> None:
+def _check_eigenvalues(topology: Topology, workers: int, typed: TypedBody, report: Collector) -> None:
     """Compare the smallest eigenvalue of a symmetric, constant mixing matrix with the bound of the algorithm."""
     from relaxc.protocol.topology.spectrum import smallest_eigenvalue
 
@@ -126,7 +127,7 @@ def _check_eigenvalues(topology: Topology, workers: int, typed: TypedBody, repor
 # --- codecs whose error is too large for the algorithm
 
 
-def check_gamma(typed: TypedBody, report: Report) -> None:
+def check_gamma(typed: TypedBody, report: Collector) -> None:
     """RX0371: weights move by gamma towards a state that adds up decoded messages, and gamma is more than twice the
     contraction of the codec.
 
@@ -143,7 +144,7 @@ def check_gamma(typed: TypedBody, report: Report) -> None:
                     span_of(update), f"above twice this share, {2 * kept:.3g}, weights may diverge", help_)  # fmt: skip
 
 
-def check_error_feedback(typed: TypedBody, report: Report) -> None:
+def check_error_feedback(typed: TypedBody, report: Collector) -> None:
     """RX0383: error feedback adds the compression error to the next value, and grows without end if the error can be as
     large as the value.
 
@@ -167,7 +168,7 @@ def _states_of_messages(typed: TypedBody) -> list[tuple[str, Codec]]:
         if not isinstance(statement, Assign) or statement.name not in names or not adds_up_messages(typed, statement):
             continue
         for exchange in typed.dependencies(statement.value):
-            if not isinstance(exchange, Exchange) or exchange.kind != "mix":
+            if not isinstance(exchange, Exchange) or exchange.kind != ExchangeKind.MIX:
                 continue
             encode = typed.encode_of(exchange.value)
             if isinstance(encode, Encode) and not accumulated_error(typed.body, encode):
@@ -181,9 +182,9 @@ def _gamma(typed: TypedBody, state: str) -> float | None:
     body = typed.body
     try:
         factors = [
-            abs(iteration(body, phase, blocks, 0.0).after["weight"].get(state, 0))
-            for phase in phases_of(body.statements)
-            for blocks in block_period(body, phase)
+            abs(iteration(body, phase_block, blocks, 0.0).after["weight"].get(state, 0))
+            for phase_block in phase_blocks_of(body.statements)
+            for blocks in block_period(body, phase_block)
         ]
     except NonlinearBody:
         return None

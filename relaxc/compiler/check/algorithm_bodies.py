@@ -34,7 +34,7 @@ from relaxc.compiler.spec.parameter_kinds import (
 )
 from relaxc.compiler.spec.params import name_span, parameter_spans, subexpressions
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean, join_words, truncated
+from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words, truncated
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.compiler.syntax.formatter import short_text
 from relaxc.compiler.syntax.source import Span
@@ -42,12 +42,12 @@ from relaxc.compiler.syntax.source import Span
 Body = Sequence[tree.Statement]
 
 
-def check_body(definition: tree.Algorithm, definitions: Definitions, report: Report) -> bool:
+def check_body(definition: tree.Algorithm, definitions: Definitions, report: Collector) -> bool:
     """Report errors of the body that don't depend on its arguments. Return whether there are none."""
     before = report.error_count
     _BodyChecker(definition, definitions, report).check()
     _check_steps(definition.body, report)
-    _check_phases(definition.body, report)
+    _check_phase_blocks(definition.body, report)
     check_parameter_kinds(definition, report)
     return report.error_count == before
 
@@ -55,7 +55,7 @@ def check_body(definition: tree.Algorithm, definitions: Definitions, report: Rep
 # --- the order of statements
 
 
-def _check_steps(body: Body, report: Report) -> None:
+def _check_steps(body: Body, report: Collector) -> None:
     steps = _most_steps(body)
     if len(steps) > 1:
         first = Label(steps[0].span, "the first one")
@@ -64,46 +64,47 @@ def _check_steps(body: Body, report: Report) -> None:
 
 
 def _most_steps(body: Body) -> list[tree.Step]:
-    """The largest set of steps that can run in one iteration. Only one of several phases runs."""
+    """The largest set of steps that can run in one iteration. Only one of several `phase` blocks runs."""
     always: list[tree.Step] = []
-    by_phase: dict[str, list[tree.Step]] = {}
+    by_phase_block: dict[str, list[tree.Step]] = {}
     for s in body:
         if isinstance(s, tree.Step):
             always.append(s)
-        elif isinstance(s, tree.Phase):
-            by_phase.setdefault(s.name, []).extend(_most_steps(s.body))
+        elif isinstance(s, tree.PhaseBlock):
+            by_phase_block.setdefault(s.name, []).extend(_most_steps(s.body))
         else:
             always += _most_steps(nested_statements(s))
-    in_a_phase = max(by_phase.values(), key=len, default=[])
-    return sorted([*always, *in_a_phase], key=lambda step: step.span.start)
+    in_a_phase_block = max(by_phase_block.values(), key=len, default=[])
+    return sorted([*always, *in_a_phase_block], key=lambda step: step.span.start)
 
 
-def _check_phases(body: Body, report: Report) -> None:
-    """Phases run one after the other, in text order. Blocks of the same name are one phase; the last has no length."""
-    phases: dict[str, tree.Phase] = {}
-    for phase in (s for s in body if isinstance(s, tree.Phase)):
-        earlier = phases.get(phase.name)
+def _check_phase_blocks(body: Body, report: Collector) -> None:
+    """`phase` blocks run one after the other, in text order. Blocks of the same name count as one; the last has no
+    length."""
+    phase_blocks: dict[str, tree.PhaseBlock] = {}
+    for phase_block in (s for s in body if isinstance(s, tree.PhaseBlock)):
+        earlier = phase_blocks.get(phase_block.name)
         if earlier is None:
-            _check_reached(phase, list(phases.values()), report)
-            phases[phase.name] = phase
-        elif phase.length is not None and phase.length != earlier.length:
-            report.error("RX0117", f"the phase `{phase.name}` has two lengths", phase.length.span, "",
+            _check_reached(phase_block, list(phase_blocks.values()), report)
+            phase_blocks[phase_block.name] = phase_block
+        elif phase_block.length is not None and phase_block.length != earlier.length:
+            report.error("RX0117", f"the phase `{phase_block.name}` has two lengths", phase_block.length.span, "",
                          "blocks of one name are one phase: write its length once",
-                         [Label(_phase_name(earlier), "the phase begins here")])  # fmt: skip
+                         [Label(_phase_block_name(earlier), "the phase begins here")])  # fmt: skip
     for s in body:
-        _check_phases(nested_statements(s), report)
+        _check_phase_blocks(nested_statements(s), report)
 
 
-def _check_reached(phase: tree.Phase, before: Sequence[tree.Phase], report: Report) -> None:
+def _check_reached(phase_block: tree.PhaseBlock, before: Sequence[tree.PhaseBlock], report: Collector) -> None:
     endless = next((p for p in before if p.length is None), None)
     if endless is not None:
-        report.error("RX0117", f"the phase `{phase.name}` never begins", _phase_name(phase), "",
+        report.error("RX0117", f"the phase `{phase_block.name}` never begins", _phase_block_name(phase_block), "",
                      f"give `{endless.name}` a length: phase {endless.name} for 1000 {{ ... }}",
-                     [Label(_phase_name(endless), "this phase has no end")])  # fmt: skip
+                     [Label(_phase_block_name(endless), "this phase has no end")])  # fmt: skip
 
 
-def _phase_name(phase: tree.Phase) -> Span:
-    return name_span(phase, "phase")
+def _phase_block_name(phase_block: tree.PhaseBlock) -> Span:
+    return name_span(phase_block, "phase")
 
 
 # --- names and functions
@@ -140,7 +141,7 @@ class Variable:
 class _BodyChecker:
     definition: tree.Algorithm
     definitions: Definitions
-    report: Report
+    report: Collector
     scopes: list[dict[str, Variable]] = field(default_factory=list)
     """The names of the open blocks, the innermost last."""
     closed: list[tuple[str, Variable]] = field(default_factory=list)
@@ -191,7 +192,7 @@ class _BodyChecker:
             case tree.After():
                 self.constant("delay", s.delay)
                 self.block(s.body)
-            case tree.Phase():
+            case tree.PhaseBlock():
                 if s.length is not None:
                     self.constant("length", s.length)
                 self.block(s.body)
@@ -263,7 +264,7 @@ class _BodyChecker:
         match e:
             case tree.Name():
                 self.name(e, where)
-            case tree.Member():
+            case tree.Attribute():
                 self.member(e, where)
             case tree.Quantity() if e.unit not in UNITS_OF_NUMBERS:
                 self.report_not_a_number(e, "arithmetic takes numbers, percentages, bits and steps")
@@ -280,7 +281,7 @@ class _BodyChecker:
     def report_not_a_number(self, e: tree.Expression, label: str, help_: str | None = None) -> None:
         self.report.error("RX0209", f"`{short_text(e)}` is not a number", e.span, label, help_)
 
-    def member(self, e: tree.Member, where: Where) -> None:
+    def member(self, e: tree.Attribute, where: Where) -> None:
         if e.base != "optimizer":
             help_ = f"write optimizer.{truncated(e.name)}"
             self.report.error("RX0105", f"`{truncated(e.base)}` has no members", e.span, "only `optimizer` has", help_)

@@ -13,18 +13,18 @@ from relaxc.compiler.spec.parameter_kinds import Site, expected_kinds, sites
 from relaxc.compiler.spec.params import names_in, subexpressions
 from relaxc.compiler.spec.spec import Argument, Async, Period, Use
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report, truncated
+from relaxc.compiler.syntax.collector import Collector, truncated
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Label
 from relaxc.compiler.syntax.formatter import short_text
 
 
-def check_values(use: Use, report: Report) -> None:
+def check_values(use: Use, report: Collector) -> None:
     """Report the mistakes that these arguments cause in the body."""
     by_name = {argument.name: argument for argument in use.arguments}
     for site in sites(use.definition.body):
         arguments = [by_name[name] for name in dict.fromkeys(names_in(site.value)) if name in by_name]
         notes = tuple(f"`{a.name}` is {_text(a)} in `{truncated(use.title)}`" for a in arguments)
-        site_report = Report(notes=notes)
+        site_report = Collector(notes=notes)
         _check_site(site, ValueReader(use.names, by_name, site_report))
         for error in site_report.errors:
             report.add_error(_at_argument(error, arguments, use))
@@ -87,4 +87,4 @@ def _is_constant(part: tree.Expression, reader: ValueReader) -> bool:
             return operator in ARITHMETIC
         case tree.Unary(operator=operator):
             return operator == "-"
-    return not isinstance(part, tree.Member)
+    return not isinstance(part, tree.Attribute)

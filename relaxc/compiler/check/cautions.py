@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 
 from relaxc.compiler.spec.spec import Spec, Use
-from relaxc.compiler.syntax.collector import Report, join_words
+from relaxc.compiler.syntax.collector import Collector, join_words
 from relaxc.compiler.syntax.source import Span
 
 CODE = "RX0334"
@@ -33,7 +33,7 @@ def caution_above(span: Span) -> str | None:
     return None
 
 
-def warn_of_cautions(use: Use, report: Report) -> None:
+def warn_of_cautions(use: Use, report: Collector) -> None:
     """Report the cautions of a statement and of its algorithm."""
     if caution := caution_above(use.span):
         help_ = "to silence this warning, write the statement in your own spec, without the comment above it"

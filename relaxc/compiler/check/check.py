@@ -14,7 +14,7 @@ from relaxc.compiler.spec.codecs import with_defaults
 from relaxc.compiler.spec.params import param_values, read_params, warn_unused
 from relaxc.compiler.spec.spec import CodecUse, Spec, Use
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.compiler.syntax.source import Span
 
@@ -24,7 +24,7 @@ def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
 
     Raises SpecError with all errors (RX01 names, RX02 values, RX03 combinations), in text order.
     """
-    report = Report()
+    report = Collector()
     params = read_params(file, settings or {}, report)
     definitions = collect_definitions(file, params, report)
     faulty = frozenset(name for name, a in definitions.algorithms.items() if not check_body(a, definitions, report))
@@ -54,7 +54,7 @@ def _unused_algorithms(statements: Sequence[tree.Relax], checker: StatementCheck
     return tuple(use for a in unused if (use := checker.with_defaults(a)) is not None)
 
 
-def _check_codecs(definitions: Definitions, report: Report) -> tuple[CodecUse, ...]:
+def _check_codecs(definitions: Definitions, report: Collector) -> tuple[CodecUse, ...]:
     for codec in definitions.codecs.values():
         check_codec(codec, report)
     if report.errors:
@@ -63,7 +63,7 @@ def _check_codecs(definitions: Definitions, report: Report) -> tuple[CodecUse, .
     return tuple(use for use in uses if use is not None)
 
 
-def _check_coverage(uses: Sequence[Use], report: Report) -> None:
+def _check_coverage(uses: Sequence[Use], report: Collector) -> None:
     """Each model parameter belongs to the first statement whose selector matches it. Report statements that can never
     match, and warn if some parameters may belong to none."""
     first_uses: dict[tree.Expression | None, Use] = {}
@@ -78,7 +78,7 @@ def _check_coverage(uses: Sequence[Use], report: Report) -> None:
                     "end with `relax gradients`, for all other parameters")  # fmt: skip
 
 
-def _report_never_matches(use: Use, earlier: Use, report: Report) -> None:
+def _report_never_matches(use: Use, earlier: Use, report: Collector) -> None:
     if earlier.selector is None:
         code, reason, help_ = "RX0301", "this one governs every parameter", "move it above the one without a selector"
     else:

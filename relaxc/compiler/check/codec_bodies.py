@@ -23,7 +23,7 @@ from relaxc.compiler.spec.builtins import (
 from relaxc.compiler.spec.codecs import MAX_FIELD_BITS
 from relaxc.compiler.spec.params import name_span, parameter_spans, subexpressions
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean, join_words, truncated
+from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words, truncated
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.compiler.syntax.source import Span
 
@@ -34,7 +34,7 @@ NAMES_HELP = "a codec can read x, index and its parameters, and in `receive near
 
 
 @dataclass(slots=True)
-class Variable:
+class CodecVariable:
     """A name that the codec can read. `kind` is parameter, let, field, state, input (x and index) or own value (the
     name after `receive near`)."""
 
@@ -43,7 +43,7 @@ class Variable:
     is_read: bool = False
 
 
-def check_codec(definition: tree.Codec, report: Report) -> None:
+def check_codec(definition: tree.Codec, report: Collector) -> None:
     """Report errors of the body that don't depend on its arguments."""
     _CodecChecker(definition, report).check()
 
@@ -51,8 +51,8 @@ def check_codec(definition: tree.Codec, report: Report) -> None:
 @dataclass(slots=True)
 class _CodecChecker:
     definition: tree.Codec
-    report: Report
-    variables: dict[str, Variable] = field(default_factory=dict)
+    report: Collector
+    variables: dict[str, CodecVariable] = field(default_factory=dict)
     has_per: bool = False
     after_receive: bool = False
     """Statements after `receive` run at the receiver."""
@@ -60,9 +60,9 @@ class _CodecChecker:
     def check(self) -> None:
         parameters = self.definition.parameters
         spans = parameter_spans(parameters)
-        self.variables = {p.name: Variable("parameter", span) for p, span in zip(parameters, spans, strict=True)}
-        self.variables["x"] = Variable("input", self.definition.span)
-        self.variables["index"] = Variable("input", self.definition.span)
+        self.variables = {p.name: CodecVariable("parameter", span) for p, span in zip(parameters, spans, strict=True)}
+        self.variables["x"] = CodecVariable("input", self.definition.span)
+        self.variables["index"] = CodecVariable("input", self.definition.span)
         before = self.report.error_count
         self.check_structure()
         for statement in self.definition.body:
@@ -197,7 +197,7 @@ class _CodecChecker:
             first = Label(earlier.span, f"the {earlier.kind} is here")
             self.report.error("RX0106", f"`{truncated(name)}` is defined twice", span, "defined again",
                               "choose another name", [first])  # fmt: skip
-        self.variables[name] = Variable(kind, span)
+        self.variables[name] = CodecVariable(kind, span)
 
     # --- types of fields
 
@@ -260,7 +260,7 @@ class _CodecChecker:
                     self.name(part)
                 case tree.Call():
                     self.call(part)
-                case tree.String() | tree.Member():
+                case tree.String() | tree.Attribute():
                     help_ = "use x, lets, fields and parameters"
                     self.report.error("RX0231", "a codec can't use this value", part.span, help=help_)
                 case tree.Quantity(unit=unit) if unit not in ("%", "bit"):

@@ -10,7 +10,7 @@ from relaxc.compiler.spec.builtins import BUILT_IN, BUILT_IN_CODECS, CODEC_WORDS
 from relaxc.compiler.spec.params import ParamTable, name_span, parameter_spans, read_params
 from relaxc.compiler.spec.spec import FileNames
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean, truncated
+from relaxc.compiler.syntax.collector import Collector, did_you_mean, truncated
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.compiler.syntax.source import Span
 
@@ -35,7 +35,7 @@ class Definitions:
     def names(self) -> FileNames:
         return FileNames(self.params.values, self.codecs)
 
-    def algorithm(self, name: str, span: Span, report: Report) -> AlgorithmDefinition | None:
+    def algorithm(self, name: str, span: Span, report: Collector) -> AlgorithmDefinition | None:
         """The algorithm of `relax with NAME`, from this file or the library. Report an error if there is none."""
         if name in self.algorithms:
             return AlgorithmDefinition(self.algorithms[name], self.names)
@@ -55,7 +55,7 @@ class Definitions:
         return AlgorithmDefinition(definitions.algorithms[name], definitions.names)
 
 
-def collect_definitions(file: tree.File, params: ParamTable, report: Report) -> Definitions:
+def collect_definitions(file: tree.File, params: ParamTable, report: Collector) -> Definitions:
     """The definitions of a file. Report names that are reserved or defined twice."""
     definitions = Definitions(params, {}, {})
     for item in file.items:
@@ -71,7 +71,7 @@ def _is_new(
     item: tree.Algorithm | tree.Codec,
     keyword: str,
     known: dict[str, tree.Algorithm] | dict[str, tree.Codec],
-    report: Report,
+    report: Collector,
 ) -> bool:
     _check_parameter_names(item.parameters, report)
     earlier = known.get(item.name)
@@ -82,7 +82,7 @@ def _is_new(
     return earlier is None
 
 
-def _check_codec_name(item: tree.Codec, params: ParamTable, report: Report) -> None:
+def _check_codec_name(item: tree.Codec, params: ParamTable, report: Collector) -> None:
     span = name_span(item, "codec")
     if item.name in (*CODEC_WORDS, *BUILT_IN_CODECS):
         label = "a codec can't have this name"
@@ -92,7 +92,7 @@ def _check_codec_name(item: tree.Codec, params: ParamTable, report: Report) -> N
         report.error("RX0106", f"`{item.name}` is defined twice", span, "defined again", "choose another name", [first])
 
 
-def _check_parameter_names(parameters: Sequence[tree.Parameter], report: Report) -> None:
+def _check_parameter_names(parameters: Sequence[tree.FormalParameter], report: Collector) -> None:
     seen: dict[str, Span] = {}
     for parameter, span in zip(parameters, parameter_spans(parameters), strict=True):
         name = parameter.name

@@ -13,7 +13,7 @@ from relaxc.compiler.spec.codecs import decodes_near
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.spec import Async, FileNames
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
 
 Clauses = Mapping[str, tree.Clause]
 """The clauses of a statement by the name of the parameter that they set."""
@@ -22,7 +22,7 @@ COMPENSATED_DELAY = "gradients_late"
 
 
 @dataclass(frozen=True)
-class Range:
+class Interval:
     """The numbers from `least` up to, but not including, `below`. If `open_`, `least` is not included either.
     `reason` describes the effect of a number outside the range."""
 
@@ -62,7 +62,7 @@ class Knobs:
     choose_algorithm: Callable[[Clauses, FileNames], str]
     ignored: Mapping[str, str] = field(default_factory=dict)
     synchronous_only: Mapping[str, str] = field(default_factory=dict)
-    ranges: Mapping[str, Range] = field(default_factory=dict)
+    ranges: Mapping[str, Interval] = field(default_factory=dict)
     switches: Mapping[str, Switch] = field(default_factory=dict)
 
     @property
@@ -90,7 +90,7 @@ def _weights(clauses: Clauses, names: FileNames) -> str:
     clause = clauses.get("compress")
     if clause is None or _is_none(clause, names):
         return f"weights{_delay_suffix(clauses, names)}"
-    codec = ValueReader(names, {}, Report()).codec(clause.value)
+    codec = ValueReader(names, {}, Collector()).codec(clause.value)
     if codec is None or not decodes_near(codec):
         return "weights_compressed"
     return "weights_near_async" if is_asynchronous(clauses, names) else "weights_near"
@@ -122,14 +122,14 @@ def _delay_suffix(clauses: Clauses, names: FileNames) -> str:
 def _delay(clauses: Clauses, names: FileNames) -> int | Async | None:
     """The delay of a statement. None after an error, which is reported when the argument is read again."""
     clause = clauses.get("late")
-    return 0 if clause is None else ValueReader(names, {}, Report()).delay(clause.value)
+    return 0 if clause is None else ValueReader(names, {}, Collector()).delay(clause.value)
 
 
 def is_asynchronous(clauses: Clauses, names: FileNames) -> bool:
     return isinstance(_delay(clauses, names), Async)
 
 
-MOMENTUM = Range(0.0, 1.0, "the momentum would grow without bound, or change its sign in each step")
+MOMENTUM = Interval(0.0, 1.0, "the momentum would grow without bound, or change its sign in each step")
 NO_TOPOLOGY = "only a mix of weights has a topology; this is the mean of all workers"
 KNOBS = {
     "gradients": Knobs(
@@ -150,16 +150,16 @@ KNOBS = {
          "delay": "late", "feedback": "feedback", "route": "route"},
         _updates,
         {"topology": NO_TOPOLOGY},
-        ranges={"rate": Range(0.0, math.inf, "the weights would not follow the mean update, or move away from it",
+        ranges={"rate": Interval(0.0, math.inf, "the weights would not follow the mean update, or move away from it",
                               open_=True),
                 "momentum": MOMENTUM,
-                "ramp": Range(0.0, math.inf, "the momentum of the first rounds would be negative or undefined")},
+                "ramp": Interval(0.0, math.inf, "the momentum of the first rounds would be negative or undefined")},
     ),
     "momentum": Knobs(
         {"warmup": "warmup", "compress": "compress", "feedback": "feedback", "b1": "b1", "b2": "b2", "eps": "eps"},
         _momentum,
         {"topology": NO_TOPOLOGY},
-        ranges={"b1": MOMENTUM, "b2": MOMENTUM, "eps": Range(0.0, math.inf, "Adam divides by the root plus eps")},
+        ranges={"b1": MOMENTUM, "b2": MOMENTUM, "eps": Interval(0.0, math.inf, "Adam divides by the root plus eps")},
     ),
 }  # fmt: skip
 

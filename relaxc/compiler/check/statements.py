@@ -16,7 +16,7 @@ from relaxc.compiler.spec.params import ParamTable
 from relaxc.compiler.spec.selectors import read_selector
 from relaxc.compiler.spec.spec import Argument, Feedback, FileNames, Use
 from relaxc.compiler.syntax import formatter, tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean, join_words, truncated
+from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words, truncated
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.compiler.syntax.source import Span
 
@@ -30,7 +30,7 @@ class StatementChecker:
 
     definitions: Definitions
     faulty: frozenset[str]
-    report: Report
+    report: Collector
 
     @property
     def params(self) -> ParamTable:
@@ -72,13 +72,13 @@ class StatementChecker:
         clauses = self._clauses(item.clauses or (), {p.name: p.name for p in definition.parameters}, definition.name)
         return self._use(item, selector, algorithm, clauses)
 
-    def _clauses(self, clauses: Sequence[tree.Clause], parameters: Mapping[str, str], owner: str) -> Clauses:
-        """The clauses by parameter. `parameters` maps the keys that `owner` has to its parameters."""
+    def _clauses(self, clauses: Sequence[tree.Clause], parameters: Mapping[str, str], subject: str) -> Clauses:
+        """The clauses by parameter. `parameters` maps the keys that `subject` has to its parameters."""
         by_parameter: dict[str, tree.Clause] = {}
         for clause in clauses:
             parameter = parameters.get(clause.key)
             if parameter is None:
-                self._report_unknown(clause, tuple(parameters), owner)
+                self._report_unknown(clause, tuple(parameters), subject)
             elif parameter in by_parameter:
                 first = by_parameter[parameter]
                 self.report.error("RX0102", f"`{first.key}` is given twice", clause.key_span, "given again",
@@ -87,10 +87,10 @@ class StatementChecker:
                 by_parameter[parameter] = clause
         return by_parameter
 
-    def _report_unknown(self, clause: tree.Clause, known: Sequence[str], owner: str) -> None:
+    def _report_unknown(self, clause: tree.Clause, known: Sequence[str], subject: str) -> None:
         parameters = f"its parameters are {join_words(known, 'and')}" if known else "it has no parameters"
         help_ = did_you_mean(clause.key, known) or parameters
-        self.report.error("RX0101", f"`{clause.key}` is not a parameter of `{owner}`", clause.key_span, help=help_)
+        self.report.error("RX0101", f"`{clause.key}` is not a parameter of `{subject}`", clause.key_span, help=help_)
 
     # --- relax QUANTITY
 
@@ -208,7 +208,7 @@ class StatementChecker:
         return tuple(arguments)
 
     def _argument(
-        self, parameter: tree.Parameter, kind: str, clause: tree.Clause | None, algorithm: AlgorithmDefinition
+        self, parameter: tree.FormalParameter, kind: str, clause: tree.Clause | None, algorithm: AlgorithmDefinition
     ) -> Argument | None:
         """The value of the clause, or else of the parameter's default."""
         before = self.report.error_count

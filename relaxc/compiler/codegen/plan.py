@@ -60,7 +60,7 @@ class BodyFacts(Protocol):
 
 
 @dataclass(frozen=True)
-class Sources:
+class PlanSources:
     """The files of a plan that is not compiled yet."""
 
     manifest: Manifest
@@ -79,7 +79,7 @@ def emit(
     spec_name: str,
     parameters: Sequence[Parameter] | None,
     connections: int = 1,
-) -> Sources:
+) -> PlanSources:
     """Return the files of a plan for `program`.
 
     `paths` and `facts` have one entry for each body. Kernels are made for the dtypes of `parameters`; without a model
@@ -98,7 +98,7 @@ def emit(
         few_piece_bytes=FEW_PIECE, launches=launches,
         parameters=of_model,
     )  # fmt: skip
-    return Sources(msgspec.structs.replace(manifest, hash=_hash(manifest, text, source, cuda)), text, source, cuda)
+    return PlanSources(msgspec.structs.replace(manifest, hash=_hash(manifest, text, source, cuda)), text, source, cuda)
 
 
 def _hash(manifest: Manifest, program: str, *kernels: str) -> str:

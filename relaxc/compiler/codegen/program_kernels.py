@@ -9,10 +9,10 @@ from relaxc.compiler.codegen.arithmetic import Arithmetic
 from relaxc.compiler.codegen.codecs import accumulate_messages, decoded, encoded, new_residual, where_finite
 from relaxc.compiler.codegen.exchange_kernels import block_of
 from relaxc.compiler.codegen.kernel_ir import BlockKernel, Builder, Operands, OperandType, Section, real_of
-from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, PathBody, Store
+from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, FusedStore, PathBody
 from relaxc.compiler.ir.program import Apply, Codec, Constant, Exchange, Expression, Optimizer, Read, children
 from relaxc.compiler.ir.scalars import Scalar, ScalarArguments, literal, plain
-from relaxc.kinds import OperandKind, Shape
+from relaxc.kinds import ExchangeKind, OperandKind, Shape
 from relaxc.manifest import GRAD, RESIDUAL, WEIGHT, Operand
 from relaxc.protocol.collectives.routes import WEIGHTED, gathers
 from relaxc.protocol.message_layout import Field
@@ -22,7 +22,7 @@ BLOCK = 512
 
 
 @dataclass
-class Scope:
+class KernelScope:
     """The meaning of names in a fused kernel, shared by the sections of its code."""
 
     dtype: str
@@ -64,7 +64,7 @@ class AlgorithmExpressions(Arithmetic):
     kernel. A let is computed where it is first read.
     """
 
-    scope: Scope = field(kw_only=True)
+    scope: KernelScope = field(kw_only=True)
     message_value: Callable[[Operand], int] = field(kw_only=True)
     """Computes one of MESSAGE_VALUES."""
 
@@ -150,7 +150,7 @@ class _KernelBuilder:
     """With error feedback: the encoded value, which is the sum of the given value and the residual."""
 
     def __post_init__(self) -> None:
-        self.scope = Scope(self.dtype, self.body, {let.name: let.value for let in self.fused.lets})
+        self.scope = KernelScope(self.dtype, self.body, {let.name: let.value for let in self.fused.lets})
         self.expressions = AlgorithmExpressions(self.builder, {}, scope=self.scope, message_value=self.message_value)
         numbers = [n for n in (self.fused.encodes, self.fused.decodes) if n is not None]
         self.transfer = self.body.transfers[numbers[0]] if numbers else None
@@ -186,7 +186,7 @@ class _KernelBuilder:
             raise TypeError("a kernel encodes or decodes messages without a codec")
         return codec
 
-    def store(self, store: Store) -> None:
+    def store(self, store: FusedStore) -> None:
         type = self.scope.type_of(store.target)
         value = self.expressions.number(store.value)
         if self.corrected is not None and (store.target.kind, store.target.number) == (
@@ -236,7 +236,7 @@ class _KernelBuilder:
         if not self.receives_many():
             return decoded(self.builder, self.codec, lambda: self.reference(self.builder))
         total = add("total")
-        return add("mul", total, add("average")) if self.exchange.kind == "mean" else total
+        return add("mul", total, add("average")) if self.exchange.kind == ExchangeKind.MEAN else total
 
     def own_coded(self) -> int:
         """The decoded value of this worker's own message, which is among those that it receives."""

@@ -110,7 +110,7 @@ def _only_sends_weight(body: PathBody, kernel: FusedKernel) -> bool:
 def _decodes_before_write(body: PathBody, operations: Sequence[OperationPlan], number: int) -> bool:
     """Whether kernel `number` is among `operations`, and no later kernel writes the weights before the one that decodes
     the messages of this exchange."""
-    computed = [o.number for o in operations if o.kind == "compute"]
+    computed = [o.number for o in operations if o.kind == OperationKind.COMPUTE]
     if number not in computed:
         return False
     for later in computed[computed.index(number) + 1 :]:

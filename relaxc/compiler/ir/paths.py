@@ -1,8 +1,8 @@
 """Paths: the programs that the runtime executes, one for each combination of blocks that run in an iteration.
 
-Before an iteration, the host decides which blocks run: whether an `every` is due, which phase it is, whether a delayed
-result is applied. Each decision is a *predicate*. Their values choose a *path*, which has no blocks: a list of
-exchanges and of *fused kernels*, which do all arithmetic between two exchanges.
+Before an iteration, the host decides which blocks run: whether an `every` is due, which `phase` block is active,
+whether a delayed result is applied. Each decision is a *predicate*. Their values choose a *path*, which has no blocks:
+a list of exchanges and of *fused kernels*, which do all arithmetic between two exchanges.
 
 compiler/passes/ makes the paths, in this order: specialize.py (one straight-line program for each combination of
 predicate values), fusion.py (groups of operations between exchanges), fused_kernels.py (a kernel for each group) and
@@ -47,7 +47,7 @@ class Transfer(TransferOf[Exchange], frozen=True):
 
 
 @dataclass(frozen=True)
-class Store:
+class FusedStore:
     """An assignment at the end of a fused kernel. A state keeps its old elements where the new ones are not finite."""
 
     target: Operand
@@ -65,7 +65,7 @@ class FusedKernel:
     """
 
     lets: tuple[Let, ...]
-    stores: tuple[Store, ...]
+    stores: tuple[FusedStore, ...]
     encodes: int | None = None
     value: Expression | None = None
     decodes: int | None = None

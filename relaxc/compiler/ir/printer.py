@@ -15,7 +15,7 @@ from relaxc.compiler.ir.program import (
     Expression,
     Let,
     Optimizer,
-    Phase,
+    PhaseBlock,
     Program,
     Read,
     Reduce,
@@ -65,7 +65,7 @@ def _statement(statement: Statement, depth: int) -> str:
             return "step"
         case Every(body=body):
             return f"every {_period(statement)} {_nested_block(body, depth)}"
-        case Phase(name=name, first=first, end=end, body=body):
+        case PhaseBlock(name=name, first=first, end=end, body=body):
             length = "" if end is None else f" for {end - first}"
             return f"phase {name}{length} {_nested_block(body, depth)}"
         case After(body=body):

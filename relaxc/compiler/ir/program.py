@@ -296,7 +296,7 @@ class Every:
 
 
 @dataclass(frozen=True)
-class Phase:
+class PhaseBlock:
     """A block that runs while the number of earlier runs of the enclosing block is in [first, end). An `end` of None
     means for ever."""
 
@@ -330,7 +330,7 @@ class After:
 ASYNC = -1
 """The delay of an `after async`."""
 
-Statement = Let | Assign | Step | Every | Phase | After
+Statement = Let | Assign | Step | Every | PhaseBlock | After
 
 
 Selector = tuple[object, ...] | None
@@ -406,7 +406,7 @@ def subexpressions(e: Expression) -> Iterator[Expression]:
 
 def nested(statement: Statement) -> tuple[Statement, ...]:
     """The statements in the block of `statement`, if it has one."""
-    return statement.body if isinstance(statement, Every | Phase | After) else ()
+    return statement.body if isinstance(statement, Every | PhaseBlock | After) else ()
 
 
 def flattened(statements: tuple[Statement, ...]) -> Iterator[Statement]:

@@ -2,7 +2,7 @@
 
 A static value is known from the spec and the iteration; a replicated one is equal on all workers; a local one may
 differ. Each name starts with its value at attach, and the statements of a body are followed until nothing changes any
-more. Phases run one after the other, so each phase starts with the result of the one before.
+more. `phase` blocks run one after the other, so each `phase` block starts with the result of the one before.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from relaxc.compiler.ir.program import (
     Expression,
     Let,
     Optimizer,
-    Phase,
+    PhaseBlock,
     Read,
     Reduce,
     SelfWeight,
@@ -56,11 +56,12 @@ Names = dict[str, Replication]
 
 @dataclass(slots=True)
 class ReplicationFacts:
-    """`weight` is the replication of the weights at the end of an iteration, by phase of the body ("" for none).
+    """`weight` is the replication of the weights at the end of an iteration, by `phase` block of the body ("" for
+    none).
 
     `replicated_after_block` tells that the weights are equal at least each time some block has run. `periods` is the
     replication of the period of each `every`, by block number. `states` is the replication of each state in the worst
-    phase.
+    `phase` block.
     """
 
     weight: dict[str, Replication] = field(default_factory=dict)
@@ -82,20 +83,21 @@ def replication_facts(body: Body) -> ReplicationFacts:
     names: Names = dict(AT_ATTACH)
     for state in body.states:
         names[state.name] = replication_of(state.initial, names)
-    for phase in phases_of(body.statements):
-        names = _after_phase(body, phase, names, facts)
+    for phase_block in phase_blocks_of(body.statements):
+        names = _after_phase_block(body, phase_block, names, facts)
     facts.states = {state.name: names[state.name] for state in body.states}
     return facts
 
 
-def phases_of(statements: tuple[Statement, ...]) -> tuple[str, ...]:
-    """The phases of a body in order. "" stands for the time after the last one, or for a body without phases."""
-    phases = {s.name: s.end for s in statements if isinstance(s, Phase)}
-    return tuple(phases) if None in phases.values() else (*phases, "")
+def phase_blocks_of(statements: tuple[Statement, ...]) -> tuple[str, ...]:
+    """The `phase` blocks of a body in order. "" stands for the time after the last one, or for a body without `phase`
+    blocks."""
+    phase_blocks = {s.name: s.end for s in statements if isinstance(s, PhaseBlock)}
+    return tuple(phase_blocks) if None in phase_blocks.values() else (*phase_blocks, "")
 
 
-def _after_phase(body: Body, phase: str, names: Names, facts: ReplicationFacts) -> Names:
-    """The replication of each name after any number of iterations in `phase`, which begins with `names`.
+def _after_phase_block(body: Body, phase_block: str, names: Names, facts: ReplicationFacts) -> Names:
+    """The replication of each name after any number of iterations in `phase_block`, which begins with `names`.
 
     In the first passes, names that are local may still count as replicated; so `replicated_after_block` is taken from
     the last pass.
@@ -103,25 +105,25 @@ def _after_phase(body: Body, phase: str, names: Names, facts: ReplicationFacts) 
     earlier = facts.replicated_after_block
     while True:
         facts.replicated_after_block = earlier
-        iteration = _Iteration(phase, dict(names), facts)
+        iteration = _Iteration(phase_block, dict(names), facts)
         iteration.names["grad"] = LOCAL
         iteration.statements(body.statements, STATIC, top_level=True)
         joined = {name: max(replication, iteration.names[name]) for name, replication in names.items()}
         if joined == names:
-            facts.weight[phase] = iteration.names["weight"]
+            facts.weight[phase_block] = iteration.names["weight"]
             return joined
         names = joined
 
 
 @dataclass(slots=True)
 class _Iteration:
-    """Follows the statements of one iteration in one phase.
+    """Follows the statements of one iteration in one `phase` block.
 
     `condition` is the replication of the decision that the statement runs. `changed` has, for each open block, the
     names that it has changed with their replication before the block.
     """
 
-    phase: str
+    phase_block: str
     names: Names
     facts: ReplicationFacts
     changed: list[dict[str, Replication | None]] = field(default_factory=list)
@@ -148,9 +150,9 @@ class _Iteration:
             case After(body=body):
                 arrival = LOCAL if statement.asynchronous else condition
                 self.conditional(body, arrival, delayed=True)
-            case Phase(name=name, body=body) if top_level:
-                self.statements(body if name == self.phase else (), condition)
-            case Phase(body=body):
+            case PhaseBlock(name=name, body=body) if top_level:
+                self.statements(body if name == self.phase_block else (), condition)
+            case PhaseBlock(body=body):
                 self.conditional(body, condition)
 
     def step(self, condition: Replication) -> None:

@@ -17,7 +17,7 @@ from relaxc.compiler.ir.program import (
     Exchange,
     Expression,
     Let,
-    Phase,
+    PhaseBlock,
     Program,
     Statement,
     Step,
@@ -28,7 +28,7 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.ir.shapes import BUILT_IN_TYPES, ValueType, infer_types, type_of
-from relaxc.kinds import Shape
+from relaxc.kinds import ExchangeKind, Shape
 from relaxc.protocol.collectives.routes import NEIGHBOURLY, route_of
 
 FEEDBACKS = ("none", "worker", "both")
@@ -98,28 +98,29 @@ def _check_states(body: Body) -> None:
 
 
 def _check_blocks(body: Body) -> None:
-    numbers = [s.block for s in flattened(body.statements) if isinstance(s, Every | Phase | After)]
+    numbers = [s.block for s in flattened(body.statements) if isinstance(s, Every | PhaseBlock | After)]
     _require(len({0, *numbers}) == len(numbers) + 1, "two blocks share a number")
     for statement in flattened(body.statements):
         match statement:
             case After(delay=delay):
                 _require(delay >= 1 or delay == ASYNC, "an `after` of less than one iteration")
-            case Phase(first=first, end=end):
+            case PhaseBlock(first=first, end=end):
                 _require(first >= 0 and (end is None or first < end), "an empty phase")
             case Every(how=how):
                 _require(how in ("number", "geometric", "staggered"), f"no period {how}")
 
 
 def _step_counts(statements: tuple[Statement, ...]) -> Iterator[int]:
-    """The number of steps on each path through some statements. Of phases with different names, one runs at a time."""
+    """The number of steps on each path through some statements. Of `phase` blocks with different names, one runs at a
+    time."""
     always = sum(isinstance(s, Step) for s in statements)
     always += sum(max(_step_counts(nested(s))) for s in statements if isinstance(s, Every | After))
-    phases: Counter[str] = Counter()
+    phase_blocks: Counter[str] = Counter()
     for statement in statements:
-        if isinstance(statement, Phase):
-            phases[statement.name] += max(_step_counts(statement.body))
+        if isinstance(statement, PhaseBlock):
+            phase_blocks[statement.name] += max(_step_counts(statement.body))
     yield always
-    yield from (always + steps for steps in phases.values())
+    yield from (always + steps for steps in phase_blocks.values())
 
 
 def _is_message(e: Expression, types: dict[str, ValueType]) -> bool:
@@ -134,16 +135,19 @@ def _is_route(name: str) -> bool:
 
 
 def _check_exchange(e: Exchange, types: dict[str, ValueType]) -> None:
-    _require(e.kind in ("mean", "sum", *NEIGHBOURLY), f"no exchange {e.kind}")
+    _require(e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM, *NEIGHBOURLY), f"no exchange {e.kind}")
     has_topology = e.kind in NEIGHBOURLY
     _require((e.topology is not None) == has_topology, f"a {e.kind} with a missing or needless topology")
     _require(e.route == "" if has_topology else _is_route(e.route), f"a {e.kind} on route {e.route!r}")
     _require(e.feedback in FEEDBACKS, f"no feedback {e.feedback}")
     encoded = _is_message(e.value, types)
-    _require(e.kind != "relay" or (e.codec == EXACT and not encoded), "a relay of an encoded message")
+    _require(e.kind != ExchangeKind.RELAY or (e.codec == EXACT and not encoded), "a relay of an encoded message")
     _require(not encoded or e.codec is None, "an encoded message is encoded again")
     _require(e.codec is not None or e.matrix_rank > 0 or e.feedback == "none", "feedback without a codec")
     if e.matrix_rank:
-        _require(e.kind in ("mean", "sum") and e.codec is None and not encoded, "a misplaced low-rank exchange")
+        _require(
+            e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM) and e.codec is None and not encoded,
+            "a misplaced low-rank exchange",
+        )
         _require(e.feedback != "both", "a low-rank exchange with the feedback of an owner")
     _require(encoded or e.codec is not None or not has_topology, f"a {e.kind} without a codec")

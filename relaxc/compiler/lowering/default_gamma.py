@@ -13,7 +13,7 @@ from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics.contraction import contraction
 from relaxc.compiler.spec.builtins import AUTO
 from relaxc.compiler.spec.spec import Argument, CodecUse, Use
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
 from relaxc.compiler.syntax.source import Span
 
 SHARE = 0.5
@@ -21,7 +21,7 @@ WRITE_A_NUMBER = "write a number, such as 0.4"
 USE_ANOTHER_CODEC = "use another codec, such as 4bit, or one whose levels follow the values of a block"
 
 
-def with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None], report: Report) -> Use:
+def with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None], report: Collector) -> Use:
     """`use` with a number in place of each argument `auto`. `lowered` gives the codec of an argument."""
     automatic = [a for a in use.arguments if a.kind == "number" and a.value == AUTO]
     if not automatic:
@@ -30,7 +30,7 @@ def with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None]
     return replace(use, arguments=tuple(replace(a, value=value) if a in automatic else a for a in use.arguments))
 
 
-def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None], report: Report) -> float:
+def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None], report: Collector) -> float:
     """The value, or any number after an error."""
     codecs = [a for a in use.arguments if a.kind == "codec"]
     message = f"`{gamma.name} = auto` has no value here"

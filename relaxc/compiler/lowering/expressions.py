@@ -27,7 +27,7 @@ from relaxc.compiler.spec.codecs import rank_of
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.spec import Async, CodecUse, Feedback, Use
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean
+from relaxc.compiler.syntax.collector import Collector, did_you_mean
 from relaxc.compiler.syntax.diagnostics import SpecError
 from relaxc.compiler.syntax.source import Span
 from relaxc.kinds import ExchangeKind
@@ -77,7 +77,7 @@ class EncodingIds:
 class Codecs:
     """Lowers codecs, each one once, so that its errors are reported once."""
 
-    report: Report
+    report: Collector
     known: dict[tuple[int, object], Codec | None] = field(default_factory=dict)
 
     def lowered(self, use: CodecUse) -> Codec | None:
@@ -147,7 +147,7 @@ class DelayedValue:
 class Expressions:
     """Lowers the expressions of one use of an algorithm."""
 
-    def __init__(self, use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Report) -> None:
+    def __init__(self, use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector) -> None:
         self.use, self.encoding_ids, self.codecs, self.report = use, encoding_ids, codecs, report
         self.reader = ValueReader.for_use(use, report)
         self.names = LocalNames()
@@ -180,7 +180,7 @@ class Expressions:
                 return INVALID if value is None else Constant(float(value))
             case tree.Name():
                 return self.name(e)
-            case tree.Member():
+            case tree.Attribute():
                 return self.optimizer(e)
             case tree.Unary(operator=operator, operand=operand):
                 return self.apply("neg" if operator == "-" else operator, (operand,), e)
@@ -205,7 +205,7 @@ class Expressions:
         self.report.error("RX0209", f"`{e.name}` is not a number", self.span_of(e), "can't be computed with")
         return INVALID
 
-    def optimizer(self, e: tree.Member) -> Expression:
+    def optimizer(self, e: tree.Attribute) -> Expression:
         known = OPTIMIZER_TENSORS | OPTIMIZER_SETTINGS
         suggestion = None if e.name in known else did_you_mean(e.name, known, SIMILARITY)
         if suggestion is not None:
@@ -269,26 +269,17 @@ class Expressions:
         return None if len(self.report.errors) > errors else EXACT
 
     def exchange(self, e: tree.Call) -> Expression:
-        value = self.expression(e.arguments[0])
+        kind, value = ExchangeKind(e.function), self.expression(e.arguments[0])
         topology: Topology | None = None
-        if e.function in NEIGHBOURLY:
+        if kind in NEIGHBOURLY:
             topology = self.reader.topology(e.arguments[1])
             if topology is None:
                 return INVALID
         knobs = {keyword.name: keyword.value for keyword in e.keywords}
         if isinstance(value, Encode) or (isinstance(value, Read) and value.name in self.messages):
             self.check_knobs_of_encoded(e, knobs)
-            route = "" if e.function in NEIGHBOURLY else DEFAULT_ROUTE
-            return Exchange(
-                ExchangeKind(e.function),
-                value,
-                None,
-                "none",
-                route,
-                topology,
-                self.encoding_ids.next(),
-                self.span_of(e),
-            )
+            route = "" if kind in NEIGHBOURLY else DEFAULT_ROUTE
+            return Exchange(kind, value, None, "none", route, topology, self.encoding_ids.next(), self.span_of(e))
         use = self.reader.codec(knobs["compress"]) if "compress" in knobs else None
         if use is not None and rank_of(use):
             return self.low_rank_exchange(e, value, knobs, use)
@@ -297,10 +288,10 @@ class Expressions:
         route = self.route(e, knobs, codec)
         if route == GATHER and feedback == "both":
             feedback = "worker"  # on this route sums are not encoded again
-        if codec is None and (e.function in NEIGHBOURLY or route != DEFAULT_ROUTE):
+        if codec is None and (kind in NEIGHBOURLY or route != DEFAULT_ROUTE):
             codec = EXACT
         return Exchange(
-            ExchangeKind(e.function), value, codec, feedback, route, topology, self.encoding_ids.next(), self.span_of(e)
+            kind, value, codec, feedback, route, topology, self.encoding_ids.next(), self.span_of(e)
         )  # fmt: skip
 
     def check_knobs_of_encoded(self, e: tree.Call, knobs: Mapping[str, tree.Expression]) -> None:
@@ -327,7 +318,7 @@ class Expressions:
     def route(self, e: tree.Call, knobs: Mapping[str, tree.Expression], codec: Codec | None) -> str:
         """The route of a mean or sum, "" for other exchanges. A codec that sends the largest elements needs `gather`: a
         sum of its messages has more large elements than one message, so it can't be encoded again."""
-        if e.function in NEIGHBOURLY:
+        if ExchangeKind(e.function) in NEIGHBOURLY:
             return ""
         written = (self.reader.route(knobs["route"]) or AUTO) if "route" in knobs else AUTO
         if codec is None or not codec.selects:

@@ -25,7 +25,7 @@ from relaxc.compiler.ir.program import (
     Exchange,
     Expression,
     Let,
-    Phase,
+    PhaseBlock,
     Read,
     Statement,
     Step,
@@ -101,7 +101,11 @@ def _simplified_call(function: str, arguments: Sequence[Expression]) -> Expressi
         case "/", _ if tuple(arguments) == SHARE.arguments:
             return SHARE
         case "*", [Exchange() as total, _] | [_, Exchange() as total] if SHARE in arguments:
-            return replace(total, kind=ExchangeKind.MEAN) if total.kind == "sum" and total.codec is None else None
+            return (
+                replace(total, kind=ExchangeKind.MEAN)
+                if total.kind == ExchangeKind.SUM and total.codec is None
+                else None
+            )
     return None
 
 
@@ -124,12 +128,12 @@ def _assigned_value(statement: Statement, lets: Lets) -> Expression | None:
     return None
 
 
-def _always_runs(statement: Statement) -> TypeGuard[Phase]:
-    """Whether this is a phase that lasts for the whole training, and has no phases of its own."""
+def _always_runs(statement: Statement) -> TypeGuard[PhaseBlock]:
+    """Whether this is a `phase` block that lasts for the whole training, and has no `phase` blocks of its own."""
     return (
-        isinstance(statement, Phase)
+        isinstance(statement, PhaseBlock)
         and (statement.first, statement.end) == (0, None)
-        and not any(isinstance(inner, Phase) for inner in statement.body)
+        and not any(isinstance(inner, PhaseBlock) for inner in statement.body)
     )
 
 

@@ -14,25 +14,25 @@ from relaxc.compiler.lowering.statements import Statements
 from relaxc.compiler.spec.params import name_span
 from relaxc.compiler.spec.spec import Spec, Use
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
 from relaxc.kinds import Shape
 
 
 def lower(spec: Spec) -> Program:
     """Return the program of `spec`. Raises SpecError with all errors in text order."""
-    report = Report()
+    report = Collector()
     program = lower_uses(spec.uses, report)
     report.finish()
     return program
 
 
-def lower_uses(uses: Sequence[Use], report: Report) -> Program:
+def lower_uses(uses: Sequence[Use], report: Collector) -> Program:
     """Return a program with a body for each use. If `report` has an error, the program is incomplete."""
     encoding_ids, codecs = EncodingIds(), Codecs(report)
     return Program(tuple(_body(use, encoding_ids, codecs, report) for use in uses))
 
 
-def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Report) -> Body:
+def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector) -> Body:
     use = with_automatic_numbers(use, codecs.lowered, report)
     expressions = Expressions(use, encoding_ids, codecs, report)
     states = tuple(_states(use, expressions))

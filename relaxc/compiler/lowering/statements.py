@@ -21,7 +21,7 @@ from relaxc.compiler.ir.program import (
     Every,
     Expression,
     Let,
-    Phase,
+    PhaseBlock,
     Read,
     Statement,
     Step,
@@ -42,9 +42,9 @@ class Statements:
         self.blocks = 0
 
     def block(self, statements: Iterable[tree.Statement]) -> tuple[Statement, ...]:
-        """Lower the content of a block. All phases in it follow one another in time."""
-        phases = _PhaseTimes()
-        return tuple(lowered for statement in statements for lowered in self.statement(statement, phases))
+        """Lower the content of a block. All `phase` blocks in it follow one another in time."""
+        phase_blocks = _PhaseBlockTimes()
+        return tuple(lowered for statement in statements for lowered in self.statement(statement, phase_blocks))
 
     def nested_block(self, statements: Iterable[tree.Statement]) -> tuple[Statement, ...]:
         """Lower a block with a scope of its own."""
@@ -59,7 +59,7 @@ class Statements:
         self.blocks += 1
         return self.blocks
 
-    def statement(self, s: tree.Statement, phases: _PhaseTimes) -> Iterator[Statement]:
+    def statement(self, s: tree.Statement, phase_blocks: _PhaseBlockTimes) -> Iterator[Statement]:
         match s:
             case tree.Let():
                 yield self.let(s)
@@ -71,8 +71,8 @@ class Statements:
                 yield from self.every(s)
             case tree.After():
                 yield from self.after(s)
-            case tree.Phase():
-                yield from self.phase(s, phases)
+            case tree.PhaseBlock():
+                yield from self.phase_block(s, phase_blocks)
 
     def let(self, s: tree.Let) -> Statement:
         value = self.expressions.expression(s.value)
@@ -117,9 +117,9 @@ class Statements:
         yield Every(number, period.how, value, self.nested_block(s.body), span)
 
     def always(self, s: tree.Every | tree.After) -> Iterator[Statement]:
-        """A block that always runs is replaced by its content, unless it has phases. These would otherwise follow the
-        phases of the enclosing block."""
-        if not any(isinstance(inner, tree.Phase) for inner in s.body):
+        """A block that always runs is replaced by its content, unless it has `phase` blocks. These would otherwise
+        follow the `phase` blocks of the enclosing block."""
+        if not any(isinstance(inner, tree.PhaseBlock) for inner in s.body):
             yield from self.nested_block(s.body)
             return
         number = self.next_block()
@@ -140,13 +140,13 @@ class Statements:
         number = self.next_block()
         yield _after(number, delay, self.nested_block(s.body), self.expressions.span_of(s))
 
-    def phase(self, s: tree.Phase, phases: _PhaseTimes) -> Iterator[Statement]:
+    def phase_block(self, s: tree.PhaseBlock, phase_blocks: _PhaseBlockTimes) -> Iterator[Statement]:
         length = None if s.length is None else self.expressions.reader.length(s.length)
-        first, end = phases.interval(s.name, length)
+        first, end = phase_blocks.interval(s.name, length)
         if first == end:
             return
         number = self.next_block()
-        yield Phase(number, s.name, first, end, self.nested_block(s.body), self.expressions.span_of(s))
+        yield PhaseBlock(number, s.name, first, end, self.nested_block(s.body), self.expressions.span_of(s))
 
 
 def _after(block: int, delay: int | Async, body: tuple[Statement, ...], span: Span) -> After:
@@ -155,9 +155,9 @@ def _after(block: int, delay: int | Async, body: tuple[Statement, ...], span: Sp
     return After(block, delay, body, span)
 
 
-class _PhaseTimes:
-    """When the phases of a block begin and end, in runs of this block. Several `phase` statements with one name are one
-    phase."""
+class _PhaseBlockTimes:
+    """When the `phase` blocks of a block begin and end, in runs of this block. Several `phase` statements with one name
+    count as one."""
 
     def __init__(self) -> None:
         self.next_start = 0

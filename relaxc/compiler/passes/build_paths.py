@@ -29,9 +29,9 @@ from relaxc.compiler.passes.placement import assign_stages, reason
 from relaxc.compiler.passes.predicates import control_of, reachable_combinations
 from relaxc.compiler.passes.rematerialize import AvailableValues, rematerialize
 from relaxc.compiler.passes.specialize import ScalarNames, Specializer, StraightLine, scalar_reads
-from relaxc.compiler.passes.steps import Block, ExchangeUse, all_items
+from relaxc.compiler.passes.steps import BlockStep, ExchangeUse, all_items
 from relaxc.compiler.passes.verify_paths import verify_paths
-from relaxc.kinds import Endpoint, OperationKind, Shape, Stage
+from relaxc.kinds import Endpoint, ExchangeKind, OperationKind, Shape, Stage
 from relaxc.manifest import Operand, OperationPlan, PathPlan, SavedValuePlan
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE, NEIGHBOURLY
 
@@ -62,7 +62,7 @@ def _transfer(use: ExchangeUse) -> Transfer:
     uses_buffers = (
         codec is None
         or exchange.route not in ("", DEFAULT_ROUTE)
-        or exchange.kind == "relay"
+        or exchange.kind == ExchangeKind.RELAY
         or use.shape == Shape.PARAMETER_SCALAR
     )  # fmt: skip
     # The decode reference of a codec with error feedback is value + residual, which no fused kernel has.
@@ -108,7 +108,7 @@ class _BodyBuilder:
         async_applies = tuple(
             self.async_apply(item)
             for item in all_items(normal.items)
-            if isinstance(item, Block) and isinstance(item.statement, After) and item.statement.asynchronous
+            if isinstance(item, BlockStep) and isinstance(item.statement, After) and item.statement.asynchronous
         )
         return PathBody(
             selector=body.selector,
@@ -133,7 +133,7 @@ class _BodyBuilder:
         line = Specializer(self.normal, predicate_values, self.scalar_names).run()
         return self.schedule(predicate_values, line)
 
-    def async_apply(self, block: Block) -> PathPlan:
+    def async_apply(self, block: BlockStep) -> PathPlan:
         """The path that applies an asynchronous exchange outside of an iteration."""
         predicate_values = tuple(number == block.predicate for number in range(len(self.normal.predicates)))
         line = Specializer(self.normal, predicate_values, self.scalar_names).run_async_apply(block)

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, Store
+from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, FusedStore
 from relaxc.compiler.ir.program import (
     Apply,
     Expression,
@@ -69,8 +69,8 @@ class _KernelWriter:
             self.write(value)
         encoded = None if group.value is None else self.value(group.value)
         near = None if group.near is None else self.value(group.near)
-        stores = [Store(target, self.stored_value(v)) for target, v in group.stores]
-        stores += [Store(self.saved[v], self.value(v)) for v in group.saves]
+        stores = [FusedStore(target, self.stored_value(v)) for target, v in group.stores]
+        stores += [FusedStore(self.saved[v], self.value(v)) for v in group.saves]
         return FusedKernel(
             tuple(self.lets), tuple(stores), group.encodes, encoded, group.decodes, tuple(sorted(self.delayed)),
             group.writes_scalars, near,
@@ -176,13 +176,13 @@ def initial_state_kernels(states: tuple[State, ...]) -> list[FusedKernel]:
 def _initial_state_kernel(states: list[State]) -> FusedKernel:
     read = {name for state in states for name in reads(state.initial)}
     lets: list[Let] = []
-    stores: list[Store] = []
+    stores: list[FusedStore] = []
     for state in states:
         value = _with_versions(state.initial, frozenset(let.name for let in lets))
         if state.name in read:
             lets.append(Let(f"{state.name}@1", value))
             value = Read(f"{state.name}@1")
-        stores.append(Store(Operand.state(state.name), value))
+        stores.append(FusedStore(Operand.state(state.name), value))
     return FusedKernel(tuple(lets), tuple(stores), writes_scalars=states[0].shape == Shape.PARAMETER_SCALAR)
 
 

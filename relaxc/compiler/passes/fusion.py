@@ -37,7 +37,7 @@ from relaxc.compiler.passes.specialize import (
     StraightLine,
 )
 from relaxc.compiler.passes.steps import ExchangeUse
-from relaxc.kinds import OperandKind, OperationKind, Shape
+from relaxc.kinds import Endpoint, ExchangeKind, OperandKind, OperationKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, Operand, OperationPlan
 from relaxc.protocol.collectives.routes import gathers
 
@@ -175,7 +175,11 @@ class _Fuser:
         codec may change only within their iteration, because a checkpoint can be saved before it."""
         exchange = self.transfers[number].exchange
         codec_states = exchange.codec is not None and exchange.codec.states
-        return exchange.feedback == "none" and exchange.kind != "relay" and not (exchange.matrix_rank or codec_states)
+        return (
+            exchange.feedback == "none"
+            and exchange.kind != ExchangeKind.RELAY
+            and not (exchange.matrix_rank or codec_states)
+        )
 
     def save_at_start(self, event: SaveForLater) -> bool:
         """Let a kernel of the first stage save the value, if it reads all operands of the value anyway."""
@@ -273,7 +277,7 @@ class _Fuser:
             self.schedule.append(OperationPlan(OperationKind.START, number))
             self.started.add(number)
             return
-        encodes = transfer.sends_from == "message"
+        encodes = transfer.sends_from == Endpoint.MESSAGE
         group = self.group_for(value, target)
         if encodes and (group.encodes is not None or group.decodes is not None):
             self.close_group()
@@ -334,7 +338,7 @@ class _Fuser:
         self.wait(OperationPlan(OperationKind.FINISH, number))
         self.finished.add(number)
         transfer = self.transfers[number]
-        if transfer.receives_into == "message":
+        if transfer.receives_into == Endpoint.MESSAGE:
             event = next(e for e in self.events if isinstance(e, StartExchange) and e.number == number)
             near = str(Operand.buffer(number)) if needs_reference_buffer(transfer) else event.value
             gathered = gathers(transfer.exchange.kind, transfer.pre_encoded, transfer.exchange.route)
@@ -402,7 +406,7 @@ def needs_reference_buffer(transfer: Transfer) -> bool:
     check them, before the next fused kernel runs."""
     codec = transfer.exchange.codec
     has_check = codec is not None and codec.guard is not None
-    return has_decode_reference(transfer.exchange) and (transfer.receives_into == "buffer" or has_check)
+    return has_decode_reference(transfer.exchange) and (transfer.receives_into == Endpoint.BUFFER or has_check)
 
 
 def _without_dead_stores(events: list[Event]) -> Iterator[Event]:

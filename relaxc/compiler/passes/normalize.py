@@ -34,7 +34,7 @@ from relaxc.compiler.ir.program import (
     Expression,
     Let,
     Optimizer,
-    Phase,
+    PhaseBlock,
     Read,
     Reduce,
     SelfWeight,
@@ -49,7 +49,7 @@ from relaxc.compiler.ir.scalars import plain
 from relaxc.compiler.ir.shapes import BUILT_IN_TYPES
 from relaxc.compiler.passes.steps import (
     BackwardBoundary,
-    Block,
+    BlockStep,
     CapturedValues,
     EncodeStep,
     ExchangeStep,
@@ -63,7 +63,7 @@ from relaxc.compiler.passes.steps import (
 )
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, SpecError
 from relaxc.compiler.syntax.source import Span
-from relaxc.kinds import ControlKind, Shape, largest
+from relaxc.kinds import ControlKind, ExchangeKind, Shape, largest
 from relaxc.manifest import GRAD, WEIGHT, ControlPlan, Operand, SavedValuePlan
 from relaxc.protocol.topology.topology import to_plain
 
@@ -185,7 +185,7 @@ class _Normalizer:
                     self.items.append(BackwardBoundary())
             case Step():
                 self.items.append(s)
-            case Every() | Phase() | After():
+            case Every() | PhaseBlock() | After():
                 self.nested_block(s, scope)
 
     def let(self, s: Let, scope: _Scope) -> None:
@@ -227,7 +227,7 @@ class _Normalizer:
         self.define(part, e, scope)
         return Read(part)
 
-    def nested_block(self, s: Every | Phase | After, scope: _Scope) -> None:
+    def nested_block(self, s: Every | PhaseBlock | After, scope: _Scope) -> None:
         number = len(self.normal.predicates)
         self.normal.predicates.append(self.predicate(s, scope))
         if isinstance(s, After) and s.asynchronous:
@@ -239,13 +239,13 @@ class _Normalizer:
         items = self.block(s.body, inner)
         captured = self.captured_values(s, items, inner.defined, scope) if isinstance(s, After) else CapturedValues()
         scope.defined |= inner.defined
-        self.items.append(Block(number, s, items, captured))
+        self.items.append(BlockStep(number, s, items, captured))
 
-    def predicate(self, s: Every | Phase | After, scope: _Scope) -> ControlPlan:
+    def predicate(self, s: Every | PhaseBlock | After, scope: _Scope) -> ControlPlan:
         match s:
             case Every(block=block, how=how, period=period):
                 return ControlPlan(ControlKind.EVERY, scope.predicate, block, how, plain(self.flatten(period, scope)))
-            case Phase(block=block, first=first, end=end):
+            case PhaseBlock(block=block, first=first, end=end):
                 return ControlPlan(ControlKind.PHASE, scope.predicate, block, first=first, end=end)
             case After(block=block, delay=delay, max_staleness=max_staleness):
                 return ControlPlan(ControlKind.APPLY, scope.predicate, block, delay=delay, max_staleness=max_staleness)
@@ -370,12 +370,12 @@ class _Normalizer:
         self.bind(result_name(number), shape, scope)
         self.exchanged.add(result_name(number))
         result = Read(result_name(number))
-        if e.kind == "mean" and e.codec is None and not e.matrix_rank:  # an all-reduce, which gives the sum
+        if e.kind == ExchangeKind.MEAN and e.codec is None and not e.matrix_rank:  # an all-reduce, which gives the sum
             return Apply("*", (result, Apply("/", (Constant(1.0), Read("workers")))))
         return result
 
 
-def _min_period(s: Every | Phase) -> float:
+def _min_period(s: Every | PhaseBlock) -> float:
     """The least number of runs of the enclosing block from one run of `s` to the next."""
     if isinstance(s, Every) and s.how != "geometric" and isinstance(s.period, Constant) and s.period.value >= 1:
         return float(math.ceil(min(s.period.value, 2.0**31)))
@@ -414,7 +414,7 @@ def _mark_used_at_once(normal: NormalForm) -> None:
     def visit(items: tuple[Item, ...], captured: frozenset[str]) -> None:
         """`captured` are the names that mean a value of an earlier iteration."""
         for item in items:
-            if isinstance(item, Block):
+            if isinstance(item, BlockStep):
                 used.update(name for name, _ in item.captured.saved)
                 visit(item.body, item.captured.names if isinstance(item.statement, After) else captured)
             elif isinstance(item, Let):

@@ -17,7 +17,7 @@ from math import prod
 from relaxc.compiler.ir.program import ASYNC, Assign, Let
 from relaxc.compiler.ir.scalars import plain
 from relaxc.compiler.passes.normalize import NormalForm, spec_error
-from relaxc.compiler.passes.steps import Block, Item, all_items
+from relaxc.compiler.passes.steps import BlockStep, Item, all_items
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.compiler.syntax.source import Span
 from relaxc.kinds import ControlKind, Shape
@@ -39,7 +39,7 @@ def control_of(normal: NormalForm, span: Span | None) -> tuple[ControlPlan, ...]
         name = pending.pop()
         needed.add(name)
         pending |= {n for s in steps if s.name == name for n in names(s.value)} - needed
-    captured = {n for item in all_items(normal.items) if isinstance(item, Block) for n in item.captured.numbers}
+    captured = {n for item in all_items(normal.items) if isinstance(item, BlockStep) for n in item.captured.numbers}
     if unavailable := sorted(captured & needed):
         raise spec_error("RX0342", f"whether a block runs depends on `{unavailable[0]}` of an earlier iteration", span)
     return tuple(s for s in steps if s.kind != ControlKind.SET or s.name in needed)
@@ -53,7 +53,7 @@ def _scalar_steps(normal: NormalForm, items: tuple[Item, ...], predicate: int) -
             case Let(name=name, value=value) | Assign(name=name, value=value):
                 if normal.shapes[name] == Shape.HOST_SCALAR:
                     steps.append(ControlPlan(ControlKind.SET, predicate, value=plain(value), name=name))
-            case Block(predicate=number, body=body):
+            case BlockStep(predicate=number, body=body):
                 steps.append(normal.predicates[number])
                 if normal.predicates[number].delay == ASYNC:
                     steps.append(normal.predicates[number + 1])
@@ -78,8 +78,8 @@ def reachable_combinations(predicates: list[ControlPlan], places: Sequence[Span]
 
 
 _Partial = tuple[tuple[bool, ...], dict[int, int]]
-"""Values of the first predicates; and, for each block with phases, the run number that these values assume. All phases
-of a block depend on the same run number."""
+"""Values of the first predicates; and, for each block with `phase` blocks, the run number that these values assume. All
+`phase` blocks of a block depend on the same run number."""
 
 
 def _extended(
@@ -104,17 +104,17 @@ def _possible_values(predicate: ControlPlan) -> tuple[bool, ...]:
     return (True,) if always else (True, False)
 
 
-def _is_active(phase: ControlPlan, run: int) -> bool:
-    return phase.first <= run and (phase.end is None or run < phase.end)
+def _is_active(phase_block: ControlPlan, run: int) -> bool:
+    return phase_block.first <= run and (phase_block.end is None or run < phase_block.end)
 
 
 def _distinct_runs(predicates: list[ControlPlan], parent: int) -> list[int]:
-    """One run number of the block `parent` for each set of phases that are active together."""
-    phases = [p for p in predicates if p.kind == ControlKind.PHASE and p.parent == parent]
-    borders = {0} | {p.first for p in phases} | {p.end for p in phases if p.end is not None}
+    """One run number of the block `parent` for each set of `phase` blocks that are active together."""
+    phase_blocks = [p for p in predicates if p.kind == ControlKind.PHASE and p.parent == parent]
+    borders = {0} | {p.first for p in phase_blocks} | {p.end for p in phase_blocks if p.end is not None}
     distinct: dict[tuple[bool, ...], int] = {}
     for run in sorted(borders):
-        distinct.setdefault(tuple(_is_active(p, run) for p in phases), run)
+        distinct.setdefault(tuple(_is_active(p, run) for p in phase_blocks), run)
     return list(distinct.values())
 
 
@@ -129,11 +129,14 @@ def _count(predicates: list[ControlPlan], parent: int) -> int:
         for n in children
         if predicates[n].kind not in (ControlKind.PHASE, ControlKind.START)
     )
-    phases = [n for n in children if predicates[n].kind == ControlKind.PHASE]
-    if not phases:
+    phase_blocks = [n for n in children if predicates[n].kind == ControlKind.PHASE]
+    if not phase_blocks:
         return count
     return count * sum(
-        prod(_count(predicates, n) if _is_active(predicates[n], run) else _count_idle(predicates, n) for n in phases)
+        prod(
+            _count(predicates, n) if _is_active(predicates[n], run) else _count_idle(predicates, n)
+            for n in phase_blocks
+        )
         for run in _distinct_runs(predicates, parent)
     )
 

@@ -37,7 +37,7 @@ from relaxc.compiler.ir.program import (
 from relaxc.compiler.passes.normalize import NormalForm
 from relaxc.compiler.passes.steps import (
     BackwardBoundary,
-    Block,
+    BlockStep,
     EncodeStep,
     ExchangeStep,
     Item,
@@ -215,7 +215,7 @@ class Specializer:
         self.block(self.normal.items)
         return self.line
 
-    def run_async_apply(self, block: Block) -> StraightLine:
+    def run_async_apply(self, block: BlockStep) -> StraightLine:
         """The line of an `after async` block alone, for an exchange that is applied outside of an iteration."""
         self.has_gradient = False
         self.run_after(block)
@@ -255,7 +255,7 @@ class Specializer:
                 name = result_name(number)
                 sent = self.value(self.version(name, "value"), value, self.normal.shapes[name])
                 line.events.append(StartExchange(number, sent, None))
-            case Block():
+            case BlockStep():
                 self.nested_block(item)
 
     def starts(self, number: int) -> bool:
@@ -318,7 +318,7 @@ class Specializer:
 
     # --- blocks
 
-    def nested_block(self, block: Block) -> None:
+    def nested_block(self, block: BlockStep) -> None:
         if isinstance(block.statement, After):
             started = self.is_started(block)
             if started:
@@ -332,7 +332,7 @@ class Specializer:
         else:
             self.skip(block)
 
-    def skip(self, block: Block, lacks_gradient: bool = False) -> None:
+    def skip(self, block: BlockStep, lacks_gradient: bool = False) -> None:
         """Pass a block that doesn't run. Only the `after` blocks in it can run, with values of earlier iterations.
 
         `lacks_gradient`: the gradient of this iteration is still being exchanged, and no earlier one is applied. So the
@@ -345,14 +345,14 @@ class Specializer:
         if has_boundary:
             self.item(BackwardBoundary())
 
-    def is_started(self, block: Block) -> bool:
+    def is_started(self, block: BlockStep) -> bool:
         """Whether this iteration starts an `after`."""
         if isinstance(block.statement, After) and block.statement.asynchronous:
             return self.predicate_values[block.predicate + 1]
         parent = self.normal.predicates[block.predicate].parent
         return parent < 0 or self.predicate_values[parent]
 
-    def run_delayed_content(self, block: Block) -> bool:
+    def run_delayed_content(self, block: BlockStep) -> bool:
         """Run the `after` blocks inside of a block that doesn't run. Return whether the block contains the backward
         boundary, which stays in the path."""
         has_boundary = False
@@ -360,13 +360,13 @@ class Specializer:
             match item:
                 case BackwardBoundary():
                     has_boundary = True
-                case Block(statement=After()) if self.predicate_values[item.predicate]:
+                case BlockStep(statement=After()) if self.predicate_values[item.predicate]:
                     self.run_after(item)
-                case Block():
+                case BlockStep():
                     has_boundary = self.run_delayed_content(item) or has_boundary
         return has_boundary
 
-    def save_captured(self, block: Block) -> None:
+    def save_captured(self, block: BlockStep) -> None:
         """Save the values that an `after` takes from this iteration."""
         number = self.normal.predicates[block.predicate].block
         for name in block.captured.numbers:
@@ -374,7 +374,7 @@ class Specializer:
         for name, saved in block.captured.saved:
             self.line.events.append(SaveForLater(saved, self.current[name], number))
 
-    def run_after(self, block: Block) -> None:
+    def run_after(self, block: BlockStep) -> None:
         """Run the content of an `after`. Captured names mean the values of the iteration that started it."""
         outer, captured = dict(self.current), block.captured
         number = self.normal.predicates[block.predicate].block
@@ -433,7 +433,7 @@ class Specializer:
         return map_children(e, self.renamed)
 
 
-def _assigns_gradient(block: Block) -> bool:
+def _assigns_gradient(block: BlockStep) -> bool:
     return any(isinstance(item, Assign) and item.name == "grad" for item in all_items(block.body))
 
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from relaxc.compiler.ir.program import After, Assign, Codec, Every, Exchange, Expression, Let, Phase, Step
+from relaxc.compiler.ir.program import After, Assign, Codec, Every, Exchange, Expression, Let, PhaseBlock, Step
 from relaxc.compiler.syntax.source import Span
 from relaxc.kinds import Shape
 
@@ -85,17 +85,17 @@ class CapturedValues:
 
 
 @dataclass(frozen=True)
-class Block:
+class BlockStep:
     """An `every`, `phase` or `after`. `predicate` is the index of its predicate. Only an `after` has
     `captured` values."""
 
     predicate: int
-    statement: Every | Phase | After
+    statement: Every | PhaseBlock | After
     body: tuple[Item, ...]
     captured: CapturedValues
 
 
-Item = Let | Assign | Step | EncodeStep | ExchangeStep | NormStep | BackwardBoundary | Block
+Item = Let | Assign | Step | EncodeStep | ExchangeStep | NormStep | BackwardBoundary | BlockStep
 
 
 def value_of(item: Item) -> Expression | None:
@@ -106,7 +106,7 @@ def all_items(items: tuple[Item, ...]) -> Iterator[Item]:
     """The items in text order, each block followed by its content."""
     for item in items:
         yield item
-        if isinstance(item, Block):
+        if isinstance(item, BlockStep):
             yield from all_items(item.body)
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from relaxc.compiler.ir.paths import ARRIVED, CODED, OWN_CODED, FusedKernel, PathBody, Paths, expressions
 from relaxc.compiler.ir.program import Reduce, reads, subexpressions
 from relaxc.compiler.ir.verifier import VerifyError
-from relaxc.kinds import ControlKind, OperandKind, OperationKind, Shape, Stage
+from relaxc.kinds import ControlKind, Endpoint, OperandKind, OperationKind, Shape, Stage
 from relaxc.manifest import GRAD, Operand, OperationPlan, PathPlan, predicates_of
 
 
@@ -121,7 +121,7 @@ class _PathVerifier:
 
     def start(self, number: int) -> None:
         _require(number not in self.started, f"transfer {number} starts twice")
-        encodes = self.body.transfers[number].sends_from == "message"
+        encodes = self.body.transfers[number].sends_from == Endpoint.MESSAGE
         available = number in self.encoded if encodes else Operand.buffer(number) in self.written
         _require(available, f"transfer {number} starts without a value")
         self.started.add(number)

@@ -9,7 +9,7 @@ from relaxc.compiler.spec.constants import fold, number_of
 from relaxc.compiler.spec.params import ParamTable
 from relaxc.compiler.spec.spec import AUTO_CONNECTIONS, Cluster
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean, join_words
+from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.compiler.syntax.formatter import short_text
 from relaxc.compiler.syntax.source import Span
@@ -21,7 +21,7 @@ MAX_CONNECTIONS = 16
 EXAMPLE = "cluster { workers = 16, per_machine = 4, bandwidth = 10Gbps, latency = 50us }"
 
 
-def read_cluster(file: tree.File, params: ParamTable, report: Report) -> tuple[Cluster | None, int]:
+def read_cluster(file: tree.File, params: ParamTable, report: Collector) -> tuple[Cluster | None, int]:
     """The network that the file describes, and the number of connections between two workers.
 
     The network is None if there is none, or after an error, which is reported.
@@ -37,7 +37,7 @@ def _keyword_span(item: tree.Cluster) -> Span:
     return Span(item.span.source, item.span.start, item.span.start + len("cluster"))
 
 
-def _cluster(item: tree.Cluster, params: ParamTable, report: Report) -> tuple[Cluster | None, int]:
+def _cluster(item: tree.Cluster, params: ParamTable, report: Collector) -> tuple[Cluster | None, int]:
     before = report.error_count
     clauses = _clauses_by_key(item, report)
     values = {key: _read_clause(clause, params, report) for key, clause in clauses.items()}
@@ -61,7 +61,7 @@ def _cluster(item: tree.Cluster, params: ParamTable, report: Report) -> tuple[Cl
     return cluster, connections
 
 
-def _clauses_by_key(item: tree.Cluster, report: Report) -> dict[str, tree.Clause]:
+def _clauses_by_key(item: tree.Cluster, report: Collector) -> dict[str, tree.Clause]:
     clauses: dict[str, tree.Clause] = {}
     for clause in item.clauses:
         if clause.key not in KEYS:
@@ -76,7 +76,7 @@ def _clauses_by_key(item: tree.Cluster, report: Report) -> dict[str, tree.Clause
     return clauses
 
 
-def _read_clause(clause: tree.Clause, params: ParamTable, report: Report) -> float | None:
+def _read_clause(clause: tree.Clause, params: ParamTable, report: Collector) -> float | None:
     if clause.key == "connections" and isinstance(clause.value, tree.Name) and clause.value.name == AUTO:
         return AUTO_CONNECTIONS
     with report.with_notes(params.mark_used(clause.value)):
@@ -94,7 +94,7 @@ def _read_clause(clause: tree.Clause, params: ParamTable, report: Report) -> flo
         return _quantity(clause, value, units.rate, units.wrong_rate, units.RATE_WANTED_IN_SPECS, report)
 
 
-def _count(clause: tree.Clause, value: tree.Expression, report: Report) -> float | None:
+def _count(clause: tree.Clause, value: tree.Expression, report: Collector) -> float | None:
     number = number_of(value) if isinstance(value, tree.Number) else None
     if number is None or units.wrong_workers(None, number) is not None:
         message = f"{short_text(value)} is not a number of workers"
@@ -103,7 +103,7 @@ def _count(clause: tree.Clause, value: tree.Expression, report: Report) -> float
     return number
 
 
-def _connections(value: tree.Expression, report: Report) -> float | None:
+def _connections(value: tree.Expression, report: Collector) -> float | None:
     number = number_of(value) if isinstance(value, tree.Number) else None
     if number not in range(1, MAX_CONNECTIONS + 1):
         message, help_ = (
@@ -115,7 +115,7 @@ def _connections(value: tree.Expression, report: Report) -> float | None:
     return number
 
 
-def _loss(value: tree.Expression, report: Report) -> float | None:
+def _loss(value: tree.Expression, report: Collector) -> float | None:
     number = number_of(value) if isinstance(value, tree.Number) else None
     if number is None or units.wrong_loss(number) is not None:
         message, help_ = f"`loss` can't be {short_text(value)}", "write the share of lost packets, such as 0.0002"
@@ -126,7 +126,7 @@ def _loss(value: tree.Expression, report: Report) -> float | None:
 
 def _quantity(
     clause: tree.Clause, value: tree.Expression, unit: Callable[[float, str], float | None],
-    problem_of: Callable[[float], str | None], wanted: str, report: Report,
+    problem_of: Callable[[float], str | None], wanted: str, report: Collector,
 ) -> float | None:  # fmt: skip
     """The amount of a quantity. `unit` converts it, or gives None for a wrong unit; `problem_of` says why an amount
     can't be right; `wanted` describes a right value."""

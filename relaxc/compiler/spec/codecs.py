@@ -10,7 +10,7 @@ from relaxc.compiler.spec.constants import fold, int_if_whole, number_of, value_
 from relaxc.compiler.spec.params import subexpressions
 from relaxc.compiler.spec.spec import CodecUse, FileNames, Value
 from relaxc.compiler.syntax import formatter, tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean, join_words, truncated
+from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words, truncated
 from relaxc.compiler.syntax.formatter import short_text
 from relaxc.compiler.syntax.source import Source, Span
 from relaxc.protocol.message_layout import LARGEST_BLOCK
@@ -18,7 +18,7 @@ from relaxc.protocol.message_layout import LARGEST_BLOCK
 LOWRANK, RANK = "lowrank", "rank"
 MAX_RANK = 1024
 _span = Span(Source("lowrank", "codec lowrank(rank)"), 0, len("codec"))
-LOWRANK_DEFINITION = tree.Codec(_span, LOWRANK, (tree.Parameter(_span, RANK, None),), ())
+LOWRANK_DEFINITION = tree.Codec(_span, LOWRANK, (tree.FormalParameter(_span, RANK, None),), ())
 """The codec `lowrank` (PowerSGD) without a body, since it is not defined in the language: see reference/exchange.py."""
 
 Argument = Value | CodecUse
@@ -52,7 +52,7 @@ def decodes_near(use: CodecUse) -> bool:
     return any(isinstance(s, tree.Receive) and s.near is not None for s in use.definition.body)
 
 
-def read_codec(e: tree.Expression, names: FileNames, report: Report) -> CodecUse | None:
+def read_codec(e: tree.Expression, names: FileNames, report: Collector) -> CodecUse | None:
     """The codec that a folded expression names. Codecs of the file come before codecs of the library.
 
     Return None for `none`, and after an error, which is reported.
@@ -69,7 +69,7 @@ def read_codec(e: tree.Expression, names: FileNames, report: Report) -> CodecUse
             return None
 
 
-def with_defaults(definition: tree.Codec, names: FileNames, report: Report) -> CodecUse | None:
+def with_defaults(definition: tree.Codec, names: FileNames, report: Collector) -> CodecUse | None:
     """The codec with the defaults of its parameters. None if a parameter has none, or after an error."""
     if any(p.default is None for p in definition.parameters):
         return None
@@ -77,7 +77,7 @@ def with_defaults(definition: tree.Codec, names: FileNames, report: Report) -> C
     return _by_name(definition.name, (), (), tree.Name(span, definition.name), names, report)
 
 
-def _by_width(e: tree.Quantity, report: Report) -> CodecUse | None:
+def _by_width(e: tree.Quantity, report: Collector) -> CodecUse | None:
     if e.value not in CODECS_BY_WIDTH:
         text = formatter.expression(e)
         advice = "use 1bit, 2bit, 4bit or 8bit; minmax(n) for other widths up to 8; bf16 or fp16 for 16 bits"
@@ -90,7 +90,7 @@ def _by_width(e: tree.Quantity, report: Report) -> CodecUse | None:
     return CodecUse(definition, tuple((defaults | dict(arguments)).items()), e.span)
 
 
-def _report_not_a_codec(e: tree.Expression, report: Report) -> None:
+def _report_not_a_codec(e: tree.Expression, report: Collector) -> None:
     help_ = "write a codec such as 8bit, fp16 or minmax(4, block = 256)"
     if isinstance(e, tree.Number) and e.value in CODECS_BY_WIDTH:
         help_ = f"write {short_text(e)}bit"
@@ -107,7 +107,7 @@ Keywords = tuple[tree.Keyword, ...]
 
 
 def _by_name(
-    name: str, positional: Positional, keywords: Keywords, e: tree.Expression, names: FileNames, report: Report
+    name: str, positional: Positional, keywords: Keywords, e: tree.Expression, names: FileNames, report: Collector
 ) -> CodecUse | None:
     definition = names.codecs.get(name)
     if definition is None and name == AUTO:
@@ -135,7 +135,7 @@ def _arguments(
     keywords: Keywords,
     e: tree.Expression,
     names: FileNames,
-    report: Report,
+    report: Collector,
 ) -> tuple[tuple[str, Argument], ...] | None:
     """The values of all parameters by name, and the codecs that `top` fields name. None after an error."""
     before = report.error_count
@@ -167,7 +167,9 @@ def _codecs_of_fields(definition: tree.Codec) -> list[tuple[str, tree.Expression
     return [(n, e) for n, e in codecs if e is not None and not (isinstance(e, tree.Name) and e.name in parameters)]
 
 
-def _read(kind: str, definition: tree.Codec, e: tree.Expression, names: FileNames, report: Report) -> Argument | None:
+def _read(
+    kind: str, definition: tree.Codec, e: tree.Expression, names: FileNames, report: Collector
+) -> Argument | None:
     """The value of an argument. None for the codec `none`, and after an error."""
     if kind != "codec":
         return READERS[kind](definition.name, e, report)
@@ -193,7 +195,7 @@ def _unfit_for_values(s: tree.CodecStatement) -> bool:
     )
 
 
-def _check_positive(name: str, e: tree.Expression, report: Report) -> None:
+def _check_positive(name: str, e: tree.Expression, report: Collector) -> None:
     """A number of a codec with states must be above 0, because 0 stands for `auto` in its body."""
     value = number_of(e)
     if value is not None and value <= 0:
@@ -202,7 +204,7 @@ def _check_positive(name: str, e: tree.Expression, report: Report) -> None:
 
 
 def _bind(
-    definition: tree.Codec, positional: Positional, keywords: Keywords, e: tree.Expression, report: Report
+    definition: tree.Codec, positional: Positional, keywords: Keywords, e: tree.Expression, report: Collector
 ) -> Iterator[tuple[str, tree.Expression]]:
     """The arguments with the names of their parameters."""
     names = [p.name for p in definition.parameters]
@@ -227,7 +229,12 @@ def _bind(
 
 
 def _default(
-    definition: tree.Codec, parameter: tree.Parameter, kind: str, e: tree.Expression, names: FileNames, report: Report
+    definition: tree.Codec,
+    parameter: tree.FormalParameter,
+    kind: str,
+    e: tree.Expression,
+    names: FileNames,
+    report: Collector,
 ) -> Argument | None:
     if parameter.default is None:
         message, help_ = (
@@ -275,7 +282,7 @@ def _roundings(e: tree.Expression) -> Iterator[tuple[str, tree.Expression]]:
             yield "rounding", part.arguments[1]
 
 
-def _width(codec_name: str, e: tree.Expression, report: Report) -> Value | None:
+def _width(codec_name: str, e: tree.Expression, report: Collector) -> Value | None:
     if isinstance(e, tree.Number) or (isinstance(e, tree.Quantity) and e.unit == "bit"):
         if e.value.is_integer() and 1 <= e.value <= MAX_FIELD_BITS:
             return int(e.value)
@@ -288,7 +295,7 @@ def _width(codec_name: str, e: tree.Expression, report: Report) -> Value | None:
     return None
 
 
-def _part(codec_name: str, e: tree.Expression, report: Report) -> Value | None:
+def _part(codec_name: str, e: tree.Expression, report: Collector) -> Value | None:
     """The part of a block that `top` sends: a share, written in percent or below 1, or a number of elements."""
     help_ = "write a share or a number of elements: 1% or 32"
     is_percentage = isinstance(e, tree.Quantity) and e.unit == "%"
@@ -303,7 +310,7 @@ def _part(codec_name: str, e: tree.Expression, report: Report) -> Value | None:
     return None
 
 
-def _block(codec_name: str, e: tree.Expression, report: Report) -> Value | None:
+def _block(codec_name: str, e: tree.Expression, report: Collector) -> Value | None:
     if not isinstance(e, tree.Number) or not e.value.is_integer() or e.value < 1:
         label = "" if not isinstance(e, tree.Number) else "not a whole number from 1 up"
         help_ = "write a number of elements: block = 512"
@@ -317,7 +324,7 @@ def _block(codec_name: str, e: tree.Expression, report: Report) -> Value | None:
     return int(e.value)
 
 
-def _rounding(codec_name: str, e: tree.Expression, report: Report) -> Value | None:
+def _rounding(codec_name: str, e: tree.Expression, report: Collector) -> Value | None:
     if isinstance(e, tree.Name) and e.name in ROUNDINGS:
         return e.name
     help_ = did_you_mean(short_text(e), ROUNDINGS) or "use nearest or stochastic"
@@ -325,7 +332,7 @@ def _rounding(codec_name: str, e: tree.Expression, report: Report) -> Value | No
     return None
 
 
-def _number(codec_name: str, e: tree.Expression, report: Report) -> Value | None:
+def _number(codec_name: str, e: tree.Expression, report: Collector) -> Value | None:
     value = number_of(e)
     if value is None:
         report.error("RX0208", f"`{short_text(e)}` is not a number", e.span, f"`{codec_name}` takes a number here")
@@ -333,7 +340,7 @@ def _number(codec_name: str, e: tree.Expression, report: Report) -> Value | None
     return int_if_whole(value)
 
 
-def _rank(codec_name: str, e: tree.Expression, report: Report) -> Value | None:
+def _rank(codec_name: str, e: tree.Expression, report: Collector) -> Value | None:
     value = number_of(e)
     if value is not None and value.is_integer() and 1 <= value <= MAX_RANK:
         return int(value)
@@ -342,7 +349,7 @@ def _rank(codec_name: str, e: tree.Expression, report: Report) -> Value | None:
     return None
 
 
-READERS: dict[str, Callable[[str, tree.Expression, Report], Value | None]] = {
+READERS: dict[str, Callable[[str, tree.Expression, Collector], Value | None]] = {
     "width": _width,
     "part": _part,
     "block": _block,

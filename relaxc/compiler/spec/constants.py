@@ -9,7 +9,7 @@ from dataclasses import replace
 from relaxc.compiler.spec.builtins import FIELDS, FUNCTIONS, SCOPE, Where, arguments_text, arity
 from relaxc.compiler.spec.spec import Value
 from relaxc.compiler.syntax import formatter, tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean
+from relaxc.compiler.syntax.collector import Collector, did_you_mean
 from relaxc.compiler.syntax.formatter import short_text
 from relaxc.compiler.syntax.source import Span
 from relaxc.protocol.scalar_expressions import evaluate
@@ -23,7 +23,7 @@ ParamValues = Mapping[str, tree.Expression | None]
 """The values of the params defined so far. None stands for a param whose definition has an error, which is reported."""
 
 
-def fold(e: tree.Expression, params: ParamValues, report: Report) -> tree.Expression | None:
+def fold(e: tree.Expression, params: ParamValues, report: Collector) -> tree.Expression | None:
     """`e` with the values of its params and evaluated arithmetic. Report an error and return None if that fails.
 
     Names that are no params, comparisons, `and`, `or`, `not` and calls of codecs stay as they are.
@@ -37,7 +37,7 @@ def fold(e: tree.Expression, params: ParamValues, report: Report) -> tree.Expres
             return _binary(e, fold(e.left, params, report), fold(e.right, params, report), params, report)
         case tree.Call():
             return _call(e, params, report)
-        case tree.Member():
+        case tree.Attribute():
             help_ = "use constants and params in a clause"
             report.error("RX0209", f"`{formatter.expression(e)}` is not known before training", e.span, help=help_)
             return None
@@ -75,7 +75,7 @@ def _param(e: tree.Name, params: ParamValues) -> tree.Expression | None:
 
 
 def _unary(
-    e: tree.Unary, operand: tree.Expression | None, params: ParamValues, report: Report
+    e: tree.Unary, operand: tree.Expression | None, params: ParamValues, report: Collector
 ) -> tree.Expression | None:
     if operand is None:
         return None
@@ -88,7 +88,7 @@ def _unary(
 
 
 def _binary(
-    e: tree.Binary, left: tree.Expression | None, right: tree.Expression | None, params: ParamValues, report: Report
+    e: tree.Binary, left: tree.Expression | None, right: tree.Expression | None, params: ParamValues, report: Collector
 ) -> tree.Expression | None:
     if left is None or right is None:
         return None
@@ -97,7 +97,7 @@ def _binary(
     return _evaluated(e.operator, [left, right], e, params, report)
 
 
-def _call(e: tree.Call, params: ParamValues, report: Report) -> tree.Expression | None:
+def _call(e: tree.Call, params: ParamValues, report: Collector) -> tree.Expression | None:
     arguments = [value for a in e.arguments if (value := fold(a, params, report)) is not None]
     keywords = [replace(k, value=value) for k in e.keywords if (value := fold(k.value, params, report)) is not None]
     if len(arguments) + len(keywords) < len(e.arguments) + len(e.keywords):
@@ -113,7 +113,7 @@ def _call(e: tree.Call, params: ParamValues, report: Report) -> tree.Expression 
 
 
 def _evaluated(
-    function: str, arguments: list[tree.Expression], e: tree.Expression, params: ParamValues, report: Report
+    function: str, arguments: list[tree.Expression], e: tree.Expression, params: ParamValues, report: Collector
 ) -> tree.Number | None:
     """The value of an operator or function, as a number at the span of `e`."""
     numbers = [number.value for a in arguments if (number := _number(a, params, report)) is not None]
@@ -129,7 +129,7 @@ def _evaluated(
     return number_node(value, e.span)
 
 
-def _number(e: tree.Expression, params: ParamValues, report: Report) -> tree.Number | None:
+def _number(e: tree.Expression, params: ParamValues, report: Collector) -> tree.Number | None:
     """`e` as an operand of arithmetic: a number, or a percentage (1% is 0.01). Report anything else."""
     if isinstance(e, tree.Quantity) and e.unit == "%":
         return number_node(e.value / PERCENT, e.span)
@@ -139,7 +139,7 @@ def _number(e: tree.Expression, params: ParamValues, report: Report) -> tree.Num
     return None
 
 
-def _report_not_a_number(e: tree.Expression, params: ParamValues, report: Report) -> None:
+def _report_not_a_number(e: tree.Expression, params: ParamValues, report: Collector) -> None:
     text = short_text(e)
     if text in FIELDS:
         help_ = f"compare it with a constant: {text} < 2"

@@ -14,7 +14,7 @@ from relaxc.compiler.spec.codecs import read_codec
 from relaxc.compiler.spec.constants import ParamValues, fold, int_if_whole, number_node, number_of
 from relaxc.compiler.spec.spec import Argument, ArgumentValue, Async, CodecUse, Feedback, FileNames, Period, Use
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean, join_words
+from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words
 from relaxc.compiler.syntax.formatter import short_text
 from relaxc.compiler.syntax.source import Span
 from relaxc.protocol.collectives.routes import HIERARCHY, hierarchy_of
@@ -38,7 +38,7 @@ class ValueReader:
 
     names: FileNames
     arguments: Mapping[str, Argument]
-    report: Report
+    report: Collector
     constants: ParamValues = field(init=False)
     """The values of the names that can stand in arithmetic."""
 
@@ -50,7 +50,7 @@ class ValueReader:
         }
 
     @classmethod
-    def for_use(cls, use: Use, report: Report) -> ValueReader:
+    def for_use(cls, use: Use, report: Collector) -> ValueReader:
         """A reader for the body of a use. `check` has read the same expressions before, so there are no errors."""
         return cls(use.names, {argument.name: argument for argument in use.arguments}, report)
 
@@ -242,7 +242,7 @@ class ValueReader:
         self.report.error("RX0203", message, span, label, "write a number of iterations such as 1, or async")
 
     def length(self, e: tree.Expression) -> int | None:
-        """The length of a phase in iterations."""
+        """The length of a `phase` block in iterations."""
         value = self._folded(e)
         if value is None:
             return None
@@ -309,7 +309,7 @@ def is_condition(e: tree.Expression) -> bool:
     return isinstance(e, tree.Unary | tree.Binary) and e.operator in CONDITIONS
 
 
-def report_condition(text: str, span: Span, report: Report) -> None:
+def report_condition(text: str, span: Span, report: Collector) -> None:
     """Report a condition that stands where a period should."""
     report.error("RX0211", f"`{text}` is a condition, not a period", span, "a period is a number of iterations",
                  "to run statements only for some time, write phases: phase NAME for n { ... }")  # fmt: skip

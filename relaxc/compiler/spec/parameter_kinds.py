@@ -12,14 +12,14 @@ from typing import NamedTuple
 
 from relaxc.compiler.spec.builtins import EXCHANGES, PERIODS, WRAPPERS
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
 from relaxc.compiler.syntax.diagnostics import Label
 from relaxc.compiler.syntax.source import Span
 
 
 class Site(NamedTuple):
     """An expression of a body, and the kind of value that must stand there: codec, topology, feedback, route, period,
-    delay, length (of a phase), or number. Of arithmetic, each name is a site."""
+    delay, length (of a `phase` block), or number. Of arithmetic, each name is a site."""
 
     kind: str
     value: tree.Expression
@@ -40,7 +40,7 @@ def sites(body: tuple[tree.Statement, ...]) -> Iterator[Site]:
                 yield Site("period", s.period)
             case tree.After():
                 yield Site("delay", s.delay)
-            case tree.Phase(length=length) if length is not None:
+            case tree.PhaseBlock(length=length) if length is not None:
                 yield Site("length", length)
             case tree.State(value=value) | tree.Let(value=value) | tree.Assign(value=value) if value is not None:
                 yield from sites_in(value)
@@ -48,7 +48,7 @@ def sites(body: tuple[tree.Statement, ...]) -> Iterator[Site]:
 
 
 def nested_statements(s: tree.Statement) -> tuple[tree.Statement, ...]:
-    return s.body if isinstance(s, tree.Every | tree.After | tree.Phase) else ()
+    return s.body if isinstance(s, tree.Every | tree.After | tree.PhaseBlock) else ()
 
 
 def sites_in(e: tree.Expression) -> Iterator[Site]:
@@ -133,7 +133,7 @@ def _uses_of_parameters(definition: tree.Algorithm) -> Iterator[tuple[str, str, 
                 yield name.name, kind, name.span
 
 
-def check_parameter_kinds(definition: tree.Algorithm, report: Report) -> None:
+def check_parameter_kinds(definition: tree.Algorithm, report: Collector) -> None:
     """Report a parameter that is used as two kinds, such as a codec and a number."""
     kinds: dict[str, tuple[str, Span]] = {}
     for name, kind, span in _uses_of_parameters(definition):

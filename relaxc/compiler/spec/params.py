@@ -10,13 +10,13 @@ from relaxc.compiler.spec.builtins import BUILT_IN
 from relaxc.compiler.spec.constants import fold, value_of
 from relaxc.compiler.spec.spec import Value
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean, join_words
+from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words
 from relaxc.compiler.syntax.diagnostics import Label, SpecError
 from relaxc.compiler.syntax.formatter import short_text
 from relaxc.compiler.syntax.parser import parse_expression
 from relaxc.compiler.syntax.source import Source, Span
 
-Named = tree.Algorithm | tree.Codec | tree.State | tree.Let | tree.Send | tree.Phase | tree.Param
+Named = tree.Algorithm | tree.Codec | tree.State | tree.Let | tree.Send | tree.PhaseBlock | tree.Param
 
 
 def name_span(node: Named, keyword: str) -> Span:
@@ -26,7 +26,7 @@ def name_span(node: Named, keyword: str) -> Span:
     return Span(source, start, start + len(node.name))
 
 
-def parameter_spans(parameters: Sequence[tree.Parameter]) -> Iterator[Span]:
+def parameter_spans(parameters: Sequence[tree.FormalParameter]) -> Iterator[Span]:
     """The span of each parameter's name, without its default."""
     for p in parameters:
         yield Span(p.span.source, p.span.start, p.span.start + len(p.name))
@@ -78,7 +78,7 @@ def names_in(e: tree.Expression) -> Iterator[str]:
     return (part.name for part in subexpressions(e) if isinstance(part, tree.Name))
 
 
-def read_params(file: tree.File, settings: Mapping[str, str], report: Report) -> ParamTable:
+def read_params(file: tree.File, settings: Mapping[str, str], report: Collector) -> ParamTable:
     """The params of `file`. `settings` maps names to values as text, which replace the file's values (`--set`)."""
     table = ParamTable()
     params = [item for item in file.items if isinstance(item, tree.Param)]
@@ -93,7 +93,7 @@ def read_params(file: tree.File, settings: Mapping[str, str], report: Report) ->
     return table
 
 
-def warn_unused(table: ParamTable, report: Report) -> None:
+def warn_unused(table: ParamTable, report: Collector) -> None:
     for name, value in table.values.items():
         if value is not None and name not in table.used:
             help_ = "delete it, or use it in a clause"
@@ -104,7 +104,7 @@ def param_values(table: ParamTable) -> tuple[tuple[str, Value], ...]:
     return tuple((name, value_of(value)) for name, value in table.values.items() if value is not None)
 
 
-def _has_free_name(param: tree.Param, table: ParamTable, report: Report) -> bool:
+def _has_free_name(param: tree.Param, table: ParamTable, report: Collector) -> bool:
     name, span = param.name, name_span(param, "param")
     if name in table.values:
         first = Label(table.spans[name], "first defined here")
@@ -117,7 +117,7 @@ def _has_free_name(param: tree.Param, table: ParamTable, report: Report) -> bool
     return True
 
 
-def _value(e: tree.Expression, table: ParamTable, names: Sequence[str], report: Report) -> tree.Expression | None:
+def _value(e: tree.Expression, table: ParamTable, names: Sequence[str], report: Collector) -> tree.Expression | None:
     """The value of a param. It may name params above it only, so that no param depends on itself."""
     not_yet_defined = [name for name in names_in(e) if name in names and name not in table.values]
     for name in not_yet_defined:
@@ -130,7 +130,7 @@ def _value(e: tree.Expression, table: ParamTable, names: Sequence[str], report: 
         return value if value is None or _is_constant(value, report) else None
 
 
-def _is_constant(value: tree.Expression, report: Report) -> bool:
+def _is_constant(value: tree.Expression, report: Collector) -> bool:
     """Whether a folded expression is a number, a quantity, a string, a word or a codec with constant arguments."""
     if isinstance(value, tree.Call):
         parts = [p for p in (*value.arguments, *(k.value for k in value.keywords)) if not _is_call_without_arguments(p)]
@@ -146,7 +146,7 @@ def _is_call_without_arguments(e: tree.Expression) -> bool:
     return isinstance(e, tree.Call) and not e.arguments and not e.keywords
 
 
-def _overrides(settings: Mapping[str, str], names: list[str], report: Report) -> dict[str, tree.Expression | None]:
+def _overrides(settings: Mapping[str, str], names: list[str], report: Collector) -> dict[str, tree.Expression | None]:
     """The values that `--set` gives, by name. None stands for one with a syntax error, which is reported."""
     overrides: dict[str, tree.Expression | None] = {}
     for name, text in settings.items():
@@ -160,7 +160,7 @@ def _overrides(settings: Mapping[str, str], names: list[str], report: Report) ->
     return overrides
 
 
-def _parse_setting(source: Source, start: int, report: Report) -> tree.Expression | None:
+def _parse_setting(source: Source, start: int, report: Collector) -> tree.Expression | None:
     try:
         return parse_expression(source, start)
     except SpecError as error:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from relaxc.compiler.spec.builtins import DTYPES, FIELDS
 from relaxc.compiler.spec.constants import ParamValues, fold
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean, join_words
+from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words
 from relaxc.compiler.syntax.formatter import short_text
 
 MIRRORED = {"<": ">", "<=": ">=", ">": "<", ">=": "<=", "==": "==", "!=": "!="}
@@ -26,7 +26,7 @@ LONG_DTYPES = {
 }
 
 
-def read_selector(e: tree.Expression, params: ParamValues, report: Report) -> tree.Expression | None:
+def read_selector(e: tree.Expression, params: ParamValues, report: Collector) -> tree.Expression | None:
     """The normalized selector. Report an error and return None if `e` is not a valid one."""
     match e:
         case tree.Unary(operator="not"):
@@ -40,7 +40,7 @@ def read_selector(e: tree.Expression, params: ParamValues, report: Report) -> tr
             return None if folded is None else _check_test(folded, report)
 
 
-def _check_test(e: tree.Expression, report: Report) -> tree.Expression | None:
+def _check_test(e: tree.Expression, report: Collector) -> tree.Expression | None:
     match e:
         case tree.String():
             return e
@@ -66,7 +66,7 @@ EXAMPLES = {
 }
 
 
-def _comparison(e: tree.Binary, report: Report) -> tree.Expression | None:
+def _comparison(e: tree.Binary, report: Collector) -> tree.Expression | None:
     comparison = e if _is_field(e.left) else replace(e, operator=MIRRORED[e.operator], left=e.right, right=e.left)
     field = comparison.left
     if not isinstance(field, tree.Name) or field.name not in FIELDS:
@@ -83,14 +83,14 @@ def _is_field(e: tree.Expression) -> bool:
     return isinstance(e, tree.Name) and e.name in FIELDS
 
 
-def _report_unknown_name(e: tree.Name, report: Report) -> None:
+def _report_unknown_name(e: tree.Name, report: Collector) -> None:
     help_ = (
         did_you_mean(e.name, FIELDS) or f'a selector tests name, ndim, numel and dtype; a name is quoted: "{e.name}"'
     )
     report.error("RX0105", f"no field or param `{e.name}`", e.span, help=help_)
 
 
-def _report_no_field(e: tree.Binary, report: Report) -> None:
+def _report_no_field(e: tree.Binary, report: Collector) -> None:
     unknown = next((side for side in (e.left, e.right) if isinstance(side, tree.Name)), None)
     if unknown:
         _report_unknown_name(unknown, report)
@@ -99,7 +99,7 @@ def _report_no_field(e: tree.Binary, report: Report) -> None:
         report.error("RX0210", f"`{short_text(e)}` tests no property of a parameter", e.span, help=help_)
 
 
-def _name_test(e: tree.Binary, report: Report) -> tree.Expression | None:
+def _name_test(e: tree.Binary, report: Collector) -> tree.Expression | None:
     if e.operator not in ("==", "!=") or not isinstance(e.right, tree.String):
         report.error(
             "RX0210", "a name is compared with a string by == or !=", e.span, help='write name == "..." or just "..."'
@@ -109,7 +109,7 @@ def _name_test(e: tree.Binary, report: Report) -> tree.Expression | None:
     return test if e.operator == "==" else tree.Unary(e.span, "not", test)
 
 
-def _dtype_test(e: tree.Binary, report: Report) -> tree.Expression | None:
+def _dtype_test(e: tree.Binary, report: Collector) -> tree.Expression | None:
     written = e.right.value if isinstance(e.right, tree.String) else short_text(e.right)
     if e.operator not in ("==", "!="):
         report.error("RX0210", f"dtypes can't be compared by {e.operator}", e.span, help="compare them by == or !=")
@@ -122,7 +122,7 @@ def _dtype_test(e: tree.Binary, report: Report) -> tree.Expression | None:
     return None
 
 
-def _number_test(e: tree.Binary, field: tree.Name, report: Report) -> tree.Expression | None:
+def _number_test(e: tree.Binary, field: tree.Name, report: Collector) -> tree.Expression | None:
     if not isinstance(e.right, tree.Number):
         message = f"`{field.name}` is compared with `{short_text(e.right)}`, which is not a number"
         report.error("RX0210", message, e.right.span, help=f"write {field.name} {e.operator} 2")

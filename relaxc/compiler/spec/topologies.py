@@ -6,7 +6,7 @@ from pathlib import Path
 
 from relaxc.compiler.spec.builtins import TOPOLOGIES
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Report, did_you_mean, join_words, truncated
+from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words, truncated
 from relaxc.compiler.syntax.formatter import short_text
 from relaxc.compiler.syntax.source import Source, decode
 from relaxc.protocol.collectives.routes import ROUTES
@@ -19,7 +19,7 @@ LINE_FORMATS = {
 EXAMPLE = "write a topology such as ring, torus or lazy(ring)"
 
 
-def read_topology(e: tree.Expression, report: Report) -> Topology | None:
+def read_topology(e: tree.Expression, report: Collector) -> Topology | None:
     """The topology that a folded expression names, except for WRAPPERS. Report an error and return None if it names
     none.
     """
@@ -40,7 +40,7 @@ def name_of(e: tree.Name | tree.Call) -> str:
     return e.name if isinstance(e, tree.Name) else e.function
 
 
-def is_known(e: tree.Name | tree.Call, report: Report) -> bool:
+def is_known(e: tree.Name | tree.Call, report: Collector) -> bool:
     """Whether `e` names a topology. Report an error if not."""
     name = name_of(e)
     if name in TOPOLOGIES:
@@ -51,7 +51,7 @@ def is_known(e: tree.Name | tree.Call, report: Report) -> bool:
     return False
 
 
-def wrapped_topology(e: tree.Name | tree.Call, report: Report) -> tree.Expression | None:
+def wrapped_topology(e: tree.Name | tree.Call, report: Collector) -> tree.Expression | None:
     """The argument of one of WRAPPERS: `ring` of lazy(ring). Report an error and return None if there isn't exactly
     one."""
     if isinstance(e, tree.Call) and len(e.arguments) == 1 and not e.keywords:
@@ -64,7 +64,7 @@ def wrapped_topology(e: tree.Name | tree.Call, report: Report) -> tree.Expressio
 # --- a file of edges or arrows
 
 
-def _from_file(e: tree.Name | tree.Call, report: Report) -> Topology | None:
+def _from_file(e: tree.Name | tree.Call, report: Collector) -> Topology | None:
     arguments = e.arguments if isinstance(e, tree.Call) and not e.keywords else ()
     if len(arguments) != 1 or not isinstance(arguments[0], tree.String):
         name = name_of(e)
@@ -74,7 +74,7 @@ def _from_file(e: tree.Name | tree.Call, report: Report) -> Topology | None:
     return None if text is None else _parse_edges(name_of(e), text, arguments[0], report)
 
 
-def _read_file(kind: str, name: tree.String, source: Source, report: Report) -> str | None:
+def _read_file(kind: str, name: tree.String, source: Source, report: Collector) -> str | None:
     path = Path(source.name).parent / name.value
     try:
         if path.is_file() or not path.exists():
@@ -87,7 +87,7 @@ def _read_file(kind: str, name: tree.String, source: Source, report: Report) -> 
     return None
 
 
-def _parse_edges(kind: str, text: str, name: tree.String, report: Report) -> Topology | None:
+def _parse_edges(kind: str, text: str, name: tree.String, report: Collector) -> Topology | None:
     from relaxc.protocol.topology.edge_files import EdgesError, arrows_of_text, edges_of_text
 
     try:

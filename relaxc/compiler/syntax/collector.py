@@ -14,7 +14,7 @@ MAX_SHOWN = 100
 
 
 @dataclass(slots=True)
-class Report:
+class Collector:
     """The errors and warnings of a stage. `notes` are added to each of them while `with_notes` is active."""
 
     errors: list[Diagnostic] = field(default_factory=list)

@@ -81,7 +81,7 @@ def _arguments(call: tree.Call) -> Iterator[str]:
         yield f"{keyword.name} = {expression(keyword.value)}"
 
 
-def _atom(e: tree.Number | tree.Quantity | tree.String | tree.Name | tree.Member) -> str:
+def _atom(e: tree.Number | tree.Quantity | tree.String | tree.Name | tree.Attribute) -> str:
     match e:
         case tree.Number():
             return e.text
@@ -91,7 +91,7 @@ def _atom(e: tree.Number | tree.Quantity | tree.String | tree.Name | tree.Member
             return f'"{e.value}"'
         case tree.Name():
             return e.name
-        case tree.Member():
+        case tree.Attribute():
             return f"{e.base}.{e.name}"
 
 
@@ -108,7 +108,7 @@ def number(value: float) -> str:
 
 
 @dataclass(frozen=True)
-class Row:
+class SourceLine:
     """A line of the new text, which stands for `start` to `end` of the old text.
 
     `outer` is "first" or "last" for the ends of a top-level item of several rows.
@@ -125,7 +125,7 @@ class Row:
         return self.text == "}"
 
 
-def _item(item: tree.Item, comments: Sequence[tree.Comment]) -> list[Row]:
+def _item(item: tree.Item, comments: Sequence[tree.Comment]) -> list[SourceLine]:
     match item:
         case tree.Param():
             return [_row(0, item, f"param {item.name} = {expression(item.value)}")]
@@ -139,11 +139,11 @@ def _item(item: tree.Item, comments: Sequence[tree.Comment]) -> list[Row]:
             return _definition(item, "codec", [_row(1, s, _codec_statement(s)) for s in item.body])
 
 
-def _row(level: int, node: tree.Node, text: str) -> Row:
-    return Row(level, text, node.span.start, node.span.end)
+def _row(level: int, node: tree.Node, text: str) -> SourceLine:
+    return SourceLine(level, text, node.span.start, node.span.end)
 
 
-def _relax(item: tree.Relax, comments: Sequence[tree.Comment]) -> list[Row]:
+def _relax(item: tree.Relax, comments: Sequence[tree.Comment]) -> list[SourceLine]:
     header = _header(item)
     end = item.target_span.end if item.selector is None else item.selector.span.end
     if item.clauses is None:
@@ -170,7 +170,7 @@ def _with_clauses(
     header_end: int,
     clauses: Sequence[tree.Clause],
     comments: Sequence[tree.Comment],
-) -> list[Row]:
+) -> list[SourceLine]:
     """One row if the statement is short and has no comment between its braces, else a row for each clause."""
     texts = [_clause(clause) for clause in clauses]
     line = _one_line(header, texts)
@@ -186,38 +186,38 @@ def _has_comment(comments: Sequence[tree.Comment], start: int, end: int) -> bool
     return first < len(comments) and comments[first].span.start < end
 
 
-def _braced(level: int, node: tree.Node, header: str, header_end: int, body: list[Row]) -> list[Row]:
+def _braced(level: int, node: tree.Node, header: str, header_end: int, body: list[SourceLine]) -> list[SourceLine]:
     outer = level == 0
-    opening = Row(level, header + " {", node.span.start, header_end, "first" if outer else "")
-    return [opening, *body, Row(level, "}", max(node.span.end - 1, 0), node.span.end, "last" if outer else "")]
+    opening = SourceLine(level, header + " {", node.span.start, header_end, "first" if outer else "")
+    return [opening, *body, SourceLine(level, "}", max(node.span.end - 1, 0), node.span.end, "last" if outer else "")]
 
 
-def _definition(item: tree.Algorithm | tree.Codec, word: str, body: list[Row]) -> list[Row]:
+def _definition(item: tree.Algorithm | tree.Codec, word: str, body: list[SourceLine]) -> list[SourceLine]:
     parameters = ", ".join(map(_parameter, item.parameters))
     end = item.parameters[-1].span.end if item.parameters else item.span.start + len(word)
     return _braced(0, item, f"{word} {item.name}({parameters})", end, body)
 
 
-def _parameter(parameter: tree.Parameter) -> str:
+def _parameter(parameter: tree.FormalParameter) -> str:
     return parameter.name if parameter.default is None else f"{parameter.name} = {expression(parameter.default)}"
 
 
 Comments = Sequence[tree.Comment]
-Block = tree.Every | tree.After | tree.Phase
+Block = tree.Every | tree.After | tree.PhaseBlock
 Simple = tree.State | tree.Let | tree.Assign | tree.Step
 
 
-def _statements(level: int, body: Sequence[tree.Statement], comments: Comments) -> list[Row]:
+def _statements(level: int, body: Sequence[tree.Statement], comments: Comments) -> list[SourceLine]:
     return [row for statement in body for row in _statement(level, statement, comments)]
 
 
-def _statement(level: int, s: tree.Statement, comments: Comments) -> list[Row]:
+def _statement(level: int, s: tree.Statement, comments: Comments) -> list[SourceLine]:
     match s:
         case tree.Every():
             return _block(level, s, f"every {expression(s.period)}", s.period, comments)
         case tree.After():
             return _block(level, s, f"after {expression(s.delay)}", s.delay, comments)
-        case tree.Phase():
+        case tree.PhaseBlock():
             length = "" if s.length is None else f" for {expression(s.length)}"
             return _block(level, s, f"phase {s.name}{length}", s.length, comments)
     return [_row(level, s, _simple(s))]
@@ -243,7 +243,7 @@ def _let(s: tree.Let) -> str:
     return f"let {s.name} = {expression(s.value)}"
 
 
-def _block(level: int, s: Block, header: str, last: tree.Expression | None, comments: Comments) -> list[Row]:
+def _block(level: int, s: Block, header: str, last: tree.Expression | None, comments: Comments) -> list[SourceLine]:
     """One row if the block has one simple, short statement and no comment, else a row for each statement."""
     end = s.span.start + 1 if last is None else last.span.end
     only = s.body[0] if len(s.body) == 1 else None
@@ -285,7 +285,7 @@ class OutputLine:
     outer: str = ""
 
 
-def _with_comments(file: tree.File, rows: list[Row]) -> Iterator[OutputLine]:
+def _with_comments(file: tree.File, rows: list[SourceLine]) -> Iterator[OutputLine]:
     """The rows in order, each with its comments above it and at its end, then the comments at the end of the file."""
     above, trailing, after_last = _assign_comments(file.comments, rows)
     for row, comments, row_end in zip(rows, above, trailing, strict=True):
@@ -299,7 +299,7 @@ def _with_comments(file: tree.File, rows: list[Row]) -> Iterator[OutputLine]:
 
 
 def _assign_comments(
-    comments: Sequence[tree.Comment], rows: list[Row]
+    comments: Sequence[tree.Comment], rows: list[SourceLine]
 ) -> tuple[list[list[tree.Comment]], list[list[tree.Comment]], list[tree.Comment]]:
     """The comments above each row, at the end of each row, and after the last row; all in text order."""
     above: list[list[tree.Comment]] = [[] for _ in range(len(rows) + 1)]

@@ -25,7 +25,7 @@ from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, SpecError
 from relaxc.compiler.syntax.lexer import MAX_ERRORS, Token, Vocabulary, forbidden_characters, tokenize, vocabulary_of
 from relaxc.compiler.syntax.source import Source, Span
 from relaxc.compiler.syntax.tree import Comment, Expression, File
-from relaxc.compiler.syntax.tree_builder import MAX_DEPTH, RECURSION_LIMIT, USUAL_DEPTH, Builder, depth
+from relaxc.compiler.syntax.tree_builder import MAX_DEPTH, RECURSION_LIMIT, USUAL_DEPTH, TreeBuilder, depth
 
 OPTIONS: dict[str, Any] = {
     "parser": "lalr", "lexer": "basic", "start": ["item", "expr"], "keep_all_tokens": True, "maybe_placeholders": False,
@@ -53,7 +53,7 @@ def parse_expression(source: Source, start: int = 0) -> Expression:
     """The expression from offset `start` to the end of the text. Raises SpecError (RX00)."""
     errors: list[Diagnostic] = list(islice(forbidden_characters(source), MAX_ERRORS))
     tokens = tokenize(source, _parser().vocabulary, start, errors, [])
-    expression: Expression = _parse_piece("expr", source, Piece(tokens, _end(source)), errors)
+    expression: Expression = _parse_piece("expr", source, ItemTokens(tokens, _end(source)), errors)
     _raise_errors(errors)
     return expression
 
@@ -106,7 +106,7 @@ def _lark() -> lark.Lark:
 
 
 @dataclass(frozen=True)
-class Piece:
+class ItemTokens:
     """The tokens of one item, and the token after them: the first one of the next item or the end of the file."""
 
     tokens: list[Token]
@@ -120,12 +120,12 @@ def _end(source: Source) -> Token:
     return Token("$END", "", len(source.text), len(source.text))
 
 
-def _pieces(source: Source, tokens: list[Token]) -> Iterator[Piece]:
+def _pieces(source: Source, tokens: list[Token]) -> Iterator[ItemTokens]:
     borders = [*_item_starts(source, tokens), len(tokens)]
     if borders[0] > 0:
         borders.insert(0, 0)
     for start, stop in pairwise(borders):
-        yield Piece(tokens[start:stop], tokens[stop] if stop < len(tokens) else _end(source))
+        yield ItemTokens(tokens[start:stop], tokens[stop] if stop < len(tokens) else _end(source))
 
 
 def _item_starts(source: Source, tokens: list[Token]) -> Iterator[int]:
@@ -149,7 +149,7 @@ def _is_first_of_line(source: Source, tokens: list[Token], index: int) -> bool:
 # --- one piece
 
 
-def _parse_piece(start: str, source: Source, piece: Piece, errors: list[Diagnostic]) -> Any:
+def _parse_piece(start: str, source: Source, piece: ItemTokens, errors: list[Diagnostic]) -> Any:
     """The item or expression, by the grammar's rule `start`. If it has errors, add them to `errors` and return None."""
     if any(token.type == "UNKNOWN" for token in piece.tokens):
         return None
@@ -160,7 +160,7 @@ def _parse_piece(start: str, source: Source, piece: Piece, errors: list[Diagnost
     tree = _concrete_tree(start, source, piece, errors)
     if tree is None:
         return None
-    builder = Builder(source)
+    builder = TreeBuilder(source)
     levels = depth(tree)
     if levels > MAX_DEPTH:
         errors.append(_nested_too_deeply(builder.span(tree)))
@@ -175,7 +175,7 @@ def _nested_too_deeply(span: Span) -> Diagnostic:
     return Diagnostic("RX0007", f"an expression of more than {MAX_DEPTH} levels", (label,), help=help_)
 
 
-def _bracket_too_deep(piece: Piece) -> Token | None:
+def _bracket_too_deep(piece: ItemTokens) -> Token | None:
     level = 0
     for token in piece.tokens:
         level += (token.type in OPENING) - (token.type in CLOSING)
@@ -184,7 +184,7 @@ def _bracket_too_deep(piece: Piece) -> Token | None:
     return None
 
 
-def _concrete_tree(start: str, source: Source, piece: Piece, errors: list[Diagnostic]) -> Any:
+def _concrete_tree(start: str, source: Source, piece: ItemTokens, errors: list[Diagnostic]) -> Any:
     parser = _parser().lark.parse_interactive(start=start)
     token = piece.next
     try:
@@ -200,7 +200,7 @@ def _concrete_tree(start: str, source: Source, piece: Piece, errors: list[Diagno
 # --- explaining a syntax error
 
 
-def _unexpected(source: Source, piece: Piece, token: Token, accepted: set[str]) -> Diagnostic:
+def _unexpected(source: Source, piece: ItemTokens, token: Token, accepted: set[str]) -> Diagnostic:
     """The error at `token`, where the grammar accepts tokens of the types `accepted`."""
     span = Span(source, token.start, token.end)
     expected = expected_text(accepted, _parser().text_of)
@@ -221,12 +221,12 @@ def _found(token: Token) -> str:
     return f"found `{truncated(token.text)}`" if token.text else "found the end of the text"
 
 
-def _last_span(source: Source, piece: Piece) -> Span:
+def _last_span(source: Source, piece: ItemTokens) -> Span:
     token = piece.tokens[-1]
     return Span(source, token.start, token.end)
 
 
-def _unclosed_bracket(piece: Piece) -> Token | None:
+def _unclosed_bracket(piece: ItemTokens) -> Token | None:
     """The innermost bracket that is open at the end of the piece."""
     open_: list[Token] = []
     for token in piece.tokens:
@@ -243,14 +243,14 @@ def _never_closed(opening: Span, last: Span, expected: str) -> Diagnostic:
     return Diagnostic("RX0004", f"`{opening.text}` is never closed", labels, help=f"add the `{closing}`")
 
 
-def _keyword_as_name(piece: Piece, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
+def _keyword_as_name(piece: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
     if "NAME" not in accepted or not token.text.isidentifier() or token.type == "NAME":
         return None
     label = Label(span, "a keyword can't be a name")
     return Diagnostic("RX0003", f"`{token.text}` is a keyword", (label,), help="choose another name")
 
 
-def _nothing_to_close(piece: Piece, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
+def _nothing_to_close(piece: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
     before = piece.before(token) if token in piece.tokens else []
     open_brackets = sum((t.type in OPENING) - (t.type in CLOSING) for t in before)
     if token.type not in CLOSING or open_brackets > 0:
@@ -258,7 +258,7 @@ def _nothing_to_close(piece: Piece, token: Token, accepted: set[str], span: Span
     return Diagnostic("RX0004", f"`{token.text}` closes nothing", (Label(span),), help="delete it")
 
 
-def _misspelt_item(piece: Piece, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
+def _misspelt_item(piece: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
     if not accepted >= set(ITEMS):
         return None
     help_ = did_you_mean(token.text, ITEMS.values()) or f"statements start with {join_words(list(ITEMS.values()))}"
@@ -287,7 +287,7 @@ UNITS = {
 }  # fmt: skip
 
 
-def _separate_unit_help(piece: Piece, token: Token) -> str | None:
+def _separate_unit_help(piece: ItemTokens, token: Token) -> str | None:
     """Help if a blank separates a number from its unit at or right before the error."""
     before = piece.before(token)
     for number, unit in (before[-2:], [*before[-1:], token]) if len(before) > 1 else ():

@@ -45,7 +45,7 @@ class Name(Node):
 
 
 @dataclass(frozen=True)
-class Member(Node):
+class Attribute(Node):
     """`optimizer.weight_decay`"""
 
     base: str
@@ -82,7 +82,7 @@ class Binary(Node):
     right: Expression
 
 
-Expression = Number | Quantity | String | Name | Member | Call | Unary | Binary
+Expression = Number | Quantity | String | Name | Attribute | Call | Unary | Binary
 
 
 # --- statements of an algorithm
@@ -127,13 +127,13 @@ class After(Node):
 
 
 @dataclass(frozen=True)
-class Phase(Node):
+class PhaseBlock(Node):
     name: str
     length: Expression | None
     body: tuple[Statement, ...]
 
 
-Statement = State | Let | Assign | Step | Every | After | Phase
+Statement = State | Let | Assign | Step | Every | After | PhaseBlock
 
 
 # --- statements of a codec
@@ -182,7 +182,7 @@ CodecStatement = Per | State | Let | Send | Receive | Guard | Assign
 
 
 @dataclass(frozen=True)
-class Parameter(Node):
+class FormalParameter(Node):
     """A parameter of an algorithm or codec, with its default."""
 
     name: str
@@ -224,14 +224,14 @@ class Relax(Node):
 @dataclass(frozen=True)
 class Algorithm(Node):
     name: str
-    parameters: tuple[Parameter, ...]
+    parameters: tuple[FormalParameter, ...]
     body: tuple[Statement, ...]
 
 
 @dataclass(frozen=True)
 class Codec(Node):
     name: str
-    parameters: tuple[Parameter, ...]
+    parameters: tuple[FormalParameter, ...]
     body: tuple[CodecStatement, ...]
 
 

@@ -36,7 +36,7 @@ def depth(tree: Concrete) -> int:
     return level
 
 
-class Builder:
+class TreeBuilder:
     """Builds the syntax nodes of one source. The method for a parse tree node has the name of its grammar rule."""
 
     def __init__(self, source: Source) -> None:
@@ -78,9 +78,9 @@ class Builder:
     def name(self, node: Concrete) -> syntax.Name:
         return syntax.Name(self.span(node), node.children[0].text)
 
-    def member(self, node: Concrete) -> syntax.Member:
+    def member(self, node: Concrete) -> syntax.Attribute:
         base, _, name = node.children
-        return syntax.Member(self.span(node), base.text, name.text)
+        return syntax.Attribute(self.span(node), base.text, name.text)
 
     def parenthesis(self, node: Concrete) -> syntax.Expression:
         """The expression inside. The formatter adds parentheses where they are needed."""
@@ -129,9 +129,9 @@ class Builder:
     def after(self, node: Concrete) -> syntax.After:
         return syntax.After(self.span(node), *self.built_children(node))
 
-    def phase(self, node: Concrete) -> syntax.Phase:
+    def phase(self, node: Concrete) -> syntax.PhaseBlock:
         *length, body = self.built_children(node)
-        return syntax.Phase(self.span(node), node.children[1].text, length[0] if length else None, body)
+        return syntax.PhaseBlock(self.span(node), node.children[1].text, length[0] if length else None, body)
 
     # --- statements of a codec
 
@@ -154,10 +154,10 @@ class Builder:
 
     # --- items
 
-    def parameter(self, node: Concrete) -> syntax.Parameter:
-        return syntax.Parameter(self.span(node), node.children[0].text, self.last_child(node))
+    def parameter(self, node: Concrete) -> syntax.FormalParameter:
+        return syntax.FormalParameter(self.span(node), node.children[0].text, self.last_child(node))
 
-    def parameters(self, node: Concrete) -> tuple[syntax.Parameter, ...]:
+    def parameters(self, node: Concrete) -> tuple[syntax.FormalParameter, ...]:
         return self.built_children(node)
 
     def param(self, node: Concrete) -> syntax.Param:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from relaxc.compiler.ir.program import EXACT, Assign, Body, Exchange, Let, Step, flattened, subexpressions
+from relaxc.kinds import ExchangeKind
 from relaxc.planner.cost.spec_traffic import Sent, is_with_neighbours, native_gradient
 from relaxc.protocol.collectives.operations import WHEN
 from relaxc.protocol.collectives.routes import route_of, route_with_local_size
@@ -50,7 +51,9 @@ def _sentences(body: Body, sent: Sent) -> tuple[str, ...]:
     if is_native and sent.codec is None:
         return ("each bucket is all-reduced as soon as its gradients are ready",)
     when = stage_name(body, exchange)
-    if sent.codec is not None and not (is_with_neighbours(sent) or sent.coded or sent.cell or exchange.matrix_rank):
+    if sent.codec is not None and not (
+        is_with_neighbours(sent) or sent.coded or sent.is_scalar or exchange.matrix_rank
+    ):
         return route_of(exchange.route).describe(kind, WHEN if is_native else f"{when} each worker")
     first, *others = _sentences_without_route(sent)
     return f"{when} {first}", *others
@@ -61,11 +64,11 @@ def _sentences_without_route(sent: Sent) -> tuple[str, ...]:
     if exchange.matrix_rank:
         factors = f"two factors of rank {exchange.matrix_rank} of each matrix are all-reduced, one after the other"
         return (f"{factors}; their product is the {exchange.kind}",)
-    if sent.cell:
+    if sent.is_scalar:
         return SCALARS_WITH_NEIGHBOURS if with_neighbours else SCALARS_WITH_ALL
     if sent.codec is None:
         return (f"an all-reduce computes the {exchange.kind} over all workers",)
-    if exchange.kind == "relay":
+    if exchange.kind == ExchangeKind.RELAY:
         return RELAY
     if sent.codec.guard is not None:
         return WITH_DECODE_CHECK

@@ -8,14 +8,14 @@ from functools import cache
 
 from relaxc.manifest import ExchangePlan
 from relaxc.planner.cost.network import LinearCost, Network
-from relaxc.protocol.collectives.operations import Receive, Send
+from relaxc.protocol.collectives.operations import ReceiveMessage, SendMessage
 from relaxc.protocol.collectives.routes import route_of
 from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import Topology, from_plain
 from relaxc.schedule.routes import Connection, is_gathered, receivers_by_round
 
 RING_WINDOW = 2 << 20
-"""Bytes that Gloo's all-reduce has in flight: two segments of 1 MiB."""
+"""Bytes that Gloo's all-reduce has in flight: two messages of 1 MiB."""
 
 
 def all_reduce_cost(network: Network, workers: int) -> LinearCost:
@@ -72,9 +72,9 @@ def _connections(route: str, workers: int, ranks: Sequence[int]) -> Iterator[Con
     for rank in ranks:
         for phase in route_of(route).phases(rank, workers):
             for operation in phase:
-                if isinstance(operation, Send):
+                if isinstance(operation, SendMessage):
                     yield rank, operation.peer
-                elif isinstance(operation, Receive):
+                elif isinstance(operation, ReceiveMessage):
                     yield operation.peer, rank
 
 

@@ -95,7 +95,7 @@ class Network:
         return min((n for n, share in self.connections.items() if share <= 1.1 * fastest), default=1)
 
 
-SEGMENT = 1448
+PACKET_BYTES = 1448
 """Bytes of data in a packet of TCP over Ethernet."""
 NUMBERS_OF_CONNECTIONS = (1, 2, 4, 8)
 """The numbers that `relaxc probe` measures, and that `connections = auto` chooses from."""
@@ -111,4 +111,4 @@ def tcp_seconds_per_byte(loss: float, latency: float) -> float:
         return 0.0
     round_trip = 2 * latency
     window = max(1.22 / math.sqrt(loss), 1.054 * math.pow(round_trip / loss, 0.75))  # in packets, on average
-    return round_trip / (window * SEGMENT)
+    return round_trip / (window * PACKET_BYTES)

@@ -22,7 +22,7 @@ from relaxc.compiler.ir.program import (
     Every,
     Exchange,
     Let,
-    Phase,
+    PhaseBlock,
     Read,
     Statement,
     exchanges,
@@ -30,7 +30,7 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.ir.shapes import infer_types, type_of
-from relaxc.kinds import Shape
+from relaxc.kinds import ExchangeKind, Shape
 from relaxc.protocol.collectives.operations import Route
 from relaxc.protocol.collectives.routes import (
     NEIGHBOURLY,
@@ -68,27 +68,27 @@ class Sent:
     """Whether the program encodes the value itself, with `encode`."""
     share: float | None
     """The share of iterations in which it runs. None where only a run can tell."""
-    cell: bool = False
+    is_scalar: bool = False
     """Whether it sends one scalar for each parameter. This counts as 0 bytes beside the parameter's elements."""
 
 
-def sent_in(body: Body, phase: str) -> tuple[Sent, ...]:
-    """The exchanges of a body in one of its phases, in the order in which they start."""
-    return tuple(_sent_in(body, 1.0, phase))
+def sent_in(body: Body, phase_block: str) -> tuple[Sent, ...]:
+    """The exchanges of a body in one of its `phase` blocks, in the order in which they start."""
+    return tuple(_sent_in(body, 1.0, phase_block))
 
 
-def _sent_in(body: Body, share: float | None, phase: str | None) -> Iterator[Sent]:
+def _sent_in(body: Body, share: float | None, phase_block: str | None) -> Iterator[Sent]:
     lets = {s.name: s for s in flattened(body.statements) if isinstance(s, Let)}
     types, asynchronous = infer_types(body), async_blocks_of(body.statements).exchanges
-    for sent in _sent(body.statements, lets, share, phase):
+    for sent in _sent(body.statements, lets, share, phase_block):
         known_share = None if sent.exchange.encoding_id in asynchronous else sent.share
-        yield replace(sent, share=known_share, cell=type_of(sent.exchange, types).shape is Shape.PARAMETER_SCALAR)
+        yield replace(sent, share=known_share, is_scalar=type_of(sent.exchange, types).shape is Shape.PARAMETER_SCALAR)
 
 
 def _sent(
-    statements: tuple[Statement, ...], lets: dict[str, Let], share: float | None, phase: str | None
+    statements: tuple[Statement, ...], lets: dict[str, Let], share: float | None, phase_block: str | None
 ) -> Iterator[Sent]:
-    """The exchanges in these statements. `phase` None includes all phases."""
+    """The exchanges in these statements. `phase_block` None includes all `phase` blocks."""
     for statement in statements:
         match statement:
             case Let(value=value) | Assign(value=value):
@@ -103,7 +103,7 @@ def _sent(
                 yield from _sent(inner, lets, inner_share, None)
             case After(body=inner):
                 yield from _sent(inner, lets, share, None)
-            case Phase(name=name, body=inner) if phase is None or name == phase:
+            case PhaseBlock(name=name, body=inner) if phase_block is None or name == phase_block:
                 yield from _sent(inner, lets, share, None)
 
 
@@ -121,7 +121,7 @@ def sent_bytes(sent: Sent, workers: int, elements: int = MILLION) -> float:
 
     It is the mean over workers and rounds, without headers. An all-reduce sends 2 (n - 1) / n of its buffer, as a ring.
     """
-    if sent.cell:
+    if sent.is_scalar:
         return 0
     if sent.codec is None:
         summed = factor_elements(sent.exchange.matrix_rank, elements) if sent.exchange.matrix_rank else elements
@@ -224,13 +224,13 @@ def _messages(exchange: Exchange, workers: int, local_size: int) -> dict[bool, f
     return counts
 
 
-def per_iteration(body: Body, phase: str, workers: int, elements: int = MILLION) -> tuple[int, bool]:
-    """The bytes that a worker sends per iteration on average in a phase, and whether that is known.
+def per_iteration(body: Body, phase_block: str, workers: int, elements: int = MILLION) -> tuple[int, bool]:
+    """The bytes that a worker sends per iteration on average in a `phase` block, and whether that is known.
 
     An exchange whose period is only known in a run counts as running in each iteration.
     """
     total, known = 0.0, True
-    for sent in sent_in(body, phase):
+    for sent in sent_in(body, phase_block):
         total += sent_bytes(sent, workers, elements) * (1.0 if sent.share is None else sent.share)
         known &= sent.share is not None
     return round(total), known
@@ -258,7 +258,7 @@ class MemoryBytes:
 def memory_bytes(body: Body, paths: PathBody, workers: int, elements: int = MILLION) -> MemoryBytes:
     """The memory for f32 parameters with `elements` in total. `paths` are the paths of `body`.
 
-    Each exchange in the text has its own buffers, also in different phases.
+    Each exchange in the text has its own buffers, also in different `phase` blocks.
     """
     tensor = elements * REAL_BYTES
     residuals = messages = 0.0
@@ -267,16 +267,16 @@ def memory_bytes(body: Body, paths: PathBody, workers: int, elements: int = MILL
         if sent.exchange.feedback != "none":
             owner_residual = sent.exchange.feedback == "both" and not is_with_neighbours(sent)
             residuals += tensor + (tensor / workers if owner_residual else 0)
-    states = tensor * sum(state.shape == "tensor" for state in body.states)
+    states = tensor * sum(state.shape == Shape.TENSOR for state in body.states)
     return MemoryBytes(states, round(residuals), round(messages), tensor * _waiting_tensors(paths))
 
 
 def _waiting_tensors(paths: PathBody) -> int:
-    buffers = sum(t.copies for t in paths.transfers if t.shape == "tensor" and t.has_buffer)
+    buffers = sum(t.copies for t in paths.transfers if t.shape == Shape.TENSOR and t.has_buffer)
     gradient = paths.gradient
     in_place = gradient is None or (gradient.exchange.codec is not None and not gradient.delay)
     gradients = 0 if gradient is None or in_place else gradient.delay + 1
-    return buffers + gradients + sum(saved.copies for saved in paths.saved_values if saved.shape == "tensor")
+    return buffers + gradients + sum(saved.copies for saved in paths.saved_values if saved.shape == Shape.TENSOR)
 
 
 def _gathers(sent: Sent) -> bool:
@@ -289,12 +289,12 @@ def is_with_neighbours(sent: Sent) -> bool:
 
 def _message_bytes(sent: Sent, workers: int, elements: int) -> float:
     """The bytes of the messages that a worker keeps, both sent and received."""
-    if sent.cell:
+    if sent.is_scalar:
         return 0
     if sent.codec is None:
         return factor_elements(sent.exchange.matrix_rank, elements) * REAL_BYTES if sent.exchange.matrix_rank else 0
     message = sent.codec.layout.bytes_of(elements, REAL_BYTES)
-    if sent.exchange.kind == "relay":
+    if sent.exchange.kind == ExchangeKind.RELAY:
         return RELAY_MESSAGES * messages(sent.exchange, workers) * message
     if is_with_neighbours(sent):
         return (1 + messages(sent.exchange, workers)) * message

@@ -12,7 +12,7 @@ import math
 from collections.abc import Generator
 from dataclasses import dataclass, field
 
-from relaxc.schedule.timeline import Span
+from relaxc.schedule.timeline import Activity
 
 SAME_TIME = 1e-12
 """Seconds. Times with a smaller difference count as equal, because of rounding."""
@@ -29,7 +29,7 @@ class Compute:
 
 
 @dataclass(eq=False)
-class Event:
+class SimulatedEvent:
     """Something that happens once, at `time`."""
 
     time: float | None = None
@@ -37,7 +37,7 @@ class Event:
     waiting: list[Thread] = field(default_factory=list)
 
 
-Need = Compute | Event
+Need = Compute | SimulatedEvent
 Thread = Generator[Need, None, None]
 
 
@@ -56,26 +56,26 @@ class Simulator:
 
     def __init__(self, cores: int) -> None:
         self.now = 0.0
-        self.spans: list[Span] = []
+        self.spans: list[Activity] = []
         self._cores = cores
         self._runnable: list[Thread] = []
         self._computing: list[_Task] = []
-        self._timers: list[tuple[float, int, Event]] = []
+        self._timers: list[tuple[float, int, SimulatedEvent]] = []
         self._count = itertools.count()
 
     def start(self, thread: Thread) -> None:
         self._runnable.append(thread)
 
-    def set(self, event: Event) -> None:
+    def set(self, event: SimulatedEvent) -> None:
         """Let an event happen now, unless it has happened before."""
         if event.time is None:
             event.time = self.now
             self._runnable += event.waiting
             event.waiting = []
 
-    def at(self, time: float) -> Event:
+    def at(self, time: float) -> SimulatedEvent:
         """An event that happens at this time, or now if the time has passed."""
-        event = Event()
+        event = SimulatedEvent()
         if time <= self.now + SAME_TIME:
             event.time = self.now
         else:
@@ -120,7 +120,7 @@ class Simulator:
         for task in ended:
             need = task.need
             if need.lane:
-                self.spans.append(Span(need.lane, task.start, self.now, need.label, need.bucket))
+                self.spans.append(Activity(need.lane, task.start, self.now, need.label, need.bucket))
             self._runnable.append(task.thread)
         while self._timers and self._timers[0][0] <= self.now + SAME_TIME:
             self.set(heapq.heappop(self._timers)[2])

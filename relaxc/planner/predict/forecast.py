@@ -24,7 +24,7 @@ from relaxc.protocol.parameters import Parameter, largest_part
 from relaxc.schedule.module_waits import can_defer_by_bucket, weight_readers
 from relaxc.schedule.nodes import manifest_with_local_size
 from relaxc.schedule.plan_schedule import ScheduledBucket, schedule_plan
-from relaxc.schedule.timeline import Span, Timeline, busiest_lane, clip_spans
+from relaxc.schedule.timeline import Activity, Timeline, busiest_lane, clip_spans
 
 WARM_UP = 3
 """Iterations beyond the longest delay until iterations are alike."""
@@ -38,7 +38,7 @@ def predict(
     """Predict the iteration of one worker. Times are in seconds.
 
     `cores` is the number of cores of the worker. With one core, computation, codecs and the copies of messages take
-    turns. For a plan with phases the prediction is for the last phase.
+    turns. For a plan with `phase` blocks the prediction is for the last `phase` block.
 
     Raises ModelError (RX0401) where no statement governs a parameter.
     """
@@ -120,7 +120,7 @@ def parameters_of(profile: Profile) -> tuple[Parameter, ...]:
     )
 
 
-def _timeline(spans: Iterable[Span], starts: list[float], warm_up: int, alone: float) -> Timeline:
+def _timeline(spans: Iterable[Activity], starts: list[float], warm_up: int, alone: float) -> Timeline:
     """The mean time of the iterations after the warm-up, and the spans of the one that sends most."""
     counted = list(zip(starts[warm_up:-1], starts[warm_up + 1 :], strict=True))
     iteration = (starts[-1] - starts[warm_up]) / len(counted)
@@ -132,5 +132,5 @@ def _timeline(spans: Iterable[Span], starts: list[float], warm_up: int, alone: f
     return Timeline(shown_spans, iteration, alone, bound)
 
 
-def _sending_seconds(spans: Iterable[Span]) -> float:
+def _sending_seconds(spans: Iterable[Activity]) -> float:
     return sum(s.end - s.start for s in spans if s.lane == "link")

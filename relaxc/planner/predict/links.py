@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from relaxc.manifest import ExchangePlan
 from relaxc.planner.cost.links import SharedLinks, all_reduce_cost, shared_links
 from relaxc.planner.cost.network import LinearCost, Network
-from relaxc.planner.predict.events import Compute, Event, Simulator, Thread
-from relaxc.schedule.timeline import Span
+from relaxc.planner.predict.events import Compute, SimulatedEvent, Simulator, Thread
+from relaxc.schedule.timeline import Activity
 
 
 @dataclass
@@ -54,23 +54,23 @@ class Links:
         cost = self._network.between(sender, receiver)
         return LinearCost(cost.fixed, cost.each * (1 if within else sharing)), within
 
-    def send(self, tag: Hashable, peer: int, count: int, bucket: int, sharing: float = 1.0) -> Event:
+    def send(self, tag: Hashable, peer: int, count: int, bucket: int, sharing: float = 1.0) -> SimulatedEvent:
         """Send `count` bytes as soon as the link is free. The event happens when they were sent."""
         cost, within = self._link(self._rank, peer, sharing)
         start = max(self._simulator.now, self._out_free[within])
         end = start + cost.each * count
         self._out_free[within] = end
-        self._simulator.spans.append(Span("link", start, end, f"{count} bytes to {peer}", bucket))
+        self._simulator.spans.append(Activity("link", start, end, f"{count} bytes to {peer}", bucket))
         self._messages[tag].sent.append(end)
         self._simulator.start(self._copy(self._simulator.at(start), count))
         return self._simulator.at(end)
 
-    def _copy(self, start: Event, count: int) -> Thread:
+    def _copy(self, start: SimulatedEvent, count: int) -> Thread:
         """The time of a core for a message."""
         yield start
         yield Compute(self._network.wire.at(count), "", "wire")
 
-    def receive(self, tag: Hashable, peer: int, count: int, sharing: float = 1.0) -> Event:
+    def receive(self, tag: Hashable, peer: int, count: int, sharing: float = 1.0) -> SimulatedEvent:
         """The event happens when the next message with this tag has arrived."""
         cost, within = self._link(peer, self._rank, sharing)
         messages = self._messages[tag]
@@ -82,14 +82,14 @@ class Links:
         self._simulator.start(self._copy(arrival, count))
         return arrival
 
-    def all_reduce(self, count: int, bucket: int) -> Event:
+    def all_reduce(self, count: int, bucket: int) -> SimulatedEvent:
         """All-reduce `count` bytes. Two concurrent all-reduces overlap their latency, but share the bandwidth."""
         cost = all_reduce_cost(self._network, self._workers)
         start = max(self._simulator.now, self._out_free[False])
         end_if_alone = max(self._simulator.now, self._all_reduce_ends[0]) + cost.at(count)
         end = self._out_free[False] = max(end_if_alone, start + cost.each * count)
         self._all_reduce_ends = self._all_reduce_ends[1], end
-        self._simulator.spans.append(Span("link", start, end, f"all-reduce of {count} bytes", bucket))
+        self._simulator.spans.append(Activity("link", start, end, f"all-reduce of {count} bytes", bucket))
         for _ in range(2 if self._workers > 1 else 0):  # about `count` bytes are sent, and as many received
             self._simulator.start(self._copy(self._simulator.at(start), count))
         return self._simulator.at(end)

@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from relaxc.kinds import Stage
+from relaxc.kinds import ControlKind, OperationKind, Shape, Stage
 from relaxc.manifest import FusedKernelPlan, OperationPlan, PathPlan, ProgramPlan
 from relaxc.planner.predict.events import Compute, Simulator, Thread
 from relaxc.planner.predict.kernel_costs import KernelCosts
@@ -20,7 +20,8 @@ from relaxc.schedule.stages import Segment, decoded_transfer, encoded_transfer, 
 from relaxc.schedule.transfers import MessageCall, TransferSchedule
 
 UNKNOWN_SETTING = 1.0
-"""Stands for settings of the optimizer, which a prediction does not know. Periods and phases don't depend on them."""
+"""Stands for settings of the optimizer, which a prediction does not know. Periods and `phase` blocks don't depend on
+them."""
 SAMPLED_PERIODS = 8
 """The number of mean periods of a random `every` to simulate."""
 LOW_RANK_SECONDS = 1.5e-10
@@ -28,7 +29,7 @@ LOW_RANK_SECONDS = 1.5e-10
 
 
 @dataclass
-class AsyncRound:
+class SimulatedRound:
     """An exchange of an `after async` that was started."""
 
     number: int
@@ -42,7 +43,7 @@ class AsyncRound:
         return bool(self.work) and all(work.all_completed.time is not None for work in self.work)
 
 
-class AsyncExchange:
+class SimulatedAsyncExchange:
     """The exchanges of an `after async`, as schedule/control_flow.py asks about them.
 
     Peers are always ready, since all workers do the same at the same time.
@@ -51,8 +52,8 @@ class AsyncExchange:
     def __init__(self, queue: Queue) -> None:
         self.queue = queue
         self._started = 0
-        self.in_flight: AsyncRound | None = None
-        self.applying: AsyncRound | None = None
+        self.in_flight: SimulatedRound | None = None
+        self.applying: SimulatedRound | None = None
 
     def poll_arrival(self, t: int, most: int) -> bool:
         self.applying = None
@@ -66,19 +67,19 @@ class AsyncExchange:
         return self.in_flight is None and self.applying is None
 
     def start_round(self, t: int, rounds: Mapping[int, int]) -> int:
-        self.in_flight = AsyncRound(self._started, t, dict(rounds))
+        self.in_flight = SimulatedRound(self._started, t, dict(rounds))
         self._started += 1
         return self.in_flight.number
 
 
-class LockstepGroup:
+class SimulatedGroup:
     """Parameters that take the same path in every iteration. `flow` and `path` belong to the current iteration."""
 
     def __init__(
         self,
         buckets: Sequence[ScheduledBucket],
         offsets: StaggerOffsets,
-        exchanges: Mapping[int, AsyncExchange],
+        exchanges: Mapping[int, SimulatedAsyncExchange],
         seed: int,
     ) -> None:
         program, workers, rank = buckets[0].program, buckets[0].workers, buckets[0].rank
@@ -87,9 +88,9 @@ class LockstepGroup:
         self._constants = {"workers": float(workers), "rank": float(rank)}
         self._states: dict[str, float] = {}
         self._paths = {path.predicate_values: path for path in program.paths}
-        self.t = _last_phase_start(program)
+        self.t = _last_phase_block_start(program)
         for state in program.states:
-            if state.shape == "number":
+            if state.shape == Shape.HOST_SCALAR:
                 self._states[state.name] = evaluate(state.initial, self._inputs())
         self._control = Control(program.control, self._states, workers, seed)
         self._control.async_blocks = exchanges
@@ -113,8 +114,8 @@ class LockstepGroup:
             set_finite(self._states, state, values[last])
         self.t += 1
 
-    def stage(self, name: str) -> tuple[OperationPlan, ...]:
-        return self.path.stage(Stage(name))
+    def stage(self, name: Stage) -> tuple[OperationPlan, ...]:
+        return self.path.stage(name)
 
     def peers(self, number: int) -> Peers:
         """The peers of a transfer in this iteration. With `ready_pairs`, any neighbour will do."""
@@ -129,18 +130,21 @@ class _Inputs(dict[str, float]):
         return UNKNOWN_SETTING
 
 
-def _last_phase_start(program: ProgramPlan) -> int:
-    """The first iteration of the last phase. Predictions are for this phase."""
-    return max((c.end for c in program.control if c.kind == "phase" and c.parent < 0 and c.end is not None), default=0)
+def _last_phase_block_start(program: ProgramPlan) -> int:
+    """The first iteration of the last `phase` block. Predictions are for this `phase` block."""
+    return max(
+        (c.end for c in program.control if c.kind == ControlKind.PHASE and c.parent < 0 and c.end is not None),
+        default=0,
+    )
 
 
 def periods(program: ProgramPlan, workers: int) -> list[int]:
     """The number of iterations to simulate for each `every` of a program."""
     scalars = _Inputs({"workers": float(workers), "t": 0.0})
     for state in program.states:
-        if state.shape == "number":
+        if state.shape == Shape.HOST_SCALAR:
             scalars[state.name] = evaluate(state.initial, scalars)
-    every = [c for c in program.control if c.kind == "every"]
+    every = [c for c in program.control if c.kind == ControlKind.EVERY]
     return [max(1, round(evaluate(c.value, scalars))) * (SAMPLED_PERIODS if c.how == "geometric" else 1) for c in every]
 
 
@@ -148,7 +152,7 @@ Schedules = Callable[[ScheduledBucket, int, Peers], TransferSchedule]
 """`ScheduledBucket.schedule` with a cache, which is kept for further iterations and networks."""
 
 
-def groups_of(buckets: Sequence[ScheduledBucket], seed: int, make_queue: Callable[[], Queue]) -> list[LockstepGroup]:
+def groups_of(buckets: Sequence[ScheduledBucket], seed: int, make_queue: Callable[[], Queue]) -> list[SimulatedGroup]:
     """The lockstep groups of all buckets of programs. Each asynchronous block has its own queue."""
     by_group: dict[tuple[int, Hashable], list[ScheduledBucket]] = {}
     for bucket in buckets:
@@ -156,8 +160,8 @@ def groups_of(buckets: Sequence[ScheduledBucket], seed: int, make_queue: Callabl
     groups = []
     for (_body, offsets), members in by_group.items():
         blocks = sorted({t.block for t in members[0].program.transfers if t.asynchronous})
-        exchanges = {block: AsyncExchange(make_queue()) for block in blocks}
-        groups.append(LockstepGroup(members, offsets, exchanges, seed))  # type: ignore[arg-type]
+        exchanges = {block: SimulatedAsyncExchange(make_queue()) for block in blocks}
+        groups.append(SimulatedGroup(members, offsets, exchanges, seed))  # type: ignore[arg-type]
     return groups
 
 
@@ -166,14 +170,14 @@ class Programs:
 
     def __init__(
         self, simulator: Simulator, costs: KernelCosts, queue: Queue, schedules: Schedules,
-        groups: Sequence[LockstepGroup],
+        groups: Sequence[SimulatedGroup],
     ) -> None:  # fmt: skip
         self._simulator, self._costs, self._queue, self._schedules = simulator, costs, queue, schedules
         self.groups = tuple(groups)
         self._in_flight: dict[tuple[int, int], deque[Work]] = defaultdict(deque)
         """By bucket and transfer."""
 
-    def has_stage(self, stage: str) -> bool:
+    def has_stage(self, stage: Stage) -> bool:
         return any(group.stage(stage) for group in self.groups)
 
     def choose_paths(self) -> Thread:
@@ -185,16 +189,16 @@ class Programs:
         for group in self.groups:
             group.commit()
 
-    def stage(self, name: str) -> Thread:
+    def stage(self, name: Stage) -> Thread:
         for starting in segments(self.groups, name, self._exchange_key):
             yield from self._run_segments(starting)
 
-    def bucket_stage(self, group: LockstepGroup, bucket: ScheduledBucket, name: str) -> Thread:
+    def bucket_stage(self, group: SimulatedGroup, bucket: ScheduledBucket, name: Stage) -> Thread:
         """Run a stage that starts no exchange, for one bucket."""
         for operation in group.stage(name):
             yield from self._operation(group, bucket, operation)
 
-    def _exchange_key(self, group: LockstepGroup, number: int) -> Hashable:
+    def _exchange_key(self, group: SimulatedGroup, number: int) -> Hashable:
         """Equal for transfers of several groups that are sent as one exchange."""
         transfer, bucket = group.program.transfers[number], group.buckets[0]
         if transfer.asynchronous:  # each group has its own
@@ -202,7 +206,7 @@ class Programs:
         round = group.flow.rounds[transfer.block]
         return bucket.body, -1 - number, group.peer_schedules[number].round_of(round), round % transfer.copies
 
-    def _run_segments(self, starting: Sequence[Segment[LockstepGroup]]) -> Thread:
+    def _run_segments(self, starting: Sequence[Segment[SimulatedGroup]]) -> Thread:
         work = None if starting[0].transfer is None else self._start_exchange(starting, starting[0].transfer)
         for segment in starting:
             for bucket in segment.group.buckets:
@@ -211,7 +215,7 @@ class Programs:
                 if work is not None and bucket.number in work.ready:
                     self._simulator.set(work.ready[bucket.number])
 
-    def _start_exchange(self, starting: Sequence[Segment[LockstepGroup]], number: int) -> Work:
+    def _start_exchange(self, starting: Sequence[Segment[SimulatedGroup]], number: int) -> Work:
         group = starting[0].group
         transfer = group.program.transfers[number]
         buckets = sorted((b for segment in starting for b in segment.group.buckets), key=lambda b: b.number)
@@ -228,15 +232,15 @@ class Programs:
         exchange.queue.push(work)
         return work
 
-    def _schedule(self, group: LockstepGroup, number: int, bucket: ScheduledBucket) -> TransferSchedule:
+    def _schedule(self, group: SimulatedGroup, number: int, bucket: ScheduledBucket) -> TransferSchedule:
         return self._schedules(bucket, number, group.peers(number))
 
-    def _operation(self, group: LockstepGroup, bucket: ScheduledBucket, operation: OperationPlan) -> Thread:
-        if operation.kind == "compute":
+    def _operation(self, group: SimulatedGroup, bucket: ScheduledBucket, operation: OperationPlan) -> Thread:
+        if operation.kind == OperationKind.COMPUTE:
             yield from self._fused_kernel(group, bucket, group.program.fused_kernels[operation.number])
-        elif operation.kind == "start":
+        elif operation.kind == OperationKind.START:
             yield self._matrix_products(group, bucket, operation.number, "encode", 2)
-        elif operation.kind == "finish":
+        elif operation.kind == OperationKind.FINISH:
             if not group.program.transfers[operation.number].asynchronous:
                 yield from self._wait(bucket, operation)
             yield self._matrix_products(group, bucket, operation.number, "decode", 1)
@@ -249,13 +253,13 @@ class Programs:
                 yield work.completed[bucket.number]
 
     def _matrix_products(
-        self, group: LockstepGroup, bucket: ScheduledBucket, number: int, lane: str, count: int
+        self, group: SimulatedGroup, bucket: ScheduledBucket, number: int, lane: str, count: int
     ) -> Compute:
         """The matrix products of a low-rank exchange; no time for other exchanges."""
         rank = group.program.transfers[number].exchange.rank
         return Compute(count * rank * bucket.elements * LOW_RANK_SECONDS, lane, f"rank {rank}", bucket.number)
 
-    def _fused_kernel(self, group: LockstepGroup, bucket: ScheduledBucket, plan: FusedKernelPlan) -> Thread:
+    def _fused_kernel(self, group: SimulatedGroup, bucket: ScheduledBucket, plan: FusedKernelPlan) -> Thread:
         operands = len(plan.kernels[0].operands)
         encoded, decoded = encoded_transfer(group.program, plan), decoded_transfer(group.program, plan)
         if encoded is not None:
@@ -272,7 +276,7 @@ class Programs:
             yield Compute(seconds, "compute", plan.label, bucket.number)
 
     def _message_call(
-        self, group: LockstepGroup, number: int, call: MessageCall, operands: int, lane: str, bucket: ScheduledBucket
+        self, group: SimulatedGroup, number: int, call: MessageCall, operands: int, lane: str, bucket: ScheduledBucket
     ) -> Compute:
         codec = group.program.transfers[number].exchange.codec
         assert codec is not None

@@ -8,8 +8,9 @@ from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from relaxc.kinds import ActionKind
 from relaxc.manifest import ExchangePlan
-from relaxc.planner.predict.events import Compute, Event, Simulator, Thread
+from relaxc.planner.predict.events import Compute, SimulatedEvent, Simulator, Thread
 from relaxc.planner.predict.kernel_costs import KernelCosts
 from relaxc.planner.predict.links import Links
 from relaxc.schedule.actions import Action, Piece
@@ -48,16 +49,16 @@ class Work:
     """One execution of an exchange for several buckets, as c10d::Work. The events are by bucket."""
 
     pieces: Sequence[QueuedPiece]
-    ready: dict[int, Event] = field(default_factory=dict)
+    ready: dict[int, SimulatedEvent] = field(default_factory=dict)
     """The bucket may be sent."""
-    completed: dict[int, Event] = field(default_factory=dict)
+    completed: dict[int, SimulatedEvent] = field(default_factory=dict)
     """The result has arrived."""
-    all_completed: Event = field(default_factory=Event)
+    all_completed: SimulatedEvent = field(default_factory=SimulatedEvent)
 
     def __post_init__(self) -> None:
         for piece in self.pieces:
-            self.ready.setdefault(piece.bucket, Event())
-            self.completed.setdefault(piece.bucket, Event())
+            self.ready.setdefault(piece.bucket, SimulatedEvent())
+            self.completed.setdefault(piece.bucket, SimulatedEvent())
 
 
 class Queue:
@@ -66,7 +67,7 @@ class Queue:
     def __init__(self, simulator: Simulator, links: Links, costs: KernelCosts) -> None:
         self._simulator, self._links, self._costs = simulator, links, costs
         self._waiting: deque[Work] = deque()
-        self._added = Event()
+        self._added = SimulatedEvent()
         simulator.start(self._run())
 
     def push(self, work: Work) -> None:
@@ -76,7 +77,7 @@ class Queue:
     def _run(self) -> Thread:
         while True:
             while not self._waiting:
-                self._added = Event()
+                self._added = SimulatedEvent()
                 yield self._added
             work = self._waiting.popleft()
             yield from _Execution(work, self._simulator, self._links, self._costs).run()
@@ -88,8 +89,8 @@ class Queue:
 class _Execution:
     """Executes pieces as a pipeline.
 
-    Phase k of piece i belongs to round i + k * depth. While the next bucket is not ready, the started pieces run less
-    than 2 * depth rounds ahead.
+    Phase k of piece i belongs to slot i + k * depth. While the next bucket is not ready, the started pieces run less
+    than 2 * depth slots ahead.
     """
 
     def __init__(self, work: Work, simulator: Simulator, links: Links, costs: KernelCosts) -> None:
@@ -97,9 +98,9 @@ class _Execution:
         self._pieces, self._depth = work.pieces, pipeline_depth(links.latency)
         self._phase = [0] * len(self._pieces)
         """The next phase of each piece."""
-        self._all_reduces: dict[int, Event] = {}
+        self._all_reduces: dict[int, SimulatedEvent] = {}
         self._in_flight: list[tuple[float, int, int]] = []
-        """A heap with the round, the next phase and the number of each started piece."""
+        """A heap with the slot, the next phase and the number of each started piece."""
         self._unfinished = Counter(piece.bucket for piece in self._pieces)
         """The number of unfinished pieces by bucket."""
         self._started = 0
@@ -113,23 +114,23 @@ class _Execution:
             else:
                 yield from self._advance(heapq.heappop(self._in_flight)[-1])
 
-    def _next_ready(self) -> Event:
+    def _next_ready(self) -> SimulatedEvent:
         return self._work.ready[self._pieces[self._started].bucket]
 
     def _starts_next(self) -> bool:
         """Whether the next piece starts before a started piece continues."""
-        round = self._in_flight[0][0] if self._in_flight else math.inf
-        if self._started == len(self._pieces) or round < self._started:
+        slot = self._in_flight[0][0] if self._in_flight else math.inf
+        if self._started == len(self._pieces) or slot < self._started:
             return False
-        return round >= self._started + 2 * self._depth or self._next_ready().time is not None
+        return slot >= self._started + 2 * self._depth or self._next_ready().time is not None
 
     def _advance(self, number: int) -> Thread:
         """Do the next phase of a piece."""
         piece = self._pieces[number]
         yield from self._next_phase(number, piece)
         if (phase := self._phase[number]) < piece.phases:
-            round = math.inf if piece.piece is None else number + phase * self._depth  # all-reduces end last
-            heapq.heappush(self._in_flight, (round, phase, number))
+            slot = math.inf if piece.piece is None else number + phase * self._depth  # all-reduces end last
+            heapq.heappush(self._in_flight, (slot, phase, number))
             return
         self._unfinished[piece.bucket] -= 1
         if not self._unfinished[piece.bucket]:
@@ -150,11 +151,11 @@ class _Execution:
         codec = None if queued.exchange is None else queued.exchange.codec
         for action in actions:
             tag = (self, number, action.tag)
-            if action.kind == "send":
+            if action.kind == ActionKind.SEND:
                 self._links.send(tag, action.peer, piece.buffers[action.buffer], queued.bucket, shared.out)
-            elif action.kind == "receive":
+            elif action.kind == ActionKind.RECEIVE:
                 yield self._links.receive(tag, action.peer, piece.buffers[action.buffer], shared.into)
-            elif action.kind in ("run", "check") and action.kernel is not None and codec is not None:
+            elif action.kind in (ActionKind.RUN, ActionKind.CHECK) and action.kernel is not None and codec is not None:
                 elements = sum(r.elements for r in action.ranges)
                 cost = self._costs.route_kernel(action.kernel, codec, elements, len(action.inputs))
                 yield Compute(cost.decode, "decode", action.kernel.label, queued.bucket)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
+from relaxc.kinds import Stage
 from relaxc.planner.predict.events import Compute, Simulator, Thread
 from relaxc.planner.predict.kernel_costs import KernelCosts
-from relaxc.planner.predict.programs import LockstepGroup, Programs
+from relaxc.planner.predict.programs import Programs, SimulatedGroup
 from relaxc.planner.predict.queue import Queue, QueuedPiece, Work, queued_pieces
 from relaxc.planner.profile.profile import Profile
 from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket
@@ -34,14 +35,14 @@ class TrainingLoop:
         self._schedule, self._programs, self._needed = schedule, programs, needed
         self._in_flight: deque[Work] = deque()
         """The gradient exchanges of the last iterations."""
-        self._deferred: list[tuple[float, LockstepGroup, ScheduledBucket]] = []
+        self._deferred: list[tuple[float, SimulatedGroup, ScheduledBucket]] = []
         """The buckets that the next forward completes, and when it reads them."""
         self.starts: list[float] = []
 
     def run(self, has_next: Callable[[int], bool]) -> Thread:
         """Run iterations as long as `has_next`, called with the number of iterations so far, returns True."""
         yield from self._programs.choose_paths()
-        yield from self._programs.stage("start")
+        yield from self._programs.stage(Stage.START)
         while has_next(len(self.starts)):
             self.starts.append(self._simulator.now)
             yield from self._iteration()
@@ -50,12 +51,12 @@ class TrainingLoop:
     def _iteration(self) -> Thread:
         yield from self._forward()
         yield from self._backward()
-        yield from self._programs.stage("backward")
-        yield from self._programs.stage("pre_step")
+        yield from self._programs.stage(Stage.BACKWARD)
+        yield from self._programs.stage(Stage.PRE_STEP)
         yield Compute(self._profile.step * self._stepped_share(), "compute", "step")
-        yield from self._programs.stage("post_step")
-        if self._needed is None or not self._programs.has_stage("deferred"):
-            yield from self._programs.stage("deferred")
+        yield from self._programs.stage(Stage.POST_STEP)
+        if self._needed is None or not self._programs.has_stage(Stage.DEFERRED):
+            yield from self._programs.stage(Stage.DEFERRED)
             yield from self._start_next()
         else:
             self._deferred = [(self._needed[b.number], g, b) for g in self._programs.groups for b in g.buckets]
@@ -63,7 +64,7 @@ class TrainingLoop:
     def _start_next(self) -> Thread:
         self._programs.commit()
         yield from self._programs.choose_paths()
-        yield from self._programs.stage("start")
+        yield from self._programs.stage(Stage.START)
 
     def _forward(self) -> Thread:
         """Complete each deferred bucket when its weights are read."""
@@ -71,7 +72,7 @@ class TrainingLoop:
         for needed, group, bucket in sorted(self._deferred, key=lambda item: item[0]):
             yield Compute(needed - done, "compute", "forward")
             done = needed
-            yield from self._programs.bucket_stage(group, bucket, "deferred")
+            yield from self._programs.bucket_stage(group, bucket, Stage.DEFERRED)
         yield Compute(self._profile.forward - done, "compute", "forward")
         if self._deferred:
             self._deferred = []

@@ -18,7 +18,7 @@ from relaxc.planner.profile.weight_reads import Live
 
 
 @dataclass(frozen=True, slots=True)
-class Iteration:
+class IterationTimes:
     """The times of one iteration, in seconds."""
 
     model: float
@@ -35,7 +35,7 @@ class Iteration:
 
 def run_iteration(
     model: nn.Module, sample: Sample, loss: Callable[[Any], torch.Tensor], live: Live, clock: Clock
-) -> Iteration:
+) -> IterationTimes:
     """Run and time one iteration. Errors of the model or the loss pass through. Gradients stay in `.grad`."""
     for parameter in live.values():
         parameter.grad = None
@@ -51,7 +51,7 @@ def run_iteration(
         backward_done = clock.mark()
         _sgd_step(live)
         step_done = clock.mark()
-    return Iteration(
+    return IterationTimes(
         model=clock.between(start, model_done), forward=clock.between(start, forward_done),
         backward=clock.between(forward_done, backward_done), step=clock.between(backward_done, step_done),
         ready={name: clock.between(forward_done, mark) for name, mark in ready.items()}, late_gradients=late_gradients,

@@ -13,7 +13,15 @@ from torch.overrides import TorchFunctionMode
 
 from relaxc.planner.profile.clock import Clock
 from relaxc.planner.profile.sample import Sample
-from relaxc.planner.profile.weight_reads import Live, Read, Reads, compiled_modules, is_read, module_name, names_by_id
+from relaxc.planner.profile.weight_reads import (
+    Live,
+    Reads,
+    WeightRead,
+    compiled_modules,
+    is_read,
+    module_name,
+    names_by_id,
+)
 
 
 def record_forward(model: nn.Module, sample: Sample, live: Live, clock: Clock) -> Reads:
@@ -30,7 +38,7 @@ def record_forward(model: nn.Module, sample: Sample, live: Live, clock: Clock) -
         with recorder:
             model(*sample.args, **sample.kwargs)
         end = clock.mark()
-    first = {name: Read(clock.between(start, mark), module) for name, (mark, module) in recorder.first.items()}
+    first = {name: WeightRead(clock.between(start, mark), module) for name, (mark, module) in recorder.first.items()}
     entered = {name: clock.between(start, mark) for name, mark in modules.entered.items()}
     return Reads(clock.between(start, end), first, entered)
 

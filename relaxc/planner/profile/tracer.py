@@ -14,7 +14,7 @@ from torch import nn
 from relaxc.errors import ModelError
 from relaxc.planner.profile.clock import Clock, clock_of
 from relaxc.planner.profile.estimate import CostClock, Rates, profile_without_sample
-from relaxc.planner.profile.iteration import Iteration, default_loss, run_iteration
+from relaxc.planner.profile.iteration import IterationTimes, default_loss, run_iteration
 from relaxc.planner.profile.model_state import preserve_model
 from relaxc.planner.profile.profile import ParameterTimes, Profile
 from relaxc.planner.profile.recorded_forward import record_forward, without_compile
@@ -88,7 +88,7 @@ class _Subject:
     clock: Clock
     estimated: bool
 
-    def iteration(self) -> Iteration:
+    def iteration(self) -> IterationTimes:
         return run_iteration(self.model, self.sample, self.loss, self.live, self.clock)
 
     def reads(self) -> Reads:
@@ -123,7 +123,7 @@ def _model_errors() -> Iterator[None]:
         ) from error  # fmt: skip
 
 
-def _combined(subject: _Subject, iterations: Sequence[Iteration], reads: Reads, device: str) -> Profile:
+def _combined(subject: _Subject, iterations: Sequence[IterationTimes], reads: Reads, device: str) -> Profile:
     compiled_whole = "" in compiled_modules(subject.model)
     late_gradients = any(i.late_gradients for i in iterations) or (subject.estimated and compiled_whole)
     backward = median(i.backward for i in iterations)
@@ -138,7 +138,7 @@ def _combined(subject: _Subject, iterations: Sequence[Iteration], reads: Reads, 
     )  # fmt: skip
 
 
-def _median_ready(name: str, iterations: Sequence[Iteration]) -> float | None:
+def _median_ready(name: str, iterations: Sequence[IterationTimes]) -> float | None:
     times = [iteration.ready[name] for iteration in iterations if name in iteration.ready]
     return median(times) if times else None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from relaxc.schedule.timeline import LANES, Span, Timeline, busy
+from relaxc.schedule.timeline import LANES, Activity, Timeline, busy
 from relaxc.units import format_seconds
 
 SHADES = " ░▒▓█"
@@ -32,7 +32,7 @@ def _shade(share: float) -> int:
     return 0 if share <= 0 else max(1, min(len(SHADES) - 1, round(share * (len(SHADES) - 1))))
 
 
-def _shares(spans: Sequence[Span], width: int, column: float) -> list[float]:
+def _shares(spans: Sequence[Activity], width: int, column: float) -> list[float]:
     """The share of each column's time in which the lane is busy."""
     shares = [0.0] * width
     until = 0.0

@@ -48,7 +48,7 @@ TEMPLATE = Path(__file__).with_name("page.html")
 
 
 @dataclass(frozen=True)
-class Report:
+class PageContent:
     """The content of a page."""
 
     title: str
@@ -63,7 +63,7 @@ class Report:
     measured: Timeline | None = None
 
 
-def page(report: Report) -> str:
+def page(report: PageContent) -> str:
     """Render a report as HTML."""
     timelines = {"predicted": report.predicted}
     if report.measured is not None:
@@ -80,14 +80,14 @@ def page(report: Report) -> str:
     )
 
 
-def _reasons(report: Report) -> Iterator[str]:
+def _reasons(report: PageContent) -> Iterator[str]:
     bound = report.predicted.bound
     overlap = "; the exchange overlaps with the computation" if bound == "compute" else ""
     yield f"{bound} is busy longest, so shorter times of the other lanes save little{overlap}"
     yield from report.reasons
 
 
-def _comparison(report: Report) -> str:
+def _comparison(report: PageContent) -> str:
     if report.measured is None:
         return ""
     rows = (

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from msgspec.structs import replace
 
+from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import CodecPlan, ExchangePlan, Manifest
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE
 from relaxc.protocol.message_layout import EXACT
@@ -15,11 +16,11 @@ from relaxc.schedule.routes import other_routes
 from relaxc.units import format_seconds
 
 STAGE_NAMES = {
-    "start": "at the start of the iteration",
-    "backward": "at the end of backward",
-    "pre_step": "at the beginning of optimizer.step()",
-    "post_step": "at the end of optimizer.step()",
-    "deferred": "before the next forward",
+    Stage.START: "at the start of the iteration",
+    Stage.BACKWARD: "at the end of backward",
+    Stage.PRE_STEP: "at the beginning of optimizer.step()",
+    Stage.POST_STEP: "at the end of optimizer.step()",
+    Stage.DEFERRED: "before the next forward",
 }
 
 
@@ -103,8 +104,12 @@ def schedule_reasons(manifest: Manifest) -> Iterator[str]:
         for path in body.program.paths if body.program is not None else ():
             for stage, operations in path.stages.items():
                 for operation in operations:
-                    if operation.kind in ("start", "finish") and operation.why and body.program is not None:
+                    if (
+                        operation.kind in (OperationKind.START, OperationKind.FINISH)
+                        and operation.why
+                        and body.program is not None
+                    ):
                         kind = body.program.transfers[operation.number].exchange.kind
-                        verb = "starts" if operation.kind == "start" else "completes"
+                        verb = "starts" if operation.kind == OperationKind.START else "completes"
                         reasons[f"`{body.statement}`: {STAGE_NAMES[stage]}, the {kind} {verb}: {operation.why}"] = None
     yield from reasons

@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Iterator, Mapping
 from html import escape
 
-from relaxc.schedule.timeline import LANES, Span, Timeline, merge_spans
+from relaxc.schedule.timeline import LANES, Activity, Timeline, merge_spans
 from relaxc.units import format_seconds
 
 LEFT, WIDTH, ROW, GAP, HEAD = 96, 1000, 26, 6, 22
@@ -44,7 +44,7 @@ def _timeline(name: str, timeline: Timeline, length: float, top: float, buckets:
     yield f'<line class="end" x1="{end:.2f}" x2="{end:.2f}" y1="{top + HEAD:g}" y2="{bottom:g}"/>'
 
 
-def _box(span: Span, length: float, y: float, buckets: Collection[int]) -> str:
+def _box(span: Activity, length: float, y: float, buckets: Collection[int]) -> str:
     x, width = LEFT + WIDTH * span.start / length, max(WIDTH * (span.end - span.start) / length, 0.5)
     label = span.label if span.lane != "link" else "on the link"
     bucket = f", bucket {span.bucket}" if span.bucket >= 0 else ""

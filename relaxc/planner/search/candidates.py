@@ -12,7 +12,7 @@ from relaxc import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.check.check import check
 from relaxc.compiler.check.rewrite import Edits, edited, open_routes, rewritten
-from relaxc.compiler.ir.replication import phases_of
+from relaxc.compiler.ir.replication import phase_blocks_of
 from relaxc.compiler.syntax.diagnostics import SpecError
 from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source
@@ -96,7 +96,8 @@ class Candidate:
         return self._rerouted[local_size]
 
     def sent_bytes(self, profile: Profile) -> tuple[int, bool]:
-        """Return the bytes that a worker sends in an average iteration of the last phase, and whether that is exact.
+        """Return the bytes that a worker sends in an average iteration of the last `phase` block, and whether that is
+        exact.
 
         The number is an upper bound if it is decided at run time which iterations have an exchange.
         """
@@ -106,7 +107,7 @@ class Candidate:
         for number, body in enumerate(bodies):
             elements = sum(p.bytes for p, of in zip(parameters, governing, strict=True) if of == number) // REAL_BYTES
             if elements:
-                size, known = per_iteration(body, phases_of(body.statements)[-1], self.workers, elements)
+                size, known = per_iteration(body, phase_blocks_of(body.statements)[-1], self.workers, elements)
                 total, exact = total + size, exact and known
         return total, exact
 

@@ -2,7 +2,7 @@
 
 A route gives each worker a list of phases, and each phase is a list of operations in order. All workers have the same
 number of phases, and a message is received in a later phase than the one in which it is sent. The exchange queue runs
-several pieces in rounds of phases, so this rule keeps workers from waiting for each other in a circle.
+the phases of several pieces in a pipeline, so this rule keeps workers from waiting for each other in a circle.
 The tests check this rule for every route with tests/support/route_verifier.py.
 
 Two messages between the same two workers in the same direction have different tags.
@@ -14,6 +14,8 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import NamedTuple
+
+from relaxc.kinds import ExchangeKind
 
 NUMBERS = "numbers"
 
@@ -92,7 +94,7 @@ class Message:
 
 
 @dataclass(frozen=True)
-class Run:
+class RunKernel:
     """Run a kernel on a chunk."""
 
     kernel: str
@@ -106,7 +108,7 @@ class Run:
 
 
 @dataclass(frozen=True)
-class Send:
+class SendMessage:
     """Send a message to `peer`. "values" are the blocks of this worker's message that failed the check at `peer`."""
 
     message: Message
@@ -116,7 +118,7 @@ class Send:
 
 
 @dataclass(frozen=True)
-class Receive:
+class ReceiveMessage:
     """Wait for a message from `peer`. It was made by `made_by`, which may be another rank."""
 
     message: Message
@@ -125,7 +127,7 @@ class Receive:
     tag: int
 
 
-RouteOperation = Run | Send | Receive
+RouteOperation = RunKernel | SendMessage | ReceiveMessage
 Phase = tuple[RouteOperation, ...]
 
 
@@ -162,17 +164,17 @@ class Route:
             return None
         return f"{workers} workers don't fill nodes with {self.local_size} workers each"
 
-    def describe(self, kind: str, when: str) -> tuple[str, ...]:
+    def describe(self, kind: ExchangeKind, when: str) -> tuple[str, ...]:
         """Describe a "mean" or "sum". `when` includes the subject, as in "at the end of backward each worker"."""
         sentences = tuple(sentence.replace("{when}", when) for sentence in self.sentences)
-        if kind == "mean":
+        if kind == ExchangeKind.MEAN:
             return sentences
         return tuple(sentence.replace(_DIVIDES, "").replace(" mean", " sum") for sentence in sentences)
 
-    def kernels(self, feedback: str, kind: str = "mean") -> tuple[Kernel, ...]:
+    def kernels(self, feedback: str, kind: ExchangeKind = ExchangeKind.MEAN) -> tuple[Kernel, ...]:
         """The kernels of a "mean" or "sum". A sum has the same kernels without the division."""
         kernels = self.mean_kernels(feedback)
-        return kernels if kind == "mean" else tuple(replace(k, averages=False) for k in kernels)
+        return kernels if kind == ExchangeKind.MEAN else tuple(replace(k, averages=False) for k in kernels)
 
     def sends(self, workers: int) -> Counter[SendCount]:
         """Count the chunks that all workers send."""
@@ -181,7 +183,7 @@ class Route:
             for rank in range(workers)
             for phase in self.phases(rank, workers)
             for operation in phase
-            if isinstance(operation, Send)
+            if isinstance(operation, SendMessage)
         )
 
     def buffers(self, workers: int) -> Counter[bool]:
@@ -197,7 +199,7 @@ class Route:
 
 
 def _buffers_of(rank: int, operation: RouteOperation) -> list[tuple[int, Message]]:
-    if isinstance(operation, Run):
+    if isinstance(operation, RunKernel):
         return [*operation.inputs, *([(rank, operation.output)] if operation.output else [])]
     return [(operation.made_by, operation.message)]
 

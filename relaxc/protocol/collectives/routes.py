@@ -11,12 +11,22 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from relaxc.kinds import Endpoint, ExchangeKind
 from relaxc.protocol.collectives.hierarchical import hierarchy
-from relaxc.protocol.collectives.operations import Kernel, Message, Phase, Receive, Route, RouteOperation, Run, Send
+from relaxc.protocol.collectives.operations import (
+    Kernel,
+    Message,
+    Phase,
+    ReceiveMessage,
+    Route,
+    RouteOperation,
+    RunKernel,
+    SendMessage,
+)
 
-WEIGHTED = frozenset({"mix", "push"})
+WEIGHTED = frozenset({ExchangeKind.MIX, ExchangeKind.PUSH})
 """Exchanges that add the values of neighbours in a topology, each times its weight."""
-NEIGHBOURLY = WEIGHTED | {"relay"}
+NEIGHBOURLY = WEIGHTED | {ExchangeKind.RELAY}
 """Exchanges with the neighbours in a topology. All others are with all workers."""
 
 
@@ -35,15 +45,21 @@ def _all_phases(rank: int, workers: int) -> tuple[Phase, ...]:
     result = Message(1, rank)
     scatter: list[RouteOperation] = []
     for peer in peers:
-        scatter += [Run("contribute", peer, output=Message(0, peer)), Send(Message(0, peer), rank, peer, 0)]
-    scatter.append(Run("contribute", rank, output=Message(0, rank)))
-    reduce: list[RouteOperation] = [Receive(Message(0, rank), peer, peer, 0) for peer in peers]
-    reduce.append(Run("combine", rank, tuple((w, Message(0, rank)) for w in range(workers)), result))
-    reduce += [Send(result, rank, peer, 1) for peer in peers]
-    reduce.append(Run("spread", rank, ((rank, result),)))
+        scatter += [
+            RunKernel("contribute", peer, output=Message(0, peer)),
+            SendMessage(Message(0, peer), rank, peer, 0),
+        ]
+    scatter.append(RunKernel("contribute", rank, output=Message(0, rank)))
+    reduce: list[RouteOperation] = [ReceiveMessage(Message(0, rank), peer, peer, 0) for peer in peers]
+    reduce.append(RunKernel("combine", rank, tuple((w, Message(0, rank)) for w in range(workers)), result))
+    reduce += [SendMessage(result, rank, peer, 1) for peer in peers]
+    reduce.append(RunKernel("spread", rank, ((rank, result),)))
     gather: list[RouteOperation] = []
     for peer in peers:
-        gather += [Receive(Message(1, peer), peer, peer, 1), Run("spread", peer, ((peer, Message(1, peer)),))]
+        gather += [
+            ReceiveMessage(Message(1, peer), peer, peer, 1),
+            RunKernel("spread", peer, ((peer, Message(1, peer)),)),
+        ]
     return tuple(scatter), tuple(reduce), tuple(gather)
 
 
@@ -64,27 +80,27 @@ def _ring_phases(rank: int, workers: int) -> tuple[Phase, ...]:
     before, after = (rank - 1) % workers, (rank + 1) % workers
     if workers == 1:
         result = Message(0, 0)
-        return ((Run("finish_alone", 0, output=result), Run("spread", 0, ((0, result),))),)
+        return ((RunKernel("finish_alone", 0, output=result), RunKernel("spread", 0, ((0, result),))),)
     phases: list[Phase] = []
     for p in range(workers):
         chunk = (rank - 1 - p) % workers
-        receive = Receive(Message(p - 1, chunk), before, before, p - 1)
+        receive = ReceiveMessage(Message(p - 1, chunk), before, before, p - 1)
         partial = Message(p, chunk)
-        send = Send(partial, rank, after, p)
+        send = SendMessage(partial, rank, after, p)
         if p == 0:
-            phases.append((Run("contribute", chunk, output=partial), send))
+            phases.append((RunKernel("contribute", chunk, output=partial), send))
         elif p < workers - 1:
-            phases.append((receive, Run("hop", chunk, ((before, receive.message),), partial), send))
+            phases.append((receive, RunKernel("hop", chunk, ((before, receive.message),), partial), send))
         else:
-            finish = Run("finish", chunk, ((before, receive.message),), partial)
-            phases.append((receive, finish, send, Run("spread", chunk, ((rank, partial),))))
+            finish = RunKernel("finish", chunk, ((before, receive.message),), partial)
+            phases.append((receive, finish, send, RunKernel("spread", chunk, ((rank, partial),))))
     for p in range(1, workers):
         chunk = (rank - p) % workers
         result, tag = Message(workers - 1, chunk), workers - 2 + p
-        operations: list[RouteOperation] = [Receive(result, chunk, before, tag)]
+        operations: list[RouteOperation] = [ReceiveMessage(result, chunk, before, tag)]
         if p < workers - 1:
-            operations.append(Send(result, chunk, after, tag + 1))
-        operations.append(Run("spread", chunk, ((chunk, result),)))
+            operations.append(SendMessage(result, chunk, after, tag + 1))
+        operations.append(RunKernel("spread", chunk, ((chunk, result),)))
         phases.append(tuple(operations))
     return tuple(phases)
 
@@ -137,7 +153,7 @@ def hierarchy_of(local_size: int) -> str:
 # sums of encoded values, and for the route `gather`.
 
 
-def gather_kernels(kind: str, feedback: str, has_decode_check: bool = False) -> tuple[Kernel, ...]:
+def gather_kernels(kind: ExchangeKind, feedback: str, has_decode_check: bool = False) -> tuple[Kernel, ...]:
     """The kernels of a "mean", "sum", "mix" or "push", including the decode check if the codec has one."""
     residual = feedback in ("worker", "both")
     check = Kernel("check", "one", tensor=False, averages=False, residual=False, owner=False, checks=True)
@@ -145,8 +161,8 @@ def gather_kernels(kind: str, feedback: str, has_decode_check: bool = False) -> 
         Kernel("contribute", "none", tensor=True, averages=False, residual=residual, owner=False, contributes=True),
         *((check,) if has_decode_check else ()),
         Kernel(
-            "gather", "many", tensor=False, averages=kind == "mean", residual=False, owner=False, decodes=True,
-            weighted=kind in WEIGHTED,
+            "gather", "many", tensor=False, averages=kind == ExchangeKind.MEAN, residual=False, owner=False,
+            decodes=True, weighted=kind in WEIGHTED,
         ),
     )  # fmt: skip
 
@@ -172,29 +188,34 @@ def gather_phases(
     uncompressed.
     """
     own = Message(0, 0)
-    send: list[RouteOperation] = [Run("contribute", 0, output=own)]
-    send += [Send(own, rank, peer, 0) for peer in sends_to]
-    receive: list[RouteOperation] = [Receive(own, peer, peer, 0) for peer in receives_from]
+    send: list[RouteOperation] = [RunKernel("contribute", 0, output=own)]
+    send += [SendMessage(own, rank, peer, 0) for peer in sends_to]
+    receive: list[RouteOperation] = [ReceiveMessage(own, peer, peer, 0) for peer in receives_from]
     makers = sorted({rank, *receives_from})
     inputs = tuple((maker, own) for maker in makers)
     if not has_decode_check:
-        return tuple(send), (*receive, Run("gather", 0, inputs))
+        return tuple(send), (*receive, RunKernel("gather", 0, inputs))
     check: list[RouteOperation] = []
     for peer in receives_from:
         failed = Message(peer, 0, "check")
         check += [
-            Receive(own, peer, peer, 0),
-            Run("check", 0, ((peer, own),), failed),
-            Send(failed, rank, peer, CHECK_TAG),
+            ReceiveMessage(own, peer, peer, 0),
+            RunKernel("check", 0, ((peer, own),), failed),
+            SendMessage(failed, rank, peer, CHECK_TAG),
         ]
     resend: list[RouteOperation] = []
     for peer in sends_to:
         failed, blocks = Message(rank, 0, "check"), Message(peer, 0, "values")
-        resend += [Receive(failed, peer, peer, CHECK_TAG), Send(blocks, rank, peer, RESEND_TAG)]
+        resend += [ReceiveMessage(failed, peer, peer, CHECK_TAG), SendMessage(blocks, rank, peer, RESEND_TAG)]
     resent = Message(rank, 0, "values")
-    receive_again: list[RouteOperation] = [Receive(resent, peer, peer, RESEND_TAG) for peer in receives_from]
+    receive_again: list[RouteOperation] = [ReceiveMessage(resent, peer, peer, RESEND_TAG) for peer in receives_from]
     resent_blocks = tuple(None if maker == rank else (maker, resent) for maker in makers)
-    return tuple(send), tuple(check), tuple(resend), (*receive_again, Run("gather", 0, inputs, resent=resent_blocks))
+    return (
+        tuple(send),
+        tuple(check),
+        tuple(resend),
+        (*receive_again, RunKernel("gather", 0, inputs, resent=resent_blocks)),
+    )
 
 
 # --- relay (RelaySGD, Vogels et al. 2021): over a tree, each worker sends each neighbour its own value plus its other
@@ -231,14 +252,14 @@ def relay_phases(rank: int, neighbours: Sequence[int]) -> tuple[Phase, ...]:
     for peer in neighbours:
         others = tuple((rank, kept_message(k)) for k in neighbours if k != peer)
         send += [
-            Run("pass_on" if others else "contribute", 0, others, relay_message(peer)),
-            Send(relay_message(peer), rank, peer, 0),
+            RunKernel("pass_on" if others else "contribute", 0, others, relay_message(peer)),
+            SendMessage(relay_message(peer), rank, peer, 0),
         ]
     own = relay_message(rank)
-    receive: list[RouteOperation] = [Receive(own, peer, peer, 0) for peer in neighbours]
+    receive: list[RouteOperation] = [ReceiveMessage(own, peer, peer, 0) for peer in neighbours]
     if neighbours:
-        receive.append(Run("collect", 0, tuple((peer, own) for peer in neighbours)))
-    receive += [Run("hold", 0, ((peer, own),), kept_message(peer)) for peer in neighbours]
+        receive.append(RunKernel("collect", 0, tuple((peer, own) for peer in neighbours)))
+    receive += [RunKernel("hold", 0, ((peer, own),), kept_message(peer)) for peer in neighbours]
     return tuple(send), tuple(receive)
 
 
@@ -256,7 +277,7 @@ GATHER, HIERARCHY = "gather", "hierarchy"
 _GATHER = Route(
     GATHER,
     _gather_phases_with_all,
-    lambda feedback: gather_kernels("mean", feedback),
+    lambda feedback: gather_kernels(ExchangeKind.MEAN, feedback),
     tags=lambda n: 1,
     encodings=lambda n: 1,
     sentences=(
@@ -272,24 +293,24 @@ number."""
 # --- the route of an exchange
 
 
-def gathers(kind: str, encoded: bool, route: str) -> bool:
+def gathers(kind: ExchangeKind, encoded: bool, route: str) -> bool:
     """Whether an exchange uses `gather_phases`. `encoded` tells if the program encodes the value itself."""
     return encoded or kind in WEIGHTED or route == GATHER
 
 
 def kernels_of(
-    kind: str, route: str, feedback: str, encoded: bool, has_decode_check: bool = False
+    kind: ExchangeKind, route: str, feedback: str, encoded: bool, has_decode_check: bool = False
 ) -> tuple[Kernel, ...]:
     """All kernels of an exchange, including the decode check if its codec has one."""
-    if kind == "relay":
+    if kind == ExchangeKind.RELAY:
         return relay_kernels()
     if gathers(kind, encoded, route):
         return gather_kernels(kind, feedback, has_decode_check)
     return route_of(route).kernels(feedback, kind)
 
 
-def replaced_kernels(sends_from: str, receives_into: str) -> frozenset[str]:
+def replaced_kernels(sends_from: Endpoint, receives_into: Endpoint) -> frozenset[str]:
     """The kernels whose work is done by fused kernels of a program, which encode (`sends_from` is "message") or
     decode (`receives_into` is "message") the messages."""
-    encoding = {"contribute"} if sends_from == "message" else set()
-    return frozenset(encoding | ({"spread", "gather"} if receives_into == "message" else set()))
+    encoding = {"contribute"} if sends_from == Endpoint.MESSAGE else set()
+    return frozenset(encoding | ({"spread", "gather"} if receives_into == Endpoint.MESSAGE else set()))

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any
 
 from relaxc.errors import ExchangeError
+from relaxc.kinds import ExchangeKind, OperationKind, Stage
 from relaxc.manifest import OperationPlan, PathPlan, ProgramPlan
 from relaxc.runtime.asynchronous.live_ranks import HEARTBEAT_INTERVAL
 from relaxc.runtime.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
@@ -78,7 +79,6 @@ class AsyncStats:
 
 BARRIER_CHECK_INTERVAL = 0.05
 """Seconds between two checks whether a peer waits at a barrier."""
-STAGES = ("start", "backward", "pre_step", "post_step", "deferred")
 """The stages of an iteration in their order (compiler/ir/paths.py)."""
 OnEvent = Callable[[str, "AsyncExchange", "AsyncWork", int], None]
 """Receives an event (start, apply, flush or drop: see event_log.py), its exchange and round, and the iteration."""
@@ -114,7 +114,7 @@ class AsyncExchange:
         self._cache, self._monitor = cache, monitor
         self._rank = peer_schedules[0].rank
         self._delayed_operands = {name for kernel in program.fused_kernels for name in kernel.delayed_operands}
-        self._last_stages: dict[tuple[bool, ...], str] = {}
+        self._last_stages: dict[tuple[bool, ...], Stage | None] = {}
         self._jobs: OrderedDict[Any, Any] = OrderedDict()
         self._blocked_by_barrier = (-1, -1)
         """The last round whose peer was found waiting at a barrier, and the number of barriers before that one. The
@@ -183,26 +183,26 @@ class AsyncExchange:
 
         return on_encoded
 
-    def on_stage_done(self, stage: str, path: PathPlan) -> None:
-        """Request a match if this was the last stage that a new round needs."""
+    def on_stage_done(self, stage: Stage | None, path: PathPlan) -> None:
+        """Request a match if this was the last stage that a new round needs. None is the end of the iteration."""
         work = self.in_flight
         if work is not None and work.status is Status.ENCODING and stage == self.last_stage(path):
             self._request_match(work)
 
-    def last_stage(self, path: PathPlan) -> str:
-        """The last stage of `path` that encodes messages or saves values for the result. It is `commit` if host scalars
-        are captured, since the optimizer's step may still read them."""
+    def last_stage(self, path: PathPlan) -> Stage | None:
+        """The last stage of `path` that encodes messages or saves values for the result. It is None, for the end of the
+        iteration, if host scalars are captured, since the optimizer's step may still read them."""
         if path.predicate_values not in self._last_stages:
             stages = [name for name, operations in path.stages.items() if any(map(self._prepares_round, operations))]
             captures = any(block == self.block for block, _, _ in path.captures)
-            last = "commit" if captures or not stages else max(stages, key=STAGES.index)
+            last = None if captures or not stages else stages[-1]
             self._last_stages[path.predicate_values] = last
         return self._last_stages[path.predicate_values]
 
     def _prepares_round(self, operation: OperationPlan) -> bool:
-        if operation.kind == "start":
+        if operation.kind == OperationKind.START:
             return operation.number in self.transfers
-        if operation.kind != "compute":
+        if operation.kind != OperationKind.COMPUTE:
             return False
         kernel = self._program.fused_kernels[operation.number]
         return kernel.encodes in self.transfers or any(name in self._delayed_operands for name in kernel.writes)
@@ -338,7 +338,7 @@ class AsyncExchange:
     def _kind_for_all_ranks(self) -> str | None:
         """`mean` or `sum` if the block has such an exchange, which needs all ranks."""
         kinds = (self._program.transfers[n].exchange.kind for n in self.transfers)
-        return next((kind for kind in kinds if kind != "mix"), None)
+        return next((str(kind) for kind in kinds if kind != ExchangeKind.MIX), None)
 
     def _find_dead_ranks(self) -> set[int]:
         """The dead ranks. If no failed message has named one, they are found by their missing heartbeats."""

@@ -153,7 +153,7 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketS
         return allocate(lambda p: factors_of(p.shape, low_rank).q if low_rank else 0)
 
     transfers = [t.exchange for t in program.transfers]
-    tensors = {s.name: s.shape for s in program.states if s.shape != "number"}
+    tensors = {s.name: s.shape for s in program.states if s.shape != Shape.HOST_SCALAR}
     return BucketState(
         program.transfers,
         {name: of_shape(shape) for name, shape in tensors.items()},

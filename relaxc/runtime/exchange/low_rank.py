@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 import torch
 
+from relaxc.kinds import ExchangeKind
 from relaxc.manifest import ProgramPlan
 from relaxc.protocol.low_rank import Factors, factors_of, first_q
 from relaxc.protocol.parameters import Parameter
@@ -118,7 +119,7 @@ class LowRank:
 
     def __init__(self, bucket: BoundBucket, number: int, workers: int) -> None:
         exchange = bucket.program.transfers[number].exchange
-        self._workers, self._is_sum = workers, exchange.kind == "sum"
+        self._workers, self._is_sum = workers, exchange.kind == ExchangeKind.SUM
         self._matrices = tuple(_matrices(bucket, number, exchange.rank))
         self.p, self.q = _flat_tensor([m.p for m in self._matrices]), _flat_tensor([m.q for m in self._matrices])
         self.second_job = bucket.engine.make_exchange([bucket.runtime.Piece(bucket.number, sums=[self.q])])

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from relaxc.kinds import OperandKind
+from relaxc.kinds import ActionKind, OperandKind
 from relaxc.manifest import RESIDUAL, SUM, VALUE, Operand
 from relaxc.runtime.exchange.kernel_calls import (
     BoundBucket,
@@ -254,7 +254,7 @@ def runtime_piece(
         return runtime.Action(
             action.kind, call=None if action.kernel is None else call(action), buffer=action.buffer, peer=action.peer,
             tag=action.tag, checks=list(action.resent), block=action.block,
-            references=references if action.kind == "set_decode_references" else None,
+            references=references if action.kind == ActionKind.SET_DECODE_REFERENCES else None,
         )  # fmt: skip
 
     phases = [[bind(action) for action in phase] for phase in piece.phases]

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import FusedKernelPlan, Operand, OperationPlan
 from relaxc.runtime.exchange.kernel_calls import BoundBucket, plain_calls
 from relaxc.runtime.exchange.transfers import TransferCache
@@ -33,14 +34,14 @@ class Executor:
                 for bucket in group.buckets:
                     self._compute(group, bucket, number)
 
-    def run_stage(self, groups: Sequence[LockstepGroup], stage: str) -> None:
+    def run_stage(self, groups: Sequence[LockstepGroup], stage: Stage) -> None:
         for starting in segments(groups, stage, _exchange_key):
             self._run_segments(starting)
         for group in groups:
             for exchange in group.async_exchanges.values():
                 exchange.on_stage_done(stage, group.path)
 
-    def run_bucket(self, group: LockstepGroup, bucket: BoundBucket, stage: str) -> None:
+    def run_bucket(self, group: LockstepGroup, bucket: BoundBucket, stage: Stage) -> None:
         """Run a stage that starts no exchange, for one bucket."""
         for operation in group.stage(stage):
             self._run_operation(group, bucket, operation)
@@ -68,10 +69,10 @@ class Executor:
         return lambda bucket: self._transfers.release_bucket(job, bucket)
 
     def _run_operation(self, group: LockstepGroup, bucket: BoundBucket, operation: OperationPlan) -> None:
-        if operation.kind == "compute":
+        if operation.kind == OperationKind.COMPUTE:
             self._compute(group, bucket, operation.number)
             self.results += group.applies_collective(operation.number)
-        elif operation.kind == "finish" and not group.program.transfers[operation.number].asynchronous:
+        elif operation.kind == OperationKind.FINISH and not group.program.transfers[operation.number].asynchronous:
             version = group.buffer_version(Operand.buffer(operation.number), operation.delayed)
             self._transfers.wait(bucket, operation.number, version)
 
@@ -133,7 +134,7 @@ class DeferredWork:
 
     def complete_bucket(self, number: int) -> None:
         if number in self.pending:
-            self._executor.run_bucket(*self.pending.pop(number), "deferred")
+            self._executor.run_bucket(*self.pending.pop(number), Stage.DEFERRED)
 
     def complete_all(self) -> None:
         for number in sorted(self.pending):

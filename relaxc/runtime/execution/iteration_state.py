@@ -7,11 +7,11 @@ once if no work is deferred, else when the weights are read.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from enum import Enum
+from enum import Enum, auto
 
 from relaxc.errors import ExchangeError, ModelError
+from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import WEIGHT
-from relaxc.runtime.asynchronous.async_exchange import STAGES
 from relaxc.runtime.execution.executor import DeferredWork, Executor
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
@@ -21,11 +21,11 @@ from relaxc.runtime.model.gradient_source import GradientSource
 class Reached(Enum):
     """The last stage that is done."""
 
-    IDLE = "none"
-    STARTED = "start"
-    BACKWARD_DONE = "backward"
-    PRE_STEP_DONE = "pre_step"
-    POST_STEP_DONE = "post_step"
+    IDLE = auto()
+    STARTED = auto()
+    BACKWARD_DONE = auto()
+    PRE_STEP_DONE = auto()
+    POST_STEP_DONE = auto()
 
 
 class IterationState:
@@ -62,7 +62,7 @@ class IterationState:
         buckets = [bucket for group in self.lockstep_groups if not group.path.steps for bucket in group.buckets]
         return [source for bucket in buckets for source in bucket.sources.values()]
 
-    def has_work(self, stage: str) -> bool:
+    def has_work(self, stage: Stage) -> bool:
         """Whether this iteration has operations in a stage."""
         return any(group.stage(stage) for group in self.lockstep_groups)
 
@@ -70,9 +70,9 @@ class IterationState:
     def only_saves_in_backward(self) -> bool:
         """Whether the backward stage only saves values for later stages, so that each backward pass may run it."""
         return all(
-            operation.kind == "compute" and group.program.fused_kernels[operation.number].only_saves
+            operation.kind == OperationKind.COMPUTE and group.program.fused_kernels[operation.number].only_saves
             for group in self.lockstep_groups
-            for operation in group.stage("backward")
+            for operation in group.stage(Stage.BACKWARD)
         )
 
     # --- the stages of an iteration. Each first runs those before it, if they are not done.
@@ -86,13 +86,13 @@ class IterationState:
             self.saved = [take_snapshot(group) for group in self.lockstep_groups]
             for group in self.lockstep_groups:
                 group.choose_path()
-            self._run("start", Reached.STARTED)
+            self._run(Stage.START, Reached.STARTED)
             self.record_versions()
 
     def backward(self) -> None:
         self.start()
         if self.reached is Reached.STARTED:
-            self._run("backward", Reached.BACKWARD_DONE)
+            self._run(Stage.BACKWARD, Reached.BACKWARD_DONE)
 
     def pre_step(self) -> None:
         self._refuse_new_strides()
@@ -104,14 +104,14 @@ class IterationState:
         if self.reached is not Reached.PRE_STEP_DONE:  # A step that is retried has already run this stage.
             if self._sent_weights_at_start():
                 self._refuse_changed("change them in a hook on optimizer.step() that is registered before attach")
-            self._run("pre_step", Reached.PRE_STEP_DONE)
+            self._run(Stage.PRE_STEP, Reached.PRE_STEP_DONE)
 
     def post_step(self) -> None:
-        self._run("post_step", Reached.POST_STEP_DONE)
+        self._run(Stage.POST_STEP, Reached.POST_STEP_DONE)
         self.backwards = 0
         self.iterations += 1
         self.record_versions()
-        if not self.has_work("deferred"):
+        if not self.has_work(Stage.DEFERRED):
             self.start()
 
     def complete(self) -> None:
@@ -120,7 +120,7 @@ class IterationState:
             return
         if self.deferred is None:
             self._refuse_changed_before_deferred()
-            self._run("deferred", Reached.IDLE)
+            self._run(Stage.DEFERRED, Reached.IDLE)
         else:
             self.deferred.complete_all()
             self.reached, self.deferred = Reached.IDLE, None
@@ -130,11 +130,11 @@ class IterationState:
 
     def complete_by_bucket(self) -> None:
         """From now on complete each bucket separately, in the module that reads it."""
-        if self.deferred is None and self.weights_pending and self.has_work("deferred"):
+        if self.deferred is None and self.weights_pending and self.has_work(Stage.DEFERRED):
             self._refuse_changed_before_deferred()
             self.deferred = DeferredWork(self.lockstep_groups, self.executor)
 
-    def _run(self, stage: str, reached: Reached) -> None:
+    def _run(self, stage: Stage, reached: Reached) -> None:
         self.executor.run_stage(self.lockstep_groups, stage)
         self.reached = reached
 
@@ -168,7 +168,7 @@ class IterationState:
                 exchange.undo_iteration_start()
                 if exchange.poll_arrival(group.t, 0):
                     group.start_async_apply(exchange)
-                    for stage in STAGES:
+                    for stage in Stage:
                         self.executor.run_stage([group], stage)
                     group.commit_async_apply()
         self.record_versions()
@@ -211,13 +211,13 @@ class IterationState:
         return any(
             WEIGHT in kernel.operands
             for group in self.lockstep_groups
-            for operation in group.stage("start")
-            if operation.kind == "compute"
+            for operation in group.stage(Stage.START)
+            if operation.kind == OperationKind.COMPUTE
             for kernel in group.program.fused_kernels[operation.number].kernels
         )
 
     def _refuse_changed_before_deferred(self) -> None:
-        if self.has_work("deferred"):
+        if self.has_work(Stage.DEFERRED):
             self._refuse_changed("call relaxed.complete() before you change them")
 
     def changed_weight(self) -> str | None:

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from relaxc.kinds import OperandKind, OperationKind, Stage
-from relaxc.manifest import FusedKernelPlan, Operand, PathPlan, ProgramPlan, predicates_of
+from relaxc.kinds import OperandKind, OperationKind, Shape, Stage
+from relaxc.manifest import FusedKernelPlan, Operand, OperationPlan, PathPlan, ProgramPlan, predicates_of
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.protocol.topology.mixing_weights import self_weight
 from relaxc.protocol.topology.topology import from_plain
@@ -30,7 +30,7 @@ class Worker:
 
 
 @dataclass(frozen=True)
-class Settings:
+class GroupSettings:
     """Reads `lr` and `optimizer.NAME` from one parameter group of the user's optimizer."""
 
     optimizer: Any
@@ -72,7 +72,7 @@ class LockstepGroup:
     """
 
     def __init__(
-        self, program: ProgramPlan, buckets: Sequence[BoundBucket], settings: Settings | None, worker: Worker
+        self, program: ProgramPlan, buckets: Sequence[BoundBucket], settings: GroupSettings | None, worker: Worker
     ) -> None:
         self.program, self.buckets, self.settings, self.worker = program, tuple(buckets), settings, worker
         self.t = 0
@@ -91,7 +91,7 @@ class LockstepGroup:
         self.async_exchanges: Mapping[int, AsyncExchange] = {}
         """The exchange of each `after async` block."""
         for state in program.states:
-            if state.shape == "number":
+            if state.shape == Shape.HOST_SCALAR:
                 self.scalars[state.name] = evaluate(state.initial, self._fixed_scalars)
 
     def set_async_exchanges(self, exchanges: Mapping[int, AsyncExchange]) -> None:
@@ -164,7 +164,7 @@ class LockstepGroup:
             self.captured_scalars.setdefault((block, self.t), {})[name] = evaluate(value, self.values)
         self._store_states()
         for exchange in self.async_exchanges.values():
-            exchange.on_stage_done("commit", self.path)
+            exchange.on_stage_done(None, self.path)
             exchange.applied(self.t)
         self.t += 1
 
@@ -198,9 +198,9 @@ class LockstepGroup:
 
     # --- methods for the executor
 
-    def stage(self, name: str) -> tuple[Any, ...]:
+    def stage(self, name: Stage) -> tuple[OperationPlan, ...]:
         """The operations of a stage."""
-        return self.path.stage(Stage(name))
+        return self.path.stage(name)
 
     def applies_collective(self, number: int) -> bool:
         """Whether fused kernel `number` changes weights, gradients or states, in an iteration that uses a mean or sum

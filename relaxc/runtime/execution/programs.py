@@ -89,7 +89,7 @@ class ProgramRuntime:
         """`used[p]` says whether parameter p had a gradient in this backward pass."""
         with torch.no_grad():
             for state in self.iteration_states:
-                if state.weights_pending and state.has_work("deferred") and state.deferred is None:
+                if state.weights_pending and state.has_work(Stage.DEFERRED) and state.deferred is None:
                     raise _incomplete_weights()
                 refuse_early_read(state, used)
                 state.start()
@@ -121,7 +121,7 @@ class ProgramRuntime:
     def waits_in_step(self) -> bool:
         """Whether the end of this iteration's step waits for other workers."""
         groups = [group for group in self.lockstep_groups if not group.async_exchanges]
-        return self.waits is None and any(group.stage("deferred") for group in groups)
+        return self.waits is None and any(group.stage(Stage.DEFERRED) for group in groups)
 
     def complete(self) -> None:
         """Complete the weights: do what the last iteration has deferred."""
@@ -133,7 +133,7 @@ class ProgramRuntime:
 
     def _exchange_gradients(self, state: IterationState) -> None:
         """Run the backward stage on unscaled gradients, because program states must not depend on the loss scale."""
-        if not state.has_work("backward"):
+        if not state.has_work(Stage.BACKWARD):
             return
         if state.reached is Reached.BACKWARD_DONE and state.only_saves_in_backward:
             state.reached = Reached.STARTED
@@ -195,7 +195,7 @@ class ProgramRuntime:
             self.async_exchanges.quiesce()
             self.async_exchanges.discard_all()
             self.async_exchanges.resume()
-        if any(state.has_work("start") for state in started):
+        if any(state.has_work(Stage.START) for state in started):
             self.transfers.discard()
         for state in started:
             state.restore()
@@ -210,7 +210,7 @@ class ProgramRuntime:
             return
         self.complete()
         self.async_exchanges.quiesce()
-        if any(state.has_work("start") for state in self.iteration_states if state.reached is Reached.STARTED):
+        if any(state.has_work(Stage.START) for state in self.iteration_states if state.reached is Reached.STARTED):
             self.transfers.discard()
         with torch.no_grad():
             for state in self.iteration_states:

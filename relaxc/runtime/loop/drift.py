@@ -46,7 +46,7 @@ def make_sketch(weights: Sequence[torch.Tensor], moment: int) -> Sketch:
     random, device = np.random.default_rng(moment), weights[0].device
     sums, norms = torch.zeros(SUMS, dtype=torch.float32, device=device), []
     for weight in weights:
-        for part in weight.detach().as_strided((weight.numel(),), (1,)).split(SUMS * ROWS_AT_A_TIME):
+        for part in torch.split(weight.detach().as_strided((weight.numel(),), (1,)), SUMS * ROWS_AT_A_TIME):
             rows = torch.nn.functional.pad(part.float(), (0, -part.numel() % SUMS)).view(-1, SUMS)
             signs = torch.from_numpy(random.choice(np.array([-1, 1], np.float32), (len(rows), 1)))
             sums += (rows * signs.to(device, non_blocking=True)).sum(0)

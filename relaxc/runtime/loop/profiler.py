@@ -14,7 +14,7 @@ from torch.profiler import ProfilerActivity, profile, record_function
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import ScheduledPlan
 from relaxc.runtime.model.training_objects import TrainingObjects
-from relaxc.schedule.measured_timeline import BACKWARD, BEGIN, BETWEEN, MARK, PREFIX, STEP, Range, timeline_of
+from relaxc.schedule.measured_timeline import BACKWARD, BEGIN, BETWEEN, MARK, PREFIX, STEP, RecordedRange, timeline_of
 from relaxc.schedule.timeline import TimelineFile, write_timeline
 
 
@@ -79,10 +79,10 @@ class Profiling:
             with record_function(MARK + what):
                 pass
 
-    def ranges(self) -> list[Range]:
+    def ranges(self) -> list[RecordedRange]:
         """The phases and exchanges in the profile, in seconds."""
         return [
-            Range(e.name, e.time_range.start * 1e-6, e.time_range.end * 1e-6, e.thread)
+            RecordedRange(e.name, e.time_range.start * 1e-6, e.time_range.end * 1e-6, e.thread)
             for e in self._profiler.events() or ()  # type: ignore[no-untyped-call]
             if e.name.startswith(PREFIX)
         ]
@@ -116,7 +116,7 @@ def profiled(
     write_timeline(path, _measured(scheduled, profiling.ranges()))
 
 
-def _measured(scheduled: ScheduledPlan, ranges: Sequence[Range]) -> TimelineFile:
+def _measured(scheduled: ScheduledPlan, ranges: Sequence[RecordedRange]) -> TimelineFile:
     manifest, schedule = scheduled.manifest, scheduled.schedule
     try:
         timeline, count = timeline_of(ranges, _varies(scheduled))

@@ -14,6 +14,7 @@ from torch._C._distributed_c10d import Store  # not exported to type checkers
 
 from relaxc import version
 from relaxc.errors import ExchangeError, RelaxError
+from relaxc.kinds import ActionKind
 from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
 from relaxc.runtime.comm.averaging import digest, tensors_of
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
@@ -112,9 +113,9 @@ def _message_sizes(pieces: Iterable[Piece]) -> dict[str, dict[int, list[tuple[in
     for piece in pieces:
         for phase in piece.phases:
             for action in phase:
-                if action.kind in sizes:
+                if action.kind in (ActionKind.SEND, ActionKind.RECEIVE):
                     message = (action.tag, piece.buffers[action.buffer])
-                    sizes[action.kind].setdefault(action.peer, []).append(message)
+                    sizes[str(action.kind)].setdefault(action.peer, []).append(message)
     return {kind: {peer: sorted(messages) for peer, messages in peers.items()} for kind, peers in sizes.items()}
 
 

@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 
 from relaxc.errors import ExchangeError
+from relaxc.kinds import ExchangeKind
 from relaxc.manifest import Manifest
 from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import from_plain
@@ -44,7 +45,7 @@ def _timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:
 def refuse_backend(manifest: Manifest, backend: str) -> None:
     """Raise ExchangeError (RX0625) for `ready_pairs` over NCCL, where both ends must know the order of messages."""
     programs = [body.program for body in manifest.bodies if body.program is not None]
-    mixes = [t.exchange for program in programs for t in program.transfers if t.exchange.kind == "mix"]
+    mixes = [t.exchange for program in programs for t in program.transfers if t.exchange.kind == ExchangeKind.MIX]
     if "nccl" in backend and any(has_dynamic_pairs(from_plain(exchange.topology)) for exchange in mixes):
         raise ExchangeError(
             "RX0625", "ready_pairs on an NCCL group: NCCL needs both workers of a pair to know the order of their "

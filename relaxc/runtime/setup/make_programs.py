@@ -18,7 +18,7 @@ from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.executor import Executor
 from relaxc.runtime.execution.iteration_state import IterationState
-from relaxc.runtime.execution.lockstep_group import LockstepGroup, Settings, Worker
+from relaxc.runtime.execution.lockstep_group import GroupSettings, LockstepGroup, Worker
 from relaxc.runtime.execution.module_waits import find_waits
 from relaxc.runtime.execution.programs import ProgramRuntime
 from relaxc.runtime.membership.membership import Membership
@@ -60,7 +60,7 @@ def make_programs(
     )
     lockstep_groups: dict[int, list[LockstepGroup]] = {}
     for (_body, group), members in buckets.items():
-        settings = Settings(training.optimizers[group.optimizer], group.group)
+        settings = GroupSettings(training.optimizers[group.optimizer], group.group)
         lockstep = LockstepGroup(members[0].program, members, settings, Worker(rank, workers, manifest.seed))
         for block, offset in group.stagger_offsets:
             lockstep.control.start_staggered(block, offset)

@@ -8,6 +8,7 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc.errors import ExchangeError, ModelError
+from relaxc.kinds import ExchangeKind
 from relaxc.manifest import Manifest, ProgramPlan
 from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import from_plain
@@ -69,7 +70,7 @@ def _check_program(program: ProgramPlan, name: str) -> None:
             "RX0426", f"the spec uses the norm of each parameter, and this worker has only a part of {name}",
             "use a spec without norm(), or clip with torch.nn.utils.clip_grad_norm_",
         )  # fmt: skip
-    topologies = [t.exchange.topology for t in program.transfers if t.exchange.kind == "mix"]
+    topologies = [t.exchange.topology for t in program.transfers if t.exchange.kind == ExchangeKind.MIX]
     if any(t.asynchronous for t in program.transfers) or any(has_dynamic_pairs(from_plain(t)) for t in topologies):
         raise ModelError(
             "RX0427", "the spec applies results whenever they arrive, which would be in different iterations on the "

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 
 from relaxc.errors import ExchangeError
+from relaxc.kinds import ExchangeKind
 from relaxc.manifest import BodyPlan, Manifest, ProgramPlan
 from relaxc.protocol.topology.registry import changes, directed, unsupported_size
 from relaxc.protocol.topology.spectrum import (
@@ -36,7 +37,7 @@ def refuse_topologies(program: ProgramPlan, workers: int) -> None:
         if transfer.exchange.topology is not None:
             topology = from_plain(transfer.exchange.topology)
             reason = unsupported_size(topology, workers)
-            if reason is None and transfer.exchange.kind == "relay":
+            if reason is None and transfer.exchange.kind == ExchangeKind.RELAY:
                 reason = not_a_tree(topology, workers)
             if reason is not None:
                 raise ExchangeError("RX0608", reason, "start another number of workers, or take another topology")
@@ -75,7 +76,9 @@ def _unstable_mixing(body: BodyPlan, workers: int) -> Iterator[str]:
     """Compares the smallest eigenvalue of a mixing matrix with the bound of the body, which holds for a symmetric
     matrix that is the same in each round. If the bound is 1, the compiler has warned already."""
     transfers = [] if body.program is None or body.min_eigenvalue == 1 or workers == 1 else body.program.transfers
-    for topology in dict.fromkeys(from_plain(t.exchange.topology) for t in transfers if t.exchange.kind == "mix"):
+    for topology in dict.fromkeys(
+        from_plain(t.exchange.topology) for t in transfers if t.exchange.kind == ExchangeKind.MIX
+    ):
         if changes(topology) or directed(topology):
             continue
         eigenvalue = smallest_eigenvalue(topology, workers)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 
 import torch
 
+from relaxc.kinds import OperationKind
 from relaxc.manifest import Operand, ProgramPlan
 from relaxc.runtime.attach_results import Connection
 from relaxc.runtime.execution.iteration_state import IterationState
@@ -87,7 +88,9 @@ def changes_states_at_start(program: ProgramPlan) -> bool:
         return False
     states = {Operand.state(state.name) for state in program.states}
     starting = (path for path in program.paths if starts_exchange(program, path))
-    operations = (o for path in starting for stage in path.stages.values() for o in stage if o.kind == "compute")
+    operations = (
+        o for path in starting for stage in path.stages.values() for o in stage if o.kind == OperationKind.COMPUTE
+    )
     kernels = (program.fused_kernels[o.number] for o in operations)
     return any(not kernel.delayed_operands and not states.isdisjoint(kernel.writes) for kernel in kernels)
 

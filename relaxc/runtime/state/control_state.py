@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from relaxc.errors import ExchangeError
+from relaxc.kinds import Stage
 from relaxc.runtime.execution.iteration_state import IterationState, Reached
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.snapshot import flatten, restore, take_snapshot
@@ -25,7 +26,7 @@ def current_scalars(iteration: IterationState) -> list[dict[str, float]]:
     has not been matched is started again."""
     if iteration.reached is Reached.IDLE:
         all_scalars = [flatten(take_snapshot(group)) for group in iteration.lockstep_groups]
-    elif iteration.reached is Reached.STARTED or not iteration.has_work("backward"):
+    elif iteration.reached is Reached.STARTED or not iteration.has_work(Stage.BACKWARD):
         all_scalars = [flatten(saved) for saved in iteration.saved]
     else:
         raise ExchangeError(

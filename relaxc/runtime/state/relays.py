@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 import torch
 
+from relaxc.kinds import ActionKind, ExchangeKind
 from relaxc.runtime.exchange.buffers import real_type
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.transfers import TransferCache
@@ -35,7 +36,7 @@ class RelayBuffer:
 
 def _relays_of(bucket: BoundBucket) -> list[int]:
     """The numbers of the transfers that are relays."""
-    return [n for n, transfer in enumerate(bucket.program.transfers) if transfer.exchange.kind == "relay"]
+    return [n for n, transfer in enumerate(bucket.program.transfers) if transfer.exchange.kind == ExchangeKind.RELAY]
 
 
 def relay_buffers(group: LockstepGroup, cache: TransferCache) -> Iterator[RelayBuffer]:
@@ -69,7 +70,7 @@ def _relay_key(transfer: int, peer: int, name: str) -> str:
 def _held_messages(piece: Piece) -> Iterator[tuple[int, Action]]:
     """The actions by which a relay holds a neighbour's message for the next round, with the neighbour's rank."""
     actions = [action for phase in piece.phases for action in phase]
-    peers = {action.buffer: action.peer for action in actions if action.kind == "receive"}
+    peers = {action.buffer: action.peer for action in actions if action.kind == ActionKind.RECEIVE}
     for action in actions:
         if action.kernel is not None and action.kernel.name == "hold":
             yield peers[action.inputs[0]], action

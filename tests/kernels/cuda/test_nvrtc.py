@@ -16,7 +16,7 @@ from relaxc import pipeline
 from relaxc.build import cuda_kernels, nvrtc
 from relaxc.build.nvrtc import Compiled
 from relaxc.cli import main
-from relaxc.compiler.codegen.plan import Sources, emit
+from relaxc.compiler.codegen.plan import PlanSources, emit
 from relaxc.compiler.syntax.source import Source
 from relaxc.errors import BuildError
 from relaxc.protocol.parameters import Parameter
@@ -50,24 +50,24 @@ relax with user
 """A user's codec with operations that no shipped spec has."""
 
 
-def emitted(name: str) -> Sources:
+def emitted(name: str) -> PlanSources:
     source = Source(name, ELSEWHERE) if name == "user" else Source.read(folder("specs") / f"{name}.relax")
     typed = pipeline.to_checked(pipeline.to_spec(source, {}))
     return emit(typed.program, pipeline.to_paths(typed.program), typed.facts, name, SAMPLE[name])
 
 
 @pytest.fixture(scope="module")
-def made_of() -> dict[str, Sources]:
+def made_of() -> dict[str, PlanSources]:
     return {name: emitted(name) for name in SAMPLE}
 
 
 @pytest.fixture(scope="module")
-def sources(made_of: dict[str, Sources]) -> dict[str, str]:
+def sources(made_of: dict[str, PlanSources]) -> dict[str, str]:
     return {name: made.cuda for name, made in made_of.items()}
 
 
 @pytest.fixture(scope="module")
-def symbols(made_of: dict[str, Sources]) -> dict[str, set[str]]:
+def symbols(made_of: dict[str, PlanSources]) -> dict[str, set[str]]:
     return {name: {launch.symbol for launch in made.manifest.launches} for name, made in made_of.items()}
 
 

@@ -13,7 +13,7 @@ from efficiencies import table
 
 from relaxc.cli import main
 from relaxc.manifest import decode
-from relaxc.schedule.timeline import Span, Timeline, TimelineFile, write_timeline
+from relaxc.schedule.timeline import Activity, Timeline, TimelineFile, write_timeline
 
 MODEL = """
 from torch import nn
@@ -153,7 +153,7 @@ def plan(folder: Path) -> Path:
 
 def measured(folder: Path, **changes: object) -> None:
     manifest = decode((plan(folder) / "manifest.json").read_bytes())
-    spans = (Span("compute", 0.0, 0.01, "forward"), Span("link", 0.01, 0.02, "", 0))
+    spans = (Activity("compute", 0.0, 0.01, "forward"), Activity("link", 0.01, 0.02, "", 0))
     file = TimelineFile(Timeline(spans, 0.02, 0.01, "link"), "measured", manifest.spec, manifest.hash, 2, 0, 5)
     write_timeline(folder / "measured.json", replace(file, **changes))
 

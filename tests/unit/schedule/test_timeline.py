@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from relaxc.errors import BuildError
-from relaxc.schedule.measured_timeline import MARK, Range, timeline_of
+from relaxc.schedule.measured_timeline import MARK, RecordedRange, timeline_of
 from relaxc.schedule.timeline import (
-    Span,
+    Activity,
     Timeline,
     TimelineFile,
     busiest_lane,
@@ -21,16 +21,16 @@ from relaxc.schedule.timeline import (
 LOOP, QUEUE = 1, 2
 
 
-def link(start: float, end: float, bucket: int = 0) -> Span:
-    return Span("link", start, end, "", bucket)
+def link(start: float, end: float, bucket: int = 0) -> Activity:
+    return Activity("link", start, end, "", bucket)
 
 
 def test_overlapping_spans_count_once() -> None:
-    assert busy([link(0, 2), link(1, 3), link(5, 6), Span("encode", 0, 9, "")], "link") == 4
+    assert busy([link(0, 2), link(1, 3), link(5, 6), Activity("encode", 0, 9, "")], "link") == 4
 
 
 def test_busiest_lane() -> None:
-    spans = [link(0, 3), Span("compute", 0, 2, ""), Span("encode", 0, 1, ""), Span("encode", 3, 4, "")]
+    spans = [link(0, 3), Activity("compute", 0, 2, ""), Activity("encode", 0, 1, ""), Activity("encode", 3, 4, "")]
     assert busiest_lane(spans) == "link"
 
 
@@ -80,20 +80,20 @@ def test_missing_files_are_refused(tmp_path) -> None:
         write_timeline(tmp_path / "no" / "folder.json", FILE)
 
 
-def iteration(at: float) -> list[Range]:
+def iteration(at: float) -> list[RecordedRange]:
     """Forward takes 1 s and backward 2 s. The loop then waits for the exchange of bucket 0 until 4 s."""
     marks = [("begin", 0), ("backward", 1), ("step", 4), ("between", 4.5)]
     queue = [("encode/bucket0", 2, 2.5), ("send/bucket0", 2.5, 2.5), ("receive/bucket0", 2.6, 3.5),
              ("decode/bucket0", 3.5, 4)]  # fmt: skip
     return [
-        *(Range(MARK + name, at + when, at + when, LOOP) for name, when in marks),
-        *(Range("relaxc::" + name, at + start, at + end, QUEUE) for name, start, end in queue),
-        Range("relaxc::wait", at + 3, at + 4, LOOP),
+        *(RecordedRange(MARK + name, at + when, at + when, LOOP) for name, when in marks),
+        *(RecordedRange("relaxc::" + name, at + start, at + end, QUEUE) for name, start, end in queue),
+        RecordedRange("relaxc::wait", at + 3, at + 4, LOOP),
     ]
 
 
 def test_a_timeline_from_ranges() -> None:
-    ranges = [*iteration(0), *iteration(5), Range(MARK + "begin", 10, 10, LOOP)]
+    ranges = [*iteration(0), *iteration(5), RecordedRange(MARK + "begin", 10, 10, LOOP)]
     found, count = timeline_of(ranges, varies=False)
     assert count == 2
     assert (found.iteration, found.exposed, found.bound) == (5, 1, "compute")
@@ -106,7 +106,7 @@ def test_a_timeline_from_ranges() -> None:
 
 
 def test_the_spans_are_those_of_the_median_iteration() -> None:
-    ranges = [*iteration(0), *iteration(5), *iteration(17), Range(MARK + "begin", 23, 23, LOOP)]
+    ranges = [*iteration(0), *iteration(5), *iteration(17), RecordedRange(MARK + "begin", 23, 23, LOOP)]
     found, _ = timeline_of(ranges, varies=False)  # 5, 12 and 6 s
     assert found.iteration == 6
     assert max(s.end for s in found.spans) == 6
@@ -114,29 +114,34 @@ def test_the_spans_are_those_of_the_median_iteration() -> None:
 
 def test_a_message_without_a_receive_is_in_flight_to_the_end() -> None:
     unseen = [r for r in iteration(0) if not r.name.startswith(("relaxc::receive", "relaxc::decode"))]
-    found, _ = timeline_of([*unseen, Range(MARK + "begin", 5, 5, LOOP)], varies=False)
+    found, _ = timeline_of([*unseen, RecordedRange(MARK + "begin", 5, 5, LOOP)], varies=False)
     assert [(s.start, s.end) for s in found.spans if s.lane == "link"] == [(2.5, 5)]
 
 
 def test_an_iteration_with_a_delayed_exchange_thread_is_not_shown() -> None:
     held_up = [r for r in iteration(5) if r.thread == LOOP]
-    ranges = [*iteration(0), *held_up, *iteration(10.1), Range(MARK + "begin", 15.3, 15.3, LOOP)]  # 5, 5.1 and 5.2 s
+    ranges = [
+        *iteration(0),
+        *held_up,
+        *iteration(10.1),
+        RecordedRange(MARK + "begin", 15.3, 15.3, LOOP),
+    ]  # 5, 5.1 and 5.2 s
     found, _ = timeline_of(ranges, varies=False)
     assert {s.lane for s in found.spans} == {"compute", "encode", "link", "decode"}
 
 
 def test_times_are_means_where_iterations_differ() -> None:
     quiet = [r for r in iteration(5) if r.thread == LOOP and not r.name.endswith("wait")]
-    ranges = [*iteration(0), *quiet, Range(MARK + "begin", 11, 11, LOOP)]
+    ranges = [*iteration(0), *quiet, RecordedRange(MARK + "begin", 11, 11, LOOP)]
     found, _ = timeline_of(ranges, varies=True)
     assert found.iteration == 5.5
     assert busy(found.spans, "link") == 1
 
 
 def test_kernels_in_the_training_loop_are_not_counted_as_backward() -> None:
-    programs = [Range("relaxc::encode/bucket11", 1.2, 1.4, LOOP), Range("relaxc::send/bucket11", 1.4, 1.4, 3),
-                Range("relaxc::receive/bucket11", 1.5, 1.9, 3), Range("relaxc::decode/bucket11", 1.9, 1.95, 3)]  # fmt: skip
-    found, _ = timeline_of([*iteration(0), *programs, Range(MARK + "begin", 5, 5, LOOP)], varies=False)
+    programs = [RecordedRange("relaxc::encode/bucket11", 1.2, 1.4, LOOP), RecordedRange("relaxc::send/bucket11", 1.4, 1.4, 3),
+                RecordedRange("relaxc::receive/bucket11", 1.5, 1.9, 3), RecordedRange("relaxc::decode/bucket11", 1.9, 1.95, 3)]  # fmt: skip
+    found, _ = timeline_of([*iteration(0), *programs, RecordedRange(MARK + "begin", 5, 5, LOOP)], varies=False)
     assert {(s.lane, s.bucket) for s in found.spans if s.bucket > 0} == {("encode", 11), ("link", 11), ("decode", 11)}
     backward = [(s.start, s.end) for s in found.spans if s.label == "backward"]
     assert backward == [(1, 1.2), (1.4, 3)]

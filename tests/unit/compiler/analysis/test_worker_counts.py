@@ -14,7 +14,7 @@ from relaxc.compiler.analysis.typed_body import type_body
 from relaxc.compiler.analysis.worker_counts import check_worker_counts, idle_workers
 from relaxc.compiler.ir.program import ASYNC, After, Body
 from relaxc.compiler.spec import library
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
 from relaxc.compiler.syntax.diagnostics import Diagnostic, SpecError
 from relaxc.compiler.syntax.source import Source
 from relaxc.protocol.topology.graphs import Edges
@@ -182,7 +182,7 @@ def test_check_and_explain_take_worker_counts(tmp_path: Path, capsys: pytest.Cap
 def asynchronous(text: str) -> list[str]:
     """The error codes of a text whose first `after` is made asynchronous."""
     body = pipeline.to_checked(pipeline.to_spec(Source("spec", text), {})).program.bodies[0]
-    report = Report()
+    report = Collector()
     check_asynchronous_sums(type_body(_late(body)), report)
     return [d.code for d in report.errors]
 

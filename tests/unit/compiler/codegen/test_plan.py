@@ -11,7 +11,7 @@ from manual_codecs import apply
 from operands import operands, store_to
 
 from relaxc import manifest, pipeline
-from relaxc.compiler.codegen.plan import Sources, emit
+from relaxc.compiler.codegen.plan import PlanSources, emit
 from relaxc.compiler.ir.paths import (
     FusedKernel,
     GradientExchange,
@@ -37,7 +37,7 @@ class Known:
     anchor: str | None = None
 
 
-def emitted(made: PathBody, parameters: list[Parameter] | None = None) -> Sources:
+def emitted(made: PathBody, parameters: list[Parameter] | None = None) -> PlanSources:
     return emit(Program(()), Paths((made,)), (Known(),), "spec", parameters)
 
 

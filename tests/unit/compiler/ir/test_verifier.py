@@ -16,7 +16,7 @@ from relaxc.compiler.ir.program import (
     Every,
     Exchange,
     Let,
-    Phase,
+    PhaseBlock,
     Program,
     Read,
     State,
@@ -48,9 +48,9 @@ BROKEN: dict[str, tuple[tuple[Statement, ...], tuple[State, ...]]] = {
     "assignment to unknown": ((Assign("a", Read("t")),), ()),
     "a period reads an unknown": ((Every(1, "number", Read("b"), ()),), ()),
     "another shape": ((Assign("s", Read("grad")),), (State("s", Constant(0.0), "number"),)),
-    "two blocks share": ((Every(1, "number", PERIOD, ()), Phase(1, "a", 0, None, ())), ()),
+    "two blocks share": ((Every(1, "number", PERIOD, ()), PhaseBlock(1, "a", 0, None, ())), ()),
     "less than one iteration": ((After(1, 0, ()),), ()),
-    "an empty phase": ((Phase(1, "a", 3, 3, ()),), ()),
+    "an empty phase": ((PhaseBlock(1, "a", 3, 3, ()),), ()),
     "no period": ((Every(1, "often", PERIOD, ()),), ()),
     "two steps": ((Step(), Every(1, "number", PERIOD, (Step(),))), ()),
     "share an id": ((Assign("grad", mean()), Assign("grad", mean())), ()),
@@ -71,9 +71,9 @@ def test_broken_programs_are_reported(message: str) -> None:
 
 
 def test_steps_in_different_phases_are_on_different_paths() -> None:
-    phases = (Phase(1, "a", 0, 5, (Step(),)), Phase(2, "b", 5, None, (Step(),)))
+    phases = (PhaseBlock(1, "a", 0, 5, (Step(),)), PhaseBlock(2, "b", 5, None, (Step(),)))
     verify(program(phases))
     with pytest.raises(VerifyError, match="two steps"):
         verify(program((*phases, Step())))
     with pytest.raises(VerifyError, match="two steps"):
-        verify(program((phases[0], Phase(2, "a", 0, 5, (Step(),)))))
+        verify(program((phases[0], PhaseBlock(2, "a", 0, 5, (Step(),)))))

@@ -18,7 +18,7 @@ from relaxc.compiler.ir.program import (
     Every,
     Exchange,
     Let,
-    Phase,
+    PhaseBlock,
     Program,
     Read,
     Step,
@@ -152,7 +152,7 @@ def test_phases_follow_one_another() -> None:
         "phase one { weight *= 0.5 } phase rest { weight *= 0.25 }",
         "n = 20",
     )
-    phases = [s for s in body.statements if isinstance(s, Phase)]
+    phases = [s for s in body.statements if isinstance(s, PhaseBlock)]
     assert [(p.name, p.first, p.end) for p in phases] == [
         ("one", 0, 10),
         ("two", 10, 30),
@@ -165,8 +165,8 @@ def test_phases_follow_one_another() -> None:
 def test_phases_stay_in_their_block() -> None:
     body = body_of("step phase a for 3 { weight *= 0.5 } every 1 { phase b for 2 { weight = mean(weight) } }")
     _, first, block = body.statements
-    assert isinstance(first, Phase) and isinstance(block, Every) and block.period == Constant(1.0)
-    assert [(p.name, p.first, p.end) for p in block.body if isinstance(p, Phase)] == [("b", 0, 2)]
+    assert isinstance(first, PhaseBlock) and isinstance(block, Every) and block.period == Constant(1.0)
+    assert [(p.name, p.first, p.end) for p in block.body if isinstance(p, PhaseBlock)] == [("b", 0, 2)]
 
 
 def test_lets_of_one_name_get_unique_names() -> None:

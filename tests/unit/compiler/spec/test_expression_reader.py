@@ -10,7 +10,7 @@ from relaxc.compiler.check.check import check
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.spec import Feedback, Use
 from relaxc.compiler.syntax import formatter, tree
-from relaxc.compiler.syntax.collector import Report
+from relaxc.compiler.syntax.collector import Collector
 from relaxc.compiler.syntax.diagnostics import SpecError
 from relaxc.compiler.syntax.parser import parse, parse_expression
 from relaxc.compiler.syntax.source import Source
@@ -49,22 +49,22 @@ def expression(text: str) -> tree.Expression:
      ("2 ^ k - q / 4", 6), ("width", 4), ("clamp(k, 0, 2)", 2), ("mod(-1, k)", 2), ("-n", -100)],
 )  # fmt: skip
 def test_numbers(use: Use, written: str, value: float) -> None:
-    report = Report()
+    report = Collector()
     assert ValueReader.for_use(use, report).number(expression(written)) == pytest.approx(value, rel=1e-15)
     assert report.errors == []
 
 
 def test_numbers_by_name(use: Use) -> None:
     found = {
-        name: ValueReader.for_use(use, Report()).number_named(name)
+        name: ValueReader.for_use(use, Collector()).number_named(name)
         for name in ("k", "q", "p", "keep", "share", "width", "c", "graph")
     }
     assert found == {"k": 3, "q": 8, "p": None, "keep": 0.01, "share": 0.25, "width": 4, "c": None, "graph": None}
-    assert ValueReader.for_use(use, Report()).number_named("weight") is None
+    assert ValueReader.for_use(use, Collector()).number_named("weight") is None
 
 
 def test_codecs(use: Use) -> None:
-    report = Report()
+    report = Collector()
     written = ["c", "own_codec", "minmax(k)", "qsgd(2 * k)", "width"]
     assert [str(ValueReader.for_use(use, report).codec(expression(e))).partition(",")[0] for e in written] == [
         "own_codec(n = 3)", "own_codec(n = 2)", "minmax(bits = 3", "qsgd(bits = 6", "quadratic(bits = 4",
@@ -74,7 +74,7 @@ def test_codecs(use: Use) -> None:
 
 
 def test_topologies(use: Use) -> None:
-    report = Report()
+    report = Collector()
     assert ValueReader.for_use(use, report).topology(expression("g")) == Topology("torus")
     assert ValueReader.for_use(use, report).topology(expression("lazy(g)")) == Topology("lazy", (Topology("torus"),))
     assert ValueReader.for_use(use, report).topology(expression("graph")) == Topology("lazy", (Topology("ring"),))
@@ -82,7 +82,7 @@ def test_topologies(use: Use) -> None:
 
 
 def test_feedback_route_delay_and_length(use: Use) -> None:
-    report = Report()
+    report = Collector()
     assert ValueReader.for_use(use, report).feedback(expression("f")) is Feedback.WORKER
     assert ValueReader.for_use(use, report).feedback(expression("none")) is Feedback.NONE
     assert ValueReader.for_use(use, report).route(expression("r")) == "ring"
@@ -98,12 +98,12 @@ def test_feedback_route_delay_and_length(use: Use) -> None:
      ("q", "number", "8"), ("where(t < 5, 1, k)", "number", "where(t < 5, 1, k)")],
 )  # fmt: skip
 def test_periods(use: Use, written: str, how: str, value: str) -> None:
-    period = ValueReader.for_use(use, Report()).written_period(expression(written))
+    period = ValueReader.for_use(use, Collector()).written_period(expression(written))
     assert period is not None and (period.how, formatter.expression(period.value)) == (how, value)
 
 
 def test_wrong_values_are_reported(use: Use) -> None:
-    report = Report()
+    report = Collector()
     assert ValueReader.for_use(use, report).topology(expression("c")) is None
     assert ValueReader.for_use(use, report).delay(expression("p")) is None
     assert ValueReader.for_use(use, report).number(expression("g + 1")) is None

@@ -86,8 +86,8 @@ def test_an_algorithm() -> None:
     assert isinstance(state, syntax.State) and state.value is None
     assert isinstance(step, syntax.Step)
     assert isinstance(every, syntax.Every) and isinstance(every.body[0], syntax.After)
-    assert isinstance(first, syntax.Phase) and isinstance(first.length, syntax.Number) and first.body == ()
-    assert isinstance(second, syntax.Phase) and second.length is None
+    assert isinstance(first, syntax.PhaseBlock) and isinstance(first.length, syntax.Number) and first.body == ()
+    assert isinstance(second, syntax.PhaseBlock) and second.length is None
 
 
 def test_comments_tell_if_code_stands_before_them() -> None:

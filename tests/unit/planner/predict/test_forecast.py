@@ -10,7 +10,7 @@ from sample_plans import FREE, free_network, manifest_of, profile_of
 from relaxc.manifest import BucketPlan, FitPlan
 from relaxc.planner.cost.network import CodecCost, LinearCost, Network
 from relaxc.planner.predict import queue
-from relaxc.planner.predict.events import Compute, Event, Simulator
+from relaxc.planner.predict.events import Compute, SimulatedEvent, Simulator
 from relaxc.planner.predict.forecast import Forecast, predict
 from relaxc.planner.profile.profile import with_shards
 from relaxc.planner.search.bucket_fit import with_fit
@@ -27,7 +27,7 @@ def near(seconds: float) -> object:
     return pytest.approx(seconds, abs=1e-4)
 
 
-def simulate(cores: int, *threads: list[Compute | Event]) -> Simulator:
+def simulate(cores: int, *threads: list[Compute | SimulatedEvent]) -> Simulator:
     simulator = Simulator(cores)
     for needs in threads:
         simulator.start(need for need in needs)

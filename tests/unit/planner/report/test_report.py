@@ -19,14 +19,14 @@ from relaxc.planner.cost.network import LinearCost, Network
 from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.report.buckets import bucket_rows
 from relaxc.planner.report.chart import chart, summary
-from relaxc.planner.report.page import Report, page, prediction_errors, trace_events
+from relaxc.planner.report.page import PageContent, page, prediction_errors, trace_events
 from relaxc.planner.report.reasons import codec_reasons, schedule_reasons
 from relaxc.planner.report.svg import LEFT, WIDTH, drawing
 from relaxc.planner.search.bucket_fit import fitted
-from relaxc.schedule.timeline import Span, Timeline
+from relaxc.schedule.timeline import Activity, Timeline
 
 HALF = Timeline(
-    (Span("compute", 0.0, 2.0, "forward"), Span("link", 1.0, 3.0, "", 0), Span("decode", 3.0, 4.0, "decode", 0)),
+    (Activity("compute", 0.0, 2.0, "forward"), Activity("link", 1.0, 3.0, "", 0), Activity("decode", 3.0, 4.0, "decode", 0)),
     4.0, 2.0, "compute",
 )  # fmt: skip
 
@@ -41,7 +41,7 @@ def test_a_chart_shows_when_each_lane_is_busy() -> None:
 
 
 def test_a_column_is_as_dark_as_its_lane_is_busy() -> None:
-    quarter = Timeline((Span("link", 0.0, 0.25, ""), Span("encode", 0.0, 0.001, "")), 1.0, 1.0, "link")
+    quarter = Timeline((Activity("link", 0.0, 0.25, ""), Activity("encode", 0.0, 0.001, "")), 1.0, 1.0, "link")
     lines = chart(quarter, width=1).splitlines()
     assert lines[2] == "  link    │░│"
     assert lines[1] == "  encode  │░│", "a column with any busy time must not be blank"
@@ -67,7 +67,7 @@ def test_boxes_have_the_position_and_width_of_their_spans() -> None:
 
 
 def test_two_timelines_share_an_axis() -> None:
-    double = Timeline((Span("link", 0.0, 8.0, "", 0),), 8.0, 2.0, "link")
+    double = Timeline((Activity("link", 0.0, 8.0, "", 0),), 8.0, 2.0, "link")
     drawn = drawing({"predicted": HALF, "measured": double})
     assert re.findall(r'<g class="timeline" data-name="(\w+)"', drawn) == ["predicted", "measured"]
     assert f'width="{WIDTH / 4:.2f}"' in drawn, "half of an iteration of 4 s is a quarter of 8 s"
@@ -76,7 +76,7 @@ def test_two_timelines_share_an_axis() -> None:
 def test_prediction_errors_are_relative_to_the_measurement() -> None:
     found = {
         e.name: e.relative
-        for e in prediction_errors(HALF, Timeline((Span("link", 0.0, 4.0, "", 0),), 5.0, 2.0, "link"))
+        for e in prediction_errors(HALF, Timeline((Activity("link", 0.0, 4.0, "", 0),), 5.0, 2.0, "link"))
     }
     assert found["iteration"] == pytest.approx(-0.2)
     assert found["link"] == pytest.approx(-0.5)
@@ -125,11 +125,11 @@ def test_each_schedule_reason_is_given_once() -> None:
     assert "at the start of the iteration, the mix starts: " in told[0]
 
 
-def a_report(text: str = "quickstart", **more) -> Report:
+def a_report(text: str = "quickstart", **more) -> PageContent:
     manifest, profile = manifest_of(text), profile_of([1000, 2000])
     forecast = Forecast(manifest, profile, 2)
     timeline = forecast.over(free_network(1e-4))
-    return Report(
+    return PageContent(
         "a <b> & c", ["2 workers"], timeline, bucket_rows(manifest, profile, forecast, timeline), **more
     )  # fmt: skip
 
