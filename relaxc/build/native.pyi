@@ -29,6 +29,7 @@ class Channel:
     ) -> None: ...  # fmt: skip
 
 class GradientSource:
+    # A parameter, or this worker's part of it: `local` is the part, and `offset` its position in the whole parameter.
     grad: Tensor | None
     @property
     def parameter(self) -> torch.nn.Parameter: ...

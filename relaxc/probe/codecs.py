@@ -7,13 +7,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 import torch
 
+from relaxc.build import native
 from relaxc.build.kernels import LIBRARY
 from relaxc.build.plan_directory import MANIFEST
-from relaxc.build.runtime_library import load_runtime
 from relaxc.manifest import CodecPlan, KernelPlan, Manifest, decode
 
 SPEC = """
@@ -50,12 +49,12 @@ class _Callbacks:
 
 def coding_times(folder: Path) -> dict[str, CodingTimes]:
     """Time the codecs of SPEC. `folder` has its plan, as `plan_builder.build` made it. Return the times by codec."""
-    manifest, runtime = decode((folder / MANIFEST).read_bytes()), load_runtime()
-    operations = runtime.Engine(runtime.Channel(), 0, 1, 0, str(folder / LIBRARY), _Callbacks())
-    calls: dict[tuple[str, str, int], Any] = {}
+    manifest = decode((folder / MANIFEST).read_bytes())
+    operations = native.Engine(native.Channel(), 0, 1, 0, str(folder / LIBRARY), _Callbacks())
+    calls: dict[tuple[str, str, int], native.Call] = {}
     for codec, kernels in _coded(manifest):
         for elements in ELEMENTS:
-            for name, call in _calls(runtime, operations, codec, kernels, elements):
+            for name, call in _calls(operations, codec, kernels, elements):
                 calls[codec.text, name, elements] = call
     times: dict[tuple[str, str, int], list[float]] = {key: [] for key in calls}
     for _ in range(REPETITIONS):
@@ -74,17 +73,17 @@ def _coded(manifest: Manifest) -> Iterator[tuple[CodecPlan, dict[str, KernelPlan
 
 
 def _calls(
-    runtime: Any, operations: Any, codec: CodecPlan, kernels: dict[str, KernelPlan], elements: int
-) -> Iterator[tuple[str, Any]]:
+    operations: native.Engine, codec: CodecPlan, kernels: dict[str, KernelPlan], elements: int
+) -> Iterator[tuple[str, native.Call]]:
     """Calls of the encoder and of the decoder, which reads the message of the encoder."""
     tensor, decoded = torch.randn(elements), torch.zeros(elements)
     message = torch.zeros(codec.layout.bytes_of(elements), dtype=torch.uint8)
     for name, value, inputs, output in ((ENCODES, tensor, [], message), (DECODES, decoded, [message], None)):
-        segment = runtime.Segment(0, 0, elements, [runtime.Operand("buffer", value, 0)])
+        segment = native.Segment(0, 0, elements, [native.Operand("buffer", value, 0)])
         yield name, operations.call(kernels[name].symbol, name, [segment], inputs, output)
 
 
-def _timed(call: Any) -> float:
+def _timed(call: native.Call) -> float:
     start = time.perf_counter()
     call.run(0, [])
     return time.perf_counter() - start

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 
+from relaxc.build import native
 from relaxc.manifest import Manifest
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.execution.programs import ProgramRuntime
-from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.optimizer_groups import OptimizerGroup
 from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.model.training_objects import TrainingObjects
@@ -22,14 +21,12 @@ from relaxc.schedule.plan_schedule import Schedule
 
 @dataclass(frozen=True)
 class LoadedKernels:
-    """The C++ runtime, and the plan's kernels for the device of the model."""
+    """The plan's kernels for the device of the model."""
 
-    runtime: Any
-    """The module of the C++ runtime."""
     library: str | None
     """The path of the kernels for a CPU. None if there are none, or if the model is on another device."""
-    device_library: Any
-    """The runtime's library of kernels for a GPU. None for a CPU."""
+    device_library: native.DeviceLibrary | None
+    """The kernels for a GPU. None for a CPU."""
 
 
 @dataclass(frozen=True)
@@ -68,15 +65,15 @@ class Connection:
 
     groups: ProcessGroups
     failures: FailureMonitor
-    sources: tuple[GradientSource, ...]
+    sources: tuple[native.GradientSource, ...]
     """By parameter."""
     buckets: tuple[BoundBucket, ...]
     """The buckets of gradients and the buckets of programs, with their memory."""
-    gradient_engine: Any
-    """The runtime's Engine on which the gradient exchange runs. Programs have other engines, so neither waits for the
+    gradient_engine: native.Engine
+    """The engine on which the gradient exchange runs. Programs have other engines, so neither waits for the
     other."""
-    reducer: Any
-    """The runtime's GradientReducer, which triggers the gradient exchange and reports the end of each backward()."""
+    reducer: native.GradientReducer
+    """Triggers the gradient exchange and reports the end of each backward()."""
     programs: ProgramRuntime | None
     """None if no parameter has a program."""
     uses_nccl: bool

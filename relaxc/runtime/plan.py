@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -102,37 +101,38 @@ class Plan:
             raise ExchangeError(
                 "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
             )
-        runtime, progress = self._load_runtime(), Progress()  # in the minutes of a build no other worker should wait
+        build_error, progress = self._load_runtime(), Progress()  # no other worker should wait during a build
         if membership is None:
-            checked, scheduled, connection = self._join_group(runtime, training, options)
+            checked, scheduled, connection = self._join_group(build_error, training, options)
         else:
-            checked = self._check_model(runtime, training, options)
+            checked = self._check_model(build_error, training, options)
             scheduled, connection = join_run(checked, options, progress)
         for message in (*checked.warnings, *scheduled.warnings) if connection.groups.rank == 0 else ():
             warnings.warn(message, stacklevel=2)
         return AttachedPlan(Attachment(checked, scheduled, connection, options, progress))
 
-    def _load_runtime(self) -> ModuleType | BuildError:
+    def _load_runtime(self) -> BuildError | None:
         try:
-            return load_runtime(self.runtime)
+            load_runtime(self.runtime)
         except BuildError as error:
             return error  # raised once the other workers can be told
+        return None
 
     def _check_model(
-        self, runtime: ModuleType | BuildError, training: TrainingObjects, options: AttachOptions
+        self, build_error: BuildError | None, training: TrainingObjects, options: AttachOptions
     ) -> CheckedModel:
-        if isinstance(runtime, BuildError):
-            raise runtime
-        load = partial(load_kernels, runtime, self.manifest, self.folder, self.library)
+        if build_error is not None:
+            raise build_error
+        load = partial(load_kernels, self.manifest, self.folder, self.library)
         return check_model(self.manifest, training, options, load)
 
     def _join_group(
-        self, runtime: ModuleType | BuildError, training: TrainingObjects, options: AttachOptions
+        self, build_error: BuildError | None, training: TrainingObjects, options: AttachOptions
     ) -> tuple[CheckedModel, ScheduledPlan, Connection]:
         """Run the three steps of attach together with all workers of the user's process group."""
         groups = join_workers(self.manifest, options.group, options.timeout)
         try:
-            checked = self._check_model(runtime, training, options)
+            checked = self._check_model(build_error, training, options)
             scheduled = prepare(checked, groups.rank, groups.workers, options.group)
         except RelaxError as error:
             report_refusal(groups, error)

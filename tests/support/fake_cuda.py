@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from relaxc.build import native
 from relaxc.build.cuda_kernels import CUDA_SOURCE
 from relaxc.manifest import Manifest
 from relaxc.resources import folder
@@ -63,10 +64,10 @@ def _compile(arguments: list[str], library: Path) -> None:
 def fake_nccl(driver: str, image: bytes) -> Iterator[None]:
     """Plans that are attached in this context use the fake device."""
 
-    def load_kernels(runtime: Any, manifest: Manifest, _folder: Any, _library: Any, device: Any) -> LoadedKernels:
-        launches = [runtime.LaunchPlan(**device_kernels._launch(launch)) for launch in manifest.launches]
-        loaded = (runtime.Driver(driver), device, 0, image) if launches else (None, device, 0, b"")
-        return LoadedKernels(runtime, None, runtime.DeviceLibrary(*loaded, launches))
+    def load_kernels(manifest: Manifest, _folder: Any, _library: Any, device: Any) -> LoadedKernels:
+        launches = [native.LaunchPlan(**device_kernels._launch(launch)) for launch in manifest.launches]
+        loaded = (native.Driver(driver), device, 0, image) if launches else (None, device, 0, b"")
+        return LoadedKernels(None, native.DeviceLibrary(*loaded, launches))
 
     with patch("relaxc.runtime.plan.load_kernels", load_kernels):
         yield

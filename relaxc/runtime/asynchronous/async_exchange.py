@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
-from typing import Any
 
+from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.kinds import ExchangeKind, OperationKind, Stage
 from relaxc.manifest import OperationPlan, PathPlan, ProgramPlan
@@ -55,7 +55,7 @@ class AsyncWork:
     """The rank and the round number of each peer."""
     peers_of: dict[int, Peers] = field(default_factory=dict)
     """By transfer."""
-    jobs: list[Any] = field(default_factory=list)
+    jobs: list[native.PersistentExchange] = field(default_factory=list)
     """The C++ runtime's job of each transfer."""
     requested_at: float = 0.0
     error: str = ""
@@ -93,7 +93,7 @@ class AsyncExchange:
 
     def __init__(
         self, program: ProgramPlan, block: int, buckets: Sequence[BoundBucket], peer_schedules: Sequence[PeerSchedule],
-        engine: Any, cache: TransferCache, matchmaker: Matchmaker, monitor: FailureMonitor,
+        engine: native.Engine, cache: TransferCache, matchmaker: Matchmaker, monitor: FailureMonitor,
     ) -> None:  # fmt: skip
         self.block, self.buckets = block, tuple(buckets)
         self.body = buckets[0].body
@@ -115,7 +115,7 @@ class AsyncExchange:
         self._rank = peer_schedules[0].rank
         self._delayed_operands = {name for kernel in program.fused_kernels for name in kernel.delayed_operands}
         self._last_stages: dict[tuple[bool, ...], Stage | None] = {}
-        self._jobs: OrderedDict[Any, Any] = OrderedDict()
+        self._jobs: OrderedDict[Hashable, native.PersistentExchange] = OrderedDict()
         self._blocked_by_barrier = (-1, -1)
         """The last round whose peer was found waiting at a barrier, and the number of barriers before that one. The
         round can't complete before the barrier is over, so training doesn't wait for it until then."""
@@ -239,12 +239,12 @@ class AsyncExchange:
         deadline = time.monotonic() + self.matchmaker.live_ranks.timeout
         self.matchmaker.add_callback(lambda: self._check_progress(work, deadline))
 
-    def _start(self, work: AsyncWork, transfer: int, peers: Peers, tag: int) -> Any:
+    def _start(self, work: AsyncWork, transfer: int, peers: Peers, tag: int) -> native.PersistentExchange:
         job = self._job(transfer, peers)
         self.engine.start(job, work.number, list(peers.weights) or None, tag=tag)
         return job
 
-    def _job(self, transfer: int, peers: Peers) -> Any:
+    def _job(self, transfer: int, peers: Peers) -> native.PersistentExchange:
         """The C++ runtime's job for a transfer with these peers. The last MAX_CACHED_JOBS of them are kept."""
         bound = [self._cache.bound_transfer(bucket, transfer, peers, 0) for bucket in self.buckets]
         self._cache.predicted_bytes += sum(b.schedule.sent_bytes for b in bound)

@@ -10,13 +10,13 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 from datetime import timedelta
-from types import ModuleType
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
+from relaxc.build import native
 from relaxc.manifest import ExchangePlan, Manifest
 from relaxc.runtime.comm.process_groups import BACKEND_TIMEOUT_FACTOR, ProcessGroups, connection_lost
 
@@ -28,14 +28,14 @@ POLL_INTERVAL = 0.002
 class Channels:
     """The C++ runtime's `Channel` for gradients and that for the synchronous exchanges of programs."""
 
-    gradients: Any
-    programs: Any
+    gradients: native.Channel
+    programs: native.Channel
 
 
-def gloo_channels(runtime: ModuleType, groups: ProcessGroups, pipeline_depth: int) -> Channels:
+def gloo_channels(groups: ProcessGroups, pipeline_depth: int) -> Channels:
     return Channels(
-        runtime.Channel(groups.gradients, more_groups=groups.more_gradients, pipeline_depth=pipeline_depth),
-        runtime.Channel(groups.programs, more_groups=groups.more_programs, pipeline_depth=pipeline_depth),
+        native.Channel(groups.gradients, more_groups=groups.more_gradients, pipeline_depth=pipeline_depth),
+        native.Channel(groups.programs, more_groups=groups.more_programs, pipeline_depth=pipeline_depth),
     )
 
 
@@ -75,7 +75,7 @@ def _backend_name(group: dist.ProcessGroup | None, device: torch.device) -> str:
         return ""
 
 
-def nccl_channels(runtime: ModuleType, manifest: Manifest, groups: ProcessGroups, device: torch.device) -> Channels:
+def nccl_channels(manifest: Manifest, groups: ProcessGroups, device: torch.device) -> Channels:
     """Connect all workers over NCCL, and return the channels. Collective.
 
     Raises ExchangeError RX0602 if a worker fails meanwhile.
@@ -83,29 +83,29 @@ def nccl_channels(runtime: ModuleType, manifest: Manifest, groups: ProcessGroups
     gradients, programs = _gradient_exchanges(manifest), _program_exchanges(manifest)
     try:
         return Channels(
-            _channel(runtime, "exchange", groups.gradients, bool(gradients), groups, device),
-            _channel(runtime, "programs", groups.programs, bool(programs), groups, device),
+            _channel("exchange", groups.gradients, bool(gradients), groups, device),
+            _channel("programs", groups.programs, bool(programs), groups, device),
         )
     except RuntimeError as error:
         raise connection_lost(groups.rank, error) from error
 
 
 def _channel(
-    runtime: ModuleType, name: str, gloo: dist.ProcessGroup | None, is_used: bool, groups: ProcessGroups,
+    name: str, gloo: dist.ProcessGroup | None, is_used: bool, groups: ProcessGroups,
     device: torch.device,
-) -> Any:  # fmt: skip
+) -> native.Channel:  # fmt: skip
     """A channel over the Gloo group `gloo` and, if it has synchronous exchanges, over a new NCCL group."""
     if gloo is None:
-        return runtime.Channel()
+        return native.Channel()
     if not is_used:
-        return runtime.Channel(gloo)
+        return native.Channel(gloo)
     store, limit = PrefixStore(f"nccl/{name}", groups.store), BACKEND_TIMEOUT_FACTOR * groups.timeout
     nccl = _make_nccl_group(store, groups.rank, groups.workers, limit)
     ones = torch.ones(1, device=device)  # NCCL connects in the first collective call
     _wait(nccl.allreduce([ones]), groups)
     if ones.item() != groups.workers:
         raise RuntimeError(f"a sum of ones over {groups.workers} workers is {ones.item():g}")
-    return runtime.Channel(gloo, nccl, groups.timeout.total_seconds())
+    return native.Channel(gloo, nccl, groups.timeout.total_seconds())
 
 
 def _wait(work: Any, groups: ProcessGroups) -> None:

@@ -5,19 +5,17 @@ A call has a segment for each range of elements of a parameter, with an operand 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from types import ModuleType
-from typing import Any
 
 import torch
 
+from relaxc.build import native
 from relaxc.errors import ModelError
 from relaxc.kinds import OperandKind
 from relaxc.manifest import GRAD, RESIDUAL, WEIGHT, FusedKernelPlan, KernelPlan, Operand, ProgramPlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange.buffers import BucketState, FlatBuffer, real_type
-from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.plain_tensors import is_plain
 from relaxc.runtime.model.sharded_parameter import local_part
 from relaxc.schedule.pieces import Range
@@ -32,13 +30,11 @@ class BoundBucket:
     """One bucket with its memory. `sources` are keyed by the number of the parameter."""
 
     bucket: ScheduledBucket
-    sources: Mapping[int, GradientSource]
+    sources: Mapping[int, native.GradientSource]
     memory: BucketState
     optimizer: torch.optim.Optimizer | None
-    runtime: ModuleType
-    engine: Any
-    """The C++ runtime's Engine."""
-    cache: dict[Any, list[Any]] = field(default_factory=dict)
+    engine: native.Engine
+    cache: dict[Hashable, list[native.Call]] = field(default_factory=dict)
     """Calls that were made before."""
 
     @property
@@ -72,10 +68,12 @@ class BoundBucket:
         """The variant of a fused kernel for the dtype of this bucket."""
         return next(k for k in fused_kernel.kernels if k.dtype == self.dtype)
 
-    def segments(self, kernel: KernelPlan, ranges: Iterable[Range], bind: Callable[[Operand, Range], Any]) -> list[Any]:
+    def segments(
+        self, kernel: KernelPlan, ranges: Iterable[Range], bind: Callable[[Operand, Range], native.Operand]
+    ) -> list[native.Segment]:
         """`bind` makes the operand of a name and a range."""
         return [
-            self.runtime.Segment(
+            native.Segment(
                 r.parameter,
                 r.first,
                 r.elements,
@@ -85,10 +83,10 @@ class BoundBucket:
             for r in ranges
         ]
 
-    def buffer_operand(self, flat: FlatBuffer, parameter: int, element: int) -> Any:
-        return self.runtime.Operand("buffer", flat.tensor, flat.position(parameter, element))
+    def buffer_operand(self, flat: FlatBuffer, parameter: int, element: int) -> native.Operand:
+        return native.Operand("buffer", flat.tensor, flat.position(parameter, element))
 
-    def codec_state_operand(self, name: str, transfer: int, range: Range) -> Any:
+    def codec_state_operand(self, name: str, transfer: int, range: Range) -> native.Operand:
         """A codec's state has one element for each block, so this starts at the first block of the range."""
         flat = self.memory.codecs[transfer][name]
         codec = self.program.transfers[transfer].exchange.codec
@@ -98,15 +96,13 @@ class BoundBucket:
 
     def operand(
         self, operand: Operand, range: Range, versions: BufferVersions, written: Sequence[Operand], encoded: int | None
-    ) -> Any:
+    ) -> native.Operand:
         """Bind an operand of a fused kernel. `encoded` is the transfer whose messages the kernel encodes, if any."""
         source = self.sources[range.parameter]
         if operand in (WEIGHT, GRAD):
-            return self.runtime.Operand(
-                "weight" if operand == WEIGHT else "gradient", source, written=operand in written
-            )
+            return native.Operand("weight" if operand == WEIGHT else "gradient", source, written=operand in written)
         if operand.kind == OperandKind.OPTIMIZER:
-            return self.runtime.Operand("buffer", optimizer_state(self.optimizer, source, operand.name), range.first)
+            return native.Operand("buffer", optimizer_state(self.optimizer, source, operand.name), range.first)
         if operand == RESIDUAL:
             assert encoded is not None
             return self.buffer_operand(self.memory.residuals[encoded].worker, range.parameter, range.first)
@@ -117,18 +113,16 @@ class BoundBucket:
         return self.buffer_operand(flat, range.parameter, 0 if is_scalar else range.first)
 
 
-def message_operands(
-    runtime: ModuleType, message: torch.Tensor, ranges: Iterable[Range], dtype: str
-) -> dict[Range, Any]:
+def message_operands(message: torch.Tensor, ranges: Iterable[Range], dtype: str) -> dict[Range, native.Operand]:
     """An operand for each range of a message that is not encoded. The ranges follow one another in the message."""
     values, position, operands = message.view(real_type(dtype)), 0, {}
     for r in ranges:
-        operands[r] = runtime.Operand("buffer", values, position)
+        operands[r] = native.Operand("buffer", values, position)
         position += r.elements
     return operands
 
 
-def optimizer_state(optimizer: torch.optim.Optimizer | None, source: GradientSource, name: str) -> torch.Tensor:
+def optimizer_state(optimizer: torch.optim.Optimizer | None, source: native.GradientSource, name: str) -> torch.Tensor:
     """A state of the user's optimizer, flat, in the parameter's memory order and dtype; zeros before its first step.
 
     Raises ModelError RX0417 if the optimizer has no such state.
@@ -155,7 +149,7 @@ def reads_optimizer(bucket: BoundBucket, number: int) -> bool:
     return any(operand.kind == OperandKind.OPTIMIZER for operand in kernel.operands)
 
 
-def plain_calls(bucket: BoundBucket, number: int, versions: BufferVersions) -> list[Any]:
+def plain_calls(bucket: BoundBucket, number: int, versions: BufferVersions) -> list[native.Call]:
     """The call of a fused kernel that neither encodes nor decodes messages."""
     fused_kernel = bucket.program.fused_kernels[number]
     kernel = bucket.typed_kernel(fused_kernel)
@@ -166,21 +160,21 @@ def plain_calls(bucket: BoundBucket, number: int, versions: BufferVersions) -> l
     return bucket.cache[key]
 
 
-def zero_copy_send(bucket: BoundBucket, number: int, range: Range, message: torch.Tensor) -> Any:
+def zero_copy_send(bucket: BoundBucket, number: int, range: Range, message: torch.Tensor) -> native.Call:
     """A call that makes `message` a view of a weight's memory, so that the weight is sent without a copy."""
     fused_kernel = bucket.program.fused_kernels[number]
     operand = bucket.operand(WEIGHT, range, {}, (), fused_kernel.encodes)
-    segment = bucket.runtime.Segment(range.parameter, range.first, range.elements, [operand])
+    segment = native.Segment(range.parameter, range.first, range.elements, [operand])
     return bucket.engine.call("", f"relaxc::zero_copy/bucket{bucket.number}", [segment], [], message)
 
 
 def message_call(
     bucket: BoundBucket, number: int, ranges: Iterable[Range], versions: BufferVersions, inputs: Sequence[torch.Tensor],
-    output: torch.Tensor | None, decode_reference: Any = None, own_input: int = -1,
-) -> Any:  # fmt: skip
+    output: torch.Tensor | None, decode_reference: native.DecodeReferences | None = None, own_input: int = -1,
+) -> native.Call:  # fmt: skip
     """The call of a fused kernel that encodes the message `output`, or decodes the messages `inputs` of one piece.
 
-    `decode_reference` is a `DecodeReferences` of the C++ runtime, for a codec that decodes with the receiver's value.
+    `decode_reference` is for a codec that decodes with the receiver's value.
     `own_input` is the position of this worker's own message in `inputs`, or -1.
     """
     kernel = bucket.typed_kernel(bucket.program.fused_kernels[number])
@@ -189,12 +183,12 @@ def message_call(
 
 def _call(
     bucket: BoundBucket, number: int, kernel: KernelPlan, ranges: Iterable[Range], versions: BufferVersions,
-    inputs: Sequence[torch.Tensor] = (), output: torch.Tensor | None = None, decode_reference: Any = None,
-    own_input: int = -1,
-) -> Any:  # fmt: skip
+    inputs: Sequence[torch.Tensor] = (), output: torch.Tensor | None = None,
+    decode_reference: native.DecodeReferences | None = None, own_input: int = -1,
+) -> native.Call:  # fmt: skip
     fused_kernel = bucket.program.fused_kernels[number]
 
-    def bind(operand: Operand, range: Range) -> Any:
+    def bind(operand: Operand, range: Range) -> native.Operand:
         return bucket.operand(operand, range, versions, fused_kernel.writes, fused_kernel.encodes)
 
     transfer = fused_kernel.encodes if fused_kernel.encodes is not None else fused_kernel.decodes

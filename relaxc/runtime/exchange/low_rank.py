@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 import torch
 
+from relaxc.build import native
 from relaxc.kinds import ExchangeKind
 from relaxc.manifest import ProgramPlan
 from relaxc.protocol.low_rank import Factors, factors_of, first_q
@@ -122,7 +123,7 @@ class LowRank:
         self._workers, self._is_sum = workers, exchange.kind == ExchangeKind.SUM
         self._matrices = tuple(_matrices(bucket, number, exchange.rank))
         self.p, self.q = _flat_tensor([m.p for m in self._matrices]), _flat_tensor([m.q for m in self._matrices])
-        self.second_job = bucket.engine.make_exchange([bucket.runtime.Piece(bucket.number, sums=[self.q])])
+        self.second_job = bucket.engine.make_exchange([native.Piece(bucket.number, sums=[self.q])])
         """The C++ runtime's job that all-reduces Q."""
         self.same_job: Sequence[tuple[int, LowRank]] = ()
         """The buckets whose P was all-reduced in the same job, with their numbers. Their second passes run one after

@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from types import ModuleType
-from typing import Any
 
 import torch
 
+from relaxc.build import native
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange.buffers import HOST
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.transfers import TransferCache, runtime_piece
-from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.schedule.actions import Piece
 from relaxc.schedule.peers import ALL_RANKS
 
 
 def make_reducer(
-    runtime: ModuleType, engine: Any, buckets: Sequence[BoundBucket], used_parameters: Piece | None,
-    parameters: Sequence[Parameter], sources: Sequence[GradientSource],
-) -> Any:  # fmt: skip
+    engine: native.Engine, buckets: Sequence[BoundBucket], used_parameters: Piece | None,
+    parameters: Sequence[Parameter], sources: Sequence[native.GradientSource],
+) -> native.GradientReducer:  # fmt: skip
     """Make the runtime's GradientReducer, which runs the transfers of `buckets` on `engine` as one job.
 
     The reducer hooks into all `parameters`, also if they are in no bucket: programs need the end of backward(), too.
@@ -29,8 +27,8 @@ def make_reducer(
     pieces = [piece for bucket in buckets for piece in transfers.bound_transfer(bucket, 0, ALL_RANKS, 0).pieces]
     if used_parameters is not None:  # the host reads these flags
         flags = [torch.zeros(size, dtype=torch.uint8, device=HOST) for size in used_parameters.buffers]
-        pieces.append(runtime_piece(runtime, used_parameters, flags, lambda _action: None))
-    reducer = runtime.GradientReducer(engine, engine.make_exchange(pieces))
+        pieces.append(runtime_piece(used_parameters, flags, lambda _action: None))
+    reducer = native.GradientReducer(engine, engine.make_exchange(pieces))
     for parameter, source in zip(parameters, sources, strict=True):
         reducer.add_parameter(source, parameter.name)
     for bucket in buckets:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from types import ModuleType
-from typing import Any
 
 import torch
 
+from relaxc.build import native
 from relaxc.kinds import ActionKind, OperandKind
 from relaxc.manifest import RESIDUAL, SUM, VALUE, Operand
 from relaxc.runtime.exchange.kernel_calls import (
@@ -38,17 +37,16 @@ class BoundTransfer:
 
     schedule: TransferSchedule
     peers: Peers
-    pieces: tuple[Any, ...]
-    """The C++ runtime's pieces."""
+    pieces: tuple[native.Piece, ...]
     messages: tuple[tuple[torch.Tensor, ...], ...] = ()
     """By piece."""
-    decode_references: tuple[Any, ...] = ()
-    """By piece: a `DecodeReferences` of the C++ runtime, for a codec that decodes with the receiver's value."""
+    decode_references: tuple[native.DecodeReferences, ...] = ()
+    """By piece, for a codec that decodes with the receiver's value."""
     zero_copy: frozenset[int] = frozenset()
     """The pieces whose own message is the memory of a weight."""
     low_rank: LowRank | None = None
     """Set for a low-rank exchange. It has no messages, since its factors are all-reduced."""
-    calls: dict[Any, list[Any]] = field(default_factory=dict)
+    calls: dict[Hashable, list[native.Call]] = field(default_factory=dict)
     """Calls of fused kernels that encode or decode the messages."""
 
 
@@ -58,20 +56,20 @@ class _SharedMessages:
 
     messages: list[list[torch.Tensor]] = field(default_factory=list)
     """By piece."""
-    transfers: OrderedDict[Any, BoundTransfer] = field(default_factory=OrderedDict)
-    last_job: Any = None
+    transfers: OrderedDict[Hashable, BoundTransfer] = field(default_factory=OrderedDict)
+    last_job: native.PersistentExchange | None = None
     """The job that used the messages last. It must have ended before they are written again."""
 
 
 class TransferCache:
     """The transfers that run on one engine."""
 
-    def __init__(self, engine: Any) -> None:
+    def __init__(self, engine: native.Engine) -> None:
         self._engine = engine
         self._messages: dict[tuple[int, int], _SharedMessages] = defaultdict(_SharedMessages)
         """By bucket and transfer."""
-        self._jobs: OrderedDict[Any, Any] = OrderedDict()
-        self._active: dict[Key, tuple[Any, BoundTransfer]] = {}
+        self._jobs: OrderedDict[Hashable, native.PersistentExchange] = OrderedDict()
+        self._active: dict[Key, tuple[native.PersistentExchange | None, BoundTransfer]] = {}
         """The job and the transfer that were started last."""
         self._newest: dict[int, tuple[BoundTransfer, int]] = {}
         """By bucket, the transfer that was started last, and its iteration."""
@@ -84,7 +82,9 @@ class TransferCache:
         """Whether a synchronous exchange has been started."""
         return bool(self._newest)
 
-    def start(self, buckets: Sequence[BoundBucket], number: int, peers: Peers, version: int, t: int) -> Any:
+    def start(
+        self, buckets: Sequence[BoundBucket], number: int, peers: Peers, version: int, t: int
+    ) -> native.PersistentExchange:
         """Start transfer `number` of these buckets as one job. Each bucket is sent after `release_bucket`."""
         transfers = [self.bound_transfer(bucket, number, peers, version) for bucket in buckets]
         job = self._job(buckets, number, peers, version, transfers)
@@ -102,7 +102,7 @@ class TransferCache:
         self._engine.start(job, t, list(peers.weights) or None, deferred=True)
         return job
 
-    def release_bucket(self, job: Any, bucket: BoundBucket) -> None:
+    def release_bucket(self, job: native.PersistentExchange, bucket: BoundBucket) -> None:
         """Send a bucket, whose messages are encoded."""
         transfer, t = self._newest[bucket.number]
         if transfer.low_rank is not None:
@@ -113,11 +113,12 @@ class TransferCache:
         """Wait for the result of a transfer. Returns at once if it was never started, as after loading a checkpoint."""
         if (bucket.number, number, version) in self._active:
             job, transfer = self._active[bucket.number, number, version]
+            assert job is not None
             self._engine.wait(job, bucket.number)
             if transfer.low_rank is not None and transfer.low_rank.in_flight:
                 self._complete_low_rank(job, transfer.low_rank)
 
-    def _complete_low_rank(self, job: Any, low_rank: LowRank) -> None:
+    def _complete_low_rank(self, job: native.PersistentExchange, low_rank: LowRank) -> None:
         """Run the second pass of all buckets of the job, so that one is computed while another is sent."""
         for number, other in low_rank.same_job:
             if not other.second_pass_done:
@@ -129,8 +130,8 @@ class TransferCache:
 
     # --- asynchronous exchanges
 
-    def use_async(self, bucket: BoundBucket, number: int, job: Any, peers: Peers) -> None:
-        """Let fused kernels use the messages of this asynchronous exchange. Its `job` was started elsewhere."""
+    def use_async(self, bucket: BoundBucket, number: int, job: native.PersistentExchange | None, peers: Peers) -> None:
+        """Let fused kernels use the messages of this asynchronous exchange. Its `job`, if any, runs elsewhere."""
         self._active[bucket.number, number, 0] = (job, self.bound_transfer(bucket, number, peers, 0))
 
     def replace_buffers(self, bucket: BoundBucket, number: int) -> None:
@@ -149,19 +150,23 @@ class TransferCache:
         """The transfer as it was started last."""
         return self._active[bucket.number, number, version][1]
 
-    def encodes(self, bucket: BoundBucket, kernel: int, transfer: BoundTransfer, versions: BufferVersions) -> list[Any]:
+    def encodes(
+        self, bucket: BoundBucket, kernel: int, transfer: BoundTransfer, versions: BufferVersions
+    ) -> list[native.Call]:
         """The calls of a fused kernel that encode the messages of a transfer."""
         return self._calls(bucket, kernel, transfer, versions, transfer.schedule.encodes, self._encode)
 
-    def decodes(self, bucket: BoundBucket, kernel: int, transfer: BoundTransfer, versions: BufferVersions) -> list[Any]:
+    def decodes(
+        self, bucket: BoundBucket, kernel: int, transfer: BoundTransfer, versions: BufferVersions
+    ) -> list[native.Call]:
         """The calls of a fused kernel that decode the messages of a transfer."""
         return self._calls(bucket, kernel, transfer, versions, transfer.schedule.decodes, self._decode)
 
     @staticmethod
     def _calls(
         bucket: BoundBucket, kernel: int, transfer: BoundTransfer, versions: BufferVersions,
-        calls: Sequence[MessageCall], make: Any,
-    ) -> list[Any]:  # fmt: skip
+        calls: Sequence[MessageCall], make: Callable[..., native.Call],
+    ) -> list[native.Call]:  # fmt: skip
         key = (kernel, *sorted(versions.items()))
         if key not in transfer.calls or reads_optimizer(bucket, kernel):
             transfer.calls[key] = [make(bucket, kernel, transfer, versions, call) for call in calls]
@@ -170,7 +175,7 @@ class TransferCache:
     @staticmethod
     def _encode(
         bucket: BoundBucket, kernel: int, transfer: BoundTransfer, versions: BufferVersions, call: MessageCall
-    ) -> Any:
+    ) -> native.Call:
         message = transfer.messages[call.piece][call.buffers[0]]
         if call.piece in transfer.zero_copy:
             return zero_copy_send(bucket, kernel, call.ranges[0], message)
@@ -179,7 +184,7 @@ class TransferCache:
     @staticmethod
     def _decode(
         bucket: BoundBucket, kernel: int, transfer: BoundTransfer, versions: BufferVersions, call: MessageCall
-    ) -> Any:
+    ) -> native.Call:
         messages = [transfer.messages[call.piece][b] for b in call.buffers]
         reference = transfer.decode_references[call.piece]
         return message_call(bucket, kernel, call.ranges, versions, messages, None, reference, call.own)
@@ -198,30 +203,28 @@ class TransferCache:
         return transfers[key]
 
     def _bind(self, bucket: BoundBucket, number: int, peers: Peers, version: int) -> BoundTransfer:
-        schedule, runtime = bucket.bucket.schedule(number, peers), bucket.runtime
+        schedule = bucket.bucket.schedule(number, peers)
         if schedule.dense_bytes and bucket.program.transfers[number].exchange.rank:
             low_rank = LowRank(bucket, number, bucket.bucket.workers)
-            return BoundTransfer(schedule, peers, (runtime.Piece(bucket.number, sums=[low_rank.p]),), low_rank=low_rank)
+            return BoundTransfer(schedule, peers, (native.Piece(bucket.number, sums=[low_rank.p]),), low_rank=low_rank)
         if schedule.dense_bytes:
             # The reducer has one job for all iterations, which takes the versions of the buffer in turn.
             versions = [flat.tensor for flat in bucket.memory.exchange_buffers[number]]
             sums = versions if bucket.bucket.holds_gradients else [versions[version]]
-            return BoundTransfer(schedule, peers, (runtime.Piece(bucket.number, sums=sums),))
+            return BoundTransfer(schedule, peers, (native.Piece(bucket.number, sums=sums),))
         shared, pieces, all_messages = self._messages[bucket.number, number], [], []
-        references = tuple(runtime.DecodeReferences() for _ in schedule.pieces)
+        references = tuple(native.DecodeReferences() for _ in schedule.pieces)
         zero_copy = _zero_copy_messages(bucket, number, schedule)
         for position, piece in enumerate(schedule.pieces):
             messages = _message_buffers(shared, position, piece.buffers, bucket.device)
             for message in zero_copy.get(position, ()):
                 messages[message] = torch.empty(0, dtype=torch.uint8, device=bucket.device)
 
-            def call(action: Action, messages: list[torch.Tensor] = messages) -> Any:
+            def call(action: Action, messages: list[torch.Tensor] = messages) -> native.Call:
                 return _route_kernel_call(bucket, number, version, action, messages)
 
             pieces.append(
-                runtime_piece(
-                    runtime, piece, messages, call, zero_copy=position in zero_copy, references=references[position]
-                )
+                runtime_piece(piece, messages, call, zero_copy=position in zero_copy, references=references[position])
             )
             all_messages.append(tuple(messages))
         return BoundTransfer(schedule, peers, tuple(pieces), tuple(all_messages), references, frozenset(zero_copy))
@@ -229,7 +232,7 @@ class TransferCache:
     def _job(
         self, buckets: Sequence[BoundBucket], number: int, peers: Peers, version: int,
         transfers: Sequence[BoundTransfer],
-    ) -> Any:  # fmt: skip
+    ) -> native.PersistentExchange:  # fmt: skip
         key = (tuple(bucket.number for bucket in buckets), number, peers, version)
         if key not in self._jobs:
             self._jobs[key] = self._engine.make_exchange([piece for transfer in transfers for piece in transfer.pieces])
@@ -240,9 +243,9 @@ class TransferCache:
 
 
 def runtime_piece(
-    runtime: ModuleType, piece: Piece, buffers: Sequence[torch.Tensor], call: Callable[[Action], Any], *,
-    zero_copy: bool = False, references: Any = None,
-) -> Any:  # fmt: skip
+    piece: Piece, buffers: Sequence[torch.Tensor], call: Callable[[Action], native.Call | None], *,
+    zero_copy: bool = False, references: native.DecodeReferences | None = None,
+) -> native.Piece:  # fmt: skip
     """Make the runtime's Piece of `piece`, whose messages are `buffers`.
 
     `call` makes the runtime's Call of an action that runs a kernel. `zero_copy` says that a message is the memory
@@ -250,15 +253,15 @@ def runtime_piece(
     kernels that decode the messages after the exchange.
     """
 
-    def bind(action: Action) -> Any:
-        return runtime.Action(
+    def bind(action: Action) -> native.Action:
+        return native.Action(
             action.kind, call=None if action.kernel is None else call(action), buffer=action.buffer, peer=action.peer,
             tag=action.tag, checks=list(action.resent), block=action.block,
             references=references if action.kind == ActionKind.SET_DECODE_REFERENCES else None,
         )  # fmt: skip
 
     phases = [[bind(action) for action in phase] for phase in piece.phases]
-    return runtime.Piece(piece.bucket, buffers=list(buffers), phases=phases, zero_copy=zero_copy)
+    return native.Piece(piece.bucket, buffers=list(buffers), phases=phases, zero_copy=zero_copy)
 
 
 def _zero_copy_messages(bucket: BoundBucket, number: int, schedule: TransferSchedule) -> dict[int, tuple[int, ...]]:
@@ -287,16 +290,16 @@ def _message_buffers(
 
 def _route_kernel_call(
     bucket: BoundBucket, number: int, version: int, action: Action, messages: Sequence[torch.Tensor]
-) -> Any:
+) -> native.Call:
     """The call of a kernel that belongs to the route, and that the exchange thread runs between messages."""
     exchange, kernel = bucket.program.transfers[number].exchange, action.kernel
     assert kernel is not None
     plan = bucket.kernel(exchange.kernels, kernel.name)
     residual = bucket.memory.residuals[number]
     inputs = [messages[i] for i in action.inputs]
-    sums = message_operands(bucket.runtime, inputs.pop(), action.ranges, bucket.dtype) if kernel.reads_sum else {}
+    sums = message_operands(inputs.pop(), action.ranges, bucket.dtype) if kernel.reads_sum else {}
 
-    def bind(operand: Operand, range: Range) -> Any:
+    def bind(operand: Operand, range: Range) -> native.Operand:
         if operand == SUM:
             return sums[range]
         if operand.kind == OperandKind.CODEC:
@@ -305,10 +308,10 @@ def _route_kernel_call(
             return bucket.buffer_operand(residual.owner, range.parameter, range.first)
         if operand == RESIDUAL:
             position = residual.worker.position(range.parameter, range.first)
-            return bucket.runtime.Operand("residual", residual.worker.tensor, position)
+            return native.Operand("residual", residual.worker.tensor, position)
         assert operand == VALUE, f"a route's kernel has no operand {operand}"
         if bucket.bucket.holds_gradients:  # the reducer provides its address in each iteration
-            return bucket.runtime.Operand("value")
+            return native.Operand("value")
         return bucket.buffer_operand(bucket.memory.exchange_buffers[number][version], range.parameter, range.first)
 
     segments = bucket.segments(plan, action.ranges, bind)

@@ -8,8 +8,8 @@ operations are equal on all workers. The messages of a bucket are sent as soon a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
+from relaxc.build import native
 from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import FusedKernelPlan, Operand, OperationPlan
 from relaxc.runtime.exchange.kernel_calls import BoundBucket, plain_calls
@@ -19,9 +19,9 @@ from relaxc.schedule.stages import Segment, decoded_transfer, encoded_transfer, 
 
 
 class Executor:
-    """`engine` is the C++ runtime's Engine, which runs kernels and exchanges."""
+    """Runs the stages of lockstep groups on one engine."""
 
-    def __init__(self, engine: Any, transfers: TransferCache) -> None:
+    def __init__(self, engine: native.Engine, transfers: TransferCache) -> None:
         self._engine, self._transfers = engine, transfers
         self.results = 0
         """How often weights, gradients or states were changed in iterations with a mean or sum over all workers."""
@@ -83,7 +83,7 @@ class Executor:
 
     def _calls(
         self, group: LockstepGroup, bucket: BoundBucket, number: int, fused_kernel: FusedKernelPlan
-    ) -> tuple[list[Any], list[float] | None]:
+    ) -> tuple[list[native.Call], list[float] | None]:
         """The runtime's calls of a fused kernel, and the mixing weights of the messages that it decodes."""
         versions = group.buffer_versions(bucket.typed_kernel(fused_kernel).operands, fused_kernel.delayed_operands)
         encoded, decoded = encoded_transfer(group.program, fused_kernel), decoded_transfer(group.program, fused_kernel)

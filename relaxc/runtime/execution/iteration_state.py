@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import Enum, auto
 
+from relaxc.build import native
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import WEIGHT
 from relaxc.runtime.execution.executor import DeferredWork, Executor
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
-from relaxc.runtime.model.gradient_source import GradientSource
 
 
 class Reached(Enum):
@@ -57,7 +57,7 @@ class IterationState:
         return self.reached is Reached.POST_STEP_DONE
 
     @property
-    def updated_by_programs(self) -> list[GradientSource]:
+    def updated_by_programs(self) -> list[native.GradientSource]:
         """The parameters that their program updates in this iteration, instead of the optimizer."""
         buckets = [bucket for group in self.lockstep_groups if not group.path.steps for bucket in group.buckets]
         return [source for bucket in buckets for source in bucket.sources.values()]

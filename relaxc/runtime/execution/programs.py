@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.kinds import Stage
 from relaxc.runtime.asynchronous.async_exchanges import AsyncExchanges
@@ -27,8 +28,8 @@ class ProgramRuntime:
     """
 
     def __init__(
-        self, engine: Any, transfers: TransferCache, by_optimizer: Sequence[IterationState | None], scaler: Any,
-        async_exchanges: AsyncExchanges | None = None,
+        self, engine: native.Engine, transfers: TransferCache, by_optimizer: Sequence[IterationState | None],
+        scaler: Any, async_exchanges: AsyncExchanges | None = None,
     ) -> None:  # fmt: skip
         self.engine, self.transfers, self.async_exchanges = engine, transfers, async_exchanges
         self.by_optimizer = tuple(by_optimizer)

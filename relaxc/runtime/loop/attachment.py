@@ -6,12 +6,12 @@ import warnings
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 import torch
 from torch import nn
 from torch._compile import _disable_dynamo
 
+from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
@@ -77,7 +77,7 @@ class Attachment:
         return self.connection.programs
 
     @property
-    def _reducer(self) -> Any:
+    def _reducer(self) -> native.GradientReducer:
         return self.connection.reducer
 
     @property
@@ -254,7 +254,7 @@ class Attachment:
             self._programs.drain()
 
 
-def _stop(reducer: Any, queues: Sequence[Any], failures: FailureMonitor) -> None:
+def _stop(reducer: native.GradientReducer, queues: Sequence[native.Engine], failures: FailureMonitor) -> None:
     reducer.set_on_backward(None)
     reducer.stop()
     for queue in queues:

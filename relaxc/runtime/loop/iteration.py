@@ -13,6 +13,7 @@ import torch
 from torch import nn
 from torch._compile import _disable_dynamo
 
+from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.manifest import BodyPlan
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
@@ -24,7 +25,6 @@ from relaxc.runtime.loop.consensus import Consensus
 from relaxc.runtime.loop.drift import Drift
 from relaxc.runtime.loop.join import Join
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
-from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.remedies import or_plain_delay
@@ -76,7 +76,7 @@ class Iteration:
         ]
         self._has_begun = False
         """Whether the checks know that the current iteration has begun."""
-        self._hidden: list[list[tuple[GradientSource, torch.Tensor | None]]] = [[] for _ in training.optimizers]
+        self._hidden: list[list[tuple[native.GradientSource, torch.Tensor | None]]] = [[] for _ in training.optimizers]
         """By optimizer, the gradients that its running step must not see."""
         if self._programs is not None:
             self._programs.announce_step = self._announce_step

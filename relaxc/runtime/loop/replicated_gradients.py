@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import torch
 
+from relaxc.build import native
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import average, checksum
-from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.training_objects import TrainingObjects
 
 
@@ -21,8 +21,8 @@ class ReplicatedGradients:
     def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
         self._groups, self._scaler = connection.groups, training.scaler
         self._failures, self._reducer = connection.failures, connection.reducer
-        self._replicated: list[list[GradientSource]] = [[] for _ in training.optimizers]
-        self._local: list[list[GradientSource]] = [[] for _ in training.optimizers]
+        self._replicated: list[list[native.GradientSource]] = [[] for _ in training.optimizers]
+        self._local: list[list[native.GradientSource]] = [[] for _ in training.optimizers]
         """By optimizer."""
         numbers = (group.optimizer for group in scheduled.optimizer_groups)
         for source, body, number in zip(connection.sources, scheduled.schedule.bodies, numbers, strict=True):
@@ -73,6 +73,6 @@ class ReplicatedGradients:
             return self._groups.gather_tensors(tensor)
 
 
-def _overflows(sources: list[GradientSource]) -> bool:
+def _overflows(sources: list[native.GradientSource]) -> bool:
     finite = [source.grad.isfinite().all() for source in sources if source.grad is not None]
     return bool(finite) and not bool(torch.stack(finite).all())

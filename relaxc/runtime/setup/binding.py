@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 
+from relaxc.build import native
 from relaxc.runtime.attach_results import CheckedModel
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.exchange.buffers import make_memory
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.low_rank import start_factors
-from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.schedule.plan_schedule import ScheduledBucket
 
 
@@ -21,23 +20,23 @@ def make_engine(
     checked: CheckedModel,
     groups: ProcessGroups,
     failures: FailureMonitor,
-    channel: Any,
+    channel: native.Channel,
     tolerates_failures: bool = False,
-) -> Any:
+) -> native.Engine:
     """Make an Engine of the C++ runtime, which runs kernels, and exchanges over the Channel `channel` in its thread."""
     kernels = checked.kernels
-    return kernels.runtime.Engine(
+    return native.Engine(
         channel, groups.rank, groups.workers, checked.compiled.seed, kernels.library, failures, tolerates_failures,
         kernels.device_library,
     )  # fmt: skip
 
 
 def bind_bucket(
-    checked: CheckedModel, bucket: ScheduledBucket, sources: Sequence[GradientSource], engine: Any,
+    checked: CheckedModel, bucket: ScheduledBucket, sources: Sequence[native.GradientSource], engine: native.Engine,
     optimizer: torch.optim.Optimizer | None = None,
 ) -> BoundBucket:  # fmt: skip
     """Allocate the memory of a bucket. `sources` are by parameter, and a program may read the states of `optimizer`."""
     memory = make_memory(bucket, checked.parameters.device)
     start_factors(bucket.program, memory, bucket.members, checked.compiled.seed)
     own = {p: sources[p] for p in bucket.parameters}
-    return BoundBucket(bucket, own, memory, optimizer, checked.kernels.runtime, engine)
+    return BoundBucket(bucket, own, memory, optimizer, engine)

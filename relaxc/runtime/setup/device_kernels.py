@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import torch
 
+from relaxc.build import native
 from relaxc.build.cuda_kernels import Capability, rebuilt_cubin, usable_cubin
 from relaxc.build.plan_directory import usable_library
 from relaxc.build.targets import Targets
@@ -20,18 +20,16 @@ from relaxc.runtime.model.parameters import ModelParameters
 UPDATE = "install NVIDIA's driver for this GPU, or train on the CPU with model.cpu()"
 
 
-def load_kernels(
-    runtime: ModuleType, manifest: Manifest, folder: Path | None, library: Path | None, device: torch.device
-) -> LoadedKernels:
+def load_kernels(manifest: Manifest, folder: Path | None, library: Path | None, device: torch.device) -> LoadedKernels:
     """Load the kernels of the plan in `folder`. `library` is the file with its kernels for a CPU, if that is known.
 
     Raises BuildError (RX05) if there are no kernels for the device, and they can't be built.
     """
     if device.type != "cpu":
-        return LoadedKernels(runtime, None, device_library(runtime, folder, manifest, device))
+        return LoadedKernels(None, device_library(folder, manifest, device))
     if library is None and folder is not None and has_kernels(manifest):
         library = usable_library(folder, manifest)
-    return LoadedKernels(runtime, None if library is None else str(library), None)
+    return LoadedKernels(None if library is None else str(library), None)
 
 
 def has_kernels(manifest: Manifest) -> bool:
@@ -46,43 +44,43 @@ def targets_for(read: ModelParameters | None) -> Targets:
     return Targets(cpu=False, architectures=("sm_{}{}".format(*torch.cuda.get_device_capability(read.device)),))
 
 
-def device_library(runtime: ModuleType, folder: Path | None, plan: Manifest, device: torch.device) -> Any:
+def device_library(folder: Path | None, plan: Manifest, device: torch.device) -> native.DeviceLibrary:
     """Return the runtime's DeviceLibrary, which is empty for a plan without kernels.
 
     Raises BuildError: RX0535 if there is no driver, RX0536 if it loads neither the plan's kernels nor rebuilt ones, and
     the errors of `usable_cubin`.
     """
     if not plan.launches:
-        return runtime.DeviceLibrary(None, device, 0, b"", [])
-    driver = _driver(runtime)
-    launches = [runtime.LaunchPlan(**_launch(launch)) for launch in plan.launches]
+        return native.DeviceLibrary(None, device, 0, b"", [])
+    driver = _driver()
+    launches = [native.LaunchPlan(**_launch(launch)) for launch in plan.launches]
     assert folder is not None, "a plan without its files"
-    return _load(runtime, driver, torch.device("cuda", device.index or 0), launches, folder, plan)
+    return _load(driver, torch.device("cuda", device.index or 0), launches, folder, plan)
 
 
-def _driver(runtime: ModuleType) -> Any:
+def _driver() -> native.Driver:
     try:
-        return runtime.Driver("")
-    except runtime.DriverError as error:
+        return native.Driver("")
+    except native.DriverError as error:
         raise BuildError("RX0535", f"the model is on a GPU, and {_one_line(error)}", UPDATE) from error
 
 
 def _load(
-    runtime: ModuleType, driver: Any, device: torch.device, launches: list[Any], folder: Path, plan: Manifest
-) -> Any:
+    driver: native.Driver, device: torch.device, launches: list[native.LaunchPlan], folder: Path, plan: Manifest
+) -> native.DeviceLibrary:
     """Load the plan's own cubin. An older driver gets one that the NVRTC of its CUDA version has built."""
     capability: Capability = driver.capability(device.index)
 
-    def load(image: Path) -> Any:
-        return runtime.DeviceLibrary(driver, device, device.index, image.read_bytes(), launches)
+    def load(image: Path) -> native.DeviceLibrary:
+        return native.DeviceLibrary(driver, device, device.index, image.read_bytes(), launches)
 
     try:
         return load(usable_cubin(folder, plan, capability))
-    except runtime.DriverError as error:
+    except native.DriverError as error:
         refused = error
     try:
         return load(rebuilt_cubin(folder, plan, capability, None, driver.version // 1000))
-    except runtime.DriverError as error:
+    except native.DriverError as error:
         refused = error
     except BuildError as error:  # there is no NVRTC: report why the driver refuses the plan's own cubin
         raise refusal(refused, driver.version) from error

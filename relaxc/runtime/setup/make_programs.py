@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore  # torch.distributed doesn't export them to type checkers
 
+from relaxc.build import native
 from relaxc.runtime.asynchronous.async_exchange import AsyncExchange
 from relaxc.runtime.asynchronous.async_exchanges import AsyncExchanges
 from relaxc.runtime.asynchronous.matchmaking import Matchmaker
@@ -22,7 +23,6 @@ from relaxc.runtime.execution.lockstep_group import GroupSettings, LockstepGroup
 from relaxc.runtime.execution.module_waits import find_waits
 from relaxc.runtime.execution.programs import ProgramRuntime
 from relaxc.runtime.membership.membership import Membership
-from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.optimizer_groups import OptimizerGroup
 from relaxc.runtime.setup.binding import bind_bucket, make_engine
 
@@ -30,10 +30,10 @@ from relaxc.runtime.setup.binding import bind_bucket, make_engine
 def make_programs(
     checked: CheckedModel,
     scheduled: ScheduledPlan,
-    sources: Sequence[GradientSource],
+    sources: Sequence[native.GradientSource],
     groups: ProcessGroups,
     failures: FailureMonitor,
-    channel: Any,
+    channel: native.Channel,
     pipeline_depth: int,
     membership: Membership | None,
 ) -> ProgramRuntime | None:
@@ -41,7 +41,7 @@ def make_programs(
     if not scheduled.schedule.program_buckets:
         return None
     manifest, rank, workers = scheduled.manifest, groups.rank, groups.workers
-    training, runtime = checked.training, checked.kernels.runtime
+    training = checked.training
     engine = make_engine(checked, groups, failures, channel)
     transfers = TransferCache(engine)
     buckets: dict[tuple[int, OptimizerGroup], list[BoundBucket]] = {}
@@ -50,8 +50,8 @@ def make_programs(
         bound = bind_bucket(checked, bucket, sources, engine, training.optimizers[bucket.group.optimizer])
         buckets.setdefault((bucket.body, bucket.group), []).append(bound)
 
-    def async_engine(group: Any) -> Any:
-        channel = runtime.Channel(group, pipeline_depth=pipeline_depth)
+    def async_engine(group: dist.ProcessGroup | None) -> native.Engine:
+        channel = native.Channel(group, pipeline_depth=pipeline_depth)
         return make_engine(checked, groups, failures, channel, tolerates_failures=True)
 
     executor, exchanges = (
@@ -92,7 +92,7 @@ class _AsyncExchangeMaker:
         failures: FailureMonitor,
         membership: Membership | None,
         transfers: TransferCache,
-        make_engine: Callable[[Any], Any],
+        make_engine: Callable[[dist.ProcessGroup | None], native.Engine],
     ) -> None:
         """`make_engine` makes the engine of one exchange from its process group."""
         self._groups, self._failures, self._transfers, self._make_engine = groups, failures, transfers, make_engine
@@ -116,7 +116,7 @@ class _AsyncExchangeMaker:
         self._exchanges.append(exchange)
         return exchange
 
-    def _process_group(self) -> Any:
+    def _process_group(self) -> dist.ProcessGroup | None:
         groups = self._groups
         if groups.workers == 1:
             return None

@@ -7,12 +7,12 @@ belongs to one set of connected workers: both are repeated when the members of t
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 
+from relaxc.build import native
 from relaxc.manifest import Manifest
 from relaxc.runtime.attach_results import CheckedModel, Connection, LoadedKernels, ScheduledPlan
 from relaxc.runtime.comm.averaging import broadcast_model
@@ -21,7 +21,6 @@ from relaxc.runtime.comm.nccl import gloo_channels, nccl_channels, uses_nccl
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
 from relaxc.runtime.exchange.reducer import make_reducer
 from relaxc.runtime.membership.view_monitor import ViewMonitor
-from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.parameters import read_parameters, refuse_other_model
 from relaxc.runtime.model.registry import refuse_attached
 from relaxc.runtime.model.sharded_parameter import ShardedParameter, drop_gathered_weights, fsdp_groups, is_sharded
@@ -92,7 +91,7 @@ def connect(
     In a run with a membership, `start_handover` brings all members to the same state. In other runs all workers get
     the weights of rank 0.
     """
-    runtime, parameters, membership = checked.kernels.runtime, checked.parameters, options.membership
+    parameters, membership = checked.parameters, options.membership
     # FSDP uses NCCL itself, and two NCCL groups whose messages start in different orders may wait for each other.
     nccl = not parameters.sharded and uses_nccl(scheduled.manifest, options.group, parameters.device)
     models_are_equal, max_latency = compare_workers(checked, scheduled, options, groups, nccl)
@@ -103,16 +102,12 @@ def connect(
             broadcast_model(checked.training.model, groups)
         except CollectiveError as error:
             raise connection_lost(groups.rank, error) from error
-    channels = (
-        nccl_channels(runtime, scheduled.manifest, groups, parameters.device)
-        if nccl
-        else gloo_channels(runtime, groups, depth)
-    )
+    channels = nccl_channels(scheduled.manifest, groups, parameters.device) if nccl else gloo_channels(groups, depth)
     failures = FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership)
-    sources = _sources(runtime, checked.training.model, parameters.tensors, options.gradient_as_bucket_view)
+    sources = _sources(checked.training.model, parameters.tensors, options.gradient_as_bucket_view)
     schedule, engine = scheduled.schedule, make_engine(checked, groups, failures, channels.gradients)
     buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]
-    reducer = make_reducer(runtime, engine, buckets, schedule.used_parameters, parameters.parameters, sources)
+    reducer = make_reducer(engine, buckets, schedule.used_parameters, parameters.parameters, sources)
     programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, depth, membership)
     buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets] if programs else []
     connection = Connection(groups, failures, sources, tuple(buckets), engine, reducer, programs, nccl, depth)
@@ -120,13 +115,13 @@ def connect(
 
 
 def _sources(
-    runtime: Any, model: nn.Module, parameters: Sequence[nn.Parameter], as_bucket_view: bool
-) -> tuple[GradientSource, ...]:
+    model: nn.Module, parameters: Sequence[nn.Parameter], as_bucket_view: bool
+) -> tuple[native.GradientSource, ...]:
     """The C++ runtime's access to each parameter."""
     groups = fsdp_groups(model)
     return tuple(
-        runtime.ShardedSource(ShardedParameter(p, groups.get(id(p))))
+        native.ShardedSource(ShardedParameter(p, groups.get(id(p))))
         if is_sharded(p)
-        else runtime.AutogradSource(p, as_bucket_view)
+        else native.AutogradSource(p, as_bucket_view)
         for p in parameters
     )

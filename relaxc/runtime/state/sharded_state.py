@@ -15,9 +15,9 @@ from typing import Any
 
 import torch
 
+from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.protocol.parameters import Parameter
-from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.sharded_parameter import is_sharded, local_part, part_of
 
 KINDS_OF_BLOCKS = frozenset({"owner", "codec", "factor"})
@@ -30,7 +30,7 @@ class ShardedState:
     """Converts the state of a plan between the flat values of this rank and DTensors."""
 
     def __init__(
-        self, parameters: Sequence[Parameter], sources: Sequence[GradientSource], scalars: frozenset[str]
+        self, parameters: Sequence[Parameter], sources: Sequence[native.GradientSource], scalars: frozenset[str]
     ) -> None:
         """`scalars` has the keys, without the rank, of values that are one number for a parameter."""
         pairs = zip(parameters, sources, strict=True)
@@ -114,7 +114,7 @@ def _name(key: str) -> str:
     return key.rpartition("/")[0].rpartition("/")[2]
 
 
-def _distributed(source: GradientSource, flat: torch.Tensor) -> torch.Tensor:
+def _distributed(source: native.GradientSource, flat: torch.Tensor) -> torch.Tensor:
     parameter: Any = source.parameter
     part = flat.as_strided(source.local.shape, source.local.stride()).contiguous()
     result: torch.Tensor = type(parameter).from_local(

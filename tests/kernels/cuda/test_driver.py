@@ -140,7 +140,7 @@ def with_driver(monkeypatch: pytest.MonkeyPatch, driver: str, **settings: object
 def test_without_a_driver(monkeypatch: pytest.MonkeyPatch, runtime: Any) -> None:
     plan = compiled(Targets())
     with_driver(monkeypatch, "/nowhere/libcuda.so.1")
-    error = refused(lambda: devices.device_library(runtime, plan.folder, plan.manifest, CUDA0))
+    error = refused(lambda: devices.device_library(plan.folder, plan.manifest, CUDA0))
     assert error.code == "RX0535"
     assert error.message.startswith("the model is on a GPU, and CUDA's driver can't be loaded: /nowhere/libcuda.so.1")
     assert error.help == devices.UPDATE
@@ -149,7 +149,7 @@ def test_without_a_driver(monkeypatch: pytest.MonkeyPatch, runtime: Any) -> None
 def test_without_a_device(monkeypatch: pytest.MonkeyPatch, runtime: Any, driver: str) -> None:
     plan = compiled(Targets())
     with_driver(monkeypatch, driver, REFUSES="cuInit", ERROR=100)
-    error = refused(lambda: devices.device_library(runtime, plan.folder, plan.manifest, CUDA0))
+    error = refused(lambda: devices.device_library(plan.folder, plan.manifest, CUDA0))
     assert error.code == "RX0535"
     assert error.message == (
         "the model is on a GPU, and CUDA's driver does not start: no CUDA-capable device is detected (CUDA_ERROR_NO_DEVICE)"
@@ -326,5 +326,5 @@ def test_a_plan_without_kernels_for_a_device(runtime: Any, driver: str, tmp_path
     """An uncompressed mean uses the streams of the device but no kernels, so no driver is needed."""
     plan = relaxc.compile("relax gradients", model=nn.Linear(2, 2))
     assert not plan.manifest.launches
-    assert devices.device_library(runtime, plan.folder, plan.manifest, torch.device("cpu")) is not None
+    assert devices.device_library(plan.folder, plan.manifest, torch.device("cpu")) is not None
     assert msgspec.to_builtins(plan.manifest)["architectures"] == ()

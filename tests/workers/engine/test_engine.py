@@ -56,11 +56,11 @@ def engine_for(manifest: Manifest, model: torch.nn.Module) -> tuple[Any, Any, Sc
     torch.distributed.barrier()  # no worker may leave the group while another still connects
     schedule = schedule_plan(manifest, read.parameters, groups.workers, groups.rank)
     runtime = load_runtime()
-    checked = CheckedModel(manifest, None, read, LoadedKernels(runtime, str(by_hand.library()), None), ())
+    checked = CheckedModel(manifest, None, read, LoadedKernels(str(by_hand.library()), None), ())
     engine = make_engine(checked, groups, Watch(), runtime.Channel(groups.gradients))
     sources = [runtime.AutogradSource(tensor) for tensor in read.tensors]
     buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]
-    return make_reducer(runtime, engine, buckets, schedule.used_parameters, read.parameters, sources), engine, schedule
+    return make_reducer(engine, buckets, schedule.used_parameters, read.parameters, sources), engine, schedule
 
 
 def exchanged(rank: int, workers: int, manifest: Manifest) -> dict[str, Any]:

@@ -74,7 +74,7 @@ class Bucket:
             self.pieces = [runtime.Piece(0, sums=[buffer])]
         else:
             self.pieces = [
-                runtime_piece(runtime, piece, buffers, lambda a, b=buffers: self.call(a, b))
+                runtime_piece(piece, buffers, lambda a, b=buffers: self.call(a, b))
                 for piece, buffers in zip(schedule.pieces, self.messages, strict=True)
             ]
         decode_kernel = "spread" if transfer.exchange.kind == "mean" and not transfer.exchange.encoded else "gather"

@@ -12,12 +12,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from relaxc.build import native
 from relaxc.errors import ModelError
 from relaxc.runtime.attach_results import Connection
 from relaxc.runtime.comm.averaging import checksum
 from relaxc.runtime.comm.user_calls import count_user_calls
 from relaxc.runtime.loop.checks.loop_check import LoopCheck
-from relaxc.runtime.model.gradient_source import GradientSource
 from relaxc.runtime.model.sharded_parameter import local_part
 
 WATCHED_STEPS = 20
@@ -35,7 +35,7 @@ class GatheredWeights(LoopCheck):
     """
 
     def __init__(
-        self, number: int, optimizer: torch.optim.Optimizer, sources: Mapping[str, GradientSource],
+        self, number: int, optimizer: torch.optim.Optimizer, sources: Mapping[str, native.GradientSource],
         workers: dist.ProcessGroup | None, connection: Connection,
     ) -> None:  # fmt: skip
         self._number, self._name, self._sources = number, type(optimizer).__name__, sources
@@ -84,7 +84,7 @@ class MasterWeights(LoopCheck):
     `source` is the parameter that is watched: one of optimizer `number` whose weights the plan changes.
     """
 
-    def __init__(self, number: int, optimizer: torch.optim.Optimizer, source: GradientSource) -> None:
+    def __init__(self, number: int, optimizer: torch.optim.Optimizer, source: native.GradientSource) -> None:
         self._number, self._optimizer, self._source = number, optimizer, source
         self._steps, self._steps_with_copy = 0, dict[str, int]()
         self._before = torch.empty(0, device="cpu")
