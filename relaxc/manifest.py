@@ -14,7 +14,7 @@ FORMAT = 9
 """The version of the plan's folder. relaxc refuses plans of other versions."""
 
 Number = Any
-"""An expression over numbers as nested lists, a name or a number: what protocol/scalar_expressions.py evaluates."""
+"""An expression over numbers as nested lists, a name or a number. protocol/scalar_expressions.py evaluates it."""
 
 
 class Operand(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
@@ -181,7 +181,7 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
     """A fused kernel of a program, with one generated function for each dtype.
 
     `numbers` are its host scalars, and `writes` the operands that it changes. It encodes the messages of one transfer,
-    or decodes those of another. `delayed_operands` belong to the delayed exchange that is applied.
+    or decodes the messages of another. `delayed_operands` belong to the delayed exchange that is applied.
     """
 
     kernels: tuple[KernelPlan, ...]
@@ -350,7 +350,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
 
     @property
     def exchanges(self) -> tuple[ExchangePlan, ...]:
-        """The exchange of gradients and those of the program."""
+        """The exchange of gradients and the program's exchanges."""
         gradient = () if self.gradient is None else (self.gradient.exchange,)
         return gradient + (() if self.program is None else tuple(t.exchange for t in self.program.transfers))
 
@@ -426,5 +426,5 @@ def encode(manifest: Manifest) -> bytes:
 
 
 def decode(raw: bytes) -> Manifest:
-    """Raise msgspec.DecodeError, or its subclass ValidationError, if `raw` is not a manifest of this version."""
+    """Raises msgspec.DecodeError, or its subclass ValidationError, if `raw` is not a manifest of this version."""
     return msgspec.json.decode(raw, type=Manifest)

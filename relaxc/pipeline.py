@@ -59,7 +59,7 @@ def read_spec(spec: str | Path) -> Source:
         raise RelaxError("RX0112", message, did_you_mean(name, library.specs()) or "`relaxc specs` lists the library")
     if isinstance(spec, str) and any(character in spec for character in " \n{") and not spec.endswith(".relax"):
         return Source(TEXT, spec)
-    return Source.read(path)  # raises the error that says what is wrong with the path
+    return Source.read(path)  # raises the error that describes the problem with the path
 
 
 def to_spec(source: Source, settings: Mapping[str, str]) -> Spec:

@@ -65,7 +65,7 @@ def _hosts(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--congestion", default="cubic", metavar="NAME", help="congestion control of TCP, such as bbr (default: cubic)"
     )
-    arguments.add_command(parser, "what to run on each host")
+    arguments.add_command(parser, "the command to run on each host")
 
 
 def _store(parser: ArgumentParser) -> None:
@@ -164,7 +164,7 @@ def _simulate(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--task", default="text", help="text (a small transformer; the default), quadratic, or package.module:task"
     )
-    arguments.add_workers(parser, "number of simulated workers (default: that of the spec's cluster)")
+    arguments.add_workers(parser, "number of simulated workers (default: from the spec's cluster)")
     arguments.add_network(parser, "also show times for this network")
     parser.add_argument(
         "--iterations", type=integer(1), default=200, metavar="N", help="iterations of each run (default: 200)"
@@ -200,7 +200,7 @@ GROUPS = {
             "hosts:hosts", _hosts, "Run a training script on emulated hosts with slow links.",
             "Each host is a network namespace of this machine, and runs COMMAND once: a script that calls "
             "init_process_group, or torchrun with its options for a single machine. The variables for "
-            "torch.distributed are set. The exit status is that of the first command that fails. Emulated hosts need "
+            "torch.distributed are set. The exit status comes from the first command that fails. Emulated hosts need "
             'root or user namespaces, and a C++ compiler. Example: relaxc hosts --network "200Mbps, 25ms" -- python '
             "train.py",
         ),
@@ -227,8 +227,8 @@ GROUPS = {
     },
     "predict": {
         "explain": Command(
-            "explain_command:explain", _explain, "Show what a spec does and costs, or explain an error code.",
-            "It prints the program, and who sends what to whom. With a model, a sample of its input and a network, it "
+            "explain_command:explain", _explain, "Show a spec's program and cost, or explain an error code.",
+            "It prints the program, and each worker's messages. With a model, a sample of its input and a network, it "
             "also predicts an iteration. A plan that was compiled with --model and --sample has the times of its "
             "model, so its iteration is predicted without these options.",
         ),
@@ -262,7 +262,9 @@ def make_parser(only: str | None = None) -> ArgumentParser:
         "--completion", choices=("bash", "zsh", "fish"), action=_PrintCompletion,
         help='print the completion for a shell; in ~/.bashrc: eval "$(relaxc --completion bash)"',
     )  # fmt: skip
-    subparsers = parser.add_subparsers(prog="relaxc", metavar="COMMAND", required=True, help="one of those above")
+    subparsers = parser.add_subparsers(
+        prog="relaxc", metavar="COMMAND", required=True, help="one of the commands above"
+    )
     for name, command in COMMANDS.items():
         if only in (None, name):
             description = f"{command.summary} {command.details}"

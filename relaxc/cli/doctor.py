@@ -1,4 +1,4 @@
-"""`relaxc doctor`: a table of all that relaxc needs on this machine, with advice for what is missing.
+"""`relaxc doctor`: a table of all that relaxc needs on this machine, with advice for each missing part.
 
 It works without torch, without a compiler and without a home folder.
 """
@@ -50,7 +50,8 @@ class CheckResult(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`detail` describes what was found. `help` says how to improve it, and is empty if there is nothing to do."""
+    """`detail` describes the result of the check. `help` says how to improve it, and is empty if there is nothing to
+    do."""
 
     name: str
     state: CheckResult
@@ -256,7 +257,7 @@ def doctor(network: str | None = None) -> int:
 def findings_table(findings: list[Finding]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
     table.add_column("")
-    table.add_column("what")
+    table.add_column("part")
     table.add_column("found", overflow="fold")
     for finding in findings:
         color = COLORS[finding.state]

@@ -245,7 +245,7 @@ def _topology(topology: Topology, workers: int, delay: int, min_eigenvalue: floa
 
 
 def _remaining_difference(topology: Topology, workers: int) -> Iterator[str]:
-    """What all rounds of a topology that changes do together. The spectral gap is of one round."""
+    """Yields how much of a difference between workers remains after one period of a topology's rounds."""
     from relaxc.protocol.topology.spectrum import disagreement_after_period, exact
 
     rounds = base_period(topology, workers)

@@ -33,7 +33,7 @@ class ReportOptions:
     measured: Path | None
 
     def check(self, is_plan: bool, has_model: bool) -> None:
-        """Raise UsageError for options that don't fit together, before a model is measured."""
+        """Raises UsageError for options that don't fit together, before a model is measured."""
         if self.measured is not None and not is_plan:
             raise UsageError("--measured is compared with the plan that ran: give the plan's folder, without a model")
         if self.html is None and self.trace is None:
@@ -98,7 +98,7 @@ def explain_plan(folder: Path, shards: int | None, options: ReportOptions) -> No
     Args:
         folder: The plan.
         shards: The shards of each worker, or None for the shards that the plan was compiled for.
-        options: The options of the command. The network and the workers default to those of the plan.
+        options: The options of the command. The network and the workers default to the plan's values.
 
     Raises:
         BuildError: RX05, if the plan is damaged, has no profile, or is not the plan that was measured.
@@ -203,7 +203,7 @@ def _cluster(folder: Path) -> Cluster | None:
 
 
 def _measured(path: Path | None, manifest: Manifest, workers: int) -> TimelineFile | None:
-    """The measured timeline. Raise BuildError (RX0523) if it is of another plan or number of workers."""
+    """The measured timeline. Raises BuildError (RX0523) if it is of another plan or number of workers."""
     from relaxc.schedule.timeline import read_timeline
 
     if path is None:

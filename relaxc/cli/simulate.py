@@ -44,7 +44,7 @@ class SimulateOptions:
 
 
 def simulate(**given: Any) -> int:
-    """Train with each spec, and compare them. Return the exit status. Raise UsageError, RelaxError."""
+    """Train with each spec, and compare them. Return the exit status. Raises UsageError, RelaxError."""
     from relaxc.simulate import plot
     from relaxc.simulate.curves import conclusions
 

@@ -36,7 +36,7 @@ class MeasuredPlan(NamedTuple):
 
 
 def emulated_link(network: str | None, workers: int, shards: int) -> Link:
-    """Return the link to emulate for the option --network. Raise UsageError if the cluster can't be emulated."""
+    """Return the link to emulate for the option --network. Raises UsageError if the cluster can't be emulated."""
     from relaxc.hosts.hosts import Link
 
     if network is None:

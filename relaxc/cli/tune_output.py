@@ -141,7 +141,7 @@ def _conditions(efficiency: Efficiency) -> str:
 
 
 def _differences(measured: Sequence[Conditions], target: Target) -> Iterator[str]:
-    """Say in what the run is unlike any of the measurements."""
+    """Say how the run differs from all of the measurements."""
     counts = {
         "steps": (target.steps, [each.steps for each in measured]),
         "workers": (target.workers, [each.workers for each in measured]),

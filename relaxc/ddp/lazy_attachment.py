@@ -35,7 +35,7 @@ class LazyAttachment:
     """Attaches `plan` as late as possible, and again when the script changes its optimizers or its scaler.
 
     `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, no other is looked
-    for. With `advises`, the first attach warns of what the plan needs from the script.
+    for. With `advises`, the first attach warns of the plan's requirements for the script.
     """
 
     def __init__(self, module: nn.Module, plan: Plan, arguments: Mapping[str, Any], advises: bool) -> None:
@@ -78,7 +78,7 @@ class LazyAttachment:
         """Whether the workers are fixed and have whole models. Otherwise only the plan can exchange anything."""
         return not self._has_membership and not any(map(is_sharded, self._module.parameters()))
 
-    # --- what the wrapper calls
+    # --- methods for the wrapper
 
     def take_model(self, sync_weights: bool, sync_buffers: bool) -> None:
         """Detach the plan of an earlier wrapper, and give all workers the weights of rank 0."""

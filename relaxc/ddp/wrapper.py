@@ -36,12 +36,13 @@ class DistributedDataParallel(TorchDDP):
     records gradients and has an optimizer, so all workers must run this pass. The wrapper finds the optimizers and the
     GradScaler itself. If the script replaces them, the plan goes on with the new ones and keeps its state.
 
-    `module`, `no_sync()`, `require_backward_grad_sync`, `join()` and the keys of `state_dict()` are those of DDP.
+    `module`, `no_sync()`, `require_backward_grad_sync`, `join()` and the keys of `state_dict()` are the same as in DDP.
 
     Args:
         module: The model.
         *args: The positional arguments of DDP.
-        spec: A plan, or what `relaxc.compile` takes, such as the name of a spec. Default: the spec of `relaxc run`.
+        spec: A plan, or an argument for `relaxc.compile`, such as the name of a spec. Default: the spec of `relaxc
+            run`.
         settings: Values for the params of the spec.
         advise: Warn once if the spec needs the script to save the average of the workers, or the state of the plan.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP's arguments about buckets and unused parameters
@@ -49,7 +50,7 @@ class DistributedDataParallel(TorchDDP):
             spec keeps the weights of all workers equal and there is no membership.
 
     Raises:
-        ModelError: (RX0457) There is no spec, or no plan can do what an argument asks for.
+        ModelError: (RX0457) There is no spec, or no plan supports one of the arguments.
 
     Example:
         >>> model = relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="quickstart")
@@ -60,7 +61,7 @@ class DistributedDataParallel(TorchDDP):
         1
     """
 
-    # Lightning and accelerate read these attributes of DDP. They describe what a plan does.
+    # Lightning and accelerate read these attributes of DDP. They describe the behaviour of a plan.
     static_graph = False
     find_unused_parameters = False
     logger = None
@@ -223,7 +224,7 @@ class DistributedDataParallel(TorchDDP):
             self._leave_join()
 
     def join_hook(self, **kwargs: Any) -> JoinHook:
-        """Return the hook by which torch's `Join([model])` does what `join()` does."""
+        """Return the hook by which torch's `Join([model])` works like `join()`."""
         _refuse_join_options(kwargs.get("divide_by_initial_world_size", True), False)
         return _EndOfJoin(self._enter_join, self._leave_join)
 
@@ -266,7 +267,8 @@ class DistributedDataParallel(TorchDDP):
         return {}
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out what belongs to this process. A copy uses the default group, and attaches a plan of its own."""
+        """Leave out the objects that belong to this process. A copy uses the default group, and attaches a plan of its
+        own."""
         left_out = ("_attachment", "join_process_group", "_compiled_call_impl")
         return {**{k: v for k, v in self.__dict__.items() if k not in left_out}, "_join": None}
 
@@ -294,7 +296,7 @@ def _refuse_join_options(divide_by_initial_world_size: bool, throw_on_early_term
 
 
 def _new_attachment(module: nn.Module, plan: relaxc.Plan, arguments: Mapping[str, Any], advise: bool) -> LazyAttachment:
-    # Under `relaxc run` each process with torch imports this module. Only those that wrap a model need the runtime.
+    # Under `relaxc run` each process with torch imports this module. Only processes that wrap a model need the runtime.
     from relaxc.ddp.lazy_attachment import LazyAttachment
 
     return LazyAttachment(module, plan, arguments, advise)

@@ -143,7 +143,7 @@ class Plan:
 def load(folder: str | Path) -> Plan:
     """Read the plan that `relaxc compile -o` wrote to `folder`.
 
-    Raise BuildError (RX05) if a file is damaged or of another version of relaxc.
+    Raises BuildError (RX05) if a file is damaged or of another version of relaxc.
     """
     read_plan(Path(folder))
     return open_plan(Path(folder))

@@ -68,7 +68,7 @@ class AttachedPlan:
     def consensus(self, *, exchange: bool = True) -> Iterator[None]:
         """Replace the weights by their average over all workers, for evaluation and for saving a model.
 
-        The buffers of `state_dict()` are averaged, too; integer buffers become those of rank 0. At the end of the block
+        The buffers of `state_dict()` are averaged, too; integer buffers are copied from rank 0. At the end of the block
         each worker gets back its own weights and buffers.
 
         If the plan keeps the weights equal and no buffer has changed since attach, nothing is sent, and one worker may

@@ -42,7 +42,7 @@ def timeline_of(ranges: Sequence[RecordedRange], varies: bool) -> tuple[Timeline
     The times are medians over the iterations, and the spans belong to a typical iteration. Where exchanges differ
     between iterations (`varies`), the times are means, and the spans belong to the iteration that sends most.
 
-    Raise ValueError where there is no complete iteration.
+    Raises ValueError where there is no complete iteration.
     """
     marks = sorted((r for r in ranges if r.name.startswith(MARK)), key=lambda r: r.start)
     starts = [m.start for m in marks if m.name == MARK + BEGIN]

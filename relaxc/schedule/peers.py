@@ -15,7 +15,7 @@ from relaxc.protocol.topology.topology import Topology, from_plain
 
 @dataclass(frozen=True)
 class Peers:
-    """The ranks that this worker sends to, and those whose values it sums, itself included, in rank order.
+    """The ranks that this worker sends to, and the ranks whose values it sums, itself included, in rank order.
 
     `weights` belong to `receive_from`; a relay has none. All fields are empty for a mean or a sum over all workers.
     """

@@ -1,4 +1,4 @@
-"""The timeline of an iteration, predicted or measured: what keeps each lane busy, and when.
+"""The timeline of an iteration, predicted or measured: the spans in which each lane is busy.
 
 `relaxc explain --measured` reads a timeline from a file.
 """
@@ -31,8 +31,8 @@ class Activity:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """What happens in one iteration. If some exchanges don't run in each iteration, times are means over a period, and
-    the spans are those of an iteration with an exchange."""
+    """The events of one iteration. If some exchanges don't run in each iteration, times are means over a period, and
+    the spans come from an iteration with an exchange."""
 
     spans: tuple[Activity, ...]
     iteration: float
@@ -117,7 +117,7 @@ class TimelineFile:
 
 
 def write_timeline(path: Path, file: TimelineFile) -> None:
-    """Raise BuildError (RX0520) where the file can't be written."""
+    """Raises BuildError (RX0520) where the file can't be written."""
     try:
         path.write_bytes(msgspec.json.format(msgspec.json.encode(file), indent=1))
     except OSError as error:
@@ -125,7 +125,7 @@ def write_timeline(path: Path, file: TimelineFile) -> None:
 
 
 def read_timeline(path: Path) -> TimelineFile:
-    """Raise BuildError (RX0521) where the file can't be read or holds no valid timeline."""
+    """Raises BuildError (RX0521) where the file can't be read or holds no valid timeline."""
     try:
         file = msgspec.json.decode(path.read_bytes(), type=TimelineFile)
     except OSError as error:

@@ -91,7 +91,7 @@ class _SectionView(SectionView):
     total = "total_here[j]"
 
     def __init__(self, section: Section, scratch: frozenset[int], items: list[Item], prefix: str) -> None:
-        """`prefix` begins the names of its arrays, which differ from those of the other section."""
+        """`prefix` begins the names of its arrays, so that the two sections use different names."""
         super().__init__(section, scratch, items)
         self.prefix = prefix
         self.scalar_operand_stores = [s for s in section.stores if s.target == "operand" and not s.per_element]
@@ -140,7 +140,7 @@ class _KernelView(KernelView):
     near, converts_f16_arrays = "near_here[j]", False
 
     def __init__(self, kernel: BlockKernel, threads: int = 0) -> None:
-        """`threads` are those of the kernels that call this one, or 0."""
+        """`threads` is the number of threads of the kernels that call this one, or 0."""
         super().__init__(kernel, is_called=threads > 0)
         self.threads, self.run = threads or threads_per_block(kernel), elements_per_run(kernel)
         self.warps = self.threads // WARP
@@ -157,7 +157,7 @@ class _KernelView(KernelView):
         self.synchronizes = bool(
             self.scratch or any(s.all_reductions or s.scalar_operand_stores for s in self.sections)
         )
-        """Whether threads read what others have written."""
+        """Whether threads read values that other threads have written."""
         self.called = [_KernelView(called, self.threads) for called in called_kernels([kernel])]
         fits = self.block is not None and self._shared_bytes() <= SHARED_MEMORY_BYTES
         self.in_shared_memory = fits and not self.is_called

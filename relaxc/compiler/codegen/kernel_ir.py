@@ -34,7 +34,7 @@ for f64 parameters, else f32):
     top                        a where it is among the largest elements, as field `detail` holds them, else 0
     dct idct                   a of the whole block, transformed as a matrix with rows of `detail`
     level                      a without fraction, clamped to the range of field `detail`, 0 for NaN
-    narrow, stored             a rounded to the float type of field `detail`; to that of the parameter
+    narrow, stored             a rounded to the float type of field `detail`; to the type of the parameter
     reduce_min reduce_max      over the elements, in any order; unspecified where one is NaN
     reduce_nan                 a boolean: some element is NaN
     reduce_sum                 in the order that protocol/message_layout.py defines

@@ -27,7 +27,7 @@ from relaxc.version import __version__
 MEBIBYTE = 1 << 20
 FIRST_BUCKET = MEBIBYTE
 BUCKET = 25 * MEBIBYTE
-"""Bucket sizes in bytes of gradient: those of DDP."""
+"""Bucket sizes in bytes of gradient, as in DDP."""
 CODED_BUCKET = 4 * MEBIBYTE
 """The size of buckets that are sent through a codec. Their pieces are exchanged in a pipeline, so smaller buckets cost
 nothing and start earlier."""
@@ -36,8 +36,8 @@ PIECE = 144 << 10
 ones cost calls: 130 KB were faster than 260 KB."""
 FEW_PIECE = 4 * MEBIBYTE
 """The same where each worker receives from one or two peers only. There is no incast then, and larger messages are
-faster: 16 MB between two workers, both ways, took 39 ms in messages of 128 KB, 14 ms in those of 1 MB, 12 ms in those
-of 4 MB."""
+faster: 16 MB between two workers, both ways, took 39 ms in messages of 128 KB, 14 ms in messages of 1 MB, 12 ms in
+messages of 4 MB."""
 SEED = 0x5EED
 REASON = "why"
 """The key of an operation's reason, which `relaxc explain` prints."""

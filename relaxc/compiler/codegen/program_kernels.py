@@ -60,8 +60,8 @@ class KernelScope:
 class AlgorithmExpressions(Arithmetic):
     """Adds expressions of an algorithm to a section.
 
-    Unlike in codecs, division is that of IEEE. The largest subexpressions that are host scalars become arguments of the
-    kernel. A let is computed where it is first read.
+    Unlike in codecs, division follows IEEE 754. The largest subexpressions that are host scalars become arguments of
+    the kernel. A let is computed where it is first read.
     """
 
     scope: KernelScope = field(kw_only=True)
@@ -133,7 +133,7 @@ class FusedKernelCode:
 def build_fused_kernel(symbol: str, body: PathBody, kernel: FusedKernel, dtype: str) -> FusedKernelCode:
     """Return the code of a fused kernel of `body`, for parameters of `dtype` (f32, f16, bf16, f64).
 
-    Raise TypeError for a FusedKernel that can't be one kernel, which is a bug of the passes.
+    Raises TypeError for a FusedKernel that can't be one kernel, which is a bug of the passes.
     """
     return _KernelBuilder(body, kernel, dtype).build(symbol)
 
@@ -239,7 +239,7 @@ class _KernelBuilder:
         return add("mul", total, add("average")) if self.exchange.kind == ExchangeKind.MEAN else total
 
     def own_coded(self) -> int:
-        """The decoded value of this worker's own message, which is among those that it receives."""
+        """The decoded value of this worker's own message, which is among the messages that it receives."""
         if not self.receives_many():
             raise TypeError("a kernel that reads `own_coded` does not receive its own message")
         return decoded(self.builder, self.codec, lambda: self.reference(self.builder))

@@ -8,7 +8,7 @@ compiler/passes/ makes the paths, in this order: specialize.py (one straight-lin
 predicate values), fusion.py (groups of operations between exchanges), fused_kernels.py (a kernel for each group) and
 placement.py (the stage of the iteration in which it runs). tests/support/path_runner.py executes paths in numpy.
 
-The records that need no expressions are those of the manifest (relaxc/manifest.py). The expressions of a fused kernel
+The records that need no expressions are defined in the manifest (relaxc/manifest.py). The expressions of a fused kernel
 read operands by the names in `PathBody.operands`. All other names (`lr`, `t`, `self_weight.N`, states that are host
 scalars) are lets of the kernel, or numbers that the host passes to it.
 

@@ -1,7 +1,7 @@
 """The program IR: one training iteration, as seen by one worker for the tensor of one parameter.
 
-Algorithms and codecs use the same expressions. Statements are those of the language. A node that comes from the text of
-a spec has its span.
+Algorithms and codecs use the same expressions. Statements are the same as in the language. A node that comes from the
+text of a spec has its span.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Constant:
 @dataclass(frozen=True)
 class Read:
     """The value of a name: weight, grad, lr, t, workers, rank, a let or a state; in a codec `x`, `index`, a let, a
-    field, or the name behind `receive near`."""
+    field, or the name after `receive near`."""
 
     name: str
     span: Span | None = field(default=None, compare=False, repr=False)
@@ -168,8 +168,8 @@ class CodecLet:
 
 @dataclass(frozen=True)
 class Send:
-    """The value of field number `field` of the layout. Behind this step, the name stands for the value at the
-    receiver."""
+    """The value of field number `field` of the layout. In later steps, the field's name means the value as the receiver
+    decodes it."""
 
     field: int
     name: str
@@ -410,7 +410,7 @@ def nested(statement: Statement) -> tuple[Statement, ...]:
 
 
 def flattened(statements: tuple[Statement, ...]) -> Iterator[Statement]:
-    """All statements in text order, including those in blocks."""
+    """All statements in text order, including the statements in blocks."""
     for statement in statements:
         yield statement
         yield from flattened(nested(statement))

@@ -39,7 +39,7 @@ from relaxc.protocol.collectives.routes import DEFAULT_ROUTE, NEIGHBOURLY
 def to_paths(program: Program) -> Paths:
     """Return the paths of every body.
 
-    Raise SpecError where a body has too many paths (RX0340) or uses a combination of features that isn't supported
+    Raises SpecError where a body has too many paths (RX0340) or uses a combination of features that isn't supported
     (RX0341, RX0342, RX0343, RX0368).
     """
     return verify_paths(Paths(tuple(map(_build_body, program.bodies))))

@@ -88,7 +88,7 @@ class NormalForm:
     self_weights: dict[str, tuple[Any, int]] = field(default_factory=dict)
     """Topology, and the block whose runs count its rounds."""
     shapes: dict[str, Shape] = field(default_factory=dict)
-    """Of all names except those of encoded messages."""
+    """The shape of each name. Encoded messages have no shape."""
     lets: dict[str, Expression] = field(default_factory=dict)
     saved: list[SavedValuePlan] = field(default_factory=list)
 
@@ -114,7 +114,7 @@ class NormalForm:
 def normalize(body: Body, statements: tuple[Statement, ...]) -> NormalForm:
     """Bring `statements` of `body` into normal form.
 
-    Raise SpecError (RX0341) where an `after` exchanges a message that was encoded in an earlier iteration.
+    Raises SpecError (RX0341) where an `after` exchanges a message that was encoded in an earlier iteration.
     """
     return _Normalizer(body, statements).run()
 
@@ -253,7 +253,7 @@ class _Normalizer:
     # --- values that an `after` takes from the iteration that started it
 
     def captured_values(self, after: After, items: tuple[Item, ...], inside: set[str], scope: _Scope) -> CapturedValues:
-        """`inside` are the names that the block itself defines, `scope` is that of the `after`."""
+        """`inside` are the names that the block itself defines, `scope` is the scope around the `after`."""
         for item in all_items(items):
             if isinstance(item, ExchangeStep) and item.message is not None and item.message not in inside:
                 problem = "an encoded message is exchanged in a later iteration than the one that encodes it"

@@ -30,7 +30,7 @@ MAX_PATHS = 64
 def control_of(normal: NormalForm, span: Span | None) -> tuple[ControlPlan, ...]:
     """Return the predicates of a body in text order, between them the host scalars that they read.
 
-    Raise SpecError (RX0342) where a predicate depends on a scalar that an `after` took from an earlier iteration.
+    Raises SpecError (RX0342) where a predicate depends on a scalar that an `after` took from an earlier iteration.
     """
     steps = _scalar_steps(normal, normal.items, -1)
     needed: set[str] = set()
@@ -64,7 +64,7 @@ def _scalar_steps(normal: NormalForm, items: tuple[Item, ...], predicate: int) -
 def reachable_combinations(predicates: list[ControlPlan], places: Sequence[Span]) -> list[tuple[bool, ...]]:
     """Return the combinations of values that the predicates can have in one iteration.
 
-    Raise SpecError (RX0340), shown at `places`, where there are more than MAX_PATHS.
+    Raises SpecError (RX0340), shown at `places`, where there are more than MAX_PATHS.
     """
     if (count := _count(predicates, -1)) > MAX_PATHS:
         message = f"too many combinations of every, phase and after: {count}; at most {MAX_PATHS}"

@@ -117,8 +117,8 @@ class AsyncExchange:
         self._last_stages: dict[tuple[bool, ...], Stage | None] = {}
         self._jobs: OrderedDict[Hashable, native.PersistentExchange] = OrderedDict()
         self._blocked_by_barrier = (-1, -1)
-        """The last round whose peer was found waiting at a barrier, and the number of barriers before that one. The
-        round can't complete before the barrier is over, so training doesn't wait for it until then."""
+        """The round whose peer waits at a barrier, and the number of barriers that were complete at that time. The
+        round can't complete before this barrier is over, so training doesn't wait for the round until then."""
 
     # --- called by control flow in each iteration
 

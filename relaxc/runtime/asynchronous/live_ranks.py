@@ -25,7 +25,7 @@ BARRIER_POLL_INTERVAL = 0.005
 
 
 class LiveRanks:
-    """What this worker knows of the other ranks.
+    """This worker's knowledge of the other ranks.
 
     It is not thread-safe: use it through `Matchmaker.locked`, or before the matchmaker's thread has started.
     """
@@ -70,8 +70,8 @@ class LiveRanks:
         return int(self._store.add(f"steps/{rank}", 0))
 
     def check_heartbeats(self, ranks: Iterable[int]) -> None:
-        """Mark those of `ranks` dead that have sent no heartbeat within the timeout. The time starts at the first call
-        for a rank."""
+        """Mark each of `ranks` as dead if it has sent no heartbeat within the timeout. The time starts at the first
+        call for a rank."""
         now = time.monotonic()
         for rank in ranks:
             if rank == self.rank or rank in self.dead:
@@ -144,7 +144,7 @@ class LiveRanks:
         return [r for r in missing if r not in self.dead]
 
     def finish_barrier(self, barrier: int) -> tuple[int, ...]:
-        """Agree on the ranks that have reached `barrier`: those that the first worker to call this sees.
+        """Agree on the ranks that have reached `barrier`. The first worker that calls this method decides.
 
         Raises ExchangeError RX0624 if this worker is not among them.
         """
@@ -165,7 +165,7 @@ def excluded_by_others(rank: int) -> ExchangeError:
 
 class ProgressTimeout:
     """Limits how long a barrier waits for ranks that are alive: as long as they train, plus the timeout. It ignores
-    ranks that send no heartbeats, since `LiveRanks.check_heartbeats` marks those dead."""
+    ranks that send no heartbeats, since `LiveRanks.check_heartbeats` marks such ranks dead."""
 
     def __init__(self, live_ranks: LiveRanks) -> None:
         self._live_ranks, self._last_check = live_ranks, time.monotonic()
@@ -173,7 +173,7 @@ class ProgressTimeout:
         """By rank, its number of steps and since when this number has not changed."""
 
     def check(self, missing: Iterable[int]) -> None:
-        """Raise ExchangeError RX0629 if one of the `missing` ranks neither trains nor reaches the barrier."""
+        """Raises ExchangeError RX0629 if one of the `missing` ranks neither trains nor reaches the barrier."""
         now, timeout = time.monotonic(), self._live_ranks.timeout
         if now - self._last_check < HEARTBEAT_INTERVAL:
             return

@@ -69,7 +69,7 @@ class Matchmaker:
     def __init__(self, store: Any, rank: int, workers: int, timeout: float) -> None:
         self.live_ranks = LiveRanks(store, rank, workers, timeout)
         self.error: Exception | None = None
-        """What ended the thread."""
+        """The error that ended the thread."""
         self.generation = 0
         """The number of the last barrier at which all workers discarded their exchanges. It is part of all keys."""
         self.store, self._rank = store, rank
@@ -158,7 +158,7 @@ class Matchmaker:
             return function()
 
     def check(self) -> None:
-        """Raise an error if the matchmaker can't work any more.
+        """Raises an error if the matchmaker can't work any more.
 
         Raises ExchangeError: RX0624 if the other workers have excluded this one, RX0604 if the store is lost.
         """
@@ -299,7 +299,7 @@ class Matchmaker:
 
 
 def store_lost(rank: int, state: str) -> ExchangeError:
-    """`state` says what the store's host does: it has ended, or does not answer."""
+    """`state` describes the store's host: it has ended, or does not answer."""
     return ExchangeError("RX0604", f"rank {rank}: no peers can be found, since {STORE_HOST} {state}", RESTART)
 
 

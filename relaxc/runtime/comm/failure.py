@@ -45,7 +45,7 @@ SAME_CALLS = f"call it after the same iteration on all workers; {UNEVEN_LOOPS}"
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What one worker knows of the failure. Numbers are -1 if they are unknown."""
+    """One worker's report of the failure. Numbers are -1 if they are unknown."""
 
     error: str
     iteration: int = -1
@@ -63,7 +63,7 @@ class FailureReports:
 
     def __init__(self, store: Store, rank: int, workers: int) -> None:
         self.reports: dict[int, Report] = {}
-        """By rank, those that this worker has read so far."""
+        """The reports that this worker has read so far, by rank."""
         self.missing: list[int] = []
         """The ranks that another worker found missing."""
         self.any_failed = self.store_lost = False
@@ -128,7 +128,7 @@ class FailureReports:
                 self._wake.clear()
                 self._poll()
                 self._wake.wait(0.1 if self.any_failed else POLL_INTERVAL)
-            self._write()  # what was published just before this process ends
+            self._write()  # a report may have been published just before this process ends
         except RuntimeError:  # from the store
             self.store_lost = True
 
@@ -158,7 +158,7 @@ class FailureReports:
 
     def _ask_next_rank(self) -> None:
         """Report a failure if the next rank has ended. The connections of a killed process stay open as long as its
-        child processes, such as those of a data loader, so that exchanges with it do not fail at once."""
+        child processes, such as the workers of a data loader, so that exchanges with it do not fail at once."""
         rank = (self._rank + 1) % self._workers
         if self._find_ended([rank]):
             self.publish(Report("its process has ended", peer=rank))
@@ -168,7 +168,7 @@ class FailureReports:
         return {rank for rank, has_ended in ended.items() if has_ended}
 
     def _write(self) -> None:
-        """Write what is new, and read which ranks others found missing."""
+        """Write this worker's new findings, and read which ranks others found missing."""
         if self._own is not None and self._published is not self._own:
             self._store.set(f"report/{self._rank}", msgspec.json.encode(self._own).decode())
             self._store.set("failed", "1")
@@ -239,7 +239,7 @@ class FailureMonitor:
         self._reports.publish(Report(INTERRUPTED, iteration))
 
     def raise_error(self, code: str, message: str, help: str) -> NoReturn:
-        """Raise the error for a mistake of the user that the C++ runtime has noticed."""
+        """Raises the error for a mistake of the user that the C++ runtime has noticed."""
         raise (ModelError if code.startswith("RX04") else ExchangeError)(code, message, help)
 
     def _diagnose(self, own: Report) -> ExchangeError:

@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class AddressStore(Store):
-    """The store of one new group. Gloo writes its own address to it, and then reads those of the other workers."""
+    """The store of one new group. Gloo writes its own address to it, and then reads the other workers' addresses."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -91,7 +91,7 @@ def _in_thread(make_group: Callable[[Store], T], store: Store) -> Future[T]:
 def _read_all(store: Store, keys: list[str], groups: int) -> list[Any]:
     """By rank, the addresses of a worker in all groups.
 
-    Raise ExchangeError (RX0601) if a worker makes another number of groups.
+    Raises ExchangeError (RX0601) if a worker makes another number of groups.
     """
     at_once = store.has_extended_api()  # type: ignore[attr-defined]  # a FileStore has no multi_get
     values = store.multi_get(keys) if at_once else [store.get(key) for key in keys]

@@ -40,7 +40,7 @@ def gloo_channels(groups: ProcessGroups, pipeline_depth: int) -> Channels:
 
 
 def uses_nccl(manifest: Manifest, users_group: dist.ProcessGroup | None, device: torch.device) -> bool:
-    """Whether the plan's exchanges go over NCCL. `users_group` is what the user has passed to attach."""
+    """Whether the plan's exchanges go over NCCL. `users_group` is the group that the user has passed to attach."""
     exchanges = [*_gradient_exchanges(manifest), *_program_exchanges(manifest)]
     if not exchanges or any(map(_has_decode_check, exchanges)):
         return False

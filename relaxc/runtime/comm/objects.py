@@ -21,7 +21,7 @@ SIZE_TAG, BYTES_TAG = 1, 2
 def encode(value: Any) -> torch.Tensor:
     """Serialize `value` to a u8 tensor. NumPy scalars, such as a learning rate from `np.cos`, become Python scalars.
 
-    Raise ExchangeError (RX0653) if the object has a value that `decode` would refuse.
+    Raises ExchangeError (RX0653) if the object has a value that `decode` would refuse.
     """
     file = io.BytesIO()
     torch.save(tree_map_only(np.generic, lambda number: number.item(), value), file)
@@ -60,11 +60,11 @@ def receive_object(rank: int, groups: ProcessGroups) -> Any:
 
 
 def send(tensor: torch.Tensor, rank: int, groups: ProcessGroups, tag: int = BYTES_TAG) -> None:
-    """Send a tensor on the CPU. Raise CollectiveError if the connection fails."""
+    """Send a tensor on the CPU. Raises CollectiveError if the connection fails."""
     groups.collective(groups.control.send, [tensor], rank, tag, sent=tensor.nbytes)
 
 
 def receive(tensor: torch.Tensor, rank: int, groups: ProcessGroups, tag: int = BYTES_TAG) -> torch.Tensor:
-    """Receive into `tensor`, and return it. Raise CollectiveError if the connection fails."""
+    """Receive into `tensor`, and return it. Raises CollectiveError if the connection fails."""
     groups.collective(groups.control.recv, [tensor], rank, tag, sent=0)
     return tensor

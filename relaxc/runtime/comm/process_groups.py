@@ -77,7 +77,7 @@ class ProcessGroups:
     """The Gloo groups of one attach, and this worker's place in them.
 
     `gradients` carries the gradients and `programs` the exchanges of programs (None if the plan has no program). Each
-    is used by one thread only. `control` is for what Python code sends, such as checks at attach.
+    is used by one thread only. `control` is for the messages that Python code sends, such as checks at attach.
     """
 
     gradients: dist.ProcessGroup

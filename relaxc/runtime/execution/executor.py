@@ -101,7 +101,7 @@ class Executor:
 
 
 def _random_key(group: LockstepGroup, fused_kernel: FusedKernelPlan) -> int:
-    """What the random numbers of a kernel depend on: the iteration, or the round of an asynchronous exchange, whose
+    """The key of a kernel's random numbers: the iteration, or the round of an asynchronous exchange, whose
     workers are in different iterations."""
     number = fused_kernel.encodes if fused_kernel.encodes is not None else fused_kernel.decodes
     transfer = group.program.transfers[number] if number is not None else None

@@ -75,7 +75,7 @@ class IterationState:
             for operation in group.stage(Stage.BACKWARD)
         )
 
-    # --- the stages of an iteration. Each first runs those before it, if they are not done.
+    # --- the stages of an iteration. Each first runs the earlier stages, if they are not done.
 
     def start(self) -> None:
         self.complete()
@@ -191,11 +191,11 @@ class IterationState:
         self._versions = self._current_versions()
 
     def _current_versions(self) -> list[int]:
-        """torch counts the changes in place of a tensor, except those through `.data`."""
+        """torch counts the changes in place of a tensor, except changes through `.data`."""
         return [weight._version for weight in self._weights]  # noqa: SLF001 - there is no public name
 
     def count_backward(self) -> None:
-        """Count a backward pass. Raise RX0620 if the weights changed since the previous one of this iteration."""
+        """Count a backward pass. Raises RX0620 if the weights changed since the previous one of this iteration."""
         versions = self._current_versions()
         if self.backwards and versions != self._backward_versions:
             raise ExchangeError(

@@ -1,7 +1,7 @@
-"""The programs of a plan: what they do at each event of the training loop.
+"""The programs of a plan, and their actions at each event of the training loop.
 
-An `IterationState` has the programs of the parameters of one optimizer. This class advances all of them, and does what
-they do together: exchanges that wait for nobody, the loss scale, and steps that a GradScaler has skipped.
+An `IterationState` has the programs of the parameters of one optimizer. This class advances all of them, and handles
+their common parts: exchanges that wait for nobody, the loss scale, and steps that a GradScaler has skipped.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from relaxc.runtime.execution.module_waits import ModuleWaits, refuse_early_read
 
 
 class ProgramRuntime:
-    """`by_optimizer` has None for an optimizer whose parameters have no program. `iteration_states` leaves those out.
+    """`by_optimizer` has None for an optimizer whose parameters have no program. `iteration_states` leaves these
+    entries out.
 
     `engine` is the C++ runtime's Engine for synchronous exchanges, and `transfers` has their messages.
     `async_exchanges` is None if the plan has none.
@@ -46,7 +47,7 @@ class ProgramRuntime:
 
     @property
     def results(self) -> int:
-        """How often programs have changed something by a mean or sum over all workers."""
+        """The number of results of a mean or a sum over all workers that the programs have applied."""
         return self.iteration_states[0].executor.results
 
     @property
@@ -125,7 +126,7 @@ class ProgramRuntime:
         return self.waits is None and any(group.stage(Stage.DEFERRED) for group in groups)
 
     def complete(self) -> None:
-        """Complete the weights: do what the last iteration has deferred."""
+        """Complete the weights: run the work that the last iteration has deferred."""
         with torch.no_grad():
             for state in self.iteration_states:
                 state.complete()
@@ -165,7 +166,7 @@ class ProgramRuntime:
             self.complete_step(state)
 
     def _refuse_dropped_gradients(self, state: IterationState) -> None:
-        """Raise ExchangeError (RX0621) if the gradients were set to None after backward() without a step.
+        """Raises ExchangeError (RX0621) if the gradients were set to None after backward() without a step.
 
         The check is off with a GradScaler or if several optimizers have programs, where this is normal. It is also
         off if the programs exchange nothing, since no worker waits for the step then.

@@ -91,7 +91,7 @@ class ElasticIteration(Iteration):
         self._between_iterations, self._stepped, self._earlier_settings = False, [], None
 
     def _check_steps(self) -> None:
-        """Raise ExchangeError (RX0617) if an optimizer has made no step in this iteration.
+        """Raises ExchangeError (RX0617) if an optimizer has made no step in this iteration.
 
         A worker that joins begins at the top of its loop, so the view must not change anywhere else.
         """

@@ -41,8 +41,9 @@ class ModuleHook:
 class StepHooks:
     """Calls `pre_step` and `post_step` once for each step of an optimizer.
 
-    torch wraps `step` of each class. So if the step of a subclass calls that of its base class, the hooks run twice,
-    one pair within the other. If a step raises an exception, no hook runs after it: the next step undoes `pre_step`.
+    torch wraps `step` of each class. So if the step of a subclass calls the step of its base class, the hooks run
+    twice, one pair within the other. If a step raises an exception, no hook runs after it: the next step undoes
+    `pre_step`.
     """
 
     def __init__(self, iteration: Iteration, number: int) -> None:
@@ -92,8 +93,8 @@ class StepHooks:
 def register_hooks(checked: CheckedModel, programs: ProgramRuntime | None, iteration: Iteration) -> list[Any]:
     """Return the handles that remove the hooks.
 
-    Those before a forward run before all others, such as those by which FSDP gathers the weights. The last one that is
-    registered with `prepend` runs first.
+    The hooks before a forward pass run before all other hooks, such as the hooks by which FSDP gathers the weights. The
+    last one that is registered with `prepend` runs first.
     """
     training, model, handles = checked.training, checked.training.model, []
     follows_all_steps = programs is not None or isinstance(iteration, ElasticIteration)
@@ -144,7 +145,7 @@ def _refuse_other_optimizers(checked: CheckedModel, step_hooks: Sequence[StepHoo
         if checked is None:
             return
         if optimizer in checked.training.optimizers or any(hooks.running for hooks in step_hooks):
-            return  # a wrapper's step calls that of the optimizer within it
+            return  # a wrapper's step calls the step of the optimizer within it
         trained = {id(p) for p in checked.parameters.tensors}
         if not any(id(p) in trained for p in parameters_of(optimizer)):
             return

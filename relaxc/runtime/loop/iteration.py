@@ -1,4 +1,4 @@
-"""What a plan does in each iteration of the training loop, in its order.
+"""The actions of a plan in each iteration of the training loop, in order.
 
 The engine (runtime/engine/gradient_reducer.cpp) exchanges gradients while backward() runs, and calls `backward_done` at
 its end. The hooks on the model and the optimizers (relaxc/runtime/loop/hooks.py) call the other methods of `Iteration`.

@@ -129,5 +129,5 @@ def _measured(scheduled: ScheduledPlan, ranges: Sequence[RecordedRange]) -> Time
 
 
 def _varies(scheduled: ScheduledPlan) -> bool:
-    """Whether iterations differ in what they exchange."""
+    """Whether iterations differ in their exchanges."""
     return any(b.program is not None and b.program.control for b in scheduled.manifest.bodies)

@@ -96,7 +96,7 @@ def _without_fused_unscaling(optimizer: Any) -> Iterator[None]:
 
     A fused optimizer would do both inside of its kernel, after the plan's hooks have used the gradients.
 
-    Raise ExchangeError (RX0614) for a fused optimizer with float16 gradients, which the scaler refuses to unscale.
+    Raises ExchangeError (RX0614) for a fused optimizer with float16 gradients, which the scaler refuses to unscale.
     """
     is_fused = getattr(optimizer, FUSED_UNSCALING, False)
     if is_fused and any(p.requires_grad and p.dtype == torch.float16 for p in parameters_of(optimizer)):

@@ -62,7 +62,7 @@ class Agreement:
             time.sleep(POLL_INTERVAL)
 
     def _refuse_finished_run(self) -> None:
-        """Raise RX0651 if the run has finished. A late worker would wait in vain, or train on from its old weights."""
+        """Raises RX0651 if the run has finished. A late worker would wait in vain, or train on from its old weights."""
         if self._store.get(RUN_FINISHED):
             raise ExchangeError(
                 "RX0651", "the run has finished without this worker: its members have called detach()",
@@ -97,7 +97,7 @@ class Agreement:
         )  # fmt: skip
 
     def _check_progress(self, tally: Tally) -> None:
-        """Raise an error if the run has lacked workers or its state for the timeout."""
+        """Raises an error if the run has lacked workers or its state for the timeout."""
         obstacle = tally.obstacle(self._min_workers) or ""
         if obstacle != self._obstacle:
             self._obstacle, self._since = obstacle, time.monotonic()

@@ -210,7 +210,7 @@ class Membership:
     def _make_default_group(self) -> None:
         """Make the default process group of the current view."""
         current, seconds = self._current, self.timeout.total_seconds()
-        # torch names process groups by their number, and also counts those that could not connect.
+        # torch names process groups by their number, and also counts the groups that could not connect.
         dist.distributed_c10d._world.group_count = 0  # noqa: SLF001 - destroy_process_group does the same
         self._view_store = ViewStore(PrefixStore(f"view/{current.view.number}", self.store), seconds, current.check)
         hook = sys.excepthook

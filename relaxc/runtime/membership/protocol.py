@@ -4,7 +4,7 @@ Each view has a log, to which all workers append records. They read the records 
 that complete the tally determine the next view. So all workers find the same one, without a vote or a leader.
 
 A view ends with the first record that is no `Ready`. Then each member leaves its iteration and reports. The next view
-has the members that have reported and the processes that have joined, without those that were lost.
+has the members that have reported and the processes that have joined, except the lost ones.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ Record = Ready | Join | Report | Lost
 
 
 class Tally:
-    """What the records of a view's log amount to."""
+    """The summary of the records in a view's log."""
 
     def __init__(self, view: View, records: Sequence[Record] = ()) -> None:
         self.view = view
@@ -101,7 +101,8 @@ class Tally:
                 self.reports.pop(member, None)
 
     def obstacle(self, min_workers: int) -> str | None:
-        """What is missing for the next view, or for the members of this one to connect. None if nothing is."""
+        """The reason why the next view can't form, or why the members of this view can't connect. None if there is
+        none."""
         if self.awaited:
             return "records"
         if not self.has_ended:
@@ -109,7 +110,7 @@ class Tally:
         if len(self.reports) < min_workers:
             return "workers"
         if self.run_iteration > 0 and all(iteration is None for iteration in self.reports.values()):
-            return "state"  # random weights must not become those of the run
+            return "state"  # random weights must not become the weights of the run
         return None
 
     def next_view(self) -> View:
@@ -136,7 +137,7 @@ def next_record(
     member: Member, iteration: int | None, tally: Tally, lost: Mapping[str, str],
     *, leaves: bool, run_iteration: int = 0,
 ) -> Record | None:  # fmt: skip
-    """What a process appends to the log. None: it waits for others.
+    """The record that a process appends to the log. None: it waits for others.
 
     `lost` has the processes that this one has found dead or silent, with the reason. They come first: once all have
     reported, the next view begins. `leaves`: this process ends the view, and doesn't want to connect to its members.

@@ -85,7 +85,7 @@ class ShardedParameter:
         FSDP does so during backward, after it has summed the gradients of this replica's ranks. A loop
         that has called `set_requires_all_reduce(False)` accumulates, so the gradient is not complete then.
         """
-        alive = weakref.ref(self)  # the garbage collector doesn't see what the hooks of a tensor hold
+        alive = weakref.ref(self)  # the garbage collector doesn't see the objects that the hooks of a tensor hold
 
         def ready(_parameter: torch.Tensor) -> None:
             if (source := alive()) is not None and not source._accumulates():  # noqa: SLF001
@@ -138,7 +138,7 @@ def uses_fsdp(model: nn.Module) -> bool:
 def drop_gathered_weights(model: nn.Module) -> None:
     """Let FSDP gather the weights again before the next forward, since they have changed outside of a step.
 
-    A forward without backward leaves those of the outermost module gathered.
+    After a forward pass without a backward pass, FSDP keeps the gathered weights of the outermost module.
     """
     for module in _fsdp_modules(model):
         module.reshard()

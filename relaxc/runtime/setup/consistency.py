@@ -43,7 +43,7 @@ class Comparison(NamedTuple):
 def compare_workers(
     checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups, uses_nccl: bool
 ) -> Comparison:
-    """Raise ExchangeError (RX0601) on every worker if two of them differ, and name the first difference."""
+    """Raises ExchangeError (RX0601) on every worker if two of them differ, and name the first difference."""
     is_handed_over = options.membership is not None  # the state then becomes one worker's, so it may differ
     optimizers = (
         {} if is_handed_over else optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
@@ -72,7 +72,7 @@ def _gather(groups: ProcessGroups, answer: Mapping[str, Any]) -> list[Any]:
 
 
 def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
-    """What a worker knows before it communicates with the others."""
+    """The facts that a worker knows before it communicates with the others."""
     parameters, training = checked.parameters, checked.training
     return {
         "version of relaxc": version.__version__,
@@ -120,12 +120,12 @@ def _message_sizes(pieces: Iterable[Piece]) -> dict[str, dict[int, list[tuple[in
 
 
 def record_run(facts: Facts, store: Store) -> None:
-    """Record what the workers of a run have in common, for processes that join later."""
+    """Record the facts that the workers of a run have in common, for processes that join later."""
     store.set(RUN, msgspec.json.encode(facts).decode())
 
 
 def compare_with_run(facts: Facts, store: Store) -> None:
-    """Raise ExchangeError (RX0601) if this process differs from the run that it is about to join. The run goes on."""
+    """Raises ExchangeError (RX0601) if this process differs from the run that it is about to join. The run goes on."""
     run = msgspec.json.decode(store.get(RUN)) if store.check([RUN]) else {}
     for what, value in facts.items() if run else ():
         difference = _difference(run.get(what), value)
@@ -143,7 +143,7 @@ def _raise_refusals(answers: Sequence[Mapping[str, Any]]) -> None:
 
 
 def _compare_facts(all_facts: Sequence[Facts], specs: Sequence[str]) -> None:
-    """Raise ExchangeError (RX0601) for the first fact in which a worker differs from rank 0.
+    """Raises ExchangeError (RX0601) for the first fact in which a worker differs from rank 0.
 
     `specs` is used only in the error message, because equal plans may come from files with different names.
     """

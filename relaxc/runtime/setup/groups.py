@@ -21,7 +21,7 @@ def join_workers(
 ) -> ProcessGroups:
     """Make the plan's own process groups.
 
-    Raise ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive, RX0625 if
+    Raises ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive, RX0625 if
     the backend can't serve the plan.
     """
     has_programs = any(body.program is not None for body in manifest.bodies)
@@ -43,7 +43,7 @@ def _timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:
 
 
 def refuse_backend(manifest: Manifest, backend: str) -> None:
-    """Raise ExchangeError (RX0625) for `ready_pairs` over NCCL, where both ends must know the order of messages."""
+    """Raises ExchangeError (RX0625) for `ready_pairs` over NCCL, where both ends must know the order of messages."""
     programs = [body.program for body in manifest.bodies if body.program is not None]
     mixes = [t.exchange for program in programs for t in program.transfers if t.exchange.kind == ExchangeKind.MIX]
     if "nccl" in backend and any(has_dynamic_pairs(from_plain(exchange.topology)) for exchange in mixes):

@@ -1,4 +1,4 @@
-"""Makes what runs the programs of a plan: buckets, lockstep groups and exchanges."""
+"""Makes the objects that run the programs of a plan: buckets, lockstep groups and exchanges."""
 
 from __future__ import annotations
 

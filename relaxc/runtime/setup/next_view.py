@@ -50,7 +50,7 @@ def join_next_view(
     `carried` is this worker's state from the previous view, or None if it lacks the state of the run. If a member fails
     meanwhile, the others start over with the view after it.
 
-    Raise ExchangeError if the run can't continue, and the errors of attach.
+    Raises ExchangeError if the run can't continue, and the errors of attach.
     """
     membership = options.membership
     assert membership is not None

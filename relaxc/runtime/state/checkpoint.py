@@ -116,7 +116,7 @@ class Checkpoint:
         return SavedState(local, self._rank, self._workers, local_sizes_of(self._scheduled.manifest), other_parts)
 
     def _refuse_unknown_keys(self, saved: SavedState, own: list[Entry]) -> None:
-        """Raise ExchangeError RX0606 if the state has something that this plan would ignore."""
+        """Raises ExchangeError RX0606 if the state has something that this plan would ignore."""
         known = {entry.key for entry in own} | {key for g in self._groups for key in relay_keys(g, saved.workers)}
         control = tuple(control_prefix(group) for group in self._groups)
         for key in saved.state:

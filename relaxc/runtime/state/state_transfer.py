@@ -101,7 +101,7 @@ def receive_state(
     Return the plan's part of it. The second result has the number of `iterations` that the sender has made meanwhile,
     and its new settings.
 
-    Raise CollectiveError if the view ends before. Then nothing has changed.
+    Raises CollectiveError if the view ends before. Then nothing has changed.
     """
     send_object([digest([t]) for t in _frozen(training.model, parameters)], rank, groups)
     leaves, structure = tree_flatten(receive_object(rank, groups))
