@@ -21,7 +21,7 @@ demo: $(VENV)/.demo
 	$(BIN)/relaxc demo
 
 check: lint
-	$(BIN)/python -m pytest -q tests/test_layering.py
+	$(BIN)/python -m pytest -q tests/test_layering.py tests/test_prose.py
 
 test: runtime
 	$(BIN)/python -m pytest $(PYTEST_ARGS)

@@ -84,7 +84,7 @@ def _folders(package: Path) -> list[Path]:
     """The folders with torch's `include` and `lib`: its package and, with conda, the root of the environment."""
     if (package / HEADER).is_file():
         return [package]
-    # The compiler searches /usr itself. Naming it again would hide the headers of the C library from those of C++.
+    # The compiler searches /usr itself. Naming it again would hide the headers of the C library from the C++ headers.
     return [package, *[above for above in package.parents if above != Path("/usr") and (above / HEADER).is_file()][:1]]
 
 

@@ -35,7 +35,7 @@ class Command(NamedTuple):
 def _run(parser: ArgumentParser) -> None:
     add_spec(parser, "--spec", required=True)
     arguments.add_settings(parser)
-    arguments.add_command(parser, "what starts the workers, such as torchrun or accelerate launch")
+    arguments.add_command(parser, "the command that starts the workers, such as torchrun or accelerate launch")
 
 
 def _compile(parser: ArgumentParser) -> None:
@@ -189,7 +189,7 @@ GROUPS = {
         "run": Command(
             "run:run", _run, "Run an unchanged DistributedDataParallel script with a spec.",
             "It compiles the spec and starts COMMAND, in whose Python processes relaxc.DistributedDataParallel takes "
-            "the place of torch's class. The exit status is that of the command. Example: relaxc run --spec quickstart "
+            "the place of torch's class. The exit status comes from the command. Example: relaxc run --spec quickstart "
             "-- torchrun --nproc-per-node 4 train.py",
         ),
         "compile": Command(

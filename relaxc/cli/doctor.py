@@ -108,7 +108,7 @@ def _cpu() -> Finding:
     detail = f"{cpu.architecture}, {os.cpu_count()} cores, {' '.join(vectors) or 'no wide vectors'}"
     if cpu.flags:
         return Finding("processor", CheckResult.OK, detail)
-    help = "compile plans on this machine: it can't run those of other machines"
+    help = "compile plans on this machine: it can't run plans from other machines"
     return Finding("processor", CheckResult.WARN, f"{detail}; its flags are unknown", help)
 
 

@@ -74,7 +74,7 @@ def simulate(**given: Any) -> int:
 
 
 def _check(options: SimulateOptions) -> None:
-    """Raise UsageError for options that would fail only after the training."""
+    """Raises UsageError for options that would fail only after the training."""
     if options.output is not None:
         from relaxc.simulate.plot import check_output
 

@@ -65,7 +65,7 @@ def timeline_of(ranges: Sequence[RecordedRange], varies: bool) -> tuple[Timeline
 
 
 def _typical(by_iteration: Sequence[Sequence[Activity]], lengths: Sequence[float], iteration: float) -> int:
-    """The iteration whose length is nearest to `iteration`, among those with the most kinds of spans.
+    """The iteration whose length is nearest to `iteration`, among the iterations with the most kinds of spans.
 
     Work of an exchange thread that was delayed into the next iteration would be missing in others.
     """
