@@ -158,7 +158,7 @@ def figures(seconds: float) -> list[Figure]:
         result += [
             Figure(f"{name}: steps with faults / without", 0.95, faults.rate / quiet.rate),
             Figure(f"{name}: median seconds until the others step again", 1.5, statistics.median(faults.pauses), True),
-            Figure(f"{name}: different weights at the end", 1, len(faults.weights), True),
+            Figure(f"{name}: distinct models at the end", 1, len(faults.weights), True),
             Figure(f"{name}: held-out loss with faults / worst of 2 seeds", 1.05, faults.loss / worst_loss, True),
         ]
     if importlib.util.find_spec("torchft") is not None:
