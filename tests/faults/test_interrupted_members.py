@@ -104,7 +104,8 @@ def test_consensus_warns_if_a_member_dies_in_it(run: Run, spec: str) -> None:
     healthy, _ = run.begin(spec, every=5, place="consensus", signal=SIGKILL)
     run.until_members(*healthy)
     run.end(*healthy)
-    if spec != "ready":  # asynchronous workers may average without the dead one before the view ends
+    # Equal weights need no average, and asynchronous workers may average without the dead one before the view ends.
+    if spec == "updates":
         assert all("consensus() could not average" in worker.stderr for worker in healthy)
 
 

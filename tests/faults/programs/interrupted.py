@@ -18,7 +18,7 @@ PLACES = {
     "connecting": "relaxc.runtime.comm.group_addresses._read_all",
     "handover": "relaxc.runtime.state.handover.broadcast_object",
     "every": "relaxc.runtime.session.AttachedPlan.every",
-    "consensus": "relaxc.runtime.loop.attachment.Attachment._average_replicas",
+    "consensus": "relaxc.runtime.loop.attachment.Attachment.consensus",
     "clipping": "relaxc.runtime.loop.replicated_gradients.average",
     "detach": "relaxc.runtime.session.AttachedPlan.detach",
 }
