@@ -198,9 +198,14 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
     """Whether the message may be the memory of the weight itself, which doesn't change until it was sent."""
 
     @property
+    def transfer(self) -> int | None:
+        """The transfer whose messages the kernel encodes or decodes."""
+        return self.decodes if self.encodes is None else self.encodes
+
+    @property
     def label(self) -> str:
         """The name of the kernel in a profile."""
-        if self.encodes is not None or self.decodes is not None:
+        if self.transfer is not None:
             return "decode" if self.encodes is None else "encode"
         return "measure" if self.writes_scalars else "update"
 

@@ -40,7 +40,7 @@ TORCH_SECONDS = 120
 """The time limit for importing torch, which takes long when the disk has not cached it."""
 
 
-class CheckResult(StrEnum):
+class Level(StrEnum):
     OK = "ok"
     WARN = "warn"
     """relaxc works, with a limitation."""
@@ -54,7 +54,7 @@ class Finding:
     do."""
 
     name: str
-    state: CheckResult
+    state: Level
     detail: str
     help: str = ""
 
@@ -82,7 +82,7 @@ def examine(network: Network | None = None) -> list[Finding]:
 
 
 def _python() -> Finding:
-    return Finding("python", CheckResult.OK, f"{platform.python_version()} ({sys.executable})")
+    return Finding("python", Level.OK, f"{platform.python_version()} ({sys.executable})")
 
 
 def _relaxc() -> Finding:
@@ -90,16 +90,16 @@ def _relaxc() -> Finding:
         for name in FOLDERS:
             folder(name)
     except MissingResource as error:
-        return Finding("relaxc", CheckResult.MISSING, str(error), "pip install --force-reinstall --no-deps relaxc")
-    return Finding("relaxc", CheckResult.OK, f"{relaxc.__version__} ({Path(relaxc.__file__).parent})")
+        return Finding("relaxc", Level.MISSING, str(error), "pip install --force-reinstall --no-deps relaxc")
+    return Finding("relaxc", Level.OK, f"{relaxc.__version__} ({Path(relaxc.__file__).parent})")
 
 
 def _compiler() -> Finding:
     try:
         compiler = find()
     except BuildError as error:
-        return Finding("C++ compiler", CheckResult.MISSING, error.message, error.help or INSTALL)
-    return Finding("C++ compiler", CheckResult.OK, f"{compiler.version} ({' '.join(compiler.command)})")
+        return Finding("C++ compiler", Level.MISSING, error.message, error.help or INSTALL)
+    return Finding("C++ compiler", Level.OK, f"{compiler.version} ({' '.join(compiler.command)})")
 
 
 def _cpu() -> Finding:
@@ -107,16 +107,16 @@ def _cpu() -> Finding:
     vectors = [flag for flag in ("avx2", "avx512f", "sve", "asimd") if flag in cpu.flags]
     detail = f"{cpu.architecture}, {os.cpu_count()} cores, {' '.join(vectors) or 'no wide vectors'}"
     if cpu.flags:
-        return Finding("processor", CheckResult.OK, detail)
+        return Finding("processor", Level.OK, detail)
     help = "compile plans on this machine: it can't run plans from other machines"
-    return Finding("processor", CheckResult.WARN, f"{detail}; its flags are unknown", help)
+    return Finding("processor", Level.WARN, f"{detail}; its flags are unknown", help)
 
 
 def _headers() -> Finding:
     path = Path(sysconfig.get_path("include")) / "Python.h"
     if path.is_file():
-        return Finding("Python.h", CheckResult.OK, str(path))
-    return Finding("Python.h", CheckResult.MISSING, f"not in {path.parent}", "apt-get install python3-dev (Debian)")
+        return Finding("Python.h", Level.OK, str(path))
+    return Finding("Python.h", Level.MISSING, f"not in {path.parent}", "apt-get install python3-dev (Debian)")
 
 
 # --- torch
@@ -145,31 +145,27 @@ def _ask_torch() -> Mapping[str, Any] | str:
 
 def _torch(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
     if isinstance(torch, str):
-        yield Finding("torch", CheckResult.MISSING, torch, "pip install torch")
+        yield Finding("torch", Level.MISSING, torch, "pip install torch")
         return
-    yield Finding("torch", CheckResult.OK, str(torch["version"]))
+    yield Finding("torch", Level.OK, str(torch["version"]))
     if torch["gloo"]:
         backends = "gloo, nccl" if torch["nccl"] else "gloo"
-        yield Finding("torch.distributed", CheckResult.OK, backends)
+        yield Finding("torch.distributed", Level.OK, backends)
     else:
         help = "install a torch that was built with distributed and gloo"
-        yield Finding("torch.distributed", CheckResult.MISSING, "no gloo in this torch", help)
+        yield Finding("torch.distributed", Level.MISSING, "no gloo in this torch", help)
     if torch["gpu"]:
-        yield Finding(
-            "GPU", CheckResult.WARN, torch["gpu"], "relaxc's kernels for GPUs have not been run on a card yet"
-        )
+        yield Finding("GPU", Level.WARN, torch["gpu"], "relaxc's kernels for GPUs have not been run on a card yet")
 
 
 def _runtime(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
     if isinstance(torch, str):
         return
     if torch["runtime"]:
-        yield Finding("runtime", CheckResult.OK, str(torch["runtime"]))
+        yield Finding("runtime", Level.OK, str(torch["runtime"]))
     else:
         detail = f"not built for torch {torch['version']} yet"
-        yield Finding(
-            "runtime", CheckResult.WARN, detail, "nothing: the first attach builds it, which takes about a minute"
-        )
+        yield Finding("runtime", Level.WARN, detail, "nothing: the first attach builds it, which takes about a minute")
 
 
 # --- files, packages and the demo
@@ -180,13 +176,13 @@ def _caches() -> Iterator[Finding]:
     try:
         root = cache.writable_root(warnings.append)
     except BuildError as error:
-        yield Finding("cache", CheckResult.MISSING, error.message, error.help or cache.SET_CACHE)
+        yield Finding("cache", Level.MISSING, error.message, error.help or cache.SET_CACHE)
         return
     detail = f"{root}, {format_bytes(_size(root))}, may be deleted at any time"
     if warnings:
-        yield Finding("cache", CheckResult.WARN, warnings[0], cache.SET_CACHE)
+        yield Finding("cache", Level.WARN, warnings[0], cache.SET_CACHE)
     else:
-        yield Finding("cache", CheckResult.OK, detail)
+        yield Finding("cache", Level.OK, detail)
 
 
 def _size(root: Path) -> int:
@@ -201,8 +197,8 @@ def _size(root: Path) -> int:
 
 def _package(name: str, help: str) -> Finding:
     if importlib.util.find_spec(name):
-        return Finding(name, CheckResult.OK, importlib.metadata.version(name))
-    return Finding(name, CheckResult.WARN, "not installed: relaxc can load plans, but not compile specs", help)
+        return Finding(name, Level.OK, importlib.metadata.version(name))
+    return Finding(name, Level.WARN, "not installed: relaxc can load plans, but not compile specs", help)
 
 
 def _tcp(network: Network | None) -> Finding:
@@ -210,11 +206,9 @@ def _tcp(network: Network | None) -> Finding:
 
     algorithm = congestion_control() or "unknown"
     if network is None:
-        return Finding(
-            "TCP", CheckResult.OK, f"{algorithm}; --network FILE says if something else is faster on your network"
-        )
+        return Finding("TCP", Level.OK, f"{algorithm}; --network FILE says if something else is faster on your network")
     lines = advice(network)
-    return Finding("TCP", CheckResult.WARN if lines else CheckResult.OK, algorithm, " ".join(lines))
+    return Finding("TCP", Level.WARN if lines else Level.OK, algorithm, " ".join(lines))
 
 
 def _hosts() -> Finding:
@@ -225,10 +219,8 @@ def _hosts() -> Finding:
     elif os.getuid() != 0 and not _may_unshare():
         problem, help = "no user namespaces", "run it as root"
     if problem:
-        return Finding(
-            "emulated hosts", CheckResult.WARN, f"{problem}: `relaxc hosts` and the demo have no slow links", help
-        )
-    return Finding("emulated hosts", CheckResult.OK, "network namespaces and TUN devices")
+        return Finding("emulated hosts", Level.WARN, f"{problem}: `relaxc hosts` and the demo have no slow links", help)
+    return Finding("emulated hosts", Level.OK, "network namespaces and TUN devices")
 
 
 def _may_unshare() -> bool:
@@ -238,7 +230,7 @@ def _may_unshare() -> bool:
         return False
 
 
-COLORS = {CheckResult.OK: "green", CheckResult.WARN: "yellow", CheckResult.MISSING: "red"}
+COLORS = {Level.OK: "green", Level.WARN: "yellow", Level.MISSING: "red"}
 
 
 def doctor(network: str | None = None) -> int:

@@ -36,7 +36,7 @@ TIMEOUT = timedelta(minutes=5)
 
 
 @dataclass
-class Run:
+class Workload:
     forward: Callable[..., Any]
     optimizer: torch.optim.Optimizer
     iterations: int
@@ -60,15 +60,15 @@ class Run:
             self.optimizer.zero_grad()
 
 
-def start_run(model: nn.Module, spec: str | None, iterations: int) -> Run:
+def start_run(model: nn.Module, spec: str | None, iterations: int) -> Workload:
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
     if spec is None:
-        return Run(model, optimizer, iterations, lambda: None)
+        return Workload(model, optimizer, iterations, lambda: None)
     if not spec:
-        return Run(DistributedDataParallel(model), optimizer, iterations, lambda: None)
+        return Workload(DistributedDataParallel(model), optimizer, iterations, lambda: None)
     plan = open_plan(Path(spec)) if spec.startswith("/") else relaxc.compile(spec)
     relaxed = plan.attach(model, optimizer)
-    return Run(model, optimizer, iterations, relaxed.state_dict)
+    return Workload(model, optimizer, iterations, relaxed.state_dict)
 
 
 def main() -> None:

@@ -10,15 +10,7 @@ import numpy as np
 from relaxc.compiler.ir.program import EXACT
 from relaxc.compiler.numerics.codecs import States, decode, encode, passes_check, update_states
 from relaxc.compiler.numerics.functions import Array
-from relaxc.protocol.collectives.operations import (
-    Kernel,
-    Message,
-    Phase,
-    ReceiveMessage,
-    RouteOperation,
-    RunKernel,
-    SendMessage,
-)
+from relaxc.protocol.collectives.operations import Kernel, Message, Phase, Receive, RouteOperation, Run, Send
 from relaxc.protocol.collectives.routes import NEIGHBOURLY, gather_phases, kept_message, kernels_of, relay_phases
 from relaxc.reference.exchange import ANY_RANK, ExchangeInstance, add, real_type, run_exchange
 
@@ -98,15 +90,15 @@ class _RouteWorker:
     def run_operation(self, operation: RouteOperation, mail: Mail) -> bool:
         """Run one operation. Return False if it waits for a message."""
         match operation:
-            case SendMessage(message=Message(kind="values") as message, peer=peer):
+            case Send(message=Message(kind="values") as message, peer=peer):
                 mail[self.rank, peer, message] = self._failed_values(peer)
-            case SendMessage(message=message, made_by=made_by, peer=peer):
+            case Send(message=message, made_by=made_by, peer=peer):
                 mail[self.rank, peer, message] = self.messages[made_by, message]
-            case ReceiveMessage(message=message, made_by=made_by, peer=peer):
+            case Receive(message=message, made_by=made_by, peer=peer):
                 if (peer, self.rank, message) not in mail:
                     return False
                 self.messages[made_by, message] = mail.pop((peer, self.rank, message))
-            case RunKernel():
+            case Run():
                 self._run_kernel(operation, self.kernels[operation.kernel])
         return True
 
@@ -114,7 +106,7 @@ class _RouteWorker:
         is_whole = self.instance.gathers or self.instance.relays
         return slice(0, self.result.size) if is_whole else self.instance.chunk(number)
 
-    def _run_kernel(self, run: RunKernel, kernel: Kernel) -> None:
+    def _run_kernel(self, run: Run, kernel: Kernel) -> None:
         at = self._chunk(run.chunk)
         if at.stop == at.start:
             if run.output is not None:
@@ -130,7 +122,7 @@ class _RouteWorker:
             assert run.output is not None
             self.messages[self.rank, run.output] = self._encode(run, kernel, at)
 
-    def _encode(self, run: RunKernel, kernel: Kernel, at: slice) -> bytes:
+    def _encode(self, run: Run, kernel: Kernel, at: slice) -> bytes:
         if self.instance.gathers:
             message = self.instance.contribution(self.rank)
             self.input, self.states = message.input, message.states
@@ -160,7 +152,7 @@ class _RouteWorker:
         reference[self._failed(self.rank, values[0])] = np.frombuffer(self.messages[values], reference.dtype)
         return reference
 
-    def _value(self, run: RunKernel, kernel: Kernel, at: slice) -> Array:
+    def _value(self, run: Run, kernel: Kernel, at: slice) -> Array:
         """Decode and add the inputs of a kernel."""
         real = self.result.dtype.type
         codec, size = EXACT if kernel.takes_exact else self.instance.codec, at.stop - at.start

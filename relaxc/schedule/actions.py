@@ -6,15 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
 from relaxc.kinds import ActionKind
-from relaxc.protocol.collectives.operations import (
-    Kernel,
-    Message,
-    Phase,
-    ReceiveMessage,
-    RouteOperation,
-    RunKernel,
-    SendMessage,
-)
+from relaxc.protocol.collectives.operations import Kernel, Message, Phase, Receive, RouteOperation, Run, Send
 from relaxc.protocol.collectives.routes import RESEND_TAG, other_ranks
 from relaxc.protocol.message_layout import EXACT, Layout
 from relaxc.schedule.pieces import Chunk, Range, chunk_bytes
@@ -122,7 +114,7 @@ class _Binding:
     buffers: dict[tuple[int, Message], int] = field(default_factory=dict)
 
     def is_empty(self, operation: RouteOperation) -> bool:
-        chunk = operation.chunk if isinstance(operation, RunKernel) else operation.message.chunk
+        chunk = operation.chunk if isinstance(operation, Run) else operation.message.chunk
         return self.bytes[False][chunk] == 0
 
     def buffer(self, made_by: int, message: Message) -> int:
@@ -143,26 +135,26 @@ class _Binding:
 
     def action(self, operation: RouteOperation) -> Action:
         match operation:
-            case RunKernel():
+            case Run():
                 return self._run(operation)
-            case SendMessage(message=Message(kind="values") as message, made_by=made_by, peer=peer, tag=tag):
+            case Send(message=Message(kind="values") as message, made_by=made_by, peer=peer, tag=tag):
                 return Action(
                     ActionKind.RESEND, self.kernels["check"], self.chunks.chunks[message.chunk],
                     buffer=self.failed_blocks((made_by, message)), peer=peer, tag=self.first_tag + tag,
                     block=self.block,
                 )  # fmt: skip
-            case ReceiveMessage(message=Message(kind="values") as message, made_by=made_by, peer=peer):
+            case Receive(message=Message(kind="values") as message, made_by=made_by, peer=peer):
                 return Action(ActionKind.RECEIVE_RESENT, buffer=self.failed_blocks((made_by, message)), peer=peer)
-            case SendMessage(message=message, made_by=made_by, peer=peer, tag=tag):
+            case Send(message=message, made_by=made_by, peer=peer, tag=tag):
                 return Action(
                     ActionKind.SEND, buffer=self.buffer(made_by, message), peer=peer, tag=self.first_tag + tag
                 )
-            case ReceiveMessage(message=message, made_by=made_by, peer=peer, tag=tag):
+            case Receive(message=message, made_by=made_by, peer=peer, tag=tag):
                 return Action(
                     ActionKind.RECEIVE, buffer=self.buffer(made_by, message), peer=peer, tag=self.first_tag + tag
                 )
 
-    def _run(self, run: RunKernel) -> Action:
+    def _run(self, run: Run) -> Action:
         inputs = tuple(self.buffer(*key) for key in run.inputs)
         output = -1 if run.output is None else self.buffer(self.rank, run.output)
         own = next((n for n, (maker, _) in enumerate(run.inputs) if maker == self.rank), -1)

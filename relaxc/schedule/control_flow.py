@@ -86,7 +86,7 @@ class BlockCounters:
 
 
 class Control:
-    """Evaluates the control flow of a lockstep group. compiler/ir/paths.py explains the kinds of predicates.
+    """Evaluates the control flow of a lockstep group. ControlPlan explains the kinds of predicates.
 
     `states` holds the scalar states of the program. The caller updates them at the end of each iteration.
     """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from relaxc.manifest import ExchangePlan
-from relaxc.protocol.collectives.operations import RunKernel
+from relaxc.protocol.collectives.operations import Run
 from relaxc.protocol.collectives.routes import gathers, kernels_of, route_of
 from relaxc.protocol.ownership import shares
 from relaxc.protocol.parameters import Parameter
@@ -71,6 +71,6 @@ def _residual_holders(exchange: ExchangePlan, workers: int) -> list[set[int]]:
     for rank in range(workers):
         for phase in route.phases(rank, workers):
             for operation in phase:
-                if isinstance(operation, RunKernel) and operation.kernel in kernels:
+                if isinstance(operation, Run) and operation.kernel in kernels:
                     holders[operation.chunk].add(rank)
     return holders

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
 from relaxc.kinds import Endpoint, OperationKind, Stage
-from relaxc.manifest import FusedKernelPlan, OperationPlan, ProgramPlan
+from relaxc.manifest import OperationPlan, ProgramPlan
 
 
 class LockstepParameters(Protocol):
@@ -71,20 +71,8 @@ def _next_segment(group: G, operations: Sequence[OperationPlan]) -> Segment[G]:
 def _started_transfer(program: ProgramPlan, operation: OperationPlan) -> int | None:
     """An encoded message is sent by the fused kernel that encodes it, an exchange buffer by its `start` operation."""
     if operation.kind == OperationKind.COMPUTE:
-        return encoded_transfer(program, program.fused_kernels[operation.number])
+        return program.fused_kernels[operation.number].encodes
     sends_buffer = (
         operation.kind == OperationKind.START and program.transfers[operation.number].sends_from == Endpoint.BUFFER
     )
     return operation.number if sends_buffer else None
-
-
-def encoded_transfer(program: ProgramPlan, kernel: FusedKernelPlan) -> int | None:
-    """The transfer whose messages a fused kernel encodes."""
-    number = kernel.encodes
-    return number if number is not None and program.transfers[number].sends_from == Endpoint.MESSAGE else None
-
-
-def decoded_transfer(program: ProgramPlan, kernel: FusedKernelPlan) -> int | None:
-    """The transfer whose messages a fused kernel decodes."""
-    number = kernel.decodes
-    return number if number is not None and program.transfers[number].receives_into == Endpoint.MESSAGE else None

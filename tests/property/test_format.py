@@ -100,8 +100,8 @@ wires = st.builds(tree.Wire, st.just(NOWHERE), names, st.none() | expressions)
 codec_statements = (
     st.builds(tree.Per, st.just(NOWHERE), names, st.none() | expressions)
     | st.builds(tree.Let, st.just(NOWHERE), names, expressions)
-    | st.builds(tree.Send, st.just(NOWHERE), names, wires, expressions)
-    | st.builds(tree.Receive, st.just(NOWHERE), st.none() | names, expressions)
+    | st.builds(tree.SendField, st.just(NOWHERE), names, wires, expressions)
+    | st.builds(tree.ReceiveValue, st.just(NOWHERE), st.none() | names, expressions)
 )
 
 

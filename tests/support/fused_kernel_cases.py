@@ -14,7 +14,18 @@ from manual_codecs import apply
 from operands import store_to
 
 from relaxc.compiler.ir.paths import FusedKernel, PathBody, Transfer
-from relaxc.compiler.ir.program import Codec, CodecLet, Constant, Exchange, Let, Optimizer, Read, Reduce, Send, State
+from relaxc.compiler.ir.program import (
+    Codec,
+    CodecLet,
+    Constant,
+    Exchange,
+    Let,
+    Optimizer,
+    Read,
+    Reduce,
+    SendField,
+    State,
+)
 from relaxc.compiler.numerics import codecs as evaluate
 from relaxc.manifest import SavedValuePlan
 from relaxc.protocol.message_layout import Field, Layout, WireType
@@ -374,7 +385,7 @@ def modulo(bits: int) -> Codec:
     fields = (Field("residue", WireType("uint", bits), True),)
     steps = (
         CodecLet("wide", Constant(2.0**bits)),
-        Send(0, "residue", apply("mod", apply("round", apply("/", Read("x"), unit)), Read("wide"))),
+        SendField(0, "residue", apply("mod", apply("round", apply("/", Read("x"), unit)), Read("wide"))),
     )
     off = apply("wrap", apply("-", Read("residue"), apply("/", Read("y"), unit)), 2.0**bits)
     receive = apply("+", Read("y"), apply("*", unit, off))

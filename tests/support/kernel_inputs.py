@@ -19,7 +19,7 @@ from launch_sizes import blocks_of, message_bytes
 
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.kernel_ir import BlockKernel, TypedOperand
-from relaxc.compiler.ir.program import Codec, Read, Send
+from relaxc.compiler.ir.program import Codec, Read, SendField
 from relaxc.compiler.numerics.codecs import encode
 from relaxc.manifest import LaunchPlan
 from relaxc.protocol.message_layout import Field, Layout
@@ -155,7 +155,7 @@ def _field(field: Field, n: int, real: Any, holds: str | None, rng: np.random.Ge
     kind = field.wire.kind
     if kind == "top":
         layout = Layout(0, (field,), "tensor")
-        codec = Codec("top", layout, (Send(0, "kept", Read("x")),), Read("kept"), dithers=False)
+        codec = Codec("top", layout, (SendField(0, "kept", Read("x")),), Read("kept"), dithers=False)
         return encode(codec, rng.standard_normal(n).astype(real))
     if field.wire.bits:
         return rng.bytes(field.wire.bytes_of(n, real().itemsize))

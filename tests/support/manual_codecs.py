@@ -11,7 +11,7 @@ from relaxc.compiler.ir.program import (
     Expression,
     Read,
     Reduce,
-    Send,
+    SendField,
     SharedRandomMask,
     StochasticRound,
     Transform,
@@ -29,7 +29,7 @@ def apply(function: str, *arguments: Expression | float) -> Apply:
 def cast(kind: str) -> Codec:
     """The codecs fp16, bf16 and f32, and with `real` the exact one."""
     return Codec(
-        kind, Layout(512, (Field("value", WireType(kind), True),)), (Send(0, "value", X),), Read("value"), False
+        kind, Layout(512, (Field("value", WireType(kind), True),)), (SendField(0, "value", X),), Read("value"), False
     )
 
 
@@ -41,9 +41,9 @@ def minmax(bits: int, block: int = 512, stochastic: bool = False) -> Codec:
     level = rounded(apply("/", apply("-", X, Read("low")), Read("scale")), stochastic)
     fields = (Field("low", F32, False), Field("scale", F32, False), Field("level", WireType("uint", bits), True))
     steps = (
-        Send(0, "low", Reduce("min", X)),
-        Send(1, "scale", apply("/", apply("-", Reduce("max", X), Read("low")), 2**bits - 1)),
-        Send(2, "level", level),
+        SendField(0, "low", Reduce("min", X)),
+        SendField(1, "scale", apply("/", apply("-", Reduce("max", X), Read("low")), 2**bits - 1)),
+        SendField(2, "level", level),
     )
     receive = apply("+", Read("low"), apply("*", Read("level"), Read("scale")))
     return Codec(f"minmax({bits}, {block}, {stochastic})", Layout(block, fields), steps, receive, stochastic)
@@ -52,8 +52,8 @@ def minmax(bits: int, block: int = 512, stochastic: bool = False) -> Codec:
 def absmax(bits: int, block: int = 512, stochastic: bool = False) -> Codec:
     fields = (Field("scale", F32, False), Field("level", WireType("int", bits), True))
     steps = (
-        Send(0, "scale", apply("/", Reduce("max", apply("abs", X)), 2 ** (bits - 1) - 1)),
-        Send(1, "level", rounded(apply("/", X, Read("scale")), stochastic)),
+        SendField(0, "scale", apply("/", Reduce("max", apply("abs", X)), 2 ** (bits - 1) - 1)),
+        SendField(1, "level", rounded(apply("/", X, Read("scale")), stochastic)),
     )
     receive = apply("*", Read("level"), Read("scale"))
     return Codec(f"absmax({bits}, {block}, {stochastic})", Layout(block, fields), steps, receive, stochastic)
@@ -63,8 +63,8 @@ def onebit(block: int = 2048) -> Codec:
     fields = (Field("scale", F32, False), Field("positive", WireType("uint", 1), True))
     steps = (
         CodecLet("scale", Reduce("mean", apply("abs", X))),
-        Send(0, "scale", Read("scale")),
-        Send(1, "positive", apply("where", apply(">=", X, 0), 1, 0)),
+        SendField(0, "scale", Read("scale")),
+        SendField(1, "positive", apply("where", apply(">=", X, 0), 1, 0)),
     )
     receive = apply("*", Read("scale"), apply("-", apply("*", 2, Read("positive")), 1))
     return Codec(f"onebit({block})", Layout(block, fields), steps, receive, False)
@@ -75,8 +75,8 @@ def qsgd(bits: int, block: int = 512) -> Codec:
     fields = (Field("size", F32, False), Field("level", WireType("int", bits), True))
     steps = (
         CodecLet("largest", Reduce("max", apply("abs", X))),
-        Send(0, "size", apply("*", Read("largest"), Reduce("norm", apply("/", X, Read("largest"))))),
-        Send(1, "level", StochasticRound(apply("*", apply("/", X, Read("size")), levels))),
+        SendField(0, "size", apply("*", Read("largest"), Reduce("norm", apply("/", X, Read("largest"))))),
+        SendField(1, "level", StochasticRound(apply("*", apply("/", X, Read("size")), levels))),
     )
     receive = apply("/", apply("*", Read("size"), Read("level")), levels)
     return Codec(f"qsgd({bits}, {block})", Layout(block, fields), steps, receive, True)
@@ -92,8 +92,8 @@ def natural() -> Codec:
         CodecLet("power", apply("logb", Read("size"))),
         CodecLet("drawn", apply("-", apply("+", Read("power"), StochasticRound(within)), 1)),
         CodecLet("known", apply("where", apply("<", size, 2.0**-126), 0, apply("min", above, 254))),
-        Send(0, "negative", apply("where", apply("<", X, 0), 1, 0)),
-        Send(1, "exponent", apply("where", apply("<", size, float("inf")), Read("known"), 255)),
+        SendField(0, "negative", apply("where", apply("<", X, 0), 1, 0)),
+        SendField(1, "exponent", apply("where", apply("<", size, float("inf")), Read("known"), 255)),
         CodecLet(
             "sent",
             apply("where", apply("<", Read("exponent"), 255), apply("^", 2, apply("-", Read("exponent"), 127)),
@@ -113,8 +113,8 @@ def ternary(clip: float = 2.5) -> Codec:
         CodecLet("largest", Reduce("max", apply("abs", X))),
         CodecLet("spread", apply("*", Read("largest"), apply("sqrt", Reduce("mean", squares)))),
         CodecLet("near0", apply("clamp", X, apply("*", -clip, Read("spread")), bound)),
-        Send(0, "top", Reduce("max", apply("abs", Read("near0")))),
-        Send(1, "level", StochasticRound(apply("/", Read("near0"), Read("top")))),
+        SendField(0, "top", Reduce("max", apply("abs", Read("near0")))),
+        SendField(1, "level", StochasticRound(apply("/", Read("near0"), Read("top")))),
     )
     receive = apply("*", Read("top"), Read("level"))
     return Codec(f"ternary({clip})", Layout(0, fields, "tensor"), steps, receive, True)
@@ -125,7 +125,7 @@ def modulo(bits: int = 8, unit: float = 0.001) -> Codec:
     steps = (
         CodecLet("level", StochasticRound(apply("/", X, unit))),
         CodecLet("turn", apply("floor", apply("/", Read("level"), 2**bits))),
-        Send(0, "residue", apply("-", Read("level"), apply("*", 2**bits, Read("turn")))),
+        SendField(0, "residue", apply("-", Read("level"), apply("*", 2**bits, Read("turn")))),
     )
     turn = apply("round", apply("/", apply("-", apply("/", Read("y"), unit), Read("residue")), 2**bits))
     receive = apply("*", unit, apply("+", Read("residue"), apply("*", 2**bits, turn)))
@@ -142,17 +142,17 @@ def guarded(bits: int = 8, unit: float = 0.001, block: int = 512) -> Codec:
     quotient = apply("round", apply("/", apply("-", apply("*", Read("y"), scale), residue), 2**bits))
     high = apply("mod", apply("floor", apply("/", checksum, 256)), 255)
     steps = (
-        Send(0, "size", Constant(unit)),
+        SendField(0, "size", Constant(unit)),
         CodecLet("scale", apply("/", 1, size)),
         CodecLet("level", StochasticRound(apply("*", X, scale))),
         CodecLet("wraps", apply("floor", apply("/", Read("level"), 2**bits))),
-        Send(1, "residue", apply("-", Read("level"), apply("*", 2**bits, wraps))),
+        SendField(1, "residue", apply("-", Read("level"), apply("*", 2**bits, wraps))),
         CodecLet("seed", apply("mod", where, 1)),
         CodecLet("multiplier", apply("+", 2, apply("floor", apply("*", 16378, drawn)))),
         CodecLet("sign_term", apply("floor", apply("/", Read("multiplier"), 4))),
         *_checksum_lets(""),
-        Send(2, "low", apply("mod", checksum, 256)),
-        Send(3, "high", apply("where", apply("<", checksum, 2**24), high, 255)),
+        SendField(2, "low", apply("mod", checksum, 256)),
+        SendField(3, "high", apply("where", apply("<", checksum, 2**24), high, 255)),
     )
     sent = apply("+", Read("low"), apply("*", 256, Read("high")))
     matches = apply(
@@ -189,25 +189,25 @@ def topk(part: float = 0.01, block: int | None = None, values: Codec | None = No
     fields = (Field("kept", WireType("top", part=part, values=values), True),)
     layout = Layout(0, fields, "tensor") if block is None else Layout(block, fields)
     text = f"topk({part}, {block}{f', {values.text}' if values else ''})"
-    return Codec(text, layout, (Send(0, "kept", X),), Read("kept"), values is not None and values.dithers)
+    return Codec(text, layout, (SendField(0, "kept", X),), Read("kept"), values is not None and values.dithers)
 
 
 def randomk(block: int = 100) -> Codec:
     chosen = apply("where", SharedRandomMask(), X, 0)
     layout = Layout(block, (Field("value", WireType("real"), False),))
     receive = apply("where", SharedRandomMask(), Read("value"), 0)
-    return Codec(f"randomk(1/{block})", layout, (Send(0, "value", Reduce("sum", chosen)),), receive, False)
+    return Codec(f"randomk(1/{block})", layout, (SendField(0, "value", Reduce("sum", chosen)),), receive, False)
 
 
 def dct(side: int = 8, keep: float = 4) -> Codec:
     layout = Layout(side**2, (Field("kept", WireType("top", part=keep), True),))
     receive = Transform("idct", Read("kept"), side)
-    return Codec(f"dct({side}, {keep})", layout, (Send(0, "kept", Transform("dct", X, side)),), receive, False)
+    return Codec(f"dct({side}, {keep})", layout, (SendField(0, "kept", Transform("dct", X, side)),), receive, False)
 
 
 def signs() -> Codec:
     layout = Layout(512, (Field("positive", WireType("uint", 1), True),))
-    steps = (Send(0, "positive", apply("where", apply(">=", X, 0), 1, 0)),)
+    steps = (SendField(0, "positive", apply("where", apply(">=", X, 0), 1, 0)),)
     return Codec("signs", layout, steps, apply("-", apply("*", 2, Read("positive")), 1), False)
 
 
@@ -227,14 +227,14 @@ def everything(block: int = 37) -> Codec:
     spread = apply("sqrt", Reduce("sum", apply("^", Read("about"), 2)))
     bent = apply("clamp", apply("/", Read("about"), Read("spread")), -1.5, apply("max", Read("spread"), 0.25))
     steps = (
-        Send(0, "centre", Reduce("mean", X)),
+        SendField(0, "centre", Reduce("mean", X)),
         CodecLet("about", apply("-", X, Read("centre"))),
         CodecLet("spread", spread),
-        Send(1, "wide", apply(">", Read("spread"), 1)),
+        SendField(1, "wide", apply(">", Read("spread"), 1)),
         CodecLet("room", apply("where", Read("wide"), 96, 100.5)),
-        Send(2, "level", apply("+", apply("floor", apply("*", bent, 31)), 64)),
-        Send(3, "left", apply("min", apply("neg", Read("about")), apply("^", Read("about"), -3))),
-        Send(
+        SendField(2, "level", apply("+", apply("floor", apply("*", bent, 31)), 64)),
+        SendField(3, "left", apply("min", apply("neg", Read("about")), apply("^", Read("about"), -3))),
+        SendField(
             4,
             "sign",
             apply("*", apply("sign", Read("about")), apply("and", apply("!=", X, 1), apply("not", Read("wide")))),

@@ -12,11 +12,11 @@ from relaxc.protocol.collectives.operations import (
     Kernel,
     Message,
     Phase,
-    ReceiveMessage,
+    Receive,
     Route,
     RouteOperation,
-    RunKernel,
-    SendMessage,
+    Run,
+    Send,
 )
 from relaxc.protocol.collectives.routes import gather_kernels, gather_phases, gather_tags
 from relaxc.protocol.topology.mixing_weights import in_neighbours, out_neighbours
@@ -110,12 +110,12 @@ def _verify_phases(name: str, tags: int, world: list[_Worker]) -> None:
     """Check the conditions that prevent a deadlock of rounds, and that tags of neighbouring pieces differ."""
     _require(len({len(w.phases) for w in world}) == 1, f"{name}: workers have different numbers of phases")
     sent: dict[tuple[int, int, int], int] = {}
-    for kind in (SendMessage, ReceiveMessage):
+    for kind in (Send, Receive):
         for worker in world:
             for number, phase in enumerate(worker.phases):
                 for move in (m for m in phase if isinstance(m, kind)):
                     _require(0 <= move.tag < tags, f"{name}: a tag beyond its number of tags")
-                    if isinstance(move, SendMessage):
+                    if isinstance(move, Send):
                         sent[worker.rank, move.peer, move.tag] = number
                     else:
                         before = sent.get((move.peer, worker.rank, move.tag), -1)
@@ -128,7 +128,7 @@ def _verify_losses(route: Route, feedback: str, kernels: dict[str, Kernel], worl
     for worker in world:
         for phase in worker.phases:
             for move in phase:
-                if not isinstance(move, RunKernel) or kernels[move.kernel].decodes:
+                if not isinstance(move, Run) or kernels[move.kernel].decodes:
                     continue
                 kernel = kernels[move.kernel]
                 wanted = feedback == "both" or (feedback == "worker" and kernel.contributes)
@@ -160,18 +160,18 @@ def _move(
     worker: _Worker, move: RouteOperation, kernels: dict[str, Kernel], mail: Mail, used: set[tuple[int, int, int]]
 ) -> bool:
     match move:
-        case SendMessage(message=message, made_by=made_by, peer=peer, tag=tag):
+        case Send(message=message, made_by=made_by, peer=peer, tag=tag):
             key = (worker.rank, peer, tag)
             _require(key not in used, "two messages on one tag between the same workers")
             used.add(key)
             mail[key] = (message, _sent(worker, message, made_by, peer))
-        case ReceiveMessage(message=message, made_by=made_by, peer=peer, tag=tag):
+        case Receive(message=message, made_by=made_by, peer=peer, tag=tag):
             key = (peer, worker.rank, tag)
             if key not in mail:
                 return False
             sent, worker.held[made_by, message] = mail.pop(key)
             _require(sent == message, "a receive gets another message than it waits for")
-        case RunKernel():
+        case Run():
             _kernel(worker, move, kernels[move.kernel])
     return True
 
@@ -187,13 +187,13 @@ def _sent(worker: _Worker, message: Message, made_by: int, peer: int) -> Symboli
     return worker.held[worker.rank, Message(0, message.chunk)]
 
 
-def _checked(worker: _Worker, run: RunKernel, inputs: list[SymbolicMessage]) -> None:
+def _checked(worker: _Worker, run: Run, inputs: list[SymbolicMessage]) -> None:
     assert run.output is not None
     _require(run.output.stage == run.inputs[0][0], "the result of a decode check names the wrong sender")
     worker.held[worker.rank, run.output] = inputs[0]
 
 
-def _kernel(worker: _Worker, run: RunKernel, kernel: Kernel) -> None:
+def _kernel(worker: _Worker, run: Run, kernel: Kernel) -> None:
     inputs = [worker.held[key] for key in run.inputs]
     exact = {message.exact for _maker, message in run.inputs}
     _require(exact <= {kernel.takes_exact}, f"{kernel.name} takes a message of another layout")

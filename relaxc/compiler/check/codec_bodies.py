@@ -81,11 +81,11 @@ class _CodecChecker:
     def check_structure(self) -> None:
         body, span = self.definition.body, name_span(self.definition, "codec")
         codec = f"the codec `{truncated(self.definition.name)}`"
-        receives = [s for s in body if isinstance(s, tree.Receive)]
+        receives = [s for s in body if isinstance(s, tree.ReceiveValue)]
         guards = [s for s in body if isinstance(s, tree.Guard)]
         if not receives:
             self.report.error("RX0230", f"{codec} has no `receive`", span, help="write how to decode: receive = ...")
-        if not any(isinstance(s, tree.Send) for s in body):
+        if not any(isinstance(s, tree.SendField) for s in body):
             self.report.error("RX0230", f"{codec} sends nothing", span, help="write send level: uint(8) = ...")
         self.check_once(receives, "receive")
         self.check_once([s for s in body if isinstance(s, tree.Per)], "per")
@@ -135,11 +135,11 @@ class _CodecChecker:
                 if self.after_receive:
                     self.check_no_input(s.value)
                 self.define(s.name, name_span(s, "let"), "let")
-            case tree.Send():
+            case tree.SendField():
                 self.expression(s.value)
                 self.field_type(s.wire)
                 self.define(s.name, name_span(s, "send"), "field")
-            case tree.Receive():
+            case tree.ReceiveValue():
                 self.receive(s)
                 self.after_receive = True
             case tree.Guard():
@@ -166,7 +166,7 @@ class _CodecChecker:
         if s.size is not None:
             self.constant(s.size)
 
-    def receive(self, s: tree.Receive) -> None:
+    def receive(self, s: tree.ReceiveValue) -> None:
         if s.near is not None:
             start = s.span.source.text.index(s.near, s.span.source.text.index("near", s.span.start) + len("near"))
             self.define(s.near, Span(s.span.source, start, start + len(s.near)), "own value")

@@ -13,7 +13,7 @@ from relaxc.compiler.ir.program import (
     Constant,
     Expression,
     Read,
-    Send,
+    SendField,
     SharedRandomMask,
     Transform,
 )
@@ -41,7 +41,7 @@ def encoded(builder: Builder, codec: Codec, real: str, value: int, operands: Ope
     return scope.number(codec.receive)
 
 
-def _store_field(builder: Builder, codec: Codec, real: str, step: Send, value: int) -> int:
+def _store_field(builder: Builder, codec: Codec, real: str, step: SendField, value: int) -> int:
     """Store `value` to its field. Return the value that the receiver reads there."""
     field = codec.layout.fields[step.field]
     if field.wire.bits or field.wire.kind == "top":
@@ -90,7 +90,7 @@ def _message_scope(builder: Builder, codec: Codec, near: Callable[[], int]) -> A
     """The names that a receiver can read: fields, and lets that depend only on fields and constants."""
     scope = Arithmetic(builder, {"index": _index(builder)})
     for step in codec.steps:
-        if isinstance(step, Send):
+        if isinstance(step, SendField):
             field = codec.layout.fields[step.field]
             value = builder.add("field", detail=step.field, per_element=field.per_element)
             builder.name(value, step.name)

@@ -8,10 +8,11 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
+from relaxc.compiler.analysis.summary import BodySummary
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import Kernels, native_exchange
@@ -43,22 +44,6 @@ REASON = "why"
 """The key of an operation's reason, which `relaxc explain` prints."""
 
 
-class BodyFacts(Protocol):
-    """The results of the analysis that the manifest has, see manifest.BodyPlan."""
-
-    @property
-    def replication(self) -> str: ...
-
-    @property
-    def staleness(self) -> int: ...
-
-    @property
-    def min_eigenvalue(self) -> float: ...
-
-    @property
-    def anchor(self) -> str | None: ...
-
-
 @dataclass(frozen=True)
 class PlanSources:
     """The files of a plan that is not compiled yet."""
@@ -75,7 +60,7 @@ class PlanSources:
 def emit(
     program: Program,
     paths: Paths,
-    facts: Sequence[BodyFacts],
+    facts: Sequence[BodySummary],
     spec_name: str,
     parameters: Sequence[Parameter] | None,
     connections: int = 1,
@@ -121,7 +106,7 @@ def _without_reasons(value: Any) -> Any:
     return [_without_reasons(inner) for inner in value] if isinstance(value, list | tuple) else value
 
 
-def _body(body: PathBody, facts: BodyFacts, kernels: Kernels) -> BodyPlan:
+def _body(body: PathBody, facts: BodySummary, kernels: Kernels) -> BodyPlan:
     statement = body.span.text if body.span else ""
     return BodyPlan(
         selector=body.selector,

@@ -11,7 +11,7 @@ from relaxc.compiler.codegen.exchange_kernels import block_of
 from relaxc.compiler.codegen.kernel_ir import BlockKernel, Builder, Operands, OperandType, Section, real_of
 from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, FusedStore, PathBody
 from relaxc.compiler.ir.program import Apply, Codec, Constant, Exchange, Expression, Optimizer, Read, children
-from relaxc.compiler.ir.scalars import Scalar, ScalarArguments, literal, plain
+from relaxc.compiler.ir.scalars import Scalar, literal, plain
 from relaxc.kinds import ExchangeKind, OperandKind, Shape
 from relaxc.manifest import GRAD, RESIDUAL, WEIGHT, Operand
 from relaxc.protocol.collectives.routes import WEIGHTED, gathers
@@ -29,7 +29,8 @@ class KernelScope:
     body: PathBody
     lets: Mapping[str, Expression]
     operands: Operands = field(default_factory=Operands)
-    scalars: ScalarArguments = field(default_factory=ScalarArguments)
+    scalars: dict[Scalar, int] = field(default_factory=dict)
+    """The position of each host scalar among the arguments of the kernel."""
     has_reduction: bool = False
 
     def is_scalar(self, e: Expression) -> bool:
@@ -74,7 +75,7 @@ class AlgorithmExpressions(Arithmetic):
             constant = literal(scalar)
             if constant is not None:
                 return self.builder.constant(constant)
-            return self.builder.add("given", detail=self.scope.scalars.index(scalar))
+            return self.builder.add("given", detail=self.scope.scalars.setdefault(scalar, len(self.scope.scalars)))
         match e:
             case Optimizer(name=name):
                 return self.scope.operands.load(
@@ -171,7 +172,7 @@ class _KernelBuilder:
         else:
             text = f"{'before' if self.fused.encodes is not None else 'after'} {self.codec.text}"
         kernel = BlockKernel(symbol, text, self.dtype, block, fields, self.scope.operands.all, inputs, gather, main)
-        return FusedKernelCode(kernel, tuple(self.scope.scalars.scalars))
+        return FusedKernelCode(kernel, tuple(self.scope.scalars))
 
     @property
     def exchange(self) -> Exchange:

@@ -11,15 +11,7 @@ from relaxc.compiler.ir.paths import STORED, FusedKernel, PathBody, Transfer, ex
 from relaxc.compiler.ir.program import EXACT, Apply, Read, State, subexpressions
 from relaxc.compiler.ir.scalars import plain
 from relaxc.kinds import Endpoint, OperationKind, Stage
-from relaxc.manifest import (
-    WEIGHT,
-    FusedKernelPlan,
-    OperationPlan,
-    ProgramPlan,
-    StatePlan,
-    TransferOf,
-    TransferPlan,
-)
+from relaxc.manifest import WEIGHT, FusedKernelPlan, OperationPlan, ProgramPlan, StatePlan, TransferOf, TransferPlan
 
 FUSED = "fused"
 

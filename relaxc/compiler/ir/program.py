@@ -167,7 +167,7 @@ class CodecLet:
 
 
 @dataclass(frozen=True)
-class Send:
+class SendField:
     """The value of field number `field` of the layout. In later steps, the field's name means the value as the receiver
     decodes it."""
 
@@ -200,7 +200,7 @@ class Codec(CodecFormat):
     for a block, the sender sends its exact values, and the block is decoded with these as the reference.
     """
 
-    steps: tuple[CodecLet | Send, ...]
+    steps: tuple[CodecLet | SendField, ...]
     receive: Expression
     dithers: bool
     near: str | None = None
@@ -238,7 +238,7 @@ class Codec(CodecFormat):
         return False
 
 
-EXACT = Codec("exact", EXACT_LAYOUT, (Send(0, "value", Read("x")),), Read("value"), False)
+EXACT = Codec("exact", EXACT_LAYOUT, (SendField(0, "value", Read("x")),), Read("value"), False)
 """The codec of a mix without compression, specs/codecs/exact.relax."""
 
 

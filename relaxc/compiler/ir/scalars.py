@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field
 
 from relaxc.compiler.ir.program import Apply, Constant, Expression, Optimizer, Read, name_of
 from relaxc.protocol.scalar_expressions import evaluate
@@ -54,15 +53,3 @@ def literal(scalar: Scalar) -> float | None:
     if isinstance(scalar, tuple) and scalar[0] == "/" and scalar[2] == 0.0 and isinstance(scalar[1], float):
         return evaluate(scalar, {})
     return None
-
-
-@dataclass
-class ScalarArguments:
-    """The host scalars that are arguments of a kernel, each once."""
-
-    scalars: list[Scalar] = field(default_factory=list)
-
-    def index(self, scalar: Scalar) -> int:
-        if scalar not in self.scalars:
-            self.scalars.append(scalar)
-        return self.scalars.index(scalar)

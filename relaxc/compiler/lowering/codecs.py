@@ -20,7 +20,7 @@ from relaxc.compiler.ir.program import (
     Expression,
     Read,
     Reduce,
-    Send,
+    SendField,
     StochasticRound,
     Transform,
     reads,
@@ -41,7 +41,7 @@ def lower_codec(use: CodecUse) -> Codec:
 @dataclass
 class _CodecLowering(CodecExpressions):
     errors: list[Diagnostic] = field(default_factory=list)
-    steps: list[CodecLet | Send] = field(default_factory=list)
+    steps: list[CodecLet | SendField] = field(default_factory=list)
     fields: list[Field] = field(default_factory=list)
     receivable: set[str] = field(default_factory=lambda: {"index"})
     """The names that the receiver can compute."""
@@ -76,10 +76,10 @@ class _CodecLowering(CodecExpressions):
         assert self.receive is not None
         names = {name for e in (self.receive, self.check, *(let.value for let in lets)) for name in reads(e)}
         for step in reversed(self.steps):
-            if isinstance(step, Send) or step.name in names:
+            if isinstance(step, SendField) or step.name in names:
                 names |= reads(step.value)
         if not names & set(self.states):
-            self.steps = [s for s in self.steps if isinstance(s, Send) or s.name in names]
+            self.steps = [s for s in self.steps if isinstance(s, SendField) or s.name in names]
             return DecodeCheck(lets, self.check), ()
         lets = self.lets_for((self.check, *(u.value for u in self.updates)))
         return DecodeCheck(lets, self.check, tuple(self.updates)), tuple(self.states.items())
@@ -101,7 +101,7 @@ class _CodecLowering(CodecExpressions):
             self.statement(statement)
         except Mistake as mistake:
             self.report(mistake)
-            if isinstance(statement, tree.Let | tree.Send | tree.State):
+            if isinstance(statement, tree.Let | tree.SendField | tree.State):
                 self.per_element_names.setdefault(statement.name, True)
                 self.receivable.add(statement.name)
 
@@ -120,9 +120,9 @@ class _CodecLowering(CodecExpressions):
                 self.lower_per(statement)
             case tree.Let():
                 self.lower_let(statement)
-            case tree.Send():
+            case tree.SendField():
                 self.lower_send(statement)
-            case tree.Receive():
+            case tree.ReceiveValue():
                 self.lower_receive(statement)
             case tree.Guard():
                 self.lower_guard(statement)
@@ -151,17 +151,17 @@ class _CodecLowering(CodecExpressions):
         self.bind(let.name, value, is_receivable)
         (self.steps if self.receive is None else self.check_lets).append(CodecLet(let.name, value))
 
-    def lower_send(self, send: tree.Send) -> None:
+    def lower_send(self, send: tree.SendField) -> None:
         value = self.expression(send.value)
         self.bind(send.name, value, is_receivable=True)
         self.constants.pop(send.name, None)
-        self.steps.append(Send(len(self.fields), send.name, value))
+        self.steps.append(SendField(len(self.fields), send.name, value))
         wire, per_element = self.wire(send.name, send.wire), self.per_element_names[send.name]
         if wire.kind == "top" and not per_element:
             raise Mistake("RX0236", send.span, "the largest of one number", "top takes a value of each element")
         self.fields.append(Field(send.name, wire, per_element))
 
-    def lower_receive(self, statement: tree.Receive) -> None:
+    def lower_receive(self, statement: tree.ReceiveValue) -> None:
         if statement.near is not None:
             self.near = statement.near
             self.per_element_names[statement.near] = True

@@ -290,9 +290,7 @@ class Expressions:
             feedback = "worker"  # on this route sums are not encoded again
         if codec is None and (kind in NEIGHBOURLY or route != DEFAULT_ROUTE):
             codec = EXACT
-        return Exchange(
-            kind, value, codec, feedback, route, topology, self.encoding_ids.next(), self.span_of(e)
-        )  # fmt: skip
+        return Exchange(kind, value, codec, feedback, route, topology, self.encoding_ids.next(), self.span_of(e))
 
     def check_knobs_of_encoded(self, e: tree.Call, knobs: Mapping[str, tree.Expression]) -> None:
         """An encoded message is sent as it is. Named arguments are allowed if they say the same."""

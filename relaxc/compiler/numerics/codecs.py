@@ -26,7 +26,7 @@ from relaxc.compiler.ir.program import (
     Expression,
     Read,
     Reduce,
-    Send,
+    SendField,
     SharedRandomMask,
     StochasticRound,
     Transform,
@@ -268,7 +268,7 @@ class Blocks:
         fields: list[Array] = []
         for step in self.codec.steps:
             value = self.value(step.value)
-            if isinstance(step, Send):
+            if isinstance(step, SendField):
                 field = self.codec.layout.fields[step.field]
                 value = self.broadcast(value, field.per_element)
                 fields.append(self.to_bytes(value, field.wire))
@@ -305,7 +305,7 @@ class Blocks:
         self.names = {"index": _index_in_block(self.shape, self.real)}
         begin = 0
         for step in self.codec.steps:
-            if isinstance(step, Send):
+            if isinstance(step, SendField):
                 field = self.codec.layout.fields[step.field]
                 items = self.shape[1] if field.per_element else 1
                 end = begin + field.wire.bytes_of(items, self.real.itemsize)

@@ -49,7 +49,7 @@ def rank_of(use: CodecUse) -> int:
 
 def decodes_near(use: CodecUse) -> bool:
     """Whether the receiver needs a value of its own to decode a message: `receive near y`."""
-    return any(isinstance(s, tree.Receive) and s.near is not None for s in use.definition.body)
+    return any(isinstance(s, tree.ReceiveValue) and s.near is not None for s in use.definition.body)
 
 
 def read_codec(e: tree.Expression, names: FileNames, report: Collector) -> CodecUse | None:
@@ -163,7 +163,7 @@ def _arguments(
 def _codecs_of_fields(definition: tree.Codec) -> list[tuple[str, tree.Expression]]:
     """The codecs that `top` fields name without a parameter, with the names of the fields."""
     parameters = {p.name for p in definition.parameters}
-    codecs = [(s.name, s.wire.values) for s in definition.body if isinstance(s, tree.Send)]
+    codecs = [(s.name, s.wire.values) for s in definition.body if isinstance(s, tree.SendField)]
     return [(n, e) for n, e in codecs if e is not None and not (isinstance(e, tree.Name) and e.name in parameters)]
 
 
@@ -183,11 +183,11 @@ def _read(
 
 def _unfit_for_values(s: tree.CodecStatement) -> bool:
     """Whether codecs with this statement choose elements, transform squares or need a value of the receiver."""
-    if isinstance(s, tree.Receive) and s.near is not None:
+    if isinstance(s, tree.ReceiveValue) and s.near is not None:
         return True
-    if isinstance(s, tree.Send) and s.wire.name == TOP:
+    if isinstance(s, tree.SendField) and s.wire.name == TOP:
         return True
-    parts = subexpressions(s.value) if isinstance(s, tree.Let | tree.Send) else ()
+    parts = subexpressions(s.value) if isinstance(s, tree.Let | tree.SendField) else ()
     return any(
         (isinstance(part, tree.Name) and part.name == CHOSEN)
         or (isinstance(part, tree.Call) and part.function in TRANSFORMS)
@@ -268,11 +268,11 @@ def _expressions_with_a_kind(s: tree.CodecStatement) -> Iterator[tuple[str, tree
     match s:
         case tree.Per():
             yield "block", s.size
-        case tree.Send():
+        case tree.SendField():
             yield "part" if s.wire.name == TOP else "width", s.wire.width
             yield "codec", s.wire.values
             yield from _roundings(s.value)
-        case tree.Let() | tree.Receive() | tree.Guard() | tree.Assign():
+        case tree.Let() | tree.ReceiveValue() | tree.Guard() | tree.Assign():
             yield from _roundings(s.value)
 
 

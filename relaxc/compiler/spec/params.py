@@ -16,7 +16,7 @@ from relaxc.compiler.syntax.formatter import short_text
 from relaxc.compiler.syntax.parser import parse_expression
 from relaxc.compiler.syntax.source import Source, Span
 
-Named = tree.Algorithm | tree.Codec | tree.State | tree.Let | tree.Send | tree.PhaseBlock | tree.Param
+Named = tree.Algorithm | tree.Codec | tree.State | tree.Let | tree.SendField | tree.PhaseBlock | tree.Param
 
 
 def name_span(node: Named, keyword: str) -> Span:

@@ -260,11 +260,11 @@ def _codec_statement(s: tree.CodecStatement) -> str:
             return f"per {s.unit}" + ("" if s.size is None else f"({expression(s.size)})")
         case tree.Let() | tree.State() | tree.Assign():
             return _simple(s)
-        case tree.Send():
+        case tree.SendField():
             arguments = ", ".join(expression(e) for e in (s.wire.width, s.wire.values) if e is not None)
             wire = f"{s.wire.name}({arguments})" if arguments else s.wire.name
             return f"send {s.name}: {wire} = {expression(s.value)}"
-        case tree.Receive():
+        case tree.ReceiveValue():
             near = "" if s.near is None else f" near {s.near}"
             return f"receive{near} = {expression(s.value)}"
         case tree.Guard():

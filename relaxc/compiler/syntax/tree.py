@@ -158,14 +158,14 @@ class Wire(Node):
 
 
 @dataclass(frozen=True)
-class Send(Node):
+class SendField(Node):
     name: str
     wire: Wire
     value: Expression
 
 
 @dataclass(frozen=True)
-class Receive(Node):
+class ReceiveValue(Node):
     near: str | None
     value: Expression
 
@@ -175,7 +175,7 @@ class Guard(Node):
     value: Expression
 
 
-CodecStatement = Per | State | Let | Send | Receive | Guard | Assign
+CodecStatement = Per | State | Let | SendField | ReceiveValue | Guard | Assign
 
 
 # --- items of a file

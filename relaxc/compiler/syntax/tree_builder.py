@@ -141,13 +141,13 @@ class TreeBuilder:
     def wire(self, node: Concrete) -> syntax.Wire:
         return syntax.Wire(self.span(node), node.children[0].text, *(self.built_children(node) or [None]))
 
-    def send(self, node: Concrete) -> syntax.Send:
+    def send(self, node: Concrete) -> syntax.SendField:
         wire, value = self.built_children(node)
-        return syntax.Send(self.span(node), node.children[1].text, wire, value)
+        return syntax.SendField(self.span(node), node.children[1].text, wire, value)
 
-    def receive(self, node: Concrete) -> syntax.Receive:
+    def receive(self, node: Concrete) -> syntax.ReceiveValue:
         near = node.children[2].text if node.children[1].text == "near" else None
-        return syntax.Receive(self.span(node), near, self.last_child(node))
+        return syntax.ReceiveValue(self.span(node), near, self.last_child(node))
 
     def guard(self, node: Concrete) -> syntax.Guard:
         return syntax.Guard(self.span(node), self.last_child(node))

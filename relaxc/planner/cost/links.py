@@ -8,7 +8,7 @@ from functools import cache
 
 from relaxc.manifest import ExchangePlan
 from relaxc.planner.cost.network import LinearCost, Network
-from relaxc.protocol.collectives.operations import ReceiveMessage, SendMessage
+from relaxc.protocol.collectives.operations import Receive, Send
 from relaxc.protocol.collectives.routes import route_of
 from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import Topology, from_plain
@@ -72,9 +72,9 @@ def _connections(route: str, workers: int, ranks: Sequence[int]) -> Iterator[Con
     for rank in ranks:
         for phase in route_of(route).phases(rank, workers):
             for operation in phase:
-                if isinstance(operation, SendMessage):
+                if isinstance(operation, Send):
                     yield rank, operation.peer
-                elif isinstance(operation, ReceiveMessage):
+                elif isinstance(operation, Receive):
                     yield operation.peer, rank
 
 

@@ -32,12 +32,7 @@ from relaxc.compiler.ir.program import (
 from relaxc.compiler.ir.shapes import infer_types, type_of
 from relaxc.kinds import ExchangeKind, Shape
 from relaxc.protocol.collectives.operations import Route
-from relaxc.protocol.collectives.routes import (
-    NEIGHBOURLY,
-    gathers,
-    route_of,
-    route_with_local_size,
-)
+from relaxc.protocol.collectives.routes import NEIGHBOURLY, gathers, route_of, route_with_local_size
 from relaxc.protocol.low_rank import factors_of
 from relaxc.protocol.message_layout import EXACT as PLAIN
 from relaxc.protocol.message_layout import Layout

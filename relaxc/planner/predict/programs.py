@@ -16,7 +16,7 @@ from relaxc.schedule.buckets import StaggerOffsets
 from relaxc.schedule.control_flow import Control, IterationControl, LazyScalars, set_finite
 from relaxc.schedule.peers import Peers, PeerSchedule
 from relaxc.schedule.plan_schedule import ScheduledBucket
-from relaxc.schedule.stages import Segment, decoded_transfer, encoded_transfer, segments
+from relaxc.schedule.stages import Segment, segments
 from relaxc.schedule.transfers import MessageCall, TransferSchedule
 
 UNKNOWN_SETTING = 1.0
@@ -261,7 +261,7 @@ class Programs:
 
     def _fused_kernel(self, group: SimulatedGroup, bucket: ScheduledBucket, plan: FusedKernelPlan) -> Thread:
         operands = len(plan.kernels[0].operands)
-        encoded, decoded = encoded_transfer(group.program, plan), decoded_transfer(group.program, plan)
+        encoded, decoded = plan.encodes, plan.decodes
         if encoded is not None:
             for call in self._schedule(group, encoded, bucket).encodes:
                 if not (

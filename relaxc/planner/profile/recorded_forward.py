@@ -14,9 +14,9 @@ from torch.overrides import TorchFunctionMode
 from relaxc.planner.profile.clock import Clock
 from relaxc.planner.profile.sample import Sample
 from relaxc.planner.profile.weight_reads import (
+    FirstRead,
     Live,
     Reads,
-    WeightRead,
     compiled_modules,
     is_read,
     module_name,
@@ -38,7 +38,7 @@ def record_forward(model: nn.Module, sample: Sample, live: Live, clock: Clock) -
         with recorder:
             model(*sample.args, **sample.kwargs)
         end = clock.mark()
-    first = {name: WeightRead(clock.between(start, mark), module) for name, (mark, module) in recorder.first.items()}
+    first = {name: FirstRead(clock.between(start, mark), module) for name, (mark, module) in recorder.first.items()}
     entered = {name: clock.between(start, mark) for name, mark in modules.entered.items()}
     return Reads(clock.between(start, end), first, entered)
 

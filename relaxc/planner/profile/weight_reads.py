@@ -57,7 +57,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class WeightRead:
+class FirstRead:
     """The first read of a weight: `at` in seconds after forward begins, by `module` ("" is the model itself)."""
 
     at: float
@@ -72,7 +72,7 @@ class Reads:
     """
 
     total: float
-    first: Mapping[str, WeightRead]
+    first: Mapping[str, FirstRead]
     entered: Mapping[str, float]
 
     def of_parameters(self, names: Iterable[str]) -> Reads:
@@ -83,20 +83,18 @@ class Reads:
         """
         return replace(self, first={name: self.first.get(name) or self._read_by_module(name) for name in names})
 
-    def _read_by_module(self, name: str) -> WeightRead:
+    def _read_by_module(self, name: str) -> FirstRead:
         module = next((m for m in _enclosing(name) if m in self.entered), "")
-        return WeightRead(self.entered.get(module, 0.0), module)
+        return FirstRead(self.entered.get(module, 0.0), module)
 
     def scaled_to(self, total: float) -> Reads:
         """Scale all times to a forward of `total` seconds."""
         scale = total / self.total if self.total > 0 else 1.0
-        return replace(self, total=total, first={n: WeightRead(r.at * scale, r.module) for n, r in self.first.items()})
+        return replace(self, total=total, first={n: FirstRead(r.at * scale, r.module) for n, r in self.first.items()})
 
 
 def median_reads(runs: Sequence[Reads]) -> Reads:
-    first = {
-        n: WeightRead(median(r.at for r in reads), reads[0].module) for n, reads in _by_name(r.first for r in runs)
-    }
+    first = {n: FirstRead(median(r.at for r in reads), reads[0].module) for n, reads in _by_name(r.first for r in runs)}
     entered = {name: median(times) for name, times in _by_name(run.entered for run in runs)}
     return Reads(median(run.total for run in runs), first, entered)
 

@@ -17,11 +17,11 @@ from relaxc.protocol.collectives.operations import (
     Kernel,
     Message,
     Phase,
-    ReceiveMessage,
+    Receive,
     Route,
     RouteOperation,
-    RunKernel,
-    SendMessage,
+    Run,
+    Send,
 )
 
 CONTRIBUTION, NODE_SUM, ENCODED_SUM, RESULT = range(4)
@@ -127,9 +127,9 @@ def _send_to_leaders(at: _Position) -> Phase:
     for peer in [*at.local_peers, at.rank]:
         for chunk in at.chunks_led_by(peer):
             contribution = Message(CONTRIBUTION, chunk, NUMBERS)
-            operations.append(RunKernel("copy", chunk, output=contribution))
+            operations.append(Run("copy", chunk, output=contribution))
             if peer != at.rank:
-                operations.append(SendMessage(contribution, at.rank, peer, at.local_tag(chunk, back=False)))
+                operations.append(Send(contribution, at.rank, peer, at.local_tag(chunk, back=False)))
     return tuple(operations)
 
 
@@ -137,11 +137,11 @@ def _reduce(at: _Position, kernel: str, chunk: int) -> tuple[list[RouteOperation
     """Receive the contributions of this node and add them in rank order."""
     contribution, total = Message(CONTRIBUTION, chunk, NUMBERS), Message(NODE_SUM, chunk, NUMBERS)
     receives: list[RouteOperation] = [
-        ReceiveMessage(contribution, peer, peer, at.local_tag(chunk, back=False)) for peer in at.local_peers
+        Receive(contribution, peer, peer, at.local_tag(chunk, back=False)) for peer in at.local_peers
     ]
     return [
         *receives,
-        RunKernel(kernel, chunk, tuple((worker, contribution) for worker in at.node_ranks), total),
+        Run(kernel, chunk, tuple((worker, contribution) for worker in at.node_ranks), total),
     ], total
 
 
@@ -152,26 +152,26 @@ def _encode_for_owner(at: _Position) -> Phase:
     for owner in [*at.remote_peers, at.rank]:
         reduce, total = _reduce(at, "add", owner)
         encoded = Message(ENCODED_SUM, owner)
-        operations += [*reduce, RunKernel("encode_for_owner", owner, ((at.rank, total),), encoded)]
+        operations += [*reduce, Run("encode_for_owner", owner, ((at.rank, total),), encoded)]
         if owner != at.rank:
-            operations.append(SendMessage(encoded, at.rank, owner, TO_OWNER))
+            operations.append(Send(encoded, at.rank, owner, TO_OWNER))
     return tuple(operations)
 
 
 def _reduce_as_owner(at: _Position) -> Phase:
     encoded, result = Message(ENCODED_SUM, at.rank), Message(RESULT, at.rank)
     leaders = sorted([at.rank, *at.remote_peers])
-    operations: list[RouteOperation] = [ReceiveMessage(encoded, peer, peer, TO_OWNER) for peer in at.remote_peers]
-    operations.append(RunKernel("combine", at.rank, tuple((leader, encoded) for leader in leaders), result))
-    operations += [SendMessage(result, at.rank, peer, FROM_OWNER) for peer in at.remote_peers]
+    operations: list[RouteOperation] = [Receive(encoded, peer, peer, TO_OWNER) for peer in at.remote_peers]
+    operations.append(Run("combine", at.rank, tuple((leader, encoded) for leader in leaders), result))
+    operations += [Send(result, at.rank, peer, FROM_OWNER) for peer in at.remote_peers]
     return (*operations, *_forward(at, result, "spread"))
 
 
 def _forward(at: _Position, result: Message, kernel: str) -> list[RouteOperation]:
     """Send a result to the other workers of the node, and decode it here."""
     owner = result.chunk
-    sends = [SendMessage(result, owner, peer, at.local_tag(owner, back=True)) for peer in at.local_peers]
-    return [*sends, RunKernel(kernel, owner, ((owner, result),))]
+    sends = [Send(result, owner, peer, at.local_tag(owner, back=True)) for peer in at.local_peers]
+    return [*sends, Run(kernel, owner, ((owner, result),))]
 
 
 def _forward_results(at: _Position) -> Phase:
@@ -179,7 +179,7 @@ def _forward_results(at: _Position) -> Phase:
     operations: list[RouteOperation] = []
     for owner in at.remote_peers:
         result = Message(RESULT, owner)
-        operations += [ReceiveMessage(result, owner, owner, FROM_OWNER), *_forward(at, result, "spread")]
+        operations += [Receive(result, owner, owner, FROM_OWNER), *_forward(at, result, "spread")]
     return tuple(operations)
 
 
@@ -193,8 +193,8 @@ def _receive_from_leaders(at: _Position, kernel: str, result: Callable[[int], Me
     for leader in at.local_peers:
         for chunk in at.chunks_led_by(leader):
             message = result(chunk)
-            operations.append(ReceiveMessage(message, chunk, leader, at.local_tag(chunk, back=True)))
-            operations.append(RunKernel(kernel, chunk, ((chunk, message),)))
+            operations.append(Receive(message, chunk, leader, at.local_tag(chunk, back=True)))
+            operations.append(Run(kernel, chunk, ((chunk, message),)))
     return tuple(operations)
 
 

@@ -94,7 +94,7 @@ class Message:
 
 
 @dataclass(frozen=True)
-class RunKernel:
+class Run:
     """Run a kernel on a chunk."""
 
     kernel: str
@@ -108,7 +108,7 @@ class RunKernel:
 
 
 @dataclass(frozen=True)
-class SendMessage:
+class Send:
     """Send a message to `peer`. "values" are the blocks of this worker's message that failed the check at `peer`."""
 
     message: Message
@@ -118,7 +118,7 @@ class SendMessage:
 
 
 @dataclass(frozen=True)
-class ReceiveMessage:
+class Receive:
     """Wait for a message from `peer`. It was made by `made_by`, which may be another rank."""
 
     message: Message
@@ -127,7 +127,7 @@ class ReceiveMessage:
     tag: int
 
 
-RouteOperation = RunKernel | SendMessage | ReceiveMessage
+RouteOperation = Run | Send | Receive
 Phase = tuple[RouteOperation, ...]
 
 
@@ -183,7 +183,7 @@ class Route:
             for rank in range(workers)
             for phase in self.phases(rank, workers)
             for operation in phase
-            if isinstance(operation, SendMessage)
+            if isinstance(operation, Send)
         )
 
     def buffers(self, workers: int) -> Counter[bool]:
@@ -199,7 +199,7 @@ class Route:
 
 
 def _buffers_of(rank: int, operation: RouteOperation) -> list[tuple[int, Message]]:
-    if isinstance(operation, RunKernel):
+    if isinstance(operation, Run):
         return [*operation.inputs, *([(rank, operation.output)] if operation.output else [])]
     return [(operation.made_by, operation.message)]
 

@@ -13,16 +13,7 @@ from collections.abc import Sequence
 
 from relaxc.kinds import Endpoint, ExchangeKind
 from relaxc.protocol.collectives.hierarchical import hierarchy
-from relaxc.protocol.collectives.operations import (
-    Kernel,
-    Message,
-    Phase,
-    ReceiveMessage,
-    Route,
-    RouteOperation,
-    RunKernel,
-    SendMessage,
-)
+from relaxc.protocol.collectives.operations import Kernel, Message, Phase, Receive, Route, RouteOperation, Run, Send
 
 WEIGHTED = frozenset({ExchangeKind.MIX, ExchangeKind.PUSH})
 """Exchanges that add the values of neighbours in a topology, each times its weight."""
@@ -45,21 +36,15 @@ def _all_phases(rank: int, workers: int) -> tuple[Phase, ...]:
     result = Message(1, rank)
     scatter: list[RouteOperation] = []
     for peer in peers:
-        scatter += [
-            RunKernel("contribute", peer, output=Message(0, peer)),
-            SendMessage(Message(0, peer), rank, peer, 0),
-        ]
-    scatter.append(RunKernel("contribute", rank, output=Message(0, rank)))
-    reduce: list[RouteOperation] = [ReceiveMessage(Message(0, rank), peer, peer, 0) for peer in peers]
-    reduce.append(RunKernel("combine", rank, tuple((w, Message(0, rank)) for w in range(workers)), result))
-    reduce += [SendMessage(result, rank, peer, 1) for peer in peers]
-    reduce.append(RunKernel("spread", rank, ((rank, result),)))
+        scatter += [Run("contribute", peer, output=Message(0, peer)), Send(Message(0, peer), rank, peer, 0)]
+    scatter.append(Run("contribute", rank, output=Message(0, rank)))
+    reduce: list[RouteOperation] = [Receive(Message(0, rank), peer, peer, 0) for peer in peers]
+    reduce.append(Run("combine", rank, tuple((w, Message(0, rank)) for w in range(workers)), result))
+    reduce += [Send(result, rank, peer, 1) for peer in peers]
+    reduce.append(Run("spread", rank, ((rank, result),)))
     gather: list[RouteOperation] = []
     for peer in peers:
-        gather += [
-            ReceiveMessage(Message(1, peer), peer, peer, 1),
-            RunKernel("spread", peer, ((peer, Message(1, peer)),)),
-        ]
+        gather += [Receive(Message(1, peer), peer, peer, 1), Run("spread", peer, ((peer, Message(1, peer)),))]
     return tuple(scatter), tuple(reduce), tuple(gather)
 
 
@@ -80,27 +65,27 @@ def _ring_phases(rank: int, workers: int) -> tuple[Phase, ...]:
     before, after = (rank - 1) % workers, (rank + 1) % workers
     if workers == 1:
         result = Message(0, 0)
-        return ((RunKernel("finish_alone", 0, output=result), RunKernel("spread", 0, ((0, result),))),)
+        return ((Run("finish_alone", 0, output=result), Run("spread", 0, ((0, result),))),)
     phases: list[Phase] = []
     for p in range(workers):
         chunk = (rank - 1 - p) % workers
-        receive = ReceiveMessage(Message(p - 1, chunk), before, before, p - 1)
+        receive = Receive(Message(p - 1, chunk), before, before, p - 1)
         partial = Message(p, chunk)
-        send = SendMessage(partial, rank, after, p)
+        send = Send(partial, rank, after, p)
         if p == 0:
-            phases.append((RunKernel("contribute", chunk, output=partial), send))
+            phases.append((Run("contribute", chunk, output=partial), send))
         elif p < workers - 1:
-            phases.append((receive, RunKernel("hop", chunk, ((before, receive.message),), partial), send))
+            phases.append((receive, Run("hop", chunk, ((before, receive.message),), partial), send))
         else:
-            finish = RunKernel("finish", chunk, ((before, receive.message),), partial)
-            phases.append((receive, finish, send, RunKernel("spread", chunk, ((rank, partial),))))
+            finish = Run("finish", chunk, ((before, receive.message),), partial)
+            phases.append((receive, finish, send, Run("spread", chunk, ((rank, partial),))))
     for p in range(1, workers):
         chunk = (rank - p) % workers
         result, tag = Message(workers - 1, chunk), workers - 2 + p
-        operations: list[RouteOperation] = [ReceiveMessage(result, chunk, before, tag)]
+        operations: list[RouteOperation] = [Receive(result, chunk, before, tag)]
         if p < workers - 1:
-            operations.append(SendMessage(result, chunk, after, tag + 1))
-        operations.append(RunKernel("spread", chunk, ((chunk, result),)))
+            operations.append(Send(result, chunk, after, tag + 1))
+        operations.append(Run("spread", chunk, ((chunk, result),)))
         phases.append(tuple(operations))
     return tuple(phases)
 
@@ -188,34 +173,29 @@ def gather_phases(
     uncompressed.
     """
     own = Message(0, 0)
-    send: list[RouteOperation] = [RunKernel("contribute", 0, output=own)]
-    send += [SendMessage(own, rank, peer, 0) for peer in sends_to]
-    receive: list[RouteOperation] = [ReceiveMessage(own, peer, peer, 0) for peer in receives_from]
+    send: list[RouteOperation] = [Run("contribute", 0, output=own)]
+    send += [Send(own, rank, peer, 0) for peer in sends_to]
+    receive: list[RouteOperation] = [Receive(own, peer, peer, 0) for peer in receives_from]
     makers = sorted({rank, *receives_from})
     inputs = tuple((maker, own) for maker in makers)
     if not has_decode_check:
-        return tuple(send), (*receive, RunKernel("gather", 0, inputs))
+        return tuple(send), (*receive, Run("gather", 0, inputs))
     check: list[RouteOperation] = []
     for peer in receives_from:
         failed = Message(peer, 0, "check")
         check += [
-            ReceiveMessage(own, peer, peer, 0),
-            RunKernel("check", 0, ((peer, own),), failed),
-            SendMessage(failed, rank, peer, CHECK_TAG),
+            Receive(own, peer, peer, 0),
+            Run("check", 0, ((peer, own),), failed),
+            Send(failed, rank, peer, CHECK_TAG),
         ]
     resend: list[RouteOperation] = []
     for peer in sends_to:
         failed, blocks = Message(rank, 0, "check"), Message(peer, 0, "values")
-        resend += [ReceiveMessage(failed, peer, peer, CHECK_TAG), SendMessage(blocks, rank, peer, RESEND_TAG)]
+        resend += [Receive(failed, peer, peer, CHECK_TAG), Send(blocks, rank, peer, RESEND_TAG)]
     resent = Message(rank, 0, "values")
-    receive_again: list[RouteOperation] = [ReceiveMessage(resent, peer, peer, RESEND_TAG) for peer in receives_from]
+    receive_again: list[RouteOperation] = [Receive(resent, peer, peer, RESEND_TAG) for peer in receives_from]
     resent_blocks = tuple(None if maker == rank else (maker, resent) for maker in makers)
-    return (
-        tuple(send),
-        tuple(check),
-        tuple(resend),
-        (*receive_again, RunKernel("gather", 0, inputs, resent=resent_blocks)),
-    )
+    return (tuple(send), tuple(check), tuple(resend), (*receive_again, Run("gather", 0, inputs, resent=resent_blocks)))
 
 
 # --- relay (RelaySGD, Vogels et al. 2021): over a tree, each worker sends each neighbour its own value plus its other
@@ -252,14 +232,14 @@ def relay_phases(rank: int, neighbours: Sequence[int]) -> tuple[Phase, ...]:
     for peer in neighbours:
         others = tuple((rank, kept_message(k)) for k in neighbours if k != peer)
         send += [
-            RunKernel("pass_on" if others else "contribute", 0, others, relay_message(peer)),
-            SendMessage(relay_message(peer), rank, peer, 0),
+            Run("pass_on" if others else "contribute", 0, others, relay_message(peer)),
+            Send(relay_message(peer), rank, peer, 0),
         ]
     own = relay_message(rank)
-    receive: list[RouteOperation] = [ReceiveMessage(own, peer, peer, 0) for peer in neighbours]
+    receive: list[RouteOperation] = [Receive(own, peer, peer, 0) for peer in neighbours]
     if neighbours:
-        receive.append(RunKernel("collect", 0, tuple((peer, own) for peer in neighbours)))
-    receive += [RunKernel("hold", 0, ((peer, own),), kept_message(peer)) for peer in neighbours]
+        receive.append(Run("collect", 0, tuple((peer, own) for peer in neighbours)))
+    receive += [Run("hold", 0, ((peer, own),), kept_message(peer)) for peer in neighbours]
     return tuple(send), tuple(receive)
 
 

@@ -8,7 +8,7 @@ each parameter.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import torch
@@ -36,6 +36,8 @@ class FlatBuffer:
     offsets: Mapping[int, int]
     numels: Mapping[int, int]
     owned_from: Mapping[int, int]
+    is_scalar: bool = False
+    """Whether the buffer has one number for each parameter."""
 
     def view(self, parameter: int) -> torch.Tensor:
         start = self.offsets[parameter]
@@ -60,8 +62,6 @@ class NamedBuffer(NamedTuple):
     kind: str
     name: str
     flat: FlatBuffer
-    is_scalar: bool = False
-    """Whether the buffer has one number for each parameter."""
     transfer: TransferPlan | None = None
     """The transfer that the buffer belongs to. None for states and saved values."""
 
@@ -70,48 +70,43 @@ class NamedBuffer(NamedTuple):
 class BucketState:
     """`states` and `codecs` are by name, all others by the number of the saved value or the transfer.
 
-    A saved value or an exchange buffer has several versions if several exchanges may be in flight. `scalar_states`,
-    `scalar_saved_values` and `scalar_buffers` say which of them are parameter scalars. The states in `codecs` have one
-    element for each codec block. `factors` are the matrices Q of low-rank exchanges.
+    A saved value or an exchange buffer has several versions if several exchanges may be in flight. The states in
+    `codecs` have one element for each codec block. `factors` are the matrices Q of low-rank exchanges.
     """
 
     transfers: tuple[TransferPlan, ...]
     states: dict[str, FlatBuffer]
-    scalar_states: frozenset[str]
     saved_values: tuple[tuple[FlatBuffer, ...], ...]
-    scalar_saved_values: frozenset[int]
     exchange_buffers: tuple[tuple[FlatBuffer, ...], ...]
     residuals: tuple[ErrorFeedback, ...]
-    scalar_buffers: frozenset[int] = frozenset()
     codecs: tuple[dict[str, FlatBuffer], ...] = ()
     factors: tuple[FlatBuffer, ...] = ()
 
-    def of(self, operand: Operand, version: int) -> tuple[FlatBuffer, bool]:
-        """Return the buffer of a kernel's operand, and whether it holds parameter scalars."""
+    def of(self, operand: Operand, version: int) -> FlatBuffer:
+        """Return the buffer of a kernel's operand."""
         if operand.kind == OperandKind.SAVED:
-            return self.saved_values[operand.number][version], operand.number in self.scalar_saved_values
+            return self.saved_values[operand.number][version]
         if operand.kind == OperandKind.BUFFER:
-            return self.exchange_buffers[operand.number][version], operand.number in self.scalar_buffers
-        return self.states[operand.name], operand.name in self.scalar_states
+            return self.exchange_buffers[operand.number][version]
+        return self.states[operand.name]
 
     def named(self) -> Iterator[NamedBuffer]:
         """All buffers. A residual that the exchange keeps is listed even if this worker has no elements of it."""
-        yield from (NamedBuffer("state", name, flat, name in self.scalar_states) for name, flat in self.states.items())
+        yield from (NamedBuffer("state", name, flat) for name, flat in self.states.items())
         for number, versions in enumerate(self.saved_values):
-            is_scalar = number in self.scalar_saved_values
-            yield from (NamedBuffer("saved", f"{number}.{v}", flat, is_scalar) for v, flat in enumerate(versions))
+            yield from (NamedBuffer("saved", f"{number}.{v}", flat) for v, flat in enumerate(versions))
         for number, transfer in enumerate(self.transfers):
             name, exchange = "grad" if transfer.is_gradient_exchange else str(number), transfer.exchange
             for version, flat in enumerate(self.exchange_buffers[number]):
-                yield NamedBuffer("buffer", f"{name}.{version}", flat, number in self.scalar_buffers, transfer)
+                yield NamedBuffer("buffer", f"{name}.{version}", flat, transfer)
             for state, flat in self.codecs[number].items():
-                yield NamedBuffer("codec", f"{name}.{state}", flat, transfer=transfer)
+                yield NamedBuffer("codec", f"{name}.{state}", flat, transfer)
             if exchange.rank:
-                yield NamedBuffer("factor", name, self.factors[number], transfer=transfer)
+                yield NamedBuffer("factor", name, self.factors[number], transfer)
             if exchange.feedback != "none" and (exchange.codec or exchange.rank):
-                yield NamedBuffer("residual", name, self.residuals[number].worker, transfer=transfer)
+                yield NamedBuffer("residual", name, self.residuals[number].worker, transfer)
             if exchange.feedback == "both" and exchange.codec:
-                yield NamedBuffer("owner", name, self.residuals[number].owner, transfer=transfer)
+                yield NamedBuffer("owner", name, self.residuals[number].owner, transfer)
 
 
 def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketState:
@@ -130,7 +125,8 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketS
         return FlatBuffer(torch.zeros(total, dtype=dtype, device=device), offsets, numels, owned_from or {})
 
     def of_shape(shape: Shape, dtype: torch.dtype = real) -> FlatBuffer:
-        return allocate(lambda p: 1 if shape == Shape.PARAMETER_SCALAR else p.elements, dtype=dtype)
+        is_scalar = shape == Shape.PARAMETER_SCALAR
+        return replace(allocate(lambda p: 1 if is_scalar else p.elements, dtype=dtype), is_scalar=is_scalar)
 
     def residuals(exchange: ExchangePlan) -> ErrorFeedback:
         shares = {p.number: residual_of(exchange, p, workers, rank) for p in members}
@@ -153,18 +149,14 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketS
         return allocate(lambda p: factors_of(p.shape, low_rank).q if low_rank else 0)
 
     transfers = [t.exchange for t in program.transfers]
-    tensors = {s.name: s.shape for s in program.states if s.shape != Shape.HOST_SCALAR}
     return BucketState(
         program.transfers,
-        {name: of_shape(shape) for name, shape in tensors.items()},
-        frozenset(name for name, shape in tensors.items() if shape == Shape.PARAMETER_SCALAR),
+        {s.name: of_shape(s.shape) for s in program.states if s.shape != Shape.HOST_SCALAR},
         tuple(tuple(of_shape(saved.shape) for _ in range(saved.copies)) for saved in program.saved_values),
-        frozenset(n for n, saved in enumerate(program.saved_values) if saved.shape == Shape.PARAMETER_SCALAR),
         tuple(
             tuple(of_shape(t.shape, sent) for _ in range(t.copies if t.has_buffer else 0)) for t in program.transfers
         ),
         tuple(residuals(exchange) for exchange in transfers),
-        frozenset(n for n, t in enumerate(program.transfers) if t.shape == Shape.PARAMETER_SCALAR),
         tuple(codec_states(exchange.codec) for exchange in transfers),
         tuple(factors(exchange.rank) for exchange in transfers),
     )

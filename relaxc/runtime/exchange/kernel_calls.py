@@ -109,8 +109,8 @@ class BoundBucket:
         if operand.kind == OperandKind.CODEC:
             assert encoded is not None
             return self.codec_state_operand(operand.name, encoded, range)
-        flat, is_scalar = self.memory.of(operand, versions.get(operand, 0))
-        return self.buffer_operand(flat, range.parameter, 0 if is_scalar else range.first)
+        flat = self.memory.of(operand, versions.get(operand, 0))
+        return self.buffer_operand(flat, range.parameter, 0 if flat.is_scalar else range.first)
 
 
 def message_operands(message: torch.Tensor, ranges: Iterable[Range], dtype: str) -> dict[Range, native.Operand]:
@@ -191,7 +191,7 @@ def _call(
     def bind(operand: Operand, range: Range) -> native.Operand:
         return bucket.operand(operand, range, versions, fused_kernel.writes, fused_kernel.encodes)
 
-    transfer = fused_kernel.encodes if fused_kernel.encodes is not None else fused_kernel.decodes
+    transfer = fused_kernel.transfer
     encoding_id = 0 if transfer is None else bucket.program.transfers[transfer].exchange.encoding_id
     label = f"relaxc::{fused_kernel.label}/bucket{bucket.number}"
     segments = bucket.segments(kernel, ranges, bind)

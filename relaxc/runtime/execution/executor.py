@@ -15,7 +15,7 @@ from relaxc.manifest import FusedKernelPlan, Operand, OperationPlan
 from relaxc.runtime.exchange.kernel_calls import BoundBucket, plain_calls
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
-from relaxc.schedule.stages import Segment, decoded_transfer, encoded_transfer, segments
+from relaxc.schedule.stages import Segment, segments
 
 
 class Executor:
@@ -86,25 +86,19 @@ class Executor:
     ) -> tuple[list[native.Call], list[float] | None]:
         """The runtime's calls of a fused kernel, and the mixing weights of the messages that it decodes."""
         versions = group.buffer_versions(bucket.typed_kernel(fused_kernel).operands, fused_kernel.delayed_operands)
-        encoded, decoded = encoded_transfer(group.program, fused_kernel), decoded_transfer(group.program, fused_kernel)
-        if encoded is not None:
-            transfer = self._transfers.active(
-                bucket, encoded, group.buffer_version(Operand.buffer(encoded), delayed=False)
-            )
+        if fused_kernel.transfer is None:
+            return plain_calls(bucket, number, versions), None
+        version = group.buffer_version(Operand.buffer(fused_kernel.transfer), delayed=False)
+        transfer = self._transfers.active(bucket, fused_kernel.transfer, version)
+        if fused_kernel.encodes is not None:
             return self._transfers.encodes(bucket, number, transfer, versions), None
-        if decoded is not None:
-            transfer = self._transfers.active(
-                bucket, decoded, group.buffer_version(Operand.buffer(decoded), delayed=False)
-            )
-            return self._transfers.decodes(bucket, number, transfer, versions), list(transfer.peers.weights) or None
-        return plain_calls(bucket, number, versions), None
+        return self._transfers.decodes(bucket, number, transfer, versions), list(transfer.peers.weights) or None
 
 
 def _random_key(group: LockstepGroup, fused_kernel: FusedKernelPlan) -> int:
     """The key of a kernel's random numbers: the iteration, or the round of an asynchronous exchange, whose
     workers are in different iterations."""
-    number = fused_kernel.encodes if fused_kernel.encodes is not None else fused_kernel.decodes
-    transfer = group.program.transfers[number] if number is not None else None
+    transfer = None if fused_kernel.transfer is None else group.program.transfers[fused_kernel.transfer]
     return group.flow.rounds[transfer.block] if transfer is not None and transfer.asynchronous else group.t
 
 
@@ -114,13 +108,8 @@ def _exchange_key(group: LockstepGroup, number: int) -> tuple[int, ...]:
     if transfer.asynchronous:
         return group.buckets[0].number, number, -1
     round = group.peer_schedules[number].round_of(group.flow.rounds[transfer.block])
-    return (
-        group.buckets[0].bucket.body,
-        number,
-        round,
-        group.buffer_version(Operand.buffer(number), delayed=False),
-        group.t,
-    )
+    version = group.buffer_version(Operand.buffer(number), delayed=False)
+    return group.buckets[0].bucket.body, number, round, version, group.t
 
 
 class DeferredWork:

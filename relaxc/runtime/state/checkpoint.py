@@ -45,7 +45,7 @@ class Checkpoint:
         self._scheduled, self._connection, self._programs = scheduled, connection, connection.programs
         self._rank, self._workers = scheduled.schedule.rank, scheduled.schedule.workers
         self._groups = [] if self._programs is None else self._programs.lockstep_groups
-        scalars = frozenset(entry.key for entry in entries(connection) if entry.buffer.is_scalar)
+        scalars = frozenset(entry.key for entry in entries(connection) if entry.buffer.flat.is_scalar)
         self.sharding = ShardedState(scheduled.parameters.parameters, connection.sources, scalars)
 
     def state(self) -> State:

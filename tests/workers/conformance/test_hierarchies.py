@@ -14,7 +14,7 @@ from workers.conformance import test_gradients as plans
 from workers.conformance import test_programs as programs
 
 from relaxc.protocol.collectives.hierarchical import hierarchy
-from relaxc.protocol.collectives.operations import SendMessage
+from relaxc.protocol.collectives.operations import Send
 
 INNERS = [(1, 1), (2, 1), (2, 2), (4, 1), (4, 2), (4, 4), (6, 2), (6, 3)]
 """(workers, local size)"""
@@ -173,5 +173,5 @@ def test_a_local_size_of_a_mix_that_does_not_fit_is_refused(pool: Pool) -> None:
 
 
 def test_all_workers_send_the_same_number_of_messages() -> None:
-    counts = [sum(isinstance(m, SendMessage) for phase in hierarchy(2).phases(r, 6) for m in phase) for r in range(6)]
+    counts = [sum(isinstance(m, Send) for phase in hierarchy(2).phases(r, 6) for m in phase) for r in range(6)]
     assert len(set(counts)) == 1

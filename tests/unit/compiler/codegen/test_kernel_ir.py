@@ -6,7 +6,7 @@ from manual_codecs import X, apply
 
 from relaxc.compiler.codegen.cpu import scratch
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
-from relaxc.compiler.ir.program import Codec, CodecLet, Read, Reduce, Send
+from relaxc.compiler.ir.program import Codec, CodecLet, Read, Reduce, SendField
 from relaxc.protocol.collectives.operations import Kernel
 from relaxc.protocol.collectives.routes import ROUTES
 from relaxc.protocol.message_layout import Field, Layout, WireType
@@ -92,9 +92,9 @@ def test_the_residual_is_overwritten_after_its_last_load():
     """The field that the receiver ignores is known a stage later than the others."""
     layout = Layout(8, (Field("used", WireType("f16"), True), Field("unused", WireType("f32"), False)))
     steps = (
-        Send(0, "used", X),
+        SendField(0, "used", X),
         CodecLet("top", Reduce("max", X)),
-        Send(1, "unused", Reduce("sum", apply("-", X, Read("top")))),
+        SendField(1, "unused", Reduce("sum", apply("-", X, Read("top")))),
     )
     main = build_kernel("k", Codec("odd", layout, steps, Read("used"), False), KERNELS["contribute"], "f32").main
     assert {s.target: s.stage for s in main.stores} == {"field": 2, "operand": 2}
@@ -105,7 +105,10 @@ def test_equal_values_are_one_value():
     layout = Layout(8, (Field("a", WireType("f32"), True), Field("b", WireType("f32"), True)))
     twice = apply("*", apply("+", X, 1), apply("+", X, 1))
     main = build_kernel(
-        "k", Codec("twice", layout, (Send(0, "a", twice), Send(1, "b", twice)), Read("a"), False), PLAIN, "f32"
+        "k",
+        Codec("twice", layout, (SendField(0, "a", twice), SendField(1, "b", twice)), Read("a"), False),
+        PLAIN,
+        "f32",
     ).main
     assert ops(main) == ["operand", "constant", "add", "mul"]
 
@@ -113,7 +116,7 @@ def test_equal_values_are_one_value():
 def test_powers():
     def power(exponent: float) -> list[str]:
         layout = Layout(8, (Field("a", WireType("f32"), True),))
-        codec = Codec("power", layout, (Send(0, "a", apply("^", X, exponent)),), Read("a"), False)
+        codec = Codec("power", layout, (SendField(0, "a", apply("^", X, exponent)),), Read("a"), False)
         return ops(build_kernel("k", codec, PLAIN, "f32").main)
 
     assert power(3).count("mul") == 2

@@ -4,7 +4,7 @@ import manual_codecs as codecs
 import pytest
 
 from relaxc import resources
-from relaxc.compiler.ir.program import EXACT, Codec, Constant, Read, Send
+from relaxc.compiler.ir.program import EXACT, Codec, Constant, Read, SendField
 from relaxc.compiler.lowering.codec_expressions import fold
 from relaxc.compiler.lowering.codecs import lower_codec
 from relaxc.compiler.spec.spec import CodecUse
@@ -133,7 +133,7 @@ def test_lets_of_constants_are_folded():
         "codec c(bits = 3) { let top = 2 ^ bits - 1 send a: uint(top - 4) = x / top receive = a * top }", bits=3
     )
     assert codec.layout.fields[0].wire == WireType("uint", 3)
-    assert codec.steps == (Send(0, "a", codecs.apply("/", Read("x"), 7)),)
+    assert codec.steps == (SendField(0, "a", codecs.apply("/", Read("x"), 7)),)
     assert codec.receive == codecs.apply("*", Read("a"), 7)
 
 

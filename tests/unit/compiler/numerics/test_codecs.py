@@ -8,7 +8,7 @@ import manual_codecs as codecs
 import numpy as np
 import pytest
 
-from relaxc.compiler.ir.program import Codec, Constant, Read, Send
+from relaxc.compiler.ir.program import Codec, Constant, Read, SendField
 from relaxc.compiler.numerics.codecs import decode, encode, round_to
 from relaxc.protocol.message_layout import Field, Layout, WireType
 
@@ -27,7 +27,7 @@ def normal(n, dtype=np.float32, seed=0):
 def items(bits: int, kind: str = "uint") -> Codec:
     """Sends x as it is, in one block of 16."""
     layout = Layout(16, (Field("item", WireType(kind, bits), True),))
-    return Codec("items", layout, (Send(0, "item", Read("x")),), Read("item"), False)
+    return Codec("items", layout, (SendField(0, "item", Read("x")),), Read("item"), False)
 
 
 @pytest.mark.parametrize("codec", [codecs.minmax(2), codecs.minmax(8, 7, stochastic=True)], ids=str)
@@ -175,7 +175,7 @@ def test_sums_are_added_in_lanes_and_then_in_a_tree():
     x = np.zeros(64, np.float32)
     x[0], x[1], x[32] = 2.0**24, -(2.0**24), 1  # lane 0 loses the 1; in plain order it would be kept
     layout = Layout(64, (Field("sum", WireType("f32"), False), Field("none", WireType("uint", 1), True)))
-    steps = (Send(0, "sum", codecs.Reduce("sum", Read("x"))), Send(1, "none", Constant(0.0)))
+    steps = (SendField(0, "sum", codecs.Reduce("sum", Read("x"))), SendField(1, "none", Constant(0.0)))
     assert encode(Codec("sum", layout, steps, Read("sum"), False), x)[:4] == struct.pack("<f", 0)
 
 
@@ -285,5 +285,5 @@ def test_functions_by_hand(function, cases):
     layout = Layout(4, (Field("out", WireType("f32"), True),))
     for *given, wanted in cases:
         value = codecs.apply(function, Read("x"), *map(float, given[1:]))
-        codec = Codec("f", layout, (Send(0, "out", value),), Read("out"), False)
+        codec = Codec("f", layout, (SendField(0, "out", value),), Read("out"), False)
         assert through(codec, np.array([given[0]], np.float32))[0] == np.float32(wanted), (function, given)

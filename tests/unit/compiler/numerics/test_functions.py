@@ -19,7 +19,7 @@ from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.program_kernels import FusedKernelCode, build_fused_kernel
 from relaxc.compiler.ir.paths import FusedKernel
-from relaxc.compiler.ir.program import Apply, Codec, Expression, Read, Send
+from relaxc.compiler.ir.program import Apply, Codec, Expression, Read, SendField
 from relaxc.compiler.numerics import functions
 from relaxc.compiler.numerics.arithmetic import Evaluator
 from relaxc.compiler.spec.builtins import ELEMENTWISE
@@ -66,7 +66,7 @@ CODEC = Codec(
     "each function",
     Layout(64, tuple(Field(f"f{n}", WireType("real"), True) for n in range(len(ALL)))),
     tuple(
-        Send(n, f"f{n}", Apply(f, (Read("x"), Apply("neg", (Read("x"),)), Apply("floor", (Read("x"),)))[:count]))
+        SendField(n, f"f{n}", Apply(f, (Read("x"), Apply("neg", (Read("x"),)), Apply("floor", (Read("x"),)))[:count]))
         for n, (f, count) in enumerate(ALL.items())
     ),
     Read("f0"),

@@ -73,8 +73,8 @@ def test_a_codec() -> None:
     assert isinstance(codec, syntax.Codec)
     per, send, receive = codec.body
     assert isinstance(per, syntax.Per) and per.unit == "block"
-    assert isinstance(send, syntax.Send) and send.wire.name == "uint" and send.wire.width is not None
-    assert isinstance(receive, syntax.Receive) and receive.near == "y"
+    assert isinstance(send, syntax.SendField) and send.wire.name == "uint" and send.wire.width is not None
+    assert isinstance(receive, syntax.ReceiveValue) and receive.near == "y"
 
 
 def test_an_algorithm() -> None:

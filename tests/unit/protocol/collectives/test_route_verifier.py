@@ -14,11 +14,11 @@ from relaxc.protocol.collectives.operations import (
     Kernel,
     Message,
     Phase,
-    ReceiveMessage,
+    Receive,
     Route,
     RouteOperation,
-    RunKernel,
-    SendMessage,
+    Run,
+    Send,
 )
 from relaxc.protocol.collectives.routes import ROUTES
 from relaxc.protocol.topology.registry import TOPOLOGIES
@@ -75,19 +75,19 @@ def altered(route: Route, change: Change) -> Route:
 
 
 def drop_a_send(rank: int, move: RouteOperation) -> RouteOperation | None:
-    return None if rank == 1 and isinstance(move, SendMessage) else move
+    return None if rank == 1 and isinstance(move, Send) else move
 
 
 def drop_a_receive(rank: int, move: RouteOperation) -> RouteOperation | None:
-    return None if rank == 1 and isinstance(move, ReceiveMessage) else move
+    return None if rank == 1 and isinstance(move, Receive) else move
 
 
 def one_stage(_rank: int, move: RouteOperation) -> RouteOperation:
-    return replace(move, tag=0) if isinstance(move, (SendMessage, ReceiveMessage)) else move
+    return replace(move, tag=0) if isinstance(move, (Send, Receive)) else move
 
 
 def never_decode(_rank: int, move: RouteOperation) -> RouteOperation | None:
-    return None if isinstance(move, RunKernel) and move.kernel in ("spread", "gather") and move.chunk == 0 else move
+    return None if isinstance(move, Run) and move.kernel in ("spread", "gather") and move.chunk == 0 else move
 
 
 CHANGES = [(r, c) for r in ROUTES.values() for c in (drop_a_send, drop_a_receive, one_stage, never_decode)]
@@ -101,15 +101,15 @@ def test_a_route_that_loses_or_mixes_up_messages_is_rejected(route: Route, chang
 
 def fixed_owner(rank: int, move: RouteOperation) -> RouteOperation | None:
     """Mislabel the combine of worker 0 as that of chunk 1."""
-    return replace(move, chunk=1) if isinstance(move, RunKernel) and move.kernel == "combine" and rank == 0 else move
+    return replace(move, chunk=1) if isinstance(move, Run) and move.kernel == "combine" and rank == 0 else move
 
 
 def tag_out_of_range(_rank: int, move: RouteOperation) -> RouteOperation:
-    return replace(move, tag=move.tag + 1) if isinstance(move, (SendMessage, ReceiveMessage)) else move
+    return replace(move, tag=move.tag + 1) if isinstance(move, (Send, Receive)) else move
 
 
 def two_inputs(_rank: int, move: RouteOperation) -> RouteOperation:
-    again = isinstance(move, RunKernel) and move.kernel == "spread"
+    again = isinstance(move, Run) and move.kernel == "spread"
     return replace(move, inputs=move.inputs * 2) if again else move  # type: ignore[union-attr,call-arg]
 
 
@@ -141,12 +141,12 @@ def everyone_sums(rank: int, workers: int) -> tuple[Phase, ...]:
     gather: list[RouteOperation] = []
     for chunk in range(workers):
         made = Message(0, chunk)
-        scatter.append(RunKernel("contribute", chunk, output=made))
-        scatter += [SendMessage(made, rank, peer, chunk) for peer in peers]
-        gather += [ReceiveMessage(made, peer, peer, chunk) for peer in peers]
+        scatter.append(Run("contribute", chunk, output=made))
+        scatter += [Send(made, rank, peer, chunk) for peer in peers]
+        gather += [Receive(made, peer, peer, chunk) for peer in peers]
         total = Message(1, chunk)
-        gather.append(RunKernel("join", chunk, tuple((w, made) for w in range(workers)), total))
-        gather.append(RunKernel("spread", chunk, ((rank, total),)))
+        gather.append(Run("join", chunk, tuple((w, made) for w in range(workers)), total))
+        gather.append(Run("spread", chunk, ((rank, total),)))
     return tuple(scatter), tuple(gather)
 
 

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from relaxc.protocol.collectives.hierarchical import hierarchy
-from relaxc.protocol.collectives.operations import Message, ReceiveMessage, RunKernel, SendCount, SendMessage
+from relaxc.protocol.collectives.operations import Message, Receive, Run, Send, SendCount
 from relaxc.protocol.collectives.routes import (
     ROUTES,
     gather_kernels,
@@ -43,16 +43,16 @@ def test_kernels_of_gather():
 def test_gather_inputs_are_in_rank_order():
     out, back = gather_phases(2, (5, 0), (5, 1))
     own = Message(0, 0)
-    assert out == (RunKernel("contribute", 0, output=own), SendMessage(own, 2, 5, 0), SendMessage(own, 2, 1, 0))
+    assert out == (Run("contribute", 0, output=own), Send(own, 2, 5, 0), Send(own, 2, 1, 0))
     assert back == (
-        ReceiveMessage(own, 5, 5, 0), ReceiveMessage(own, 0, 0, 0), RunKernel("gather", 0, ((0, own), (2, own), (5, own))),
+        Receive(own, 5, 5, 0), Receive(own, 0, 0, 0), Run("gather", 0, ((0, own), (2, own), (5, own))),
     )  # fmt: skip
 
 
 def test_gather_without_neighbours():
     assert gather_phases(0, (), ()) == (
-        (RunKernel("contribute", 0, output=Message(0, 0)),),
-        (RunKernel("gather", 0, ((0, Message(0, 0)),)),),
+        (Run("contribute", 0, output=Message(0, 0)),),
+        (Run("gather", 0, ((0, Message(0, 0)),)),),
     )
 
 
@@ -82,12 +82,12 @@ def test_a_relay_delivers_each_value_once():
             for rank in TREE:
                 for move in phases[rank][number]:
                     match move:
-                        case SendMessage():
+                        case Send():
                             in_flight[rank, move.peer, move.tag] = move.message, held[rank][rank, move.message]
-                        case ReceiveMessage():
+                        case Receive():
                             message, held[rank][move.made_by, move.message] = in_flight.pop((move.peer, rank, move.tag))
                             assert message == move.message
-                        case RunKernel():
+                        case Run():
                             kernel = kernels[move.kernel]
                             assert (kernel.inputs == "none") == (not move.inputs)
                             total = sum((held[rank][key] for key in move.inputs), Counter())
@@ -105,8 +105,8 @@ def test_a_relay_delivers_each_value_once():
 def test_a_relay_with_one_worker():
     assert relay_phases(0, ()) == ((), ())
     assert relay_phases(0, (3,))[0] == (
-        RunKernel("contribute", 0, (), relay_message(3)),
-        SendMessage(relay_message(3), 0, 3, 0),
+        Run("contribute", 0, (), relay_message(3)),
+        Send(relay_message(3), 0, 3, 0),
     )
 
 
