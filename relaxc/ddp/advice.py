@@ -18,12 +18,12 @@ def advice_for(manifest: Manifest) -> list[str]:
     advice = []
     if not keeps_replicas_equal(manifest):
         advice.append(
-            f"with {manifest.spec} the workers have different weights, so the script evaluates and saves the weights "
+            "with this spec the workers have different weights, so the script evaluates and saves the weights "
             "of one worker. For their average, let all workers do both within `with model.relaxed.consensus():`"
         )
     if any(body.program is not None and body.program.states for body in manifest.bodies):
         advice.append(
-            f"{manifest.spec} has a state that the script's checkpoints lack, so a resumed run starts this state anew. "
+            "this spec has a state that the script's checkpoints lack, so a resumed run starts this state anew. "
             "To keep it, let each worker save `model.relaxed.state_dict()` and load it with "
             "`model.relaxed.load_state_dict()`"
         )

@@ -255,7 +255,7 @@ class DistributedDataParallel(TorchDDP):
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Warn that the hook is not called, since the spec says how gradients are exchanged."""
         name = getattr(hook, "__name__", hook)
-        warnings.warn(f"{self.plan.manifest.spec} replaces the communication hook {name}", stacklevel=2)
+        warnings.warn(f"relaxc's spec replaces the communication hook {name}", stacklevel=2)
 
     def _register_builtin_comm_hook(self, comm_hook_type: Any) -> None:
         self.register_comm_hook(None, comm_hook_type)

@@ -112,10 +112,12 @@ def run_fragments(rank: int, _workers: int, fragments: list[str], folder: str) -
     names["relaxed"] = relaxc.compile("quickstart").attach(model, optimizer)
     with chdir(folder), patch.object(dist, "init_process_group"), patch.object(dist, "destroy_process_group"):
         for fragment in fragments:
-            if ".attach(" in fragment:
+            if ".attach(" in fragment or "relaxc.DistributedDataParallel(" in fragment:
                 names["relaxed"].detach()
             exec(compile(fragment, "<docs>", "exec"), names)
     names["relaxed"].detach()
+    if isinstance(names["model"], relaxc.DistributedDataParallel):
+        names["model"].detach()
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

@@ -390,7 +390,7 @@ def refusals(_rank: int, _workers: int) -> None:
     model = wrap(loops.mlp(), "allreduce")
     loops.refused("RX0458", lambda: model.relaxed)
     loops.refused("RX0457", model.join(throw_on_early_termination=True).__enter__)
-    with pytest.warns(UserWarning, match="allreduce.* replaces the communication hook print"):
+    with pytest.warns(UserWarning, match="spec replaces the communication hook print"):
         model.register_comm_hook(None, print)
 
 
