@@ -25,7 +25,7 @@ SCALARS = [0.01] * 4
 class Callbacks:
     """The methods that the runtime calls when it waits or fails. Kernels alone never wait."""
 
-    def on_wait(self, _seconds: float) -> None: ...
+    def on_wait(self, _seconds: float, _peer: int) -> None: ...
 
     def on_failure(self, _iteration: int, _bucket: int, _peer: int, message: str) -> None:
         raise RuntimeError(message)

@@ -41,7 +41,7 @@ class CodingTimes:
 class _Callbacks:
     """The functions that the runtime calls while it waits for messages. There are none here."""
 
-    def on_wait(self, _seconds: float) -> None: ...
+    def on_wait(self, _seconds: float, _peer: int) -> None: ...
 
     def on_failure(self, _iteration: int, _bucket: int, _peer: int, what: str) -> None:
         raise RuntimeError(what)

@@ -17,8 +17,10 @@ from torch import nn
 from relaxc.build.plan_directory import MANIFEST, read_plan, usable_library
 from relaxc.build.runtime_library import carried_runtime, load_runtime
 from relaxc.errors import BuildError, ExchangeError, RelaxError
+from relaxc.log import logger
 from relaxc.manifest import Manifest, decode
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
+from relaxc.runtime.detection.liveness import own_socket
 from relaxc.runtime.loop.attachment import Attachment
 from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.membership.progress import Progress
@@ -31,6 +33,7 @@ from relaxc.runtime.setup.groups import join_workers
 from relaxc.runtime.setup.next_view import join_run
 from relaxc.runtime.setup.sharding import process_group
 from relaxc.runtime.setup.steps import check_model, connect, prepare
+from relaxc.runtime.setup.summary import summary
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -109,6 +112,8 @@ class Plan:
             scheduled, connection = join_run(checked, options, progress)
         for message in (*checked.warnings, *scheduled.warnings) if connection.groups.rank == 0 else ():
             warnings.warn(message, stacklevel=2)
+        if connection.groups.rank == 0:
+            logger.info(summary(scheduled, connection.uses_nccl))
         return AttachedPlan(Attachment(checked, scheduled, connection, options, progress))
 
     def _load_runtime(self) -> BuildError | None:
@@ -116,6 +121,7 @@ class Plan:
             load_runtime(self.runtime)
         except BuildError as error:
             return error  # raised once the other workers can be told
+        own_socket().start()
         return None
 
     def _check_model(

@@ -64,6 +64,15 @@ class PeerSchedule:
             return frozenset(range(self._workers))
         return _connected_component(self._topology, self.round_of(round), self._workers, self.rank, self._seed)
 
+    def has_to_ask(self, rank: int, round: int, lost: Collection[int]) -> bool:
+        """Whether this worker has to find out if `rank` is alive. That is the task of the neighbours of `rank`, unless
+        all of them are lost. Other workers need not be able to reach it."""
+        if self._topology is None or self.candidates is not None:
+            return True
+        peers = _peers(self._topology, self.round_of(round), self._workers, rank, self._seed)
+        left = {*peers.send_to, *peers.receive_from} - {rank, *lost}
+        return self.rank in left or not left
+
     def without_dead(self, round: int, alive: Collection[int]) -> Peers | None:
         """The peers of a round among the ranks that are alive. The weights of the others go to this worker itself.
 

@@ -345,6 +345,7 @@ PYBIND11_MODULE(relaxc_runtime, module) {
   define_sources(module);
   define_schedule(module);
   define_devices(module);
+  define_liveness_server(module);
   define_engine(module);
   define_gradient_reducer(module);
 }

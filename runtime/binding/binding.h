@@ -5,5 +5,6 @@
 namespace relaxc {
 
 void define_devices(pybind11::module_& module);
+void define_liveness_server(pybind11::module_& module);
 
 }  // namespace relaxc

@@ -24,14 +24,14 @@ void with_gil(Call call) {
   }
 }
 
-// `callbacks` has the methods on_wait(seconds), which may raise, and on_failure(iteration, bucket, peer, what), which raises, and
-// may have an attribute view_ended.
+// `callbacks` has the methods on_wait(seconds, peer), which may raise, and on_failure(iteration, bucket, peer, what), which raises,
+// and may have an attribute view_ended.
 inline FailureCallbacks failure_callbacks(const pybind11::object& callbacks) {
   pybind11::function on_wait = callbacks.attr("on_wait"), on_failure = callbacks.attr("on_failure");
-  return {[on_wait](double seconds) {
+  return {[on_wait](double seconds, int peer) {
             with_gil([&] {
               if (PyErr_CheckSignals() != 0) throw pybind11::error_already_set();
-              on_wait(seconds);
+              on_wait(seconds, peer);
             });
           },
           [on_failure](const Failure& failure) {

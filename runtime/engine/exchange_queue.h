@@ -51,6 +51,9 @@ class ExchangeQueue {
   void stream_wait_finished(const Work& work) const;
   void stream_wait_idle() const;
 
+  // The peer of the message that the thread waits for, or has waited for last. -1 stands for all workers.
+  int awaited_peer() const { return awaited_peer_; }
+
   std::optional<Failure> failure() const;
   std::optional<Failure> failure_of(const Work& work) const;  // if the queue tolerates failures
 
@@ -110,6 +113,7 @@ class ExchangeQueue {
 
   std::unique_ptr<Transport> transport_;  // null after stop()
   uint64_t last_bytes_sent_ = 0;
+  std::atomic<int> awaited_peer_{-1};
   const int pid_;
   const c10::Device device_;
 

@@ -11,8 +11,8 @@
 namespace relaxc {
 
 struct FailureCallbacks {
-  // Called repeatedly while waiting, with the seconds waited so far. May throw, for a signal or another worker's failure.
-  std::function<void(double)> on_wait;
+  // Called repeatedly while waiting, with the seconds so far and the awaited peer. May throw, for a signal or a failed worker.
+  std::function<void(double, int)> on_wait;
   // Called after an exchange failed. Throws.
   std::function<void(const Failure&)> on_failure;
   // Returns whether the view has ended. Called after on_wait or on_failure has thrown. If it returns true, the
@@ -34,7 +34,7 @@ struct FailureCallbacks {
     auto seconds = [&] { return std::chrono::duration<double>(std::chrono::steady_clock::now() - start).count(); };
     while (!condition(slice_ms)) {
       if (auto failure = queue.failure()) raise(*failure);
-      on_wait(seconds());
+      on_wait(seconds(), queue.awaited_peer());
     }
     return seconds();
   }

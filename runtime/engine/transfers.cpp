@@ -60,6 +60,7 @@ void ExchangeQueue::wait_transfer(WorkState& state, Transfer& transfer, int buck
   constexpr int slice_ms = 100;
   state.bucket = bucket;
   state.peer = peer;
+  awaited_peer_ = transport_->matches_by_order() ? -1 : peer;  // on a device, the messages of a group complete together
   struct Reset {
     ExchangeQueue& queue;
     ~Reset() {

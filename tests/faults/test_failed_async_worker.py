@@ -18,27 +18,31 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     "ring, die": {"spec": "ring weights", "ranks": {3: {"act": "die"}}},
     "ready, stop": {"spec": "ready", "ranks": {3: {"act": "stop"}}},
     "pairs, stop": {"spec": "pairs", "ranks": {3: {"act": "stop"}}},
+    "ring, stop": {"spec": "ring weights", "timeout": 1000, "ranks": {3: {"act": "stop"}}},
+    "ring, hold": {"spec": "ring weights", "timeout": 8, "ranks": {3: {"act": "hold", "held": 7}}},
+    "ring, reset": {"spec": "ring weights", "ranks": {3: {"act": "reset"}}},
     "average, die": {"spec": "average", "ranks": {3: {"act": "die"}}},
     "host dies": {"spec": "ready", "ranks": {0: {"act": "die"}}},
 }
+GO_ON = ["ready, die", "pairs, die", "ring, die", "ready, stop", "pairs, stop", "ring, stop"]
 
 
 @pytest.fixture(scope="module")
 def scenarios(processes: WorkerProcesses) -> Scenarios:
     """All scenarios start together, since they mostly wait."""
     given = {"timeout": TIMEOUT, "seconds": SECONDS, "at": AT, "brisk": True, "store": "tcp"}
-    return {name: processes.start("wander", 4, **given, **job) for name, job in SCENARIOS.items()}
+    jobs = {name: given | job | ({"survivors": [0, 1, 2]} if name in GO_ON else {}) for name, job in SCENARIOS.items()}
+    return {name: processes.start("wander", 4, **job) for name, job in jobs.items()}
 
 
 def rest(workers: list[Worker], lost: int) -> list[Worker]:
     return [worker for rank, worker in enumerate(workers) if rank != lost]
 
 
-@pytest.mark.parametrize("name", ["ready, die", "pairs, die", "ring, die", "ready, stop", "pairs, stop"])
+@pytest.mark.parametrize("name", GO_ON)
 def test_the_others_drop_the_exchange_and_continue(processes: WorkerProcesses, scenarios: Scenarios, name: str) -> None:
     workers = scenarios[name]
     processes.wait(rest(workers, 3), 90)
-    lost = workers[3].event("act")["time"]
     left = rest(workers, 3)
     assert [worker.status for worker in left] == [0, 0, 0], [worker.stderr for worker in left]
     dropped = 0
@@ -48,11 +52,11 @@ def test_the_others_drop_the_exchange_and_continue(processes: WorkerProcesses, s
         dropped += stats["dropped"]
         steps = worker.events("step")
         noticed = next(step for step in steps if step["lost_workers"])
-        if "die" in name:
-            assert noticed["time"] - lost < TIMEOUT  # the closed connection reveals the failure
         assert steps[-1]["applied"] > noticed["applied"] + 1  # the remaining workers continue to exchange
         assert max(b["time"] - a["time"] for a, b in itertools.pairwise(steps)) < TIMEOUT  # no step blocked
     assert 1 <= dropped <= 3
+    reason = "its process has ended" if "die" in name else "it has not answered for "
+    assert [worker.stderr.count(f"relaxc: rank 3 is lost: {reason}") for worker in left] == [1, 0, 0]
     assert {worker.event("consensus")["workers"] for worker in left} == {3}
     assert len({worker.event("consensus")["weight"] for worker in left}) == 1
     assert not any(worker.aborted() for worker in left)
@@ -71,6 +75,24 @@ def test_a_resumed_worker_is_told_that_it_was_excluded(
     assert workers[3].status == 1
     assert workers[3].event("error")["code"] in ("RX0624", "RX0604")
     assert not workers[3].aborted()
+
+
+def test_a_worker_that_holds_the_gil_is_not_lost(processes: WorkerProcesses, scenarios: Scenarios) -> None:
+    """It holds the GIL for 7 s, and a silent worker would be lost after 4 s."""
+    workers = scenarios["ring, hold"]
+    processes.wait(workers, 60)
+    assert [worker.status for worker in workers] == [0] * 4, [worker.stderr for worker in workers]
+    assert workers[3].events("act") and [worker.event("stats")["lost_workers"] for worker in workers] == [0] * 4
+
+
+def test_connections_that_stay_broken_do_not_stop_all_exchanges(
+    processes: WorkerProcesses, scenarios: Scenarios
+) -> None:
+    """All workers answer, so the verdict comes only at the deadline of the round."""
+    workers = scenarios["ring, reset"]
+    processes.wait(workers, 60)
+    assert any("is lost: it answers, but exchanges between it and rank " in worker.stderr for worker in workers)
+    assert not any(worker.aborted() for worker in workers)
 
 
 def test_an_average_of_all_cannot_continue(processes: WorkerProcesses, scenarios: Scenarios) -> None:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from typing import Any
 
 import pytest
 from cases import pairs
 from worker_processes import Worker, WorkerProcesses
+
+from relaxc.runtime.detection.detector import SILENT
 
 TIMEOUT, REPORT_TIMEOUT, SLACK = 3, 3, 6
 """The timeout of attach, that of failure reports (programs/behaviours.py), and the tolerance for a busy machine, in
@@ -55,6 +58,7 @@ OTHERS: dict[str, dict[str, Any]] = {
         "workers": 3, "timeout": 1000, "report_timeout": 1000,
         "ranks": {1: {"at": 3, "act": "die with child", "inside": True}},
     },
+    "debugger": {"workers": 2, "timeout": 1000, "steps": 6, "ranks": {1: {"at": 3, "act": "stop"}}},
     "own fault": {"workers": 3, "ranks": {1: {"at": 3, "act": "fault"}}},
     "own fault inside": {"workers": 3, "spec": "none", "ranks": {1: {"at": 3, "act": "fault", "inside": True}}},
     "fewer": {"workers": 3, "ranks": {2: {"steps": 3, "detach": True}}},
@@ -89,6 +93,7 @@ def test_survivors_name_the_worker_that_died_or_stopped(
         assert f"rank {rank}: the exchange failed at iteration " in error["text"]
         assert "bucket " in error["text"]
         assert f"; missing: rank {lost} (" in error["text"]
+    assert workers[0].stderr.count(f"relaxc: rank {lost} is lost: ") == 1
     if LOST[name][0] == "die":
         processes.wait(workers, 5)
         assert workers[lost].status == -signal.SIGKILL
@@ -129,6 +134,20 @@ def test_a_killed_worker_is_named_without_any_timeout(
 ) -> None:
     for error in survivors(processes, scenarios[name], 1):
         assert "; missing: rank 1 (" in error["text"]
+
+
+def test_a_synchronous_run_waits_for_a_silent_worker_until_its_timeout(
+    processes: WorkerProcesses, scenarios: Scenarios
+) -> None:
+    """The worker may only have stopped in a debugger."""
+    workers = scenarios["debugger"]
+    stopped = processes.wait_for(workers[1], "act", 30)["time"]
+    time.sleep(max(0.0, stopped + SILENT + 3 - time.monotonic()))
+    while workers[1].pid is None:
+        processes.look(0.1)
+    os.kill(workers[1].pid, signal.SIGCONT)
+    processes.wait(workers, 30)
+    assert [worker.status for worker in workers] == [0, 0], [worker.stderr for worker in workers]
 
 
 LEFT = {"own fault": "; missing: rank 1 (", "own fault inside": "an exception interrupted backward() on rank 1"}

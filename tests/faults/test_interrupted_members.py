@@ -6,6 +6,7 @@ The timeout of the workers is longer than that of the tests, so a wait that only
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -97,6 +98,27 @@ def test_a_stopped_member_is_excluded_and_comes_back(run: Run, place: str, spec:
     os.kill(stopped.pid, SIGCONT)
     run.until_members(*healthy, stopped)
     assert run.ends_with_equal_weights(*healthy, stopped)
+    for log in ("".join(worker.stderr for worker in healthy), stopped.stderr):  # on rank 0, and on the worker itself
+        assert len(re.findall(r"relaxc: rank \d on \S+/2 is lost: it has not answered for 3 s", log)) == 1
+        assert re.search(r"relaxc: rank 2 on \S+/2 has joined; the run has 3 workers", log)
+    assert any("relaxc: sending the state of the run to rank 2: " in worker.stderr for worker in healthy)
+    assert "relaxc: rank 2 has received the state of rank " in stopped.stderr
+
+
+def test_a_member_that_holds_the_gil_for_longer_than_silent_is_not_lost(run: Run) -> None:
+    healthy, busy = run.begin("none", place="step", signal=SIGSTOP, holds_gil=6)
+    run.until(lambda: busy.events("held"))
+    assert run.ends_with_equal_weights(*healthy, busy)
+    assert not any("is lost" in worker.stderr for worker in run.workers)
+
+
+def test_a_run_whose_workers_were_all_killed_waits_for_its_weights(run: Run, processes: WorkerProcesses) -> None:
+    """The new processes have never had an answer from the old members, so a refusal alone does not convince them."""
+    healthy, third = run.begin("none", signal=SIGSTOP)
+    processes.kill([*healthy, third])
+    processes.wait([*healthy, third], 15)
+    new = [run.start(long_wait=1), run.start(long_wait=1)]
+    run.until(lambda: all("in the change of members for a worker that has the weights" in w.stderr for w in new))
 
 
 @pytest.mark.parametrize("spec", ["updates", "late", "ready"])

@@ -14,8 +14,9 @@ from worker_processes import Worker, WorkerProcesses
 WAYS = ["leave it", "drop", "detach, destroy", "destroy, detach", "destroy"]
 
 
-def clean(worker: Worker) -> None:
-    assert (worker.status, worker.stderr) == (0, "")
+def clean(worker: Worker, status: int = 0) -> None:
+    lines = [line for line in worker.stderr.splitlines() if not line.startswith("relaxc: attached ")]
+    assert (worker.status, lines) == (status, [])
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +62,7 @@ def test_sigterm_ends_a_wait(processes: WorkerProcesses, scenarios: Any) -> None
     assert worker.pid is not None
     os.kill(worker.pid, signal.SIGTERM)
     processes.wait([worker], 10)
-    assert (worker.status, worker.stderr) == (-signal.SIGTERM, "")
+    clean(worker, -signal.SIGTERM)
 
 
 def test_gradients_are_exchanged_if_the_result_of_attach_is_dropped(processes: WorkerProcesses, scenarios: Any) -> None:

@@ -11,6 +11,8 @@ import torch.distributed as dist
 class SameMembers:
     """A membership whose every view has the workers of the default process group."""
 
+    detector = None
+
     def __init__(self, workers: int) -> None:
         self.min_workers, self.iteration, self.change_requested = workers, 0, False
         self.rank, self.workers, self.left_out_count = dist.get_rank(), workers, 0

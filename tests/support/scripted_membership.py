@@ -37,6 +37,8 @@ class Views:
 class ScriptedMembership:
     """The worker's side: the part of relaxc.Membership that the runtime uses."""
 
+    detector = None
+
     def __init__(self, port: int, name: str) -> None:
         self.store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False, timeout=LIMIT)
         self._name, self._members, self.number = name, [name], 0

@@ -22,9 +22,10 @@ from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.kinds import ExchangeKind, OperationKind, Stage
 from relaxc.manifest import OperationPlan, PathPlan, ProgramPlan
-from relaxc.runtime.asynchronous.live_ranks import HEARTBEAT_INTERVAL
 from relaxc.runtime.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
 from relaxc.runtime.comm.failure import RESTART, FailureMonitor, first_line
+from relaxc.runtime.detection.detector import SILENT
+from relaxc.runtime.detection.waits import Wait
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.transfers import MAX_CACHED_JOBS, TransferCache
 from relaxc.schedule.peers import Peers, PeerSchedule
@@ -58,7 +59,10 @@ class AsyncWork:
     jobs: list[native.PersistentExchange] = field(default_factory=list)
     """The C++ runtime's job of each transfer."""
     requested_at: float = 0.0
+    deadline: float = 0.0
+    """When the transfers are given up, by the monotonic clock."""
     error: str = ""
+    is_aborted: bool = False
 
 
 @dataclass
@@ -209,7 +213,7 @@ class AsyncExchange:
 
     def _request_match(self, work: AsyncWork) -> None:
         assert not work.not_encoded, "a match is requested before all messages are encoded"
-        work.status, work.requested_at = Status.WAITING_FOR_PEERS, time.monotonic()
+        work.requested_at, work.status = time.monotonic(), Status.WAITING_FOR_PEERS
         self.matchmaker.request(self._match_request(work))
 
     def _match_request(self, work: AsyncWork) -> MatchRequest:
@@ -236,8 +240,8 @@ class AsyncExchange:
                 return
             work.peers_of[transfer] = peers
             work.jobs.append(self._start(work, transfer, peers, match.tag))
-        deadline = time.monotonic() + self.matchmaker.live_ranks.timeout
-        self.matchmaker.add_callback(lambda: self._check_progress(work, deadline))
+        work.deadline = time.monotonic() + self.matchmaker.timeout
+        self.matchmaker.add_callback(partial(self._check_progress, work))
 
     def _start(self, work: AsyncWork, transfer: int, peers: Peers, tag: int) -> native.PersistentExchange:
         job = self._job(transfer, peers)
@@ -256,34 +260,50 @@ class AsyncExchange:
         self._jobs.move_to_end(key)
         return self._jobs[key]
 
-    def _check_progress(self, work: AsyncWork, deadline: float) -> bool:
-        """Update the status. Returns False when the round has ended."""
+    def _check_progress(self, work: AsyncWork) -> bool:
+        """Update the status. Returns False when the round has ended.
+
+        A broken connection is no verdict, since a healthy worker also closes its connections when it leaves a view. The
+        round stays in flight until the failure detector has found a lost peer, or has had the time for it.
+        """
         failure = next(filter(None, (self.engine.failure(job) for job in work.jobs)), None)
-        if failure is not None:
-            self._fail(work, failure)
-            return False
-        if all(self.engine.is_done(job) for job in work.jobs):
+        if failure is None and all(self.engine.is_done(job) for job in work.jobs):
             work.status = Status.COMPLETED
-            return False
-        live_ranks = self.matchmaker.live_ranks
-        any_dead = any(rank in live_ranks.dead for rank, _ in work.peers)
-        if any_dead or time.monotonic() > deadline:
-            if not any_dead and len(work.peers) == 1:  # with several peers it is not known which one is silent
-                live_ranks.mark_dead(work.peers[0][0])
-            self._abort(work)
-        return True
+        elif failure is not None and work.is_aborted:
+            work.status = Status.DROPPED
+        elif not work.is_aborted:
+            if failure is not None and not work.error:
+                work.error, work.deadline = failure[2], min(work.deadline, time.monotonic() + SILENT)
+            self._abort_if_hopeless(work, -1 if failure is None else failure[1])
+        return work.status is Status.IN_FLIGHT
 
-    def _fail(self, work: AsyncWork, failure: tuple[int, int, str]) -> None:
-        _bucket, peer, error = failure
-        live_ranks = self.matchmaker.live_ranks
-        if peer >= 0 and error != "aborted" and peer not in live_ranks.dead:
-            live_ranks.mark_dead(peer)
-        self._abort(work)
-        work.error, work.status = error, Status.DROPPED
-
-    def _abort(self, work: AsyncWork) -> None:
+    def _abort_if_hopeless(self, work: AsyncWork, broken_peer: int) -> None:
+        """Abort the round if one of its peers is lost, or at its deadline. `broken_peer` is -1 if it is unknown."""
+        detector, peers = self.matchmaker.detector, [rank for rank, _ in work.peers]
+        if detector.lost.keys().isdisjoint(peers):
+            if time.monotonic() < work.deadline:
+                return
+            if broken_peer >= 0 or len(peers) == 1:  # else it is not known which peer is at fault
+                reason = f"it answers, but exchanges between it and rank {self._rank} fail"
+                detector.declare_lost(broken_peer if broken_peer >= 0 else peers[0], reason)
+        work.is_aborted = True
         for job in work.jobs:
             self.engine.abort(job)
+
+    # --- called by the failure detector's thread
+
+    def current_wait(self) -> Wait | None:
+        """The ranks that the round in flight waits for, and that this worker has to reach."""
+        work, matchmaker = self.in_flight, self.matchmaker
+        if work is not None and work.status is Status.IN_FLIGHT:
+            ranks = [rank for rank, _ in work.peers]
+        elif work is not None and work.status is Status.WAITING_FOR_PEERS and not matchmaker.paused:
+            ranks = matchmaker.missing(self._match_request(work))
+        else:
+            return None
+        schedules, lost = [self._peer_schedules[transfer] for transfer in self.transfers], matchmaker.detector.lost
+        ranks = [rank for rank in ranks if any(s.has_to_ask(rank, work.number, lost) for s in schedules)]
+        return Wait("an asynchronous exchange", ranks, work.requested_at)
 
     # --- the end of a round
 
@@ -329,32 +349,16 @@ class AsyncExchange:
         for transfer in self.transfers:
             for bucket in self.buckets:
                 self._cache.replace_buffers(bucket, transfer)
-        if kind := self._kind_for_all_ranks():
-            ranks = ", ".join(map(str, sorted(self._find_dead_ranks())))
+        if kind := self.kind_for_all_ranks():
+            ranks = ", ".join(map(str, sorted(self.matchmaker.detector.lost)))
             failed = f"rank {ranks} has failed" if ranks else f"an unknown rank has failed ({first_line(work.error)})"
             message = f"rank {self._rank}: asynchronous {kind} {work.number} (block {self.block}) needs all ranks, and"
             raise ExchangeError("RX0622", f"{message} {failed}", RESTART)
 
-    def _kind_for_all_ranks(self) -> str | None:
+    def kind_for_all_ranks(self) -> str | None:
         """`mean` or `sum` if the block has such an exchange, which needs all ranks."""
         kinds = (self._program.transfers[n].exchange.kind for n in self.transfers)
         return next((str(kind) for kind in kinds if kind != ExchangeKind.MIX), None)
-
-    def _find_dead_ranks(self) -> set[int]:
-        """The dead ranks. If no failed message has named one, they are found by their missing heartbeats."""
-        live_ranks, locked = self.matchmaker.live_ranks, self.matchmaker.locked
-        if live_ranks.dead:
-            return live_ranks.dead
-        try:
-            counts = locked(live_ranks.heartbeat_counts)
-            time.sleep(2.5 * HEARTBEAT_INTERVAL)
-            new_counts = locked(live_ranks.heartbeat_counts)
-            silent = {rank for rank, count in counts.items() if new_counts[rank] == count}
-            for rank in silent:
-                locked(partial(live_ranks.mark_dead, rank))
-        except RuntimeError:  # the worker that hosts the store has already ended with this error
-            return set()
-        return silent
 
     # --- waiting
 
@@ -373,10 +377,10 @@ class AsyncExchange:
 
         Raises ExchangeError RX0623 after the timeout.
         """
-        live_ranks, started = self.matchmaker.live_ranks, time.monotonic()
+        barrier, started = self.matchmaker.barrier, time.monotonic()
         request = self._match_request(work)
         if work.status is Status.WAITING_FOR_PEERS and (
-            self._blocked_by_barrier == (work.number, live_ranks.barriers_reached)
+            self._blocked_by_barrier == (work.number, barrier.reached)
             or (self.has_sync_exchanges and not self.matchmaker.members_are_ready(request))
         ):
             return
@@ -387,10 +391,10 @@ class AsyncExchange:
             now = time.monotonic()
             if work.status is Status.WAITING_FOR_PEERS and now - checked_at > BARRIER_CHECK_INTERVAL:
                 checked_at = now
-                if self.matchmaker.locked(lambda: live_ranks.any_waiting(peers)):
-                    self._blocked_by_barrier = (work.number, live_ranks.barriers_reached)
+                if barrier.any_waiting(peers):
+                    self._blocked_by_barrier = (work.number, barrier.reached)
                     return
-            if now - started > live_ranks.timeout:
+            if now - started > self.matchmaker.timeout:
                 message = (
                     f"rank {self._rank}: asynchronous exchange {work.number} (block {self.block}) reached its "
                     f"staleness limit and timed out waiting for rank {', '.join(map(str, peers))}"
@@ -398,7 +402,7 @@ class AsyncExchange:
                 raise ExchangeError("RX0623", message, RESTART)
 
     def _wait_a_moment(self) -> None:
-        self._monitor.on_wait(0.0)
+        self._monitor.raise_if_failed()
         self.matchmaker.poll_soon()
         self.matchmaker.check()
         time.sleep(0.001)

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 import torch.distributed as dist
 
 from relaxc.runtime.asynchronous.async_exchange import AsyncExchange, AsyncWork, Status
-from relaxc.runtime.asynchronous.live_ranks import barrier
 from relaxc.runtime.asynchronous.matchmaking import Matchmaker, store_lost
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.process_groups import ProcessGroups, join_group
+from relaxc.runtime.detection.detector import SILENT
+from relaxc.runtime.detection.waits import Wait
 
 if TYPE_CHECKING:
     from relaxc.runtime.asynchronous.event_log import EventLog
@@ -31,17 +32,29 @@ class AsyncExchanges:
         """The ranks that `groups` connects."""
         for exchange in self.exchanges:
             exchange.on_event = self._on_event
+        groups.detector.wait_sources.append(self._current_wait)
 
     def set_has_sync_exchanges(self, has_sync_exchanges: bool) -> None:
         """Record whether the plan has synchronous exchanges too, which keep all workers in one iteration."""
         for exchange in self.exchanges:
             exchange.has_sync_exchanges = has_sync_exchanges
 
+    def drop_silent_workers(self) -> None:
+        """Let a worker be lost after SILENT seconds without an answer, if the plan can go on without it."""
+        if not any(exchange.has_sync_exchanges or exchange.kind_for_all_ranks() for exchange in self.exchanges):
+            # The verdict has to come before the waits for that worker time out.
+            self.matchmaker.detector.silent = min(SILENT, self.matchmaker.timeout / 2)
+
+    def _current_wait(self) -> Wait | None:
+        """The longest wait of a round. When a verdict has ended it, the next one follows."""
+        waits = [wait for exchange in self.exchanges if (wait := exchange.current_wait()) is not None and wait.ranks]
+        return min(waits, key=lambda wait: wait.since, default=None)
+
     def start(self) -> None:
-        self.matchmaker.start()
+        self.matchmaker.poller.start()
 
     def stop(self) -> None:
-        self.matchmaker.stop()
+        self.matchmaker.poller.stop()
         for exchange in self.exchanges:
             exchange.engine.stop()
 
@@ -73,7 +86,7 @@ class AsyncExchanges:
     def barrier(self) -> tuple[int, ...]:
         """Wait for all workers that are alive, and return their ranks."""
         try:
-            return barrier(self.matchmaker.live_ranks, self.matchmaker.locked, self._on_wait)
+            return self.matchmaker.barrier.wait(self._on_wait)
         except RuntimeError as error:
             self.matchmaker.check()
             if isinstance(error, dist.DistError):
@@ -81,7 +94,7 @@ class AsyncExchanges:
             raise
 
     def _on_wait(self) -> None:
-        self._monitor.on_wait(0.0)
+        self._monitor.raise_if_failed()
         self.matchmaker.check()
 
     def _connect(self, ranks: tuple[int, ...]) -> None:
@@ -90,13 +103,10 @@ class AsyncExchanges:
             return
         everyone = self._all_groups
         self._members, rank = ranks, ranks.index(everyone.rank)
-        name = f"control/{self.matchmaker.live_ranks.barriers_reached}"
-        control = join_group(everyone.store, name, rank, len(ranks), everyone.timeout)
+        name = f"control/{self.matchmaker.barrier.reached}"
+        with everyone.detector.waiting():
+            control = join_group(everyone.store, name, rank, len(ranks), everyone.timeout)
         self.groups = replace(everyone, control=control, rank=rank, workers=len(ranks))
-
-    def count_step(self) -> None:
-        """Count an optimizer step of this worker. The others read the number with its heartbeats."""
-        self.matchmaker.live_ranks.steps += 1
 
     # --- events and statistics
 
@@ -120,7 +130,7 @@ class AsyncExchanges:
             "summed_staleness": sum(s.summed_staleness for s in stats),
             "dropped": sum(s.dropped for s in stats),
             "matching_seconds": sum(s.matching_seconds for s in stats),
-            "lost_workers": len(self.matchmaker.live_ranks.dead),
+            "lost_workers": len(self.matchmaker.detector.lost),
         }
 
     @property

@@ -28,12 +28,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.asynchronous.live_ranks import HEARTBEAT_INTERVAL, LiveRanks, excluded_by_others
+from relaxc.runtime.asynchronous.barrier import Barrier, excluded_by_others
 from relaxc.runtime.comm.failure import RESTART, STORE_HOST
+from relaxc.runtime.detection.detector import FailureDetector
+from relaxc.runtime.detection.poller import Poller
 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.03
 """Seconds between two polls while a request waits. Each poll takes the GIL from the training thread and time from the
 store's host: with four workers that polled every 10 ms it was 5 % of a core."""
+IDLE_POLL_INTERVAL = 1.0
+"""Seconds between two polls without a request. A new request wakes the thread."""
 POLL_BACKOFF = 1.25
 """The backoff factor of the polling interval. Polling adds at most about 25 % to the wait for a match."""
 URGENT_POLL_INTERVAL = 0.005
@@ -64,15 +68,14 @@ class MatchRequest:
 
 
 class Matchmaker:
-    """Matches the requests of one worker, and knows which ranks are alive."""
+    """Matches the requests of one worker. It leaves out the ranks that the failure detector has found lost."""
 
-    def __init__(self, store: Any, rank: int, workers: int, timeout: float) -> None:
-        self.live_ranks = LiveRanks(store, rank, workers, timeout)
-        self.error: Exception | None = None
-        """The error that ended the thread."""
+    def __init__(self, store: Any, detector: FailureDetector, timeout: float) -> None:
+        self.detector, self.timeout, self.barrier = detector, timeout, Barrier(store, detector, timeout)
+        self.paused = False
         self.generation = 0
         """The number of the last barrier at which all workers discarded their exchanges. It is part of all keys."""
-        self.store, self._rank = store, rank
+        self.store, self._rank = store, detector.rank
         self._callbacks: list[Callable[[], bool]] = []
         self._requests: dict[str, MatchRequest] = {}
         self._requested_at: dict[str, float] = {}
@@ -82,23 +85,16 @@ class Matchmaker:
         self._published_rounds: dict[str, int] = {}
         self._seen_rounds: dict[str, int] = {}
         """By key, the number of rounds that a peer had requested when the key was last read. It only grows."""
-        self._paused = False
         self._lock = threading.RLock()
         self._poll_started = 0.0
         self._store_call_since: float | None = None
         """When the current poll began, or None between two polls."""
-        self._stopped, self._wake = threading.Event(), threading.Event()
-        self._thread = threading.Thread(target=self._run, name="relaxc matchmaker", daemon=True)
+        self._pause = MIN_POLL_INTERVAL
+        self.poller = Poller("relaxc matchmaker", self._poll)
 
-    def start(self) -> None:
-        self._thread.start()
-
-    def stop(self) -> None:
-        """End the thread, which must not use torch while the interpreter ends. Give up if the store does not answer."""
-        self._stopped.set()
-        self._wake.set()
-        if self._thread.is_alive() and self._thread is not threading.current_thread():
-            self._thread.join(1.0)
+    def _wake(self) -> None:
+        self._pause = MIN_POLL_INTERVAL
+        self.poller.wake()
 
     # --- called by the training thread
 
@@ -106,23 +102,23 @@ class Matchmaker:
         """Request a match. Returns at once."""
         self._requested_at[request.exchange] = time.monotonic()
         self._requests[request.exchange] = request
-        self._wake.set()
+        self._wake()
 
     def poll_soon(self) -> None:
         """Poll within URGENT_POLL_INTERVAL seconds, since training waits for the result."""
         if time.monotonic() - self._poll_started > URGENT_POLL_INTERVAL:
-            self._wake.set()
+            self._wake()
 
     def add_callback(self, callback: Callable[[], bool]) -> None:
         """Call `callback` in each poll until it returns False."""
         self._callbacks.append(callback)
-        self._wake.set()
+        self._wake()
 
     def pause(self) -> None:
         """Stop claiming peers. Rounds that a peer has already matched still start, since the peer waits for them. All
         requests are published, so that the others know them after the next barrier."""
         with self._lock:
-            self._paused = True
+            self.paused = True
             for request in self._requests.values():
                 self._publish_round(request)
 
@@ -133,8 +129,8 @@ class Matchmaker:
 
     def resume(self) -> None:
         with self._lock:
-            self._paused = False
-        self._wake.set()
+            self.paused = False
+        self._wake()
 
     def reset(self) -> None:
         """Discard all requests and counts. All workers call this after the same barrier."""
@@ -144,63 +140,48 @@ class Matchmaker:
             self._existing_keys.clear()
             self._published_rounds.clear()
             self._seen_rounds.clear()
-            self.generation = self.live_ranks.barriers_reached
+            self.generation = self.barrier.reached
 
     def members_are_ready(self, request: MatchRequest) -> bool:
         """Whether all members that are alive have requested the round. False for a request to any ready peer."""
         with self._lock:
-            others = [r for r in request.members or () if r != self._rank and r not in self.live_ranks.dead]
-            return request.members is not None and all(self._has_requested(r, request) for r in others)
+            return request.members is not None and all(self._has_requested(r, request) for r in self.missing(request))
 
-    def locked(self, function: Callable[[], Any]) -> Any:
-        """Call `function` with the lock held, as access to `live_ranks` needs it."""
-        with self._lock:
-            return function()
+    def missing(self, request: MatchRequest) -> list[int]:
+        """The ranks that a request waited for in the last poll. Any thread may call this method."""
+        ranks = [r for r in request.members or request.candidates if r != self._rank and r not in self.detector.lost]
+        return [
+            r for r in ranks if self._seen_rounds.get(self._key_of("rounds", request.exchange, r), 0) <= request.round
+        ]
 
     def check(self) -> None:
         """Raises an error if the matchmaker can't work any more.
 
         Raises ExchangeError: RX0624 if the other workers have excluded this one, RX0604 if the store is lost.
         """
-        live_ranks = self.live_ranks
-        if self._rank in live_ranks.dead:
-            raise excluded_by_others(self._rank)
-        since = self._store_call_since
-        if self.error is not None:
-            if isinstance(self.error, RuntimeError):  # from the store
-                raise store_lost(self._rank, "has ended") from self.error
-            raise self.error
-        if since is not None and time.monotonic() - since > live_ranks.timeout:
+        if self._rank in self.detector.lost:
+            raise excluded_by_others(self.detector)
+        since, error = self._store_call_since, self.poller.error
+        if isinstance(error, RuntimeError):  # from the store
+            raise store_lost(self._rank, "has ended") from error
+        if error is not None:
+            raise error
+        if since is not None and time.monotonic() - since > self.timeout:
             raise store_lost(self._rank, "does not answer")
 
     # --- the thread
 
-    def _run(self) -> None:
-        try:
-            pause = MIN_POLL_INTERVAL
-            while not self._stopped.is_set():
-                self._wake.clear()
-                self._poll_started = self._store_call_since = time.monotonic()
-                with self._lock:
-                    has_work = self._poll()
-                self._store_call_since = None
-                woken = self._wake.wait(pause if has_work else HEARTBEAT_INTERVAL)
-                pause = MIN_POLL_INTERVAL if woken else min(POLL_BACKOFF * pause, MAX_POLL_INTERVAL)
-        except Exception as error:  # noqa: BLE001 - `check` raises it in the training thread
-            self.error = error
-
-    def _poll(self) -> bool:
-        """Returns whether there are requests or callbacks left."""
-        self.live_ranks.send_heartbeat()
-        self.live_ranks.poll()
-        if self._rank in self.live_ranks.dead:  # `check` raises the error in the training thread
-            return False
-        if not self._requests and not self._callbacks:
-            self.live_ranks.reset_heartbeats()
-            return False
-        self._callbacks = [callback for callback in self._callbacks if callback()]
-        self._match_requests(claim=not self._paused)
-        return bool(self._requests or self._callbacks)
+    def _poll(self) -> float:
+        """Returns the seconds until the next poll."""
+        if self._rank in self.detector.lost:  # `check` raises the error in the training thread
+            return IDLE_POLL_INTERVAL
+        self._poll_started = self._store_call_since = time.monotonic()
+        with self._lock:
+            self._callbacks = [callback for callback in self._callbacks if callback()]
+            self._match_requests(claim=not self.paused)
+        self._store_call_since = None
+        pause, self._pause = self._pause, min(POLL_BACKOFF * self._pause, MAX_POLL_INTERVAL)
+        return pause if self._requests or self._callbacks else IDLE_POLL_INTERVAL
 
     def _match_requests(self, claim: bool) -> None:
         for exchange, request in list(self._requests.items()):
@@ -220,10 +201,8 @@ class Matchmaker:
     def _match_known_peers(self, request: MatchRequest) -> Match | None:
         assert request.members is not None
         self._publish_round(request)
-        peers = [r for r in request.members if r != self._rank and r not in self.live_ranks.dead]
-        missing = [r for r in peers if not self._has_requested(r, request)]
-        if missing:
-            self.live_ranks.check_heartbeats(missing)
+        peers = [r for r in request.members if r != self._rank and r not in self.detector.lost]
+        if [r for r in peers if not self._has_requested(r, request)]:
             return None
         return Match(tuple((r, request.round) for r in peers), request.round)
 
@@ -243,13 +222,14 @@ class Matchmaker:
             rank, round, tag = map(int, value.split(":")[1:])
             self._match_counts[request.exchange, rank] = tag + 1
             return Match(((rank, round),), tag)
-        candidates = [r for r in request.candidates if r not in self.live_ranks.dead]
+        candidates = [r for r in request.candidates if r not in self.detector.lost]
         if not candidates:
             self._publish(own_key, IDLE)
             return Match((), request.round)
         if value != waiting:
             self._publish(own_key, waiting)
-        self.live_ranks.check_heartbeats(candidates)
+        # Nobody waits for a worker that fails between two rounds, so each worker also asks its next candidate.
+        self.detector.ask_soon([min(candidates, key=lambda rank: (rank < self._rank, rank))])
         return self._claim(request, own_key, waiting, candidates) if claim else None
 
     def _claim(self, request: MatchRequest, own_key: str, waiting: str, candidates: list[int]) -> Match | None:

@@ -88,14 +88,18 @@ def _in_thread(make_group: Callable[[Store], T], store: Store) -> Future[T]:
     return group
 
 
+def read_keys(store: Store, keys: list[str]) -> list[bytes]:
+    """The values of `keys`, in one round trip if the store can do that."""
+    at_once = store.has_extended_api()  # type: ignore[attr-defined]  # a FileStore has no multi_get
+    return store.multi_get(keys) if at_once else [store.get(key) for key in keys]
+
+
 def _read_all(store: Store, keys: list[str], groups: int) -> list[Any]:
     """By rank, the addresses of a worker in all groups.
 
     Raises ExchangeError (RX0601) if a worker makes another number of groups.
     """
-    at_once = store.has_extended_api()  # type: ignore[attr-defined]  # a FileStore has no multi_get
-    values = store.multi_get(keys) if at_once else [store.get(key) for key in keys]
-    all_addresses = [msgspec.msgpack.decode(value) for value in values]
+    all_addresses = [msgspec.msgpack.decode(value) for value in read_keys(store, keys)]
     if any(len(addresses) != groups for addresses in all_addresses):
         message = "the workers have different plans: they need different numbers of connections"
         raise ExchangeError("RX0601", message, "give every worker the same plan")

@@ -102,7 +102,8 @@ def _channel(
     store, limit = PrefixStore(f"nccl/{name}", groups.store), BACKEND_TIMEOUT_FACTOR * groups.timeout
     nccl = _make_nccl_group(store, groups.rank, groups.workers, limit)
     ones = torch.ones(1, device=device)  # NCCL connects in the first collective call
-    _wait(nccl.allreduce([ones]), groups)
+    with groups.detector.waiting():
+        _wait(nccl.allreduce([ones]), groups)
     if ones.item() != groups.workers:
         raise RuntimeError(f"a sum of ones over {groups.workers} workers is {ones.item():g}")
     return native.Channel(gloo, nccl, groups.timeout.total_seconds())

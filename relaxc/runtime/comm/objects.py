@@ -61,10 +61,10 @@ def receive_object(rank: int, groups: ProcessGroups) -> Any:
 
 def send(tensor: torch.Tensor, rank: int, groups: ProcessGroups, tag: int = BYTES_TAG) -> None:
     """Send a tensor on the CPU. Raises CollectiveError if the connection fails."""
-    groups.collective(groups.control.send, [tensor], rank, tag, sent=tensor.nbytes)
+    groups.collective(groups.control.send, [tensor], rank, tag, sent=tensor.nbytes, peer=rank)
 
 
 def receive(tensor: torch.Tensor, rank: int, groups: ProcessGroups, tag: int = BYTES_TAG) -> torch.Tensor:
     """Receive into `tensor`, and return it. Raises CollectiveError if the connection fails."""
-    groups.collective(groups.control.recv, [tensor], rank, tag, sent=0)
+    groups.collective(groups.control.recv, [tensor], rank, tag, sent=0, peer=rank)
     return tensor

@@ -28,8 +28,11 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.comm.group_addresses import connect
-from relaxc.runtime.comm.liveness import Process, own_process
+from relaxc.runtime.comm.group_addresses import connect, read_keys
+from relaxc.runtime.detection.detector import FailureDetector
+from relaxc.runtime.detection.liveness import Process, own_socket
+from relaxc.runtime.detection.tracker import Tracker
+from relaxc.runtime.detection.waits import WaitLog
 
 DEFAULT_TIMEOUT = timedelta(minutes=5)
 POLL_INTERVAL = 0.02
@@ -90,6 +93,7 @@ class ProcessGroups:
     timeout: timedelta
     latency: float
     """The one-way delay between this worker and the store, in seconds."""
+    detector: FailureDetector
     more_gradients: Sequence[dist.ProcessGroup] = ()
     """Like `gradients`, for plans that spread each message over several connections."""
     more_programs: Sequence[dist.ProcessGroup] = ()
@@ -154,15 +158,17 @@ class ProcessGroups:
         children = sum(place < 2**level < self.workers - place for level in range(self.workers.bit_length()))
         self.collective(self.control.broadcast, tensor, rank, sent=children * tensor.nbytes)
 
-    def collective(self, call: Callable[..., dist.Work], *args: Any, sent: int) -> None:
+    def collective(self, call: Callable[..., dist.Work], *args: Any, sent: int, peer: int | None = None) -> None:
         """Wait for `call(*args)`, in which `sent` bytes leave this worker. All messages of `control` are counted here.
 
-        Raises CollectiveError, which tells a failed worker from a mistake in a training loop.
+        The call needs all workers, or only `peer`. Raises CollectiveError, which tells a failed worker from a mistake
+        in a training loop.
         """
         self.traffic.bytes_sent += sent
         start = time.perf_counter()
         try:
-            call(*args).wait()
+            with self.detector.waiting() if peer is None else self.detector.waiting("a transfer of state", [peer]):
+                call(*args).wait()
         except RuntimeError as error:
             raise CollectiveError(str(error)) from error
         finally:
@@ -179,14 +185,17 @@ def _abort(group: dist.ProcessGroup) -> None:
 
 
 def make_groups(
-    group: dist.ProcessGroup | None, timeout: timedelta | float | None, programs: bool = False, connections: int = 1
-) -> ProcessGroups:
+    group: dist.ProcessGroup | None, timeout: timedelta | float | None, programs: bool = False, connections: int = 1,
+    detector: FailureDetector | None = None,
+) -> ProcessGroups:  # fmt: skip
     """Make the process groups of a plan. All members of `group` (default: all processes) call this.
 
     `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `programs` tells whether the
-    plan has programs, and `connections` over how many TCP connections it spreads a message. Raises ExchangeError:
-    RX0600 if torch.distributed is not initialized or this process is not a member of `group`, RX0602 if a worker does
-    not call this within the timeout.
+    plan has programs, and `connections` over how many TCP connections it spreads a message. `detector` is the
+    failure detector of a membership's view; other runs get a new one.
+
+    Raises ExchangeError: RX0600 if torch.distributed is not initialized or this process is not a member of `group`,
+    RX0602 if a worker does not call this within the timeout.
     """
     if not dist.is_available() or not dist.is_initialized():
         raise ExchangeError(
@@ -206,17 +215,32 @@ def make_groups(
     make, wait_for_all = partial(_make_group, rank, workers, limit), partial(_wait_for_all, store, rank, limit)
     count = 1 + connections * (2 if programs else 1)
     try:
-        publish_process(store, rank)
-        control, *exchange = connect([make] * count, store, rank, workers, wait_for_all)
+        detector = detector or _make_detector(store, rank, workers, limit)
+        with detector.waiting():
+            control, *exchange = connect([make] * count, store, rank, workers, wait_for_all)
         latency = _measure_latency(store)
     except RuntimeError as error:
         raise connection_lost(rank, error) from error
     gradients, *more_gradients = exchange[:connections]
     of_programs = exchange[connections:]
     return ProcessGroups(
-        gradients, next(iter(of_programs), None), control, store, rank, workers, limit, latency, more_gradients,
-        of_programs[1:],
+        gradients, next(iter(of_programs), None), control, store, rank, workers, limit, latency, detector,
+        more_gradients, of_programs[1:],
     )  # fmt: skip
+
+
+def _make_detector(store: Store, rank: int, workers: int, limit: timedelta) -> FailureDetector:
+    """Wait until all workers have published their liveness sockets, and start the failure detector.
+
+    A lost worker ends the run, so it may be silent for the whole timeout: it may only have stopped in a debugger.
+    """
+    keys = [f"process/{r}" for r in range(workers)]
+    store.set(keys[rank], msgspec.json.encode(own_socket().process).decode())
+    _wait_for_all(store, rank, limit, keys)
+    processes = [msgspec.json.decode(value, type=Process) for value in read_keys(store, keys)]
+    detector = FailureDetector(processes, rank, limit.total_seconds(), Tracker())
+    detector.call = "attach"
+    return detector
 
 
 def _measure_latency(store: Store) -> float:
@@ -236,10 +260,15 @@ def to_timedelta(timeout: timedelta | float | None) -> timedelta:
 
 def _wait_for_all(store: Store, rank: int, limit: timedelta, keys: list[str]) -> None:
     """Wait until each rank has written its key. Connecting would also wait, but its error would not name a rank."""
-    end = time.monotonic() + limit.total_seconds()
+    started, log = time.monotonic(), WaitLog(f"rank {rank}")
+
+    def absent() -> list[int]:
+        return [r for r, key in enumerate(keys) if not store.check([key])]
+
     try:
         while not store.check(keys):
-            missing = [r for r, key in enumerate(keys) if not store.check([key])] if time.monotonic() > end else []
+            log.update("attach", started, lambda: f"rank {', '.join(map(str, absent()))}")
+            missing = absent() if time.monotonic() - started > limit.total_seconds() else []
             if store.check([ABSENT]):
                 missing = json.loads(store.get(ABSENT))
             elif missing:
@@ -261,16 +290,6 @@ def _absence(rank: int, missing: Sequence[int], limit: timedelta) -> ExchangeErr
     )
     help = "check that every worker starts and calls attach, or raise `timeout`"
     return ExchangeError("RX0602", f"rank {rank}: {reason}", help)
-
-
-def publish_process(store: Store, rank: int) -> None:
-    """Tell the other workers how to ask whether this process is alive."""
-    store.set(f"process/{rank}", msgspec.json.encode(own_process()).decode())
-
-
-def read_process(store: Store, rank: int) -> Process:
-    """The process of a worker that has called attach."""
-    return msgspec.json.decode(store.get(f"process/{rank}"), type=Process)
 
 
 def connection_lost(rank: int, error: Exception) -> ExchangeError:

@@ -111,8 +111,6 @@ class ProgramRuntime:
             return
         state.post_step()
         self.complete_step(state)
-        if self.async_exchanges is not None:
-            self.async_exchanges.count_step()
 
     def complete_step(self, state: IterationState) -> None:
         """Complete the weights at the end of a step: the loop may read them, for example for a running average."""

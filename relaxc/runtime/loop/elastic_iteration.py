@@ -89,6 +89,7 @@ class ElasticIteration(Iteration):
         if self._pre_iteration_hook is not None:
             self._pre_iteration_hook()
         self._between_iterations, self._stepped, self._earlier_settings = False, [], None
+        self._iterations = self._progress.iterations
 
     def _check_steps(self) -> None:
         """Raises ExchangeError (RX0617) if an optimizer has made no step in this iteration.

@@ -17,6 +17,7 @@ from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.manifest import BodyPlan
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.detection.liveness import own_socket
 from relaxc.runtime.loop.checks.dropped_gradients import DroppedGradients
 from relaxc.runtime.loop.checks.misuse import ForwardChecks, ReplicaCheck, StepChecks
 from relaxc.runtime.loop.checks.resumed_replica import ResumedReplica
@@ -49,6 +50,8 @@ class Iteration:
         self._training, self._options = training, options
         self.on_iteration_end: Callable[[], None] = lambda: None
         """Called after the step of the last optimizer, also if a GradScaler has skipped it."""
+        self._iterations = 0
+        """The finished iterations, which other workers read from the liveness socket."""
         self.paused = False
         """Whether consensus() or swap() has replaced the weights. No iteration of a program starts then."""
 
@@ -86,6 +89,7 @@ class Iteration:
     def pre_forward(self, module: nn.Module) -> None:
         """Before a forward of the whole model."""
         if not torch.compiler.is_compiling():
+            own_socket().record_event(self._iterations)
             self._forward_checks.pre_forward(module)
         if self._programs is not None or self.join.active:
             self._start(whole=True)
@@ -166,6 +170,8 @@ class Iteration:
             self._announce_step(number)
 
     def post_step(self, number: int) -> None:
+        self._iterations += number == len(self._step_checks) - 1
+        own_socket().record_event(self._iterations)
         self.consensus.forget()
         self._restore_gradients(number)
         self._has_begun = False

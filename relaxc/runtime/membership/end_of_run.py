@@ -7,8 +7,10 @@ for one more view, until all members of that view are connected.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 
+from relaxc.runtime.detection.waits import WaitLog
 from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.membership.store import POLL_INTERVAL, RUN_FINISHED, call_with_timeout
 
@@ -28,20 +30,26 @@ def announce(membership: Membership, event: str) -> None:
 def finish(membership: Membership, change_view: Callable[[], None]) -> None:
     """Wait until no other member needs this worker, at most for the timeout. `change_view` joins the next view."""
     seconds, awaited = membership.timeout.total_seconds(), FINISHED
-    end = time.monotonic() + seconds
+    started, log = time.monotonic(), WaitLog(f"rank {membership.rank}")
     announce(membership, FINISHED)
-    while time.monotonic() < end:
+    while time.monotonic() - started < seconds:
         lost, waiting = membership.lost_and_waiting_ranks()
-        keys = [_key(membership, awaited, rank) for rank in range(membership.workers) if rank not in lost]
-        if not keys or call_with_timeout(seconds, membership.store.check, keys):
+        keys = {rank: _key(membership, awaited, rank) for rank in range(membership.workers) if rank not in lost}
+        if not keys or call_with_timeout(seconds, membership.store.check, list(keys.values())):
             if awaited == FINISHED:
                 call_with_timeout(seconds, membership.store.set, RUN_FINISHED, "1")
             return
+        log.update("detach()", started, partial(_describe_absent, membership, keys))
         if waiting:
             change_view()
             announce(membership, FINISHED)
             awaited = CONNECTED
         time.sleep(POLL_INTERVAL)
+
+
+def _describe_absent(membership: Membership, keys: Mapping[int, str]) -> str:
+    has = partial(call_with_timeout, membership.timeout.total_seconds(), membership.store.check)
+    return "rank " + ", ".join(str(rank) for rank, key in keys.items() if not has([key]))
 
 
 def _key(membership: Membership, event: str, rank: int) -> str:

@@ -19,11 +19,13 @@ from torch._C._distributed_c10d import PrefixStore, TCPStore  # not exported to 
 
 from relaxc.errors import ExchangeError
 from relaxc.runtime.comm.failure import first_line
-from relaxc.runtime.comm.liveness import own_process
 from relaxc.runtime.comm.process_groups import to_timedelta
+from relaxc.runtime.detection.detector import SILENT, FailureDetector, Lost
+from relaxc.runtime.detection.liveness import own_socket
+from relaxc.runtime.detection.tracker import Tracker
 from relaxc.runtime.membership.agreement import Agreement, Limits
 from relaxc.runtime.membership.back_off import Start, count_start, seconds_to_wait
-from relaxc.runtime.membership.protocol import Lost, Tally
+from relaxc.runtime.membership.protocol import Tally
 from relaxc.runtime.membership.store import RunStore, ViewStore
 from relaxc.runtime.membership.view import Member, View
 from relaxc.runtime.membership.watcher import EXIT_TIMEOUT, CurrentView, Watcher
@@ -40,7 +42,7 @@ class Membership:
     """
 
     def __init__(
-        self, store: Any, *, min_workers: int = 1, silent: float = 10.0, timeout: timedelta | float | None = None,
+        self, store: Any, *, min_workers: int = 1, silent: float = SILENT, timeout: timedelta | float | None = None,
         backend: str = "gloo", name: str | None = None,
     ) -> None:  # fmt: skip
         """`store` has the keys of this run only. The other arguments are the arguments of `membership`."""
@@ -52,14 +54,16 @@ class Membership:
         self.min_workers, self.timeout = min_workers, to_timedelta(timeout)
         self._silent, self._backend = silent, backend
         self._store = RunStore(store, self.timeout.total_seconds())
-        self._member = Member(name or f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '0')}", own_process())
+        name = name or f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '0')}"
+        self._member = Member(name, own_socket().process)
+        self._tracker = Tracker()  # for all views, so that the time of a silence does not begin anew with each
+        self.detector: FailureDetector | None = None  # of the current view
         self._current = CurrentView(View(0))
         self._view_store: ViewStore | None = None
         """Keeps the Python store alive. torch holds only its C++ base object, which calls the Python methods."""
         self._check_min_workers()
         of_thread = RunStore(store.clone(), self.timeout.total_seconds())  # Calls on one connection block each other.
-        self._watcher = Watcher(of_thread, self._member, silent, lambda: self.iteration)
-        self._watcher.start()
+        self._watcher = Watcher(of_thread, lambda: self.iteration)
 
     def _check_min_workers(self) -> None:
         """Workers with different limits would not agree on a view."""
@@ -179,6 +183,7 @@ class Membership:
             raise ExchangeError(
                 "RX0600", "a membership makes the process groups itself", "remove the call of init_process_group"
             )
+        own_socket().start()
         self._current.abort()
         _close_default_group()
         view = self._current.view
@@ -186,8 +191,11 @@ class Membership:
             view = self._store.last_view()
             self._wait_before_joining(view)
         limits = Limits(self.min_workers, self._silent, self.timeout.total_seconds())
-        self._current = CurrentView(Agreement(self._store, self._member, view, limits).reach(iteration))
-        self._watcher.watch(self._current)
+        view = Agreement(self._store, self._member, view, limits, self._tracker).reach(iteration)
+        self._current = CurrentView(view)
+        self.detector = FailureDetector([m.process for m in view.members], self.rank, self._silent, self._tracker)
+        self.detector.call = "the change of members"
+        self._watcher.watch(self._current, self.detector)
         self._make_default_group()
         return self.view
 
@@ -281,7 +289,7 @@ def _close_default_group() -> threading.Thread:
 
 
 def membership(
-    address: str, *, min_workers: int = 1, silent: float = 10.0, timeout: timedelta | float | None = None,
+    address: str, *, min_workers: int = 1, silent: float = SILENT, timeout: timedelta | float | None = None,
     run: str = "", backend: str = "gloo",
 ) -> Membership:  # fmt: skip
     """Take part in a run whose workers may fail and join. Call it instead of `init_process_group`.

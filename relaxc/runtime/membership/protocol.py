@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from relaxc.runtime.detection.detector import Lost
 from relaxc.runtime.membership.view import Member, View
 
 
@@ -39,15 +40,6 @@ class Report(msgspec.Struct, frozen=True, tag=True):
     member: str
     iteration: int | None
     """How many iterations it has finished. None: it lacks the state of the run."""
-
-
-class Lost(msgspec.Struct, frozen=True, tag=True):
-    """A process has ended, has left the run, or is excluded."""
-
-    member: str
-    by: str
-    """The process that says so."""
-    reason: str
 
 
 Record = Ready | Join | Report | Lost

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from relaxc.runtime.comm.liveness import Process
+from relaxc.runtime.detection.liveness import Process
 
 
 class Member(msgspec.Struct, frozen=True):
@@ -36,3 +36,8 @@ class View(msgspec.Struct, frozen=True):
     def rank(self, id: str) -> int | None:
         """The rank of the process `id`, or None if it isn't a member."""
         return next((r for r, member in enumerate(self.members) if member.id == id), None)
+
+    def describe(self, member: Member) -> str:
+        """The name of a process in the log, such as `rank 2 on host2/0`."""
+        rank = self.rank(member.id)
+        return member.name if rank is None else f"rank {rank} on {member.name}"

@@ -24,7 +24,10 @@ class ViewMonitor(FailureMonitor):
     def __init__(self, groups: ProcessGroups, membership: Membership) -> None:
         super().__init__(groups)
         self._membership, self._change_seen = membership, 0.0
-        self.start = self.stop = lambda: None  # the membership asks the other workers whether they are alive
+
+    def start(self) -> None:
+        """The membership's watcher writes and reads the verdicts, in the log of the view."""
+        self._detector.call = ""
 
     @contextmanager
     def suppress_lost_worker(self) -> Iterator[None]:
@@ -35,13 +38,14 @@ class ViewMonitor(FailureMonitor):
                 raise
             self.view_ended = True
 
-    def on_wait(self, seconds: float, iteration: int = -1) -> None:
+    def raise_if_failed(self) -> None:
+        super().raise_if_failed()
         if not self._membership.change_requested:
             self._change_seen = 0.0
         elif not self._change_seen:
             self._change_seen = time.monotonic()
         elif time.monotonic() - self._change_seen > GRACE:
-            self.on_failure(iteration, -1, -1, f"no answer for {seconds:.1f} s")
+            self.on_failure(-1, -1, -1, "the view has ended")
 
     def on_failure(self, _iteration: int, _bucket: int, _peer: int, error: str) -> NoReturn:
         self.view_ended = True

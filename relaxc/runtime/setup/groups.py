@@ -14,12 +14,14 @@ from relaxc.manifest import Manifest
 from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.runtime.comm.process_groups import ProcessGroups, make_groups
+from relaxc.runtime.detection.detector import FailureDetector
 
 
 def join_workers(
-    manifest: Manifest, group: dist.ProcessGroup | None, timeout: timedelta | float | None
-) -> ProcessGroups:
-    """Make the plan's own process groups.
+    manifest: Manifest, group: dist.ProcessGroup | None, timeout: timedelta | float | None,
+    detector: FailureDetector | None = None,
+) -> ProcessGroups:  # fmt: skip
+    """Make the plan's own process groups. `detector` is the failure detector of a membership's view.
 
     Raises ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive, RX0625 if
     the backend can't serve the plan.
@@ -28,7 +30,7 @@ def join_workers(
     if dist.is_available() and dist.is_initialized() and dist.get_rank(group) >= 0:
         refuse_backend(manifest, dist.get_backend(group))
         timeout = timeout if timeout is not None else _timeout_of(group)
-    return make_groups(group, timeout, has_programs, manifest.connections)
+    return make_groups(group, timeout, has_programs, manifest.connections, detector)
 
 
 def _timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:

@@ -75,6 +75,8 @@ def make_programs(
     if programs.async_exchanges is not None:
         exchanges_gradients = any(body.gradient is not None for body in manifest.bodies)
         programs.async_exchanges.set_has_sync_exchanges(exchanges_gradients or programs.is_synchronous)
+        if membership is None:  # a membership has its own limit
+            programs.async_exchanges.drop_silent_workers()
     with torch.no_grad():
         executor.initialize_states(programs.lockstep_groups)
     return programs
@@ -101,7 +103,7 @@ class _AsyncExchangeMaker:
             store = PrefixStore("asynchronous", groups.store)
         else:  # `groups.store` fails as soon as the view ends, but this worker completes its iteration
             store = PrefixStore(f"asynchronous/{membership.view.number}", membership.store)
-        self._matchmaker = Matchmaker(store, groups.rank, groups.workers, groups.timeout.total_seconds())
+        self._matchmaker = Matchmaker(store, groups.detector, groups.timeout.total_seconds())
 
     def make(self, group: LockstepGroup) -> dict[int, AsyncExchange]:
         blocks = sorted({t.block for t in group.program.transfers if t.asynchronous})
@@ -121,7 +123,8 @@ class _AsyncExchangeMaker:
         if groups.workers == 1:
             return None
         name, limit = f"async-exchange/{len(self._exchanges)}", BACKEND_TIMEOUT_FACTOR * groups.timeout
-        return join_group(groups.store, name, groups.rank, groups.workers, limit)
+        with groups.detector.waiting():
+            return join_group(groups.store, name, groups.rank, groups.workers, limit)
 
     def all(self) -> AsyncExchanges | None:
         if not self._exchanges:

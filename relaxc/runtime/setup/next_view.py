@@ -60,7 +60,7 @@ def join_next_view(
         failures = failures + 1 if membership.view.members == members else 0
         members = membership.view.members
         try:
-            groups = join_workers(checked.compiled, None, options.timeout)
+            groups = join_workers(checked.compiled, None, options.timeout, membership.detector)
             membership.set_abort_callback(groups.abort)
             scheduled = prepare(checked, groups.rank, groups.workers)
             start_handover = partial(Handover, checked.training, scheduled, groups, membership, progress, carried)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-import warnings
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from operator import methodcaller
@@ -13,6 +13,7 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
+from relaxc.log import logger
 from relaxc.runtime.comm.averaging import bytes_of, digest
 from relaxc.runtime.comm.objects import decode, encode, receive, receive_object, send, send_object
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups
@@ -26,14 +27,12 @@ from relaxc.units import format_bytes
 
 PIECE = 1 << 24
 """Bytes of a message. A transfer that is given up still completes the message that it has begun."""
-LARGE = 100_000_000
-"""Bytes. The sender warns of a larger state, since other workers may wait for it."""
 
 
 def copy_state(
     training: TrainingObjects, parameters: ModelParameters, carried: CarriedState, ranks: Sequence[int]
 ) -> dict[str, Any]:
-    """Copy the state of this worker, which `ranks` will take over. Warn if it is large."""
+    """Copy the state of this worker, which `ranks` will take over."""
     state = {
         "frozen": [t.detach() for t in _frozen(training.model, parameters)],
         "trained": [t.detach().to("cpu", copy=True) for t in _trained(parameters)],
@@ -42,12 +41,7 @@ def copy_state(
     }
     encode(_without_data(state))  # an error in the thread would only make the receiver wait
     changing = sum(t.nbytes for key in ("trained", "optimizers", "plan") for t in _tensors(state[key]))
-    if changing > LARGE:
-        warnings.warn(
-            f"rank {', '.join(map(str, ranks))} takes over {format_bytes(changing)} from this worker. Exchanges that "
-            "need all workers wait for it",
-            stacklevel=2,
-        )
+    logger.info("sending the state of the run to rank %s: %s", ", ".join(map(str, ranks)), format_bytes(changing))
     return state
 
 
@@ -103,6 +97,7 @@ def receive_state(
 
     Raises CollectiveError if the view ends before. Then nothing has changed.
     """
+    started = time.monotonic()
     send_object([digest([t]) for t in _frozen(training.model, parameters)], rank, groups)
     leaves, structure = tree_flatten(receive_object(rank, groups))
     for number, leaf in enumerate(leaves):
@@ -120,6 +115,7 @@ def receive_state(
                 tensor.copy_(value)
     for optimizer, values in zip(training.optimizers, state["optimizers"], strict=True):
         _load_exactly(optimizer, values)
+    logger.info("rank %d has received the state of rank %d in %.1f s", groups.rank, rank, time.monotonic() - started)
     return CarriedState(state["plan"]), latest
 
 

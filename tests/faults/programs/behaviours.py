@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import ctypes
 import gc
 import hashlib
 import itertools
@@ -30,7 +31,7 @@ from torch import nn  # noqa: E402
 
 import relaxc  # noqa: E402
 from relaxc.build.runtime_library import load_runtime  # noqa: E402
-from relaxc.runtime.comm import failure  # noqa: E402
+from relaxc.runtime.comm import failure, process_groups  # noqa: E402
 
 torch.set_num_threads(1)
 load_runtime()
@@ -197,6 +198,11 @@ def stop(_job):
     time.sleep(0.5)  # another thread may receive the signal, and this one must not continue meanwhile
 
 
+def reset_connections(job):
+    """Break the connections of the last process group, which is the group of the asynchronous exchange."""
+    process_groups._abort(job["groups"][-1])
+
+
 def fault(_job):
     raise ValueError("a mistake in the user's code")
 
@@ -211,7 +217,20 @@ def spin(job):
         sum(range(1000))
 
 
-ACTS = {"die": die, "die with child": die_with_child, "stop": stop, "fault": fault, "compute": compute, "spin": spin}
+def hold_gil(job):
+    ctypes.PyDLL(None).sleep(job["held"])
+
+
+ACTS = {
+    "hold": hold_gil,
+    "reset": reset_connections,
+    "die": die,
+    "die with child": die_with_child,
+    "stop": stop,
+    "fault": fault,
+    "compute": compute,
+    "spin": spin,
+}
 
 
 # --- asynchronous exchanges
@@ -223,6 +242,9 @@ def wander(job, log):
     join(job)
     model = nn.Linear(1000, 100)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    if job.get("act") == "reset":
+        make, job["groups"] = process_groups._make_group, []
+        process_groups._make_group = lambda *arguments: job["groups"].append(make(*arguments)) or job["groups"][-1]
     relaxed = PLANS[job["spec"]].attach(model, optimizer, timeout=job["timeout"])
     exchange, store = relaxed._programs.async_exchanges.exchanges[0], dist.distributed_c10d._get_default_store()
     begun, number = time.monotonic(), 0
@@ -239,7 +261,17 @@ def wander(job, log):
         return started
 
     exchange._start = start_or_act
-    while time.monotonic() - begun < job["seconds"]:
+
+    def goes_on():
+        """With `survivors`, train until each of them has applied three rounds after it has noticed the loss."""
+        if "survivors" not in job:
+            return time.monotonic() - begun < job["seconds"]
+        stats = relaxed.stats()
+        if stats["lost_workers"] and stats["applied"] >= job.setdefault("noticed", stats["applied"]) + 3:
+            store.set(f"done/{job['rank']}", "")
+        return job["rank"] not in job["survivors"] or not store.check([f"done/{rank}" for rank in job["survivors"]])
+
+    while goes_on():
         optimizer.zero_grad()
         model(torch.ones(2, 1000)).mean().backward()
         optimizer.step()

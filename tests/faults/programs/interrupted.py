@@ -1,5 +1,6 @@
 """A worker of test_interrupted_members.py: an ordinary loop with a real membership, and a signal at a chosen place."""
 
+import ctypes
 import os
 import pkgutil
 import time
@@ -10,6 +11,7 @@ import torch
 from torch import nn
 
 import relaxc
+from relaxc.runtime.detection import waits
 from relaxc.runtime.state.entries import entries
 
 PLACES = {
@@ -25,8 +27,8 @@ PLACES = {
 """The functions before which a worker can send itself a signal."""
 
 
-def signal_before(place, signal, is_due):
-    """Send this process `signal` before the first call of a function for which `is_due()` is true."""
+def call_before(place, act, is_due):
+    """Call `act` before the first call of a function for which `is_due()` is true."""
     owner_name, _, name = PLACES[place].rpartition(".")
     owner = pkgutil.resolve_name(owner_name)
     function = getattr(owner, name)
@@ -34,7 +36,7 @@ def signal_before(place, signal, is_due):
     def called(*arguments):
         if is_due():
             setattr(owner, name, function)
-            os.kill(os.getpid(), signal)
+            act()
         return function(*arguments)
 
     setattr(owner, name, called)
@@ -42,17 +44,28 @@ def signal_before(place, signal, is_due):
 
 def interrupted(plan, job, log):
     """Train until the run has as many iterations as the file `job["end"]` says."""
+
+    def act():
+        if "holds_gil" in job:
+            ctypes.PyDLL(None).sleep(job["holds_gil"])
+            log("held")
+        else:
+            os.kill(os.getpid(), job["signal"])
+
     os.environ["LOCAL_RANK"] = job["name"]
+    waits.LONG_WAIT = job.get("long_wait", waits.LONG_WAIT)
     membership = relaxc.membership(job["address"], min_workers=2, silent=job["silent"], timeout=1000)
     torch.manual_seed(zlib.crc32(job["name"].encode()))
     model = nn.Sequential(*(nn.Linear(50, 50) for _ in range(3)))
+    if job.get("every"):  # consensus() exchanges nothing unless something differs between the workers
+        model.append(nn.BatchNorm1d(50, affine=False))
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     relaxed = plan.attach(model, optimizer, membership=membership)
     log("attached", iteration=relaxed.iterations, of_membership=membership.iteration)
     if "place" in job:
         period, rest = job.get("when", (1, 0))
         armed = Path(job["armed"])
-        signal_before(job["place"], job["signal"], lambda: armed.exists() and relaxed.iterations % period == rest)
+        call_before(job["place"], act, lambda: armed.exists() and relaxed.iterations % period == rest)
     while relaxed.iterations < int(Path(job["end"]).read_text()):
         if job.get("leaves_last") and relaxed.iterations == int(Path(job["end"]).read_text()) - 1:
             job["leaves_last"], membership._current.has_ended = False, True

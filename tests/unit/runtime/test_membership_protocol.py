@@ -9,7 +9,7 @@ from cases import examples
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from relaxc.runtime.comm.liveness import Process
+from relaxc.runtime.detection.liveness import Process
 from relaxc.runtime.membership.protocol import Join, Lost, Record, Report, Tally, next_record, next_view
 from relaxc.runtime.membership.view import Member, View
 

@@ -12,11 +12,14 @@ from typing import Any, Self
 import pytest
 import torch.distributed as dist
 from cases import one_in
+from detectors import answering_socket, silent_socket, until
 from torch._C._distributed_c10d import PrefixStore
 
 from relaxc.runtime.asynchronous import matchmaking
-from relaxc.runtime.asynchronous.live_ranks import barrier
 from relaxc.runtime.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
+from relaxc.runtime.comm.failure import FailureLog
+from relaxc.runtime.detection.detector import FailureDetector
+from relaxc.runtime.detection.tracker import Tracker
 
 
 @pytest.fixture(params=one_in(3, ["tcp", "file", "hash"]))
@@ -38,19 +41,25 @@ def stores(request, tmp_path):
 
 
 class Team:
-    def __init__(self, stores: list[Any], timeout: float = 20.0) -> None:
-        workers = len(stores)
-        self.makers = [Matchmaker(store, rank, workers, timeout) for rank, store in enumerate(stores)]
-        for maker in self.makers:
-            maker.start()
+    def __init__(self, stores: list[Any], timeout: float = 20.0, silent: int = -1) -> None:
+        """The socket of rank `silent` does not answer."""
+        self.sockets = [silent_socket() if rank == silent else answering_socket() for rank in range(len(stores))]
+        processes = [socket.process for socket in self.sockets]
+        detectors = [FailureDetector(processes, rank, timeout, Tracker()) for rank in range(len(stores))]
+        self.logs = [FailureLog(store, detector) for store, detector in zip(stores, detectors, strict=True)]
+        self.makers = [Matchmaker(store, detector, timeout) for store, detector in zip(stores, detectors, strict=True)]
+        for part in (*self.logs, *self.makers):
+            part.poller.start()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
+        for part in (*self.logs, *self.makers):
+            part.poller.stop()
         for maker in self.makers:
-            maker.stop()
-        assert [maker.error for maker in self.makers] == [None] * len(self.makers)
+            maker.detector.stop()
+        assert [maker.poller.error for maker in self.makers] == [None] * len(self.makers)
 
 
 class Started:
@@ -194,22 +203,20 @@ def test_only_neighbours_are_matched(stores) -> None:
 def test_dead_workers_are_left_out(stores) -> None:
     with Team(stores(3)) as team:
         known = [Started(team.makers[r], 0, members=(0, 1, 2)) for r in (0, 1)]
-        team.makers[0].locked(lambda: team.makers[0].live_ranks.mark_dead(2))
+        team.makers[0].detector.declare_lost(2, "the test says so")
         assert [started.wait().peers for started in known] == [((1, 0),), ((0, 0),)]
         alone = Started(team.makers[0], 1, candidates=(2,))
         assert alone.wait().peers == ()
 
 
-def test_a_worker_without_heartbeats_is_dead_after_the_timeout(stores) -> None:
-    """Worker 2 has no matchmaker."""
-    made = stores(3)
-    makers = [Matchmaker(made[rank], rank, 3, 2.0) for rank in range(2)]
-    for maker in makers:
-        maker.start()
-    starts = [Started(maker, 0, members=(0, 1, 2)) for maker in makers]
-    assert [started.wait().peers for started in starts] == [((1, 0),), ((0, 0),)]
-    for maker in makers:
-        maker.stop()
+def test_of_two_workers_that_accuse_each_other_only_one_is_lost(stores) -> None:
+    with Team(stores(3)) as team:
+        for rank in (0, 1):
+            team.makers[rank].detector.declare_lost(1 - rank, "the link is broken")
+        until(lambda: team.makers[2].detector.lost and team.makers[2].store.get("log").count(b"\n") == 2)
+        lost = team.makers[2].detector.lost
+        until(lambda: all(maker.detector.lost == lost for maker in team.makers))
+        assert len(lost) == 1
 
 
 def test_paused_workers_start_only_exchanges_that_their_peers_wait_for(stores) -> None:
@@ -228,7 +235,7 @@ def test_paused_workers_start_only_exchanges_that_their_peers_wait_for(stores) -
         for maker in team.makers:
             maker.pause()
             # A round trip to the store, as in a barrier, ensures that earlier writes have arrived.
-            maker.locked(maker.live_ranks.heartbeat_counts)
+            maker.store.check(["any key"])
         for maker in team.makers:
             maker.flush()
         assert all(started.begun.is_set() for started in known)
@@ -236,12 +243,12 @@ def test_paused_workers_start_only_exchanges_that_their_peers_wait_for(stores) -
 
 def test_a_barrier_returns_the_members_that_are_alive(stores) -> None:
     with Team(stores(3)) as team:
-        team.makers[1].locked(lambda: team.makers[1].live_ranks.mark_dead(2))
+        team.makers[1].detector.declare_lost(2, "the test says so")
         found: list[Any] = [None, None]
 
         def come(rank: int) -> None:
             maker = team.makers[rank]
-            found[rank] = barrier(maker.live_ranks, maker.locked, lambda: None)
+            found[rank] = maker.barrier.wait(lambda: None)
 
         threads = [threading.Thread(target=come, args=(rank,)) for rank in range(2)]
         for thread in threads:
@@ -251,7 +258,7 @@ def test_a_barrier_returns_the_members_that_are_alive(stores) -> None:
         assert found == [(0, 1), (0, 1)]
         late = team.makers[2]
         with pytest.raises(Exception, match="RX0624"):
-            barrier(late.live_ranks, late.locked, lambda: None)
+            late.barrier.wait(lambda: None)
 
 
 @pytest.mark.parametrize("trains", [True, False])
@@ -261,47 +268,42 @@ def test_a_barrier_waits_only_for_workers_that_make_progress(stores, trains: boo
         waiting, other = team.makers
 
         def train() -> None:
-            for _ in range(80):
-                other.live_ranks.steps += 1
+            for iteration in range(80):
+                team.sockets[1].record_event(iteration)
                 time.sleep(0.1)
-            barrier(other.live_ranks, other.locked, lambda: None)
+            other.barrier.wait(lambda: None)
 
         thread = threading.Thread(target=train if trains else lambda: None)
         thread.start()
         if trains:
-            assert barrier(waiting.live_ranks, waiting.locked, lambda: None) == (0, 1)
+            assert waiting.barrier.wait(lambda: None) == (0, 1)
         else:
             with pytest.raises(Exception, match="RX0629: rank 0: rank 1 is alive"):
-                barrier(waiting.live_ranks, waiting.locked, lambda: None)
+                waiting.barrier.wait(lambda: None)
         thread.join(20)
 
 
-@pytest.mark.parametrize("seconds", [0.0, 3.0])
-def test_a_worker_that_dies_during_a_barrier_is_left_out(stores, seconds: float) -> None:
-    """There is no request, so only the waiting worker checks heartbeats. The other has trained, and dies after a
-    while."""
-    with Team(stores(2), timeout=4.0) as team:
-        waiting, other = team.makers
-        other.live_ranks.steps += 5
-        dying = threading.Timer(seconds, other.stop)
-        dying.start()
-        assert barrier(waiting.live_ranks, waiting.locked, lambda: None) == (0,)
-        assert waiting.live_ranks.dead == {1}
-        dying.join()
+def test_a_barrier_leaves_out_a_silent_worker(stores) -> None:
+    """There is no request, so only the barrier makes the detector ask."""
+    with Team(stores(2), timeout=1.0, silent=1) as team:
+        assert team.makers[0].barrier.wait(lambda: None) == (0,)
+        assert team.makers[0].detector.lost == {1: "it has not answered for 1 s"}
 
 
 def test_a_lost_store_ends_the_thread_with_an_error() -> None:
     limit = dt.timedelta(seconds=5)
     host = dist.TCPStore("127.0.0.1", 0, None, True, limit, wait_for_workers=False)
     client = dist.TCPStore("127.0.0.1", host.port, None, False, limit)
-    maker = Matchmaker(PrefixStore("a", client), 1, 2, 20.0)
-    maker.start()
+    maker = Matchmaker(
+        PrefixStore("a", client), FailureDetector([answering_socket().process] * 2, 1, 20.0, Tracker()), 20.0
+    )
+    maker.poller.start()
     Started(maker, 0, members=(0, 1))
     time.sleep(0.1)
-    assert maker.error is None
+    assert maker.poller.error is None
     del host
     end = time.monotonic() + 20
-    while maker.error is None and time.monotonic() < end:
+    while maker.poller.error is None and time.monotonic() < end:
         time.sleep(0.05)
-    assert isinstance(maker.error, RuntimeError)
-    maker.stop()
+    assert isinstance(maker.poller.error, RuntimeError)
+    maker.poller.stop()

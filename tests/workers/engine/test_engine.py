@@ -24,7 +24,7 @@ MATRICES = (">=", "ndim", 2)
 
 
 class Watch:
-    def on_wait(self, _seconds: float) -> None:
+    def on_wait(self, _seconds: float, _peer: int) -> None:
         """No wait can fail here."""
 
     def on_failure(self, iteration: int, bucket: int, peer: int, what: str) -> None:

@@ -39,7 +39,7 @@ class Watch:
         self.waits = 0
         self.broken: list[int] = []
 
-    def on_wait(self, _seconds: float) -> None:
+    def on_wait(self, _seconds: float, _peer: int) -> None:
         self.waits += 1
 
     def on_failure(self, iteration: int, bucket: int, peer: int, what: str) -> None:
@@ -359,8 +359,8 @@ def test_a_missing_worker_is_named(pool: Pool) -> None:
 class Impatient(Watch):
     """Raises once while waiting, as a signal handler would."""
 
-    def on_wait(self, seconds: float) -> None:
-        super().on_wait(seconds)
+    def on_wait(self, seconds: float, peer: int) -> None:
+        super().on_wait(seconds, peer)
         if self.waits == 1:
             raise KeyboardInterrupt
 

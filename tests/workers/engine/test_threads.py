@@ -46,7 +46,7 @@ extern "C" void counted(const relaxrt_segment* segments, int64_t count, const re
 
 
 class Watch:
-    def on_wait(self, _seconds: float) -> None: ...
+    def on_wait(self, _seconds: float, _peer: int) -> None: ...
 
     def on_failure(self, _iteration: int, _bucket: int, _peer: int, what: str) -> None:
         raise RuntimeError(what)

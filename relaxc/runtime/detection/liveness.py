@@ -1,0 +1,158 @@
+"""Liveness sockets: whether the process of another worker still exists, and how far its loop has come.
+
+Each worker listens on a port. A thread of the C++ runtime (runtime/binding/liveness_server.cpp) answers every
+connection, and reads nothing from it. If the process has ended, its host refuses the connection at once.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import secrets
+import selectors
+import socket
+import struct
+import time
+from collections.abc import Collection
+from contextlib import ExitStack
+from enum import Enum
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+from relaxc.build import native
+
+ANSWER_TIMEOUT = 1.0
+"""Seconds. A process that is alive answers within milliseconds, also while it computes."""
+WAITS_FOR = 2.0
+"""Seconds for which a process counts as waiting after `record_wait`."""
+
+
+class Process(NamedTuple):
+    """A process as other workers know it."""
+
+    name: str
+    """Random, so that a later process with the same port has another name."""
+    host: str
+    """The address of its liveness socket."""
+    port: int
+
+
+class Answer(NamedTuple):
+    """The progress of a process."""
+
+    iteration: int
+    idle: float
+    """The seconds since the last event of its training loop: a forward pass or a step."""
+    waits: bool
+    """Whether it waits for other workers."""
+
+
+class NoAnswer(Enum):
+    REFUSED = "the host has refused the connection, or another process has answered"
+    SILENT = "the process is stopped, or its network is down"
+
+
+class LivenessSocket:
+    """A listening socket. Its address is known at once, but it answers only after `start`."""
+
+    def __init__(self) -> None:
+        listener = _listen()
+        listener.setblocking(True)
+        self.process = Process(secrets.token_hex(8), *listener.getsockname()[:2])
+        self.descriptor = listener.detach()  # it stays open until the process ends
+        self._server: native.LivenessServer | None = None
+
+    def start(self) -> None:
+        """Let the C++ runtime answer. Further calls do nothing."""
+        self._server = self._server or native.LivenessServer(self.descriptor, self.process.name)
+
+    def record_event(self, iteration: int) -> None:
+        if self._server is not None:
+            self._server.record_event(iteration)
+
+    def record_wait(self) -> None:
+        if self._server is not None:
+            self._server.record_wait()
+
+
+@cache
+def own_socket() -> LivenessSocket:
+    """The liveness socket of this process."""
+    return LivenessSocket()
+
+
+def _forget() -> None:
+    """Close the copy of the socket in a forked process. It would accept connections after its parent has ended."""
+    if own_socket.cache_info().currsize:
+        os.close(own_socket().descriptor)
+        own_socket.cache_clear()
+
+
+os.register_at_fork(after_in_child=_forget)
+
+
+def _listen() -> socket.socket:
+    """Listen on the address that Gloo uses, so that all workers reach it."""
+    for host in (*_interface_addresses(), socket.gethostname(), "127.0.0.1"):
+        try:
+            family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+            return socket.create_server(address[:2], family=family, backlog=socket.SOMAXCONN)
+        except OSError:
+            continue
+    raise OSError("no address to listen on")
+
+
+def _interface_addresses() -> list[str]:
+    """The addresses of the network interface in GLOO_SOCKET_IFNAME, if it is set."""
+    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
+    if not interface:
+        return []
+    addresses = []
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        import fcntl
+
+        try:
+            reply = fcntl.ioctl(probe, 0x8915, struct.pack("256s", interface.encode()[:15]))  # SIOCGIFADDR
+            addresses.append(socket.inet_ntoa(reply[20:24]))
+        except OSError:
+            pass  # it has no IPv4 address
+    ipv6 = Path("/proc/net/if_inet6")
+    for line in ipv6.read_text().splitlines() if ipv6.exists() else ():
+        digits, _, _, scope, _, name = line.split()
+        if name == interface and scope == "00":  # valid beyond this link
+            addresses.append(socket.inet_ntop(socket.AF_INET6, bytes.fromhex(digits)))
+    return addresses
+
+
+def ask(processes: Collection[Process], timeout: float = ANSWER_TIMEOUT) -> dict[Process, Answer | NoAnswer]:
+    """Ask all `processes` at the same time, and wait `timeout` seconds at most."""
+    replies: dict[Process, Answer | NoAnswer] = dict.fromkeys(processes, NoAnswer.SILENT)
+    with ExitStack() as stack, selectors.DefaultSelector() as selector:
+        for process in processes:
+            connection = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in process.host else socket.AF_INET))
+            connection.setblocking(False)
+            status = connection.connect_ex((process.host, process.port))
+            if status in {0, errno.EINPROGRESS}:
+                selector.register(connection, selectors.EVENT_READ, (process, connection))
+            elif status == errno.ECONNREFUSED:
+                replies[process] = NoAnswer.REFUSED
+        end, left = time.monotonic() + timeout, timeout
+        while selector.get_map() and left > 0:
+            left = end - time.monotonic()  # the last look comes after the end: this thread may have lacked the GIL
+            for key, _ in selector.select(left):
+                process, connection = key.data
+                replies[process] = _read_answer(connection, process)
+                selector.unregister(connection)
+    return replies
+
+
+def _read_answer(connection: socket.socket, process: Process) -> Answer | NoAnswer:
+    try:
+        text = connection.recv(128)
+    except OSError as error:
+        return NoAnswer.REFUSED if isinstance(error, ConnectionRefusedError) else NoAnswer.SILENT
+    if match := re.fullmatch(rb"%b (\d+) (-?\d+) (-?\d+)" % re.escape(process.name.encode()), text):
+        return Answer(int(match[1]), int(match[2]) / 1000, int(match[3]) / 1000 < WAITS_FOR)
+    return NoAnswer.REFUSED if text else NoAnswer.SILENT

@@ -1,0 +1,22 @@
+"""The line of the log that says what attach has set up."""
+
+from __future__ import annotations
+
+from relaxc.runtime.attach_results import ScheduledPlan
+from relaxc.schedule.mean_bytes import mean_bytes
+from relaxc.units import format_bytes
+
+
+def summary(scheduled: ScheduledPlan, uses_nccl: bool) -> str:
+    """Name the spec, the workers, the transport, and this worker's bytes relative to DistributedDataParallel."""
+    manifest, workers = scheduled.manifest, scheduled.schedule.workers
+    has_file = not manifest.spec.startswith("<")
+    spec = manifest.spec if has_file else f"`{'; '.join(body.statement for body in manifest.bodies)}`"
+    if workers == 1:
+        return f"attached {spec} on 1 worker, which sends nothing"
+    sent, is_limit = mean_bytes(scheduled.schedule)
+    of_ddp = 2 * (workers - 1) / workers * sum(p.bytes for p in scheduled.parameters.parameters)
+    return (
+        f"attached {spec} on {workers} workers over {'NCCL' if uses_nccl else 'Gloo'}; this worker sends "
+        f"{'at most ' * is_limit}{format_bytes(sent)} per iteration, {100 * sent / max(of_ddp, 1):.3g} % of DDP's bytes"
+    )
