@@ -24,7 +24,7 @@ def advice_for(manifest: Manifest) -> list[str]:
     if any(body.program is not None and body.program.states for body in manifest.bodies):
         advice.append(
             "this spec has a state that the script's checkpoints lack, so a resumed run starts this state anew. "
-            "To keep it, let each worker save `model.relaxed.state_dict()` and load it with "
-            "`model.relaxed.load_state_dict()`"
+            "To keep it, let each worker save `model.relaxed.state_dict()` with its own model and optimizer. To "
+            "resume, call `model.attach()`, and then load all three"
         )
     return advice

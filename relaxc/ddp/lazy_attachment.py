@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from relaxc.ddp import plain_exchanges
 from relaxc.ddp.advice import advice_for, keeps_replicas_equal
-from relaxc.ddp.optimizers import find_optimizers, find_scalers, newest_number
+from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.runtime.comm.averaging import digest
 from relaxc.runtime.loop.hooks import weak_call
@@ -47,6 +47,7 @@ class LazyAttachment:
         self._scaler: Any = None
         self._group_sizes: list[int] = []
         self._newest_number = 0
+        self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._watcher = watch_steps(weak_call(self._before_step))
 
     def __del__(self) -> None:
@@ -88,7 +89,7 @@ class LazyAttachment:
 
     def update(self) -> None:
         """Attach if the model has an optimizer that the plan doesn't know. Called before each training pass."""
-        if self.relaxed is not None and self._is_unchanged():
+        if self._is_current():
             return
         self._newest_number = newest_number()
         optimizers = self._find_optimizers()
@@ -138,13 +139,21 @@ class LazyAttachment:
     @_disable_dynamo
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Attach before a step whose closure runs the forward pass, as in Lightning. The plan must see a whole step."""
+        if optimizer not in self._optimizers and optimizer not in self._checked_optimizers:
+            self._checked_optimizers.add(optimizer)  # Two optimizers that alternate must not cause an attach each time.
+            if self._updates_model(optimizer) and optimizer not in self._find_optimizers():
+                count_as_newest(optimizer)  # It seemed to be replaced, but the newer optimizer is for a later phase.
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        if closure is not None and (self.relaxed is None or not self._is_unchanged()):
-            own = set(map(id, self._module.parameters()))
-            if any(id(p) in own for group in optimizer.param_groups for p in group["params"]):
-                self.update()
+        if closure is not None and not self._is_current() and self._updates_model(optimizer):
+            self.update()
 
-    def _is_unchanged(self) -> bool:
+    def _updates_model(self, optimizer: Optimizer) -> bool:
+        own = set(map(id, self._module.parameters()))
+        return any(id(p) in own for group in optimizer.param_groups for p in group["params"])
+
+    def _is_current(self) -> bool:
+        if self.relaxed is None:
+            return False
         return newest_number() <= self._newest_number and _group_sizes(self._optimizers) == self._group_sizes
 
     def _find_optimizers(self) -> list[Optimizer]:

@@ -28,6 +28,12 @@ def newest_number() -> int:
     return max(_numbers.values(), default=0)
 
 
+def count_as_newest(optimizer: Optimizer) -> None:
+    """Let the optimizer replace all others that have some of its parameters."""
+    if optimizer in _numbers:
+        _numbers[optimizer] = next(_counter)
+
+
 def find_optimizers(parameters: Sequence[nn.Parameter]) -> list[Optimizer]:
     """Return the optimizers that update some of the parameters, in the order of their construction.
 

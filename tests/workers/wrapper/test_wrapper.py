@@ -97,6 +97,38 @@ def test_an_asynchronous_spec_exchanges_after_the_optimizer_is_replaced(pool: Po
     pool.run(gossip, 2)
 
 
+def resume(rank: int, _workers: int, spec: str) -> None:
+    states = None
+    for steps in (range(4), range(4, 8)):
+        model = wrap(loops.mlp(), spec)
+        parts = (model, torch.optim.SGD(model.parameters(), 0.1), model.attach())
+        for part, state in zip(parts, states or (), strict=False):
+            part.load_state_dict(state)
+        train(model, parts[1], rank, steps)
+        states = copy.deepcopy([part.state_dict() for part in parts])
+        model.detach()
+    loops.same(loops.weights(model), by_hand(spec, rank, 8))
+
+
+def test_a_run_that_is_resumed_as_advised_has_the_bits_of_an_uninterrupted_run(pool: Pool) -> None:
+    pool.run(resume, 2, DILOCO)
+
+
+def older_optimizer_first(rank: int, _workers: int, spec: str) -> None:
+    model = wrap(loops.mlp(), spec)
+    older, newer = (torch.optim.SGD(model.parameters(), 0.1) for _ in range(2))
+    with recorded_warnings() as messages:
+        train(model, older, rank, range(4))
+        train(model, newer, rank, range(4, 8))
+    model.detach()
+    loops.same(loops.weights(model), by_hand(spec, rank, 8))
+    assert not messages
+
+
+def test_two_optimizers_that_exist_from_the_start_may_take_turns(pool: Pool) -> None:
+    pool.run(older_optimizer_first, 2, "quickstart")
+
+
 def flag_with_attach(rank: int, _workers: int, spec: str) -> None:
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
