@@ -79,7 +79,7 @@ class Attached:
 
     @property
     def predicted_bytes(self) -> float:
-        return float(self.relaxed.stats()["predicted_wire_bytes_per_iteration"])
+        return float(self.relaxed.stats()["predicted_bytes_per_iteration"])
 
     def prepare(self) -> None:
         self.prepared = [gradient.clone() for gradient in self.gradients]

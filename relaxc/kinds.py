@@ -121,6 +121,10 @@ class OperandKind(StrEnum):
     """In the kernel of a route: the tensor that is exchanged."""
     SUM = auto()
     """In the kernel of a route: a sum in a message, which is not encoded."""
+    SQUARED_ERROR = auto()
+    """In a kernel that measures the compression error: the sum of the squared errors of a block."""
+    SQUARED_VALUE = auto()
+    """In the same kernel: the sum of the squared values of a block."""
     ARRIVED = auto()
     """The result of the exchange whose messages a fused kernel decodes."""
     CODED = auto()

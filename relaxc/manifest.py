@@ -50,19 +50,21 @@ class Operand(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
 
 WEIGHT, GRAD, RESIDUAL = Operand(OperandKind.WEIGHT), Operand(OperandKind.GRAD), Operand(OperandKind.RESIDUAL)
 VALUE, SUM = Operand(OperandKind.VALUE), Operand(OperandKind.SUM)
+SQUARES = Operand(OperandKind.SQUARED_ERROR), Operand(OperandKind.SQUARED_VALUE)
 
 
 class KernelPlan(msgspec.Struct, frozen=True):
     """A generated function for tensors of one dtype (f32, f16, bf16 or f64).
 
     `kernel` is its name in protocol/collectives/routes.py, or `fused` for a fused kernel. It gets `operands`
-    for each segment, in order.
+    for each segment, in order. `measure` is the kernel that measures the compression error of this kernel's message.
     """
 
     symbol: str
     kernel: str
     dtype: str
     operands: tuple[Operand, ...]
+    measure: KernelPlan | None = None
 
 
 class LaunchPlan(msgspec.Struct, frozen=True):
@@ -362,7 +364,8 @@ class BodyPlan(msgspec.Struct, frozen=True):
     @property
     def kernels(self) -> tuple[KernelPlan, ...]:
         fused = () if self.program is None else self.program.fused_kernels
-        return tuple(k for part in (self.exchanges, fused) for user in part for k in user.kernels)
+        kernels = [k for part in (self.exchanges, fused) for user in part for k in user.kernels]
+        return (*kernels, *(k.measure for k in kernels if k.measure is not None))
 
 
 class ParameterPlan(msgspec.Struct, frozen=True):

@@ -117,7 +117,7 @@ def half_precision(model: nn.Module, optimizer: torch.optim.Optimizer) -> Attach
 def quickstart(model: nn.Module, optimizer: torch.optim.Optimizer) -> Attached:
     plan = relaxc.compile(str(folder("specs") / "quickstart.relax"))
     relaxed = plan.attach(model, optimizer)
-    return Attached(model, relaxed.stats()["predicted_wire_bytes_per_iteration"], relaxed.detach)
+    return Attached(model, relaxed.stats()["predicted_bytes_per_iteration"], relaxed.detach)
 
 
 EXCHANGES: dict[str, Attach] = {"ddp": full_precision, "fp16": half_precision, "quickstart": quickstart}

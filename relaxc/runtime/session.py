@@ -18,7 +18,6 @@ from relaxc.runtime.loop.attachment import Attachment
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import register_module_hooks
 from relaxc.runtime.loop.profiler import profiled
-from relaxc.runtime.loop.stats import residual_norms
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 from relaxc.runtime.state.checkpoint import INCOMPLETE, LOAD_BEFORE_ATTACH, Checkpoint
 from relaxc.runtime.state.distributed_checkpoint import read_checkpoint
@@ -355,8 +354,8 @@ class AttachedPlan:
         - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
         - `bytes_sent`: all messages to other workers. `control_bytes` of them are not exchanges of the plan: they
           belong to attach, `consensus()`, checks, `join()` and transfers of state.
-        - `predicted_bytes`: the plan's prediction for its exchanges. `predicted_bytes_per_iteration` and
-          `predicted_wire_bytes_per_iteration` are of gradients.
+        - `predicted_bytes`: the plan's prediction for its exchanges. `predicted_bytes_per_iteration` is the
+          prediction for one gradient exchange.
         - `exchange_seconds`: an exchange was in flight. `kernel_seconds`: kernels ran. `exposed_seconds`: the training
           loop waited, of which `control_seconds` for the messages of `control_bytes`.
         - `resent_blocks`: blocks that failed their decode check and were sent to this worker again, uncompressed.
@@ -431,18 +430,6 @@ class AttachedPlan:
         if self._attachment.is_detached:
             raise ExchangeError("RX0640", "the plan has been detached", "profile iterations before detach()")
         return profiled(self._attachment.checked.training, self._attachment.scheduled, Path(path), iterations, rank)
-
-    def residual_norms(self) -> dict[str, float]:
-        """Return for each parameter the Euclidean norm of the compression error that this worker will send later.
-
-        Returns:
-            The norms by the name of the parameter.
-
-        Example:
-            >>> train_step()
-            >>> largest = max(relaxed.residual_norms().values(), default=0.0)
-        """
-        return residual_norms(self._attachment.connection)
 
     def detach(self) -> None:
         """Complete the weights, remove all hooks and leave the process groups. The model then trains alone.

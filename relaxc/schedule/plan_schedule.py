@@ -86,15 +86,9 @@ class Schedule:
 
     @property
     def sent_bytes(self) -> int:
-        """The bytes that this worker passes to c10d in one gradient exchange: messages, and buffers to all-reduce."""
+        """The bytes that leave this worker in one gradient exchange."""
         flags = 0 if self.used_parameters is None else self.used_parameters.sent
         return flags + sum(bucket.first_round[0].sent_bytes for bucket in self.gradient_buckets)
-
-    @property
-    def wire_bytes(self) -> int:
-        """The bytes that one gradient exchange puts on the link. An all-reduce sends 2 (n - 1) / n of its buffer."""
-        dense = sum(bucket.first_round[0].dense_bytes for bucket in self.gradient_buckets) if self.workers > 1 else 0
-        return self.sent_bytes - dense + 2 * (self.workers - 1) * dense // self.workers
 
 
 def schedule_plan(

@@ -39,7 +39,7 @@ class TransferSchedule:
     dense_bytes: int
     """The bytes of the all-reduce of an uncompressed exchange, which has no pieces."""
     sent_bytes: int
-    """The bytes that this worker passes to c10d each time."""
+    """The bytes that leave this worker each time. An all-reduce sends 2 (n - 1) / n of its buffer."""
     next_tag: int
     """The first tag for the next bucket."""
 
@@ -58,7 +58,7 @@ def schedule_transfer(
     if exchange.codec is None:
         item_bytes = ITEM_BYTES[members[0].dtype] if transfer.is_gradient_exchange else members[0].real_bytes
         size = item_bytes * sum(dense_elements(exchange, p) for p in members)
-        return TransferSchedule((), (), (), size, size if workers > 1 else 0, first_tag)
+        return TransferSchedule((), (), (), size, 2 * (workers - 1) * size // workers, first_tag)
     layout, real_bytes = exchange.codec.layout, members[0].real_bytes
     phases, tags = phases_of(exchange, workers, rank, targets, sources)
     kernels = kernels_of(

@@ -104,6 +104,7 @@ class PyEngine {
       : worker_{rank, workers, seed}, device_library_(device) {
     auto transport = make_transport(workers > 1 ? channel : Channel{}, device_of(device), device != nullptr);
     queue_ = std::make_shared<ExchangeQueue>(std::move(transport), device_of(device));
+    queue_->workers = static_cast<uint64_t>(workers);
     queue_->pipeline_depth = channel.pipeline_depth;
     if (library) library_ = std::make_shared<Library>(*library);
     engine = std::make_unique<Engine>(queue_, tolerates_failures);
@@ -147,7 +148,7 @@ class PyEngine {
   py::dict counters() const {
     py::dict result;
     const Counters& counters = queue_->counters;
-    result["bytes_sent"] = queue_->bytes_sent();
+    result["bytes_sent"] = counters.bytes_sent.load();
     result["exchange_seconds"] = static_cast<double>(counters.exchange_ns.load()) * 1e-9;
     result["kernel_seconds"] = static_cast<double>(counters.kernel_ns.load()) * 1e-9;
     result["exposed_seconds"] = static_cast<double>(counters.exposed_ns.load()) * 1e-9;
@@ -252,6 +253,12 @@ void define_schedule(py::module_& module) {
            py::arg("parameter"), py::arg("first"), py::arg("elements"), py::arg("operands"), py::arg("offset") = 0);
   py::class_<DecodeReferences, std::shared_ptr<DecodeReferences>>(module, "DecodeReferences").def(py::init<>());
   py::class_<Call, std::shared_ptr<Call>>(module, "Call")
+      .def(
+          "measure_with",
+          [](Call& call, std::shared_ptr<Call> other, at::Tensor last_iteration, int64_t interval) {
+            call.measurement = Measurement{std::move(other), std::move(last_iteration), interval};
+          },
+          py::arg("call"), py::arg("last_iteration"), py::arg("interval"))
       .def(
           "run",
           [](const std::shared_ptr<Call>& call, uint64_t iteration, std::vector<double> scalars, Weights weights) {

@@ -62,7 +62,6 @@ void ExchangeQueue::stop() {
   }
   if (thread_.joinable()) join_thread();
   if (!transport_) return;
-  last_bytes_sent_ = transport_->bytes_sent;
   transport_.reset();  // closes the connections, if no one else uses them. It may still call on_failure
   orphaned_transfers_.clear();
 }

@@ -1,6 +1,7 @@
 // The exchange thread. It runs exchanges one after the other, in the order in which they were pushed. The order must be the
 // same on all workers.
 #pragma once
+#include <atomic>
 #include <condition_variable>
 #include <cstdint>
 #include <deque>
@@ -18,6 +19,7 @@
 namespace relaxc {
 
 struct Counters {
+  std::atomic<uint64_t> bytes_sent{0};     // that leave this worker, without the headers of the transport
   std::atomic<uint64_t> exchange_ns{0};    // time in which an exchange was in flight
   std::atomic<uint64_t> kernel_ns{0};      // time in kernels, including the kernels of programs
   std::atomic<uint64_t> exposed_ns{0};     // time in which the training loop waited
@@ -61,7 +63,6 @@ class ExchangeQueue {
   // queue nor destroy it.
   bool is_forked() const;
 
-  uint64_t bytes_sent() const { return transport_ ? transport_->bytes_sent.load() : last_bytes_sent_; }
   void run_timed(const std::function<void()>& kernels);  // adds to kernel_ns
   c10::Device device() const { return device_; }
 
@@ -69,6 +70,8 @@ class ExchangeQueue {
 
   // Settings. Set them before start().
 
+  // The number of workers, on which the bytes of an all-reduce depend.
+  uint64_t workers = 1;
   // Rounds between two phases of a piece; see run_work(). Workers with different depths could deadlock.
   size_t pipeline_depth = 1;
   // If an exchange fails, only its Work fails, and the next one starts. For asynchronous exchanges, which may be dropped.
@@ -101,6 +104,7 @@ class ExchangeQueue {
   std::string profiler_label(const char* action, int bucket) const;
 
   // Messages and sums in flight (transfers.cpp).
+  void send(WorkState& state, const at::Tensor& message, int bucket, const Action& action);
   void all_reduce(WorkState& state, size_t piece, bool is_start);
   void allocate_receives(WorkState& state, size_t piece);
   void post_receives(WorkState& state, size_t piece, const Phase& phase);
@@ -112,7 +116,6 @@ class ExchangeQueue {
   bool wait_until(int ms, Condition condition) const;
 
   std::unique_ptr<Transport> transport_;  // null after stop()
-  uint64_t last_bytes_sent_ = 0;
   std::atomic<int> awaited_peer_{-1};
   const int pid_;
   const c10::Device device_;

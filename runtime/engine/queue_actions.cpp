@@ -17,8 +17,7 @@ void ExchangeQueue::run_action(WorkState& state, size_t index, const Action& act
       break;
     case Kind::send: {
       RECORD_FUNCTION(profiler_label("send", piece.bucket), c10::ArrayRef<const c10::IValue>{});
-      state.sends.push_back(
-          {transport_->send(piece.buffers[action.buffer], action.peer, tag_of(state, action)), piece.bucket, action.peer});
+      send(state, piece.buffers[action.buffer], piece.bucket, action);
       break;
     }
     case Kind::receive: {
@@ -79,7 +78,7 @@ void ExchangeQueue::resend_blocks(WorkState& state, size_t index, const Action& 
   at::Tensor values;
   run_timed([&] { values = gather_failed(*action.call, failed, action.block); });
   state.resent_values.push_back(values);
-  state.sends.push_back({transport_->send(values, action.peer, tag_of(state, action)), piece.bucket, action.peer});
+  send(state, values, piece.bucket, action);
 }
 
 void ExchangeQueue::run_kernel(WorkState& state, const Call& call, std::vector<double> weights,

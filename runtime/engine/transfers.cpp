@@ -9,13 +9,18 @@
 
 namespace relaxc {
 
+void ExchangeQueue::send(WorkState& state, const at::Tensor& message, int bucket, const Action& action) {
+  counters.bytes_sent += message.nbytes();
+  state.sends.push_back({transport_->send(message, action.peer, tag_of(state, action)), bucket, action.peer});
+}
+
 void ExchangeQueue::all_reduce(WorkState& state, size_t index, bool is_start) {
   const Piece& piece = state.pieces()[index];
   RECORD_FUNCTION(profiler_label(is_start ? "send" : "receive", piece.bucket), c10::ArrayRef<const c10::IValue>{});
-  if (is_start)
-    state.all_reduces[index] = transport_->all_reduce(piece.sums[state.work.iteration % piece.sums.size()]);
-  else
-    wait_transfer(state, *state.all_reduces[index], piece.bucket, -1);
+  if (!is_start) return wait_transfer(state, *state.all_reduces[index], piece.bucket, -1);
+  const at::Tensor& values = piece.sums[state.work.iteration % piece.sums.size()];
+  counters.bytes_sent += 2 * (workers - 1) * values.nbytes() / workers;  // a reduce-scatter and an all-gather
+  state.all_reduces[index] = transport_->all_reduce(values);
 }
 
 // Posts all receives of the bucket of this piece and of the next bucket. A message whose receive is posted already needs no

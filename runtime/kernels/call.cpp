@@ -107,11 +107,21 @@ void Call::view_weights() const {
   message.set_(weight.storage(), (weight.storage_offset() + segment.first) * element_bytes, {segment.elements * element_bytes}, {1});
 }
 
+// No iteration has passed for the later calls of the same iteration, and a negative number after a checkpoint was loaded.
+void Measurement::run_if_due(const Arguments& arguments) const {
+  int64_t& last = *last_iteration.mutable_data_ptr<int64_t>();
+  const auto iteration = static_cast<int64_t>(arguments.iteration);
+  if (iteration > last && iteration < last + interval) return;
+  last = iteration;
+  call->run(arguments);
+}
+
 void Call::run(const Arguments& arguments) const {
   if (kernel == nullptr && !device_kernel) return view_weights();
   if (!arguments.weights.empty() && !inputs.empty() && arguments.weights.size() != inputs.size())
     throw std::invalid_argument(label + ": " + std::to_string(arguments.weights.size()) + " weights for " +
                                 std::to_string(inputs.size()) + " messages");
+  if (measurement) measurement->run_if_due(arguments);
   RECORD_FUNCTION(label, c10::ArrayRef<const c10::IValue>{});
   at::NoGradGuard no_grad;
   Zeros zeros;

@@ -4,6 +4,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -69,6 +70,17 @@ struct DecodeReferences {
   std::vector<at::Tensor> values;
 };
 
+struct Call;
+
+// A call that measures the compression error of another call. It runs first, if `interval` iterations have passed.
+struct Measurement {
+  std::shared_ptr<const Call> call;
+  at::Tensor last_iteration;  // one int64 on the CPU, which all calls of a transfer share
+  int64_t interval = 0;
+
+  void run_if_due(const Arguments& arguments) const;
+};
+
 struct Call {
   Worker worker;
   std::shared_ptr<const Library> library;  // outlives `kernel`
@@ -82,6 +94,7 @@ struct Call {
   std::shared_ptr<const DecodeReferences> references;  // may be null
   int self_input = -1;  // the input that is this worker's own message
   bool owner = false;   // the random key is the same on all workers: the owner of a chunk encodes it for all
+  std::optional<Measurement> measurement = std::nullopt;
 
   // Without a kernel `output` becomes a view of the weights of the only operand, so that they are sent without a copy.
   // Throws std::invalid_argument if weights and inputs differ in number, std::runtime_error if the data of a parameter was

@@ -57,7 +57,6 @@ class C10dTransport final : public Transport {
       : group_(std::move(group)), backend_(group_->getBackend(c10::DeviceType::CPU)) {}
 
   std::unique_ptr<Transfer> send(const at::Tensor& bytes, int peer, int tag) override {
-    bytes_sent += bytes.nbytes();
     std::vector<at::Tensor> tensors{bytes};
     return std::make_unique<Message>(backend_->send(tensors, peer, tag));
   }
@@ -69,7 +68,6 @@ class C10dTransport final : public Transport {
 
   std::unique_ptr<Transfer> all_reduce(const at::Tensor& values) override {
     std::vector<at::Tensor> tensors{values};
-    bytes_sent += values.nbytes();
     return std::make_unique<Collective>(backend_->allreduce(tensors), group_);
   }
 

@@ -32,7 +32,6 @@ class HostStagedTransport final : public Transport {
   HostStagedTransport(std::unique_ptr<Transport> inner, c10::Device device) : inner_(std::move(inner)), device_(device) {}
 
   std::unique_ptr<Transfer> send(const at::Tensor& bytes, int peer, int tag) override {
-    bytes_sent += bytes.nbytes();
     if (bytes.device() != device_) return inner_->send(bytes, peer, tag);
     at::Tensor host = copy_to_host(bytes);
     return std::make_unique<StagedTransfer>(inner_->send(host, peer, tag), host, at::Tensor());
@@ -45,7 +44,6 @@ class HostStagedTransport final : public Transport {
   }
 
   std::unique_ptr<Transfer> all_reduce(const at::Tensor& values) override {
-    bytes_sent += values.nbytes();
     if (values.device() != device_) return inner_->all_reduce(values);
     at::Tensor host = copy_to_host(values);
     return std::make_unique<StagedTransfer>(inner_->all_reduce(host), host, values);

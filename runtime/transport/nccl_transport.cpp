@@ -74,7 +74,6 @@ class GroupedTransport final : public Transport {
   }
 
   std::unique_ptr<Transfer> send(const at::Tensor& bytes, int peer, int tag) override {
-    bytes_sent += bytes.nbytes();
     return is_on_device(bytes) ? add_message(bytes, peer, true) : inner_->send(bytes, peer, tag);
   }
 
@@ -83,7 +82,6 @@ class GroupedTransport final : public Transport {
   }
 
   std::unique_ptr<Transfer> all_reduce(const at::Tensor& values) override {
-    bytes_sent += values.nbytes();
     if (!is_on_device(values)) return inner_->all_reduce(values);
     std::vector<at::Tensor> tensors{values};
     C10dWork work = backend_->allreduce(tensors);

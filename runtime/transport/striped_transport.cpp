@@ -32,14 +32,12 @@ class StripedTransport final : public Transport {
   explicit StripedTransport(std::vector<std::unique_ptr<Transport>> transports) : transports_(std::move(transports)) {}
 
   std::unique_ptr<Transfer> send(const at::Tensor& bytes, int peer, int tag) override {
-    bytes_sent += bytes.nbytes();
     return divide(as_bytes(bytes), [&](Transport& transport, const at::Tensor& part) { return transport.send(part, peer, tag); });
   }
   std::unique_ptr<Transfer> receive(const at::Tensor& bytes, int peer, int tag) override {
     return divide(as_bytes(bytes), [&](Transport& transport, const at::Tensor& part) { return transport.receive(part, peer, tag); });
   }
   std::unique_ptr<Transfer> all_reduce(const at::Tensor& values) override {
-    bytes_sent += values.nbytes();
     return divide(values.view(-1), [](Transport& transport, const at::Tensor& part) { return transport.all_reduce(part); });
   }
 

@@ -2,7 +2,6 @@
 #pragma once
 #include <ATen/core/Tensor.h>
 
-#include <atomic>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -41,8 +40,6 @@ class Transport {
 
   // Aborts everything in flight, if the transport can do that for all transfers at once.
   virtual void abort() {}
-
-  std::atomic<uint64_t> bytes_sent{0};
 };
 
 // The transport of a run with one worker, where all_reduce() leaves the values as they are.

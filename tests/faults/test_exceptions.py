@@ -74,7 +74,7 @@ def after_it_left(rank: int, workers: int) -> None:
     x, y = loops.batch(rank, 0)
     with pytest.raises(ZeroDivisionError):
         loops.loss(model[1:], (Waits.apply(model[0](x), relaxed), y)).backward()
-    for call in (lambda: loops.backward(model, rank, 1), relaxed.state_dict, relaxed.residual_norms):
+    for call in (lambda: loops.backward(model, rank, 1), relaxed.state_dict):
         assert "restart the run from a checkpoint" in loops.refused("RX0612", call)
     loops.refused("RX0612", relaxed.detach)
     model.zero_grad()

@@ -73,7 +73,7 @@ def schedule_text(schedule: Schedule) -> str:
     ]
     pieces = [piece for bucket in schedule.gradient_buckets for piece in bucket.first_round[0].pieces]
     lines += pieces_lines((*pieces, *filter(None, [schedule.used_parameters])))
-    return "\n".join([*lines, f"bytes handed over {schedule.sent_bytes}, payload {schedule.wire_bytes}"]) + "\n"
+    return "\n".join([*lines, f"bytes sent {schedule.sent_bytes}"]) + "\n"
 
 
 def transfers_text(bodies: tuple[BodyPlan, ...], piece_bytes: int, few_piece_bytes: int, seed: int) -> str:
@@ -95,7 +95,7 @@ def transfers_text(bodies: tuple[BodyPlan, ...], piece_bytes: int, few_piece_byt
                 f"transfer {number}, sends from {transfer.sends_from}, receives into {transfer.receives_into}",
                 *pieces_lines(made.pieces),
             ]
-            lines += [f"bytes handed over {made.sent_bytes}"]
+            lines += [f"bytes sent {made.sent_bytes}"]
     return "\n".join(lines) + "\n" if lines else ""
 
 

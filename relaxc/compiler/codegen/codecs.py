@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from relaxc.compiler.codegen.arithmetic import Arithmetic
-from relaxc.compiler.codegen.kernel_ir import Builder, Operands, OperandType, Section
+from relaxc.compiler.codegen.kernel_ir import Builder, Operands, OperandType, Section, TypedOperand
 from relaxc.compiler.ir.program import (
     Apply,
     Codec,
@@ -18,7 +18,7 @@ from relaxc.compiler.ir.program import (
     Transform,
 )
 from relaxc.kinds import OperandKind
-from relaxc.manifest import Operand
+from relaxc.manifest import SQUARES, Operand
 
 LARGEST = 2.0**127
 """A constant up to this size is finite in f32, too."""
@@ -123,6 +123,20 @@ def new_residual(builder: Builder, value: int, decoded: int, old: int) -> int:
     """The compression error of `value`, which error feedback adds to the next message. The old residual stays where the
     error is not finite."""
     return where_finite(builder, builder.add("sub", value, decoded), old)
+
+
+def measured(
+    builder: Builder, operands: Operands, value: int, decoded: int
+) -> tuple[tuple[TypedOperand, ...], Section]:
+    """Return the operands and the section of a kernel that measures the compression error of `value`.
+
+    `builder` has just encoded `value`. The kernel writes the same message, and changes none of the other operands.
+    """
+    builder = Builder(list(builder.values), [s for s in builder.stores if s.target == "field"], dict(builder.indices))
+    operands = Operands(dict(operands.types))
+    for operand, x in zip(SQUARES, (builder.add("sub", value, decoded), value), strict=True):
+        operands.store(builder, operand, OperandType.BLOCK, builder.add("reduce_sum", builder.add("mul", x, x)))
+    return operands.all, builder.section()
 
 
 def where_finite(builder: Builder, value: int, old: int) -> int:

@@ -11,8 +11,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
-from relaxc.compiler.codegen.codecs import accumulate_messages, decoded, encoded, failed_check, new_residual
-from relaxc.compiler.codegen.kernel_ir import BlockKernel, Builder, Operands, OperandType, Section, real_of
+from relaxc.compiler.codegen.codecs import accumulate_messages, decoded, encoded, failed_check, measured, new_residual
+from relaxc.compiler.codegen.kernel_ir import (
+    BlockKernel,
+    Builder,
+    Operands,
+    OperandType,
+    Section,
+    TypedOperand,
+    real_of,
+)
 from relaxc.compiler.ir.paths import Transfer
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange
 from relaxc.manifest import RESIDUAL, SUM, VALUE, CodecPlan, ExchangePlan, KernelPlan, Operand
@@ -51,6 +59,7 @@ class _RouteKernelBuilder:
     dtype: str
     operands: Operands = field(default_factory=Operands)
     builder: Builder = field(default_factory=Builder)
+    measure: tuple[tuple[TypedOperand, ...], Section] | None = None
 
     def build(self, symbol: str) -> BlockKernel:
         if self.kernel.tensor or self.kernel.decodes or self.kernel.checks:
@@ -61,7 +70,7 @@ class _RouteKernelBuilder:
         main, layout = self.main(), self.codec.layout
         return BlockKernel(
             symbol, self.codec.text, self.dtype, block_of(layout), layout.fields, self.operands.all,
-            "none" if self.kernel.reads_sum else self.kernel.inputs, gather, main,
+            "none" if self.kernel.reads_sum else self.kernel.inputs, gather, main, self.measure,
         )  # fmt: skip
 
     def reference(self, builder: Builder) -> int:
@@ -87,6 +96,8 @@ class _RouteKernelBuilder:
             self.operands.store(self.builder, VALUE, OperandType.TENSOR, value)
             return self.builder.section()
         message = encoded(self.builder, self.codec, real_of(self.dtype), value, self.operands)
+        if self.kernel.contributes and self.codec != EXACT:
+            self.measure = measured(self.builder, self.operands, value, message)
         if self.kernel.residual:
             residual = new_residual(self.builder, value, message, self.load(RESIDUAL))
             self.operands.store(self.builder, RESIDUAL, OperandType.REAL, residual)
@@ -120,12 +131,25 @@ class Kernels:
 
     dtypes: Sequence[str]
     by_symbol: dict[str, BlockKernel] = field(default_factory=dict)
+    measuring: dict[str, BlockKernel] = field(default_factory=dict)
+    """By symbol, the kernels that measure the compression errors of the others."""
 
     def plan(self, name: str, dtype: str, kernel: BlockKernel) -> KernelPlan:
         """Add `kernel` and return its entry in the manifest, for parameters of type `dtype`."""
-        symbol = f"relaxc_{kernel.digest}_{name}_{kernel.dtype}"
-        self.by_symbol.setdefault(symbol, replace(kernel, symbol=symbol))
-        return KernelPlan(symbol, name, dtype, tuple(o.operand for o in kernel.operands))
+        measure = None
+        if kernel.measure is not None:
+            operands, main = kernel.measure
+            measuring = replace(kernel, text=f"the error of {kernel.text}", operands=operands, main=main, measure=None)
+            measure = _add(self.measuring, "measure", dtype, measuring)
+        return _add(self.by_symbol, name, dtype, kernel, measure)
+
+
+def _add(
+    kernels: dict[str, BlockKernel], name: str, dtype: str, kernel: BlockKernel, measure: KernelPlan | None = None
+) -> KernelPlan:
+    symbol = f"relaxc_{kernel.digest}_{name}_{kernel.dtype}"
+    kernels.setdefault(symbol, replace(kernel, symbol=symbol))
+    return KernelPlan(symbol, name, dtype, tuple(o.operand for o in kernel.operands), measure)
 
 
 def native_exchange(exchange: Exchange, kernels: Kernels) -> ExchangePlan:

@@ -167,6 +167,8 @@ class BlockKernel:
     inputs: str
     gather: Section | None
     main: Section
+    measure: tuple[tuple[TypedOperand, ...], Section] | None = None
+    """The operands and the section of a second kernel, which measures the compression error of the message."""
 
     @property
     def real(self) -> str:

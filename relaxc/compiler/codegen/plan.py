@@ -72,7 +72,7 @@ def emit(
     """
     kernels = Kernels(sorted({p.dtype for p in parameters}) if parameters is not None else tuple(ITEM_BYTES))
     bodies = tuple(_body(body, body_facts, kernels) for body, body_facts in zip(paths.bodies, facts, strict=True))
-    emitted = tuple(kernels.by_symbol.values())
+    emitted = (*kernels.by_symbol.values(), *kernels.measuring.values())
     source, (cuda, launches) = (emit_kernels(emitted), emit_cuda(emitted)) if emitted else ("", ("", ()))
     text = print_program(program)
     of_model = None if parameters is None else tuple(ParameterPlan(p.name, p.full_shape, p.dtype) for p in parameters)

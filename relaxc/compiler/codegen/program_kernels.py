@@ -6,11 +6,19 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from relaxc.compiler.codegen.arithmetic import Arithmetic
-from relaxc.compiler.codegen.codecs import accumulate_messages, decoded, encoded, new_residual, where_finite
+from relaxc.compiler.codegen.codecs import accumulate_messages, decoded, encoded, measured, new_residual, where_finite
 from relaxc.compiler.codegen.exchange_kernels import block_of
-from relaxc.compiler.codegen.kernel_ir import BlockKernel, Builder, Operands, OperandType, Section, real_of
+from relaxc.compiler.codegen.kernel_ir import (
+    BlockKernel,
+    Builder,
+    Operands,
+    OperandType,
+    Section,
+    TypedOperand,
+    real_of,
+)
 from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, FusedStore, PathBody
-from relaxc.compiler.ir.program import Apply, Codec, Constant, Exchange, Expression, Optimizer, Read, children
+from relaxc.compiler.ir.program import EXACT, Apply, Codec, Constant, Exchange, Expression, Optimizer, Read, children
 from relaxc.compiler.ir.scalars import Scalar, literal, plain
 from relaxc.kinds import ExchangeKind, OperandKind, Shape
 from relaxc.manifest import GRAD, RESIDUAL, WEIGHT, Operand
@@ -149,6 +157,7 @@ class _KernelBuilder:
     """The decoded value of the message that the kernel encodes."""
     corrected: int | None = None
     """With error feedback: the encoded value, which is the sum of the given value and the residual."""
+    measure: tuple[tuple[TypedOperand, ...], Section] | None = None
 
     def __post_init__(self) -> None:
         self.scope = KernelScope(self.dtype, self.body, {let.name: let.value for let in self.fused.lets})
@@ -171,7 +180,9 @@ class _KernelBuilder:
             text = "between exchanges"
         else:
             text = f"{'before' if self.fused.encodes is not None else 'after'} {self.codec.text}"
-        kernel = BlockKernel(symbol, text, self.dtype, block, fields, self.scope.operands.all, inputs, gather, main)
+        kernel = BlockKernel(
+            symbol, text, self.dtype, block, fields, self.scope.operands.all, inputs, gather, main, self.measure
+        )
         return FusedKernelCode(kernel, tuple(self.scope.scalars))
 
     @property
@@ -221,14 +232,15 @@ class _KernelBuilder:
         if self.fused.value is None or self.transfer is None:
             raise TypeError("a kernel that reads `coded` encodes nothing")
         value = self.expressions.number(self.fused.value)
-        if self.transfer.exchange.feedback == "none":
-            return encoded(self.builder, self.codec, real_of(self.dtype), value, self.scope.operands)
-        old = self.scope.operands.load(self.builder, RESIDUAL, OperandType.REAL)
-        self.corrected = value = self.builder.add("add", value, old)
-        message = encoded(self.builder, self.codec, real_of(self.dtype), value, self.scope.operands)
-        self.scope.operands.store(
-            self.builder, RESIDUAL, OperandType.REAL, new_residual(self.builder, value, message, old)
-        )
+        operands, old = self.scope.operands, None
+        if self.transfer.exchange.feedback != "none":
+            old = operands.load(self.builder, RESIDUAL, OperandType.REAL)
+            self.corrected = value = self.builder.add("add", value, old)
+        message = encoded(self.builder, self.codec, real_of(self.dtype), value, operands)
+        if self.codec != EXACT:
+            self.measure = measured(self.builder, operands, value, message)
+        if old is not None:
+            operands.store(self.builder, RESIDUAL, OperandType.REAL, new_residual(self.builder, value, message, old))
         return message
 
     def arrived(self) -> int:

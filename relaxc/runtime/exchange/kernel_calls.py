@@ -13,9 +13,10 @@ import torch
 from relaxc.build import native
 from relaxc.errors import ModelError
 from relaxc.kinds import OperandKind
-from relaxc.manifest import GRAD, RESIDUAL, WEIGHT, FusedKernelPlan, KernelPlan, Operand, ProgramPlan
+from relaxc.manifest import GRAD, RESIDUAL, SQUARES, WEIGHT, FusedKernelPlan, KernelPlan, Operand, ProgramPlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange.buffers import BucketState, FlatBuffer, real_type
+from relaxc.runtime.exchange.compression_error import SquaredErrors
 from relaxc.runtime.model.plain_tensors import is_plain
 from relaxc.runtime.model.sharded_parameter import local_part
 from relaxc.schedule.pieces import Range
@@ -36,6 +37,8 @@ class BoundBucket:
     engine: native.Engine
     cache: dict[Hashable, list[native.Call]] = field(default_factory=dict)
     """Calls that were made before."""
+    errors: dict[int, SquaredErrors] = field(default_factory=dict)
+    """By the number of each compressed transfer that has been bound."""
 
     @property
     def number(self) -> int:
@@ -82,6 +85,31 @@ class BoundBucket:
             )
             for r in ranges
         ]
+
+    def errors_of(self, transfer: int) -> SquaredErrors:
+        if transfer not in self.errors:
+            plan, workers = self.program.transfers[transfer], self.bucket.workers
+            self.errors[transfer] = SquaredErrors(plan, self.members, workers, real_type(self.dtype), self.device)
+        return self.errors[transfer]
+
+    def add_measurement(
+        self, call: native.Call, kernel: KernelPlan, transfer: int, ranges: Iterable[Range],
+        bind: Callable[[Operand, Range], native.Operand], output: torch.Tensor | None,
+    ) -> None:  # fmt: skip
+        """Let `call` measure its compression error now and then, if it encodes. The other arguments are the call's."""
+        if kernel.measure is None:
+            return
+        errors, encoding_id = self.errors_of(transfer), self.program.transfers[transfer].exchange.encoding_id
+        rows = dict(zip(SQUARES, errors.sums, strict=True))
+
+        def bind_sums(operand: Operand, range: Range) -> native.Operand:
+            if operand in rows:
+                return native.Operand("buffer", rows[operand], errors.column(range))
+            return bind(operand, range)
+
+        segments, label = self.segments(kernel.measure, ranges, bind_sums), f"relaxc::measure/bucket{self.number}"
+        measure = self.engine.call(kernel.measure.symbol, label, segments, [], output, encoding_id)
+        call.measure_with(measure, errors.last_iteration, errors.interval)
 
     def buffer_operand(self, flat: FlatBuffer, parameter: int, element: int) -> native.Operand:
         return native.Operand("buffer", flat.tensor, flat.position(parameter, element))
@@ -169,7 +197,7 @@ def zero_copy_send(bucket: BoundBucket, number: int, range: Range, message: torc
 
 
 def message_call(
-    bucket: BoundBucket, number: int, ranges: Iterable[Range], versions: BufferVersions, inputs: Sequence[torch.Tensor],
+    bucket: BoundBucket, number: int, ranges: Sequence[Range], versions: BufferVersions, inputs: Sequence[torch.Tensor],
     output: torch.Tensor | None, decode_reference: native.DecodeReferences | None = None, own_input: int = -1,
 ) -> native.Call:  # fmt: skip
     """The call of a fused kernel that encodes the message `output`, or decodes the messages `inputs` of one piece.
@@ -182,7 +210,7 @@ def message_call(
 
 
 def _call(
-    bucket: BoundBucket, number: int, kernel: KernelPlan, ranges: Iterable[Range], versions: BufferVersions,
+    bucket: BoundBucket, number: int, kernel: KernelPlan, ranges: Sequence[Range], versions: BufferVersions,
     inputs: Sequence[torch.Tensor] = (), output: torch.Tensor | None = None,
     decode_reference: native.DecodeReferences | None = None, own_input: int = -1,
 ) -> native.Call:  # fmt: skip
@@ -195,6 +223,9 @@ def _call(
     encoding_id = 0 if transfer is None else bucket.program.transfers[transfer].exchange.encoding_id
     label = f"relaxc::{fused_kernel.label}/bucket{bucket.number}"
     segments = bucket.segments(kernel, ranges, bind)
-    return bucket.engine.call(
+    call = bucket.engine.call(
         kernel.symbol, label, segments, list(inputs), output, encoding_id, False, decode_reference, own_input
     )
+    if fused_kernel.encodes is not None:
+        bucket.add_measurement(call, kernel, fused_kernel.encodes, ranges, bind, output)
+    return call

@@ -23,6 +23,7 @@ from relaxc.protocol.low_rank import Factors, factors_of, first_q
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange.buffers import BucketState
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
+from relaxc.schedule.pieces import Range
 
 LARGEST_EXPONENT = 120
 SAFE = 1e30
@@ -54,6 +55,8 @@ class _Matrix:
     """The Q of the previous exchange."""
     p: torch.Tensor
     q: torch.Tensor
+    squares: torch.Tensor
+    """The two sums of compression_error.py."""
 
     def _as_matrix(self) -> torch.Tensor:
         return self._shaped(self.buffer).reshape(self.factors.rows, self.factors.columns)
@@ -71,8 +74,11 @@ class _Matrix:
         self.p.copy_(orthonormal(self.p))
         torch.mm(self._as_matrix().T, self.p, out=self.q)
 
-    def complete(self, workers: int, is_sum: bool) -> None:
+    def complete(self, workers: int, is_sum: bool, measures: bool) -> None:
         self.q.mul_(1 / workers)
+        if measures:
+            error = torch.addmm(self._as_matrix(), self.p, self.q.T, alpha=-1)
+            self.squares.copy_(torch.stack([error.norm(), self.buffer.norm()]).square())
         largest, last_q = self.q.abs().max(), self.last_q.view_as(self.q)
         last_q.copy_(torch.where(torch.isfinite(largest) & (largest > 0), self.q * _scale(largest), last_q))
         if not self.residual.numel():
@@ -121,6 +127,7 @@ class LowRank:
     def __init__(self, bucket: BoundBucket, number: int, workers: int) -> None:
         exchange = bucket.program.transfers[number].exchange
         self._workers, self._is_sum = workers, exchange.kind == ExchangeKind.SUM
+        self._errors = bucket.errors_of(number)
         self._matrices = tuple(_matrices(bucket, number, exchange.rank))
         self.p, self.q = _flat_tensor([m.p for m in self._matrices]), _flat_tensor([m.q for m in self._matrices])
         self.second_job = bucket.engine.make_exchange([native.Piece(bucket.number, sums=[self.q])])
@@ -142,14 +149,14 @@ class LowRank:
             matrix.second_pass(self._workers)
 
     def complete(self) -> None:
-        self.in_flight = False
+        self.in_flight, measures = False, self._errors.is_due(self.iteration)
         for matrix in self._matrices:
-            matrix.complete(self._workers, self._is_sum)
+            matrix.complete(self._workers, self._is_sum, measures)
 
 
 def _matrices(bucket: BoundBucket, number: int, rank: int) -> Iterator[_Matrix]:
     """The parameters with elements. Their P follow one another in memory, and so do their Q."""
-    memory = bucket.memory
+    memory, errors = bucket.memory, bucket.errors_of(number)
     members = [(p, f) for p in bucket.members if (f := factors_of(p.shape, rank)).rank]
     like = memory.factors[number].tensor
     all_p, all_q = like.new_zeros(sum(f.p for _, f in members)), like.new_zeros(sum(f.q for _, f in members))
@@ -161,6 +168,7 @@ def _matrices(bucket: BoundBucket, number: int, rank: int) -> Iterator[_Matrix]:
         yield _Matrix(
             f, tensor.shape, tensor.stride(), buffer, residual, last_q,
             all_p[at_p : at_p + f.p].view(f.rows, f.rank), all_q[at_q : at_q + f.q].view(f.columns, f.rank),
+            errors.sums[:, errors.column(Range(parameter.number, 0, parameter.elements))],
         )  # fmt: skip
         at_p, at_q = at_p + f.p, at_q + f.q
 

@@ -317,4 +317,6 @@ def _route_kernel_call(
     segments = bucket.segments(plan, action.ranges, bind)
     output = messages[action.buffer] if action.buffer >= 0 else None
     label = f"relaxc::{kernel.label}/bucket{bucket.number}"
-    return bucket.engine.call(plan.symbol, label, segments, inputs, output, exchange.encoding_id, kernel.owner)
+    call = bucket.engine.call(plan.symbol, label, segments, inputs, output, exchange.encoding_id, kernel.owner)
+    bucket.add_measurement(call, plan, number, action.ranges, bind, output)
+    return call

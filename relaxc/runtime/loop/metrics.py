@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.exchange.kernel_calls import BoundBucket
 
 LOG_INTERVAL = 100
 """Iterations between two lines of the log."""
@@ -42,6 +44,7 @@ def metrics_of(
         "wait_share": None if connection.uses_nccl else _ratio(grown["exposed_seconds"], grown["clock"]),
         "bytes_sent": grown["bytes_sent"],
         "bytes_share": _ratio(grown["bytes_sent"], grown["ddp_bytes"]),
+        **_compression_errors(connection.buckets),
         "drift": drift,
         "staleness": _staleness(grown, scheduled),
         "members": members,
@@ -51,6 +54,17 @@ def metrics_of(
 
 def _ratio(part: float, whole: float) -> float | None:
     return part / whole if whole else None
+
+
+def _compression_errors(buckets: Sequence[BoundBucket]) -> Metrics:
+    """Return the relative errors of the latest measurements, or nothing if there is none."""
+    sums = [each for bucket in buckets for errors in bucket.errors.copy().values() for each in errors.by_parameter()]
+    ratios = [(error / value, name) for name, error, value in sums if value]
+    if not ratios:
+        return {}
+    (worst, name), (_, errors, values) = max(ratios), zip(*sums, strict=True)
+    overall = math.sqrt(sum(errors) / sum(values))
+    return {"compression_error": overall, "worst_compression_error": math.sqrt(worst), "worst_parameter": name}
 
 
 def _staleness(grown: Totals, scheduled: ScheduledPlan) -> float | None:

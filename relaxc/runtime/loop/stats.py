@@ -1,11 +1,8 @@
-"""The counters that `AttachedPlan.stats()` and `residual_norms()` return."""
+"""The counters that `AttachedPlan.stats()` returns."""
 
 from __future__ import annotations
 
-import math
-
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
-from relaxc.runtime.state.entries import entries
 
 COUNTERS = (
     "bytes_sent", "exchange_seconds", "kernel_seconds", "exposed_seconds", "exchanges", "resent_blocks",
@@ -27,7 +24,6 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection) -> dict[str, floa
         "iterations": connection.reducer.iterations,
         "staleness": max((body.staleness for body in scheduled.manifest.bodies), default=0),
         "predicted_bytes_per_iteration": schedule.sent_bytes,
-        "predicted_wire_bytes_per_iteration": schedule.wire_bytes,
         "predicted_bytes": schedule.sent_bytes * of_gradients,
         "buckets": len(schedule.gradient_buckets),
         "workers": schedule.workers,
@@ -41,14 +37,3 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection) -> dict[str, floa
         stats["staleness"] = max(stats["staleness"], asynchronous.max_staleness)
         stats["exposed_seconds"] += sum(exchange.stats.exposed_seconds for exchange in exchanges)
     return stats
-
-
-def residual_norms(connection: Connection) -> dict[str, float]:
-    """The norm of all residuals of each parameter, without the loss scale. Parameters without one are left out."""
-    connection.drain()
-    norms: dict[str, float] = {}
-    for entry in sorted(entries(connection), key=lambda entry: entry.parameter.number):
-        if entry.is_residual and entry.view.numel():
-            name = entry.parameter.name
-            norms[name] = math.hypot(norms.get(name, 0.0), entry.view.norm().item() / entry.scale)
-    return norms

@@ -96,10 +96,8 @@ def test_predicted_bytes_by_hand() -> None:
     the used parameters."""
     schedule = schedule_plan(gradients(by_hand.MINMAX), [Parameter(0, "p", (2048,), "f32")], 2, 0)
     assert schedule.sent_bytes == 2 * 2 * 520 + 1
-    assert schedule.wire_bytes == schedule.sent_bytes
     dense = schedule_plan(gradients(), [Parameter(0, "p", (2048,), "f32")], 4, 0)
-    assert dense.sent_bytes == 2048 * 4 + 3
-    assert dense.wire_bytes == 1.5 * 2048 * 4 + 3
+    assert dense.sent_bytes == 1.5 * 2048 * 4 + 3
 
 
 def test_a_parameter_without_a_statement_is_an_error() -> None:
@@ -120,7 +118,7 @@ def test_parameters_without_a_gradient_exchange_are_in_no_bucket() -> None:
     given = [Parameter(0, "v", (8,), "f32"), Parameter(1, "m", (2, 2), "f32"), Parameter(2, "w", (8,), "f32")]
     schedule = schedule_plan(plan, given, 2, 0)
     assert [(b.number, b.parameters) for b in schedule.gradient_buckets] == [(0, (1,))]
-    assert schedule.sent_bytes == 16 + 3
+    assert schedule.sent_bytes == 1.5 * 16 + 3
     assert schedule.used_parameters is not None and schedule.used_parameters.bucket == 1
     assert [(b.number, b.parameters) for b in schedule.program_buckets] == [(2, (2, 0))]
 

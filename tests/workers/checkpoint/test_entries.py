@@ -24,7 +24,7 @@ def residuals_of(spec: str, rank: int) -> dict[str, torch.Tensor]:
     model = loops.mlp(width=200)
     relaxed = loops.attach(spec, model)
     loops.backward(model, rank, 0)
-    relaxed.residual_norms()  # waits for the exchange
+    relaxed._attachment.connection.drain()
     found = {e.key: e.unscaled().clone() for e in entries(relaxed._attachment.connection) if e.is_residual}
     relaxed.detach()
     return found
@@ -52,7 +52,6 @@ def one_list(rank: int, workers: int, spec: str) -> None:
     listed = [entry for entry in entries(attachment.connection) if entry.view.numel()]
     saved = {key for key, value in state.items() if isinstance(value, torch.Tensor) and not key.startswith("delayed/")}
     assert saved == {f"{entry.key}/rank{rank}" for entry in listed}
-    assert set(relaxed.residual_norms()) == {entry.parameter.name for entry in listed if entry.is_residual}
     buckets = attachment.scheduled.schedule.buckets
     messages = sum(sum(piece.buffers) for b in buckets for transfer in b.first_round for piece in transfer.pieces)
     assert bytes_needed(attachment.scheduled) == messages + sum(entry.view.nbytes for entry in listed)
@@ -76,7 +75,9 @@ def norms_with_scale(rank: int, scale: float) -> dict[str, float]:
     scaler = torch.amp.GradScaler("cpu", init_scale=scale)
     relaxed = loops.attach(GRADIENTS, model, scaler=scaler)
     scaler.scale(model(loops.batch(rank, 0)[0]).square().mean()).backward()
-    norms = relaxed.residual_norms()
+    connection = relaxed._attachment.connection
+    connection.drain()
+    norms = {entry.key: entry.unscaled().norm().item() for entry in entries(connection) if entry.is_residual}
     relaxed.detach()
     return norms
 

@@ -120,7 +120,7 @@ def one_saves(rank: int, workers: int) -> None:
         loops.step(model, optimizer, rank, t)
         if rank == 1:
             relaxed.state_dict()
-            relaxed.residual_norms()
+            relaxed.metrics()
     everyone = loops.everywhere(loops.weights(model), workers)
     loops.same(everyone[0], everyone[1])
     relaxed.detach()

@@ -139,7 +139,7 @@ def one_saves(rank: int, workers: int) -> None:
         loops.step(model, optimizer, rank, t)
         if rank == 1:
             relaxed.state_dict()
-            relaxed.residual_norms()
+            relaxed.metrics()
             model.state_dict()
     relaxed.complete()
     everyone = loops.everywhere(loops.weights(model), workers)

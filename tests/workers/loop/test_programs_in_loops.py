@@ -383,7 +383,7 @@ def test_workers_with_other_parameter_groups(pool: Pool) -> None:
 
 
 def told(rank: int, workers: int) -> None:
-    """The bytes are those of the plan, compression errors are reported by parameter, and replicas are compared."""
+    """The bytes are those of the plan, and replicas are compared."""
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     relaxed = loops.plan("relax with one_bit_adam { warmup = 2 }").attach(model, optimizer, check_every=1)
@@ -394,12 +394,10 @@ def told(rank: int, workers: int) -> None:
     assert stats["bytes_sent"] - stats["control_bytes"] == stats["predicted_bytes"] > 0
     assert stats["iterations"] == 4 and stats["program_exchanges"] == 4
     assert all(isinstance(value, (int, float)) for value in stats.values())
-    norms = relaxed.residual_norms()
-    assert set(norms) == {name for name, _ in model.named_parameters()} and any(norms.values())
     relaxed.detach()
 
 
-def test_stats_and_residual_norms(pool: Pool) -> None:
+def test_stats_of_a_program(pool: Pool) -> None:
     pool.run(told, 2)
 
 

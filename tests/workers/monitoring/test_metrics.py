@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -29,6 +30,9 @@ class Run:
     def __init__(self, spec: str, rank: int, width: int = 16, seed: int = 0) -> None:
         self.model, self.rank, self.t = loops.mlp(seed, width), rank, 0
         self.optimizer = loops.sgd(self.model, lr=0.01)
+        self.stepped: list[torch.Tensor] = []
+        """The weights after the last step of the optimizer, before the program went on."""
+        self.optimizer.register_step_post_hook(lambda *_: setattr(self, "stepped", loops.weights(self.model)))
         self.relaxed = loops.plan(spec).attach(self.model, self.optimizer, timeout=30)
 
     def train(self, steps: int) -> None:
@@ -107,15 +111,11 @@ def true_drift(weights: list[torch.Tensor], workers: int) -> float:
 
 
 def drifted(rank: int, workers: int, spec: str, measured_after: int) -> None:
-    model, seen = loops.mlp(width=500), []
-    optimizer = loops.sgd(model, lr=0.01)
-    optimizer.register_step_post_hook(lambda *_: seen.append(loops.weights(model)))  # before the program goes on
-    with patch.object(loops, "mlp", return_value=model), patch.object(loops, "sgd", return_value=optimizer):
-        run = Run(spec, rank)
+    run = Run(spec, rank, width=500)
     run.train(measured_after - 1)
     assert "drift" not in run.relaxed.metrics()
     run.train(1)
-    assert run.drift() == pytest.approx(true_drift(seen[-1], workers), rel=0.2)
+    assert run.drift() == pytest.approx(true_drift(run.stepped, workers), rel=0.2)
     run.relaxed.detach()
 
 
@@ -126,11 +126,7 @@ def test_drift_is_the_distance_of_the_replicas_before_an_exchange(pool: Pool, sp
 
 def asynchronous(rank: int, workers: int, folder: str) -> None:
     """The workers make different numbers of steps. Then the clock reaches the next interval."""
-    model, seen = loops.mlp(width=500), []
-    optimizer = loops.sgd(model, lr=0.01)
-    optimizer.register_step_post_hook(lambda *_: seen.append(loops.weights(model)))
-    with patch.object(loops, "mlp", return_value=model), patch.object(loops, "sgd", return_value=optimizer):
-        run = Run(ASYNCHRONOUS, rank)
+    run = Run(ASYNCHRONOUS, rank, width=500)
     with patch.object(drift, "time") as clock, run.relaxed.record(folder):
         clock.time.return_value = 0
         for _ in range(20 + 10 * rank):
@@ -141,7 +137,7 @@ def asynchronous(rank: int, workers: int, folder: str) -> None:
         clock.time.return_value = drift.SECONDS_BETWEEN_SKETCHES
         run.train(1)
         staleness = run.relaxed.metrics()["staleness"]
-    assert run.drift() == pytest.approx(true_drift(seen[-1], workers), rel=0.2)
+    assert run.drift() == pytest.approx(true_drift(run.stepped, workers), rel=0.2)
     events = [json.loads(line) for line in Path(folder, f"rank{rank}.jsonl").read_text().splitlines()]
     starts = {e["round"]: e["t"] for e in events if e["event"] == "start"}
     ages = [e["t"] - starts[e["round"]] for e in events if e["event"] in ("apply", "flush")]
@@ -158,3 +154,137 @@ def test_a_few_of_many_workers_estimate_the_drift_of_all() -> None:
     replicas = torch.randn(1, 30_000) + 0.01 * torch.randn(64, 30_000)
     sketches = [drift.make_sketch([replica.bfloat16()], moment=1) for replica in replicas[::8]]
     assert drift.relative_drift(sketches, 64) == pytest.approx(0.01, rel=0.1)
+
+
+# --- bytes
+
+
+def written() -> int:
+    """The bytes that this process has written, as the kernel counts them. Here nearly all go to sockets."""
+    return int(Path("/proc/self/io").read_text().split("wchar:")[1].split()[0])
+
+
+def sent(rank: int, workers: int, spec: str) -> None:
+    loops.plan(spec)  # compiling writes files
+    Run(spec, rank).relaxed.detach()  # and so may the first attach
+    before = written()
+    run = Run(spec, rank, width=20_000, seed=rank)  # attach has to send the weights of rank 0
+    run.train(6)
+    with run.relaxed.consensus():
+        pass
+    run.relaxed.detach()
+    metrics, measured = run.relaxed.metrics(), written() - before
+    assert metrics["bytes_sent"] == pytest.approx(measured, rel=0.02)
+    before = written()
+    dist.all_reduce(torch.zeros(sum(p.numel() for p in run.model.parameters())))
+    assert metrics["bytes_share"] == pytest.approx(measured / (6 * (written() - before)), rel=0.02)
+
+
+@pytest.mark.parametrize("spec", FAMILIES)
+def test_all_bytes_that_leave_the_process_are_counted(pool: Pool, spec: str) -> None:
+    pool.run(sent, 3, spec)
+
+
+# --- compression error
+
+Codec = Callable[[torch.Tensor], torch.Tensor]
+
+
+def half(x: torch.Tensor) -> torch.Tensor:
+    return x.half().float()
+
+
+def largest(x: torch.Tensor) -> torch.Tensor:
+    """Keep the two largest elements."""
+    return x * (x.abs() >= x.abs().flatten().topk(2).values[-1])
+
+
+def check_errors(run: Run, values: list[torch.Tensor], errors: list[torch.Tensor]) -> None:
+    metrics, names = run.relaxed.metrics(), [name for name, _ in run.model.named_parameters()]
+    run.relaxed.detach()
+    norms = torch.tensor([[e.norm(), v.norm()] for e, v in zip(errors, values, strict=True)])
+    ratios = norms[:, 0] / norms[:, 1]
+    assert metrics["compression_error"] == pytest.approx(float(norms[:, 0].norm() / norms[:, 1].norm()), rel=1e-3)
+    assert metrics["worst_compression_error"] == pytest.approx(float(ratios.max()), rel=1e-3)
+    assert metrics["worst_parameter"] == names[ratios.argmax()]
+
+
+def own_gradients(run: Run) -> Any:
+    alone = loops.bare_copy(run.model)
+    loops.backward(alone, run.rank, run.t)
+    return loops.gradients(alone)
+
+
+def compressed_gradients(rank: int, _workers: int, settings: str, codec: Codec) -> None:
+    run = Run(f"relax gradients {{ {settings} }}", rank, width=300)
+    errors = [torch.zeros_like(p) for p in run.model.parameters()]
+    for _ in range(50):
+        assert "compression_error" not in run.relaxed.metrics()
+        values = [g + e if "worker" in settings else g for g, e in zip(own_gradients(run), errors, strict=True)]
+        errors = [x - codec(x) for x in values]
+        run.train(1)
+    run.relaxed.state_dict()  # waits for a delayed exchange
+    check_errors(run, values, errors)
+
+
+@pytest.mark.parametrize(
+    ("settings", "codec"), [("compress = fp16, delay = 1", half), ("compress = topk(2), feedback = worker", largest)]
+)
+def test_the_compression_error_of_gradients(pool: Pool, settings: str, codec: Codec) -> None:
+    pool.run(compressed_gradients, 2, settings, codec)
+
+
+def compressed_round(rank: int, _workers: int, spec: str, codec: Codec, from_start: bool) -> None:
+    run = Run(spec, rank, width=300)
+    first = loops.weights(run.model)
+    run.train(50)
+    values = [a - w if from_start else w for a, w in zip(first, run.stepped, strict=True)]
+    check_errors(run, values, [x - codec(x) for x in values])
+
+
+@pytest.mark.parametrize(
+    ("spec", "codec", "from_start"),
+    [
+        ("relax with diloco { compress = fp16 }", half, True),
+        ("relax with sparseloco { period = 50, compress = topk(2) }", largest, True),
+        ("algorithm a() { step weight = mix(weight, ring, compress = fp16) }\nrelax with a", half, False),
+    ],
+)
+def test_the_compression_error_of_a_program(pool: Pool, spec: str, codec: Codec, from_start: bool) -> None:
+    pool.run(compressed_round, 2, spec, codec, from_start)
+
+
+def low_rank(rank: int, _workers: int) -> None:
+    """The error is the new residual."""
+    run = Run("relax gradients { compress = lowrank(1) }", rank)
+
+    def residuals() -> list[torch.Tensor]:
+        state = run.relaxed.state_dict()
+        return [state[f"residual/0/{name}/rank{rank}"].view(p.shape) for name, p in run.model.named_parameters()]
+
+    run.train(49)
+    values = [g + e for g, e in zip(own_gradients(run), residuals(), strict=True)]
+    run.train(1)
+    check_errors(run, values, residuals())
+
+
+def test_the_compression_error_of_a_low_rank_exchange(pool: Pool) -> None:
+    pool.run(low_rank, 2)
+
+
+def measured(rank: int, _workers: int, spec: str) -> float:
+    run = Run(spec, rank, width=300)
+    for _ in range(60):
+        run.train(1)
+        if "async" in spec:
+            run.relaxed.state_dict()  # completes a round
+    error = run.relaxed.metrics()["compression_error"]
+    run.relaxed.detach()
+    return float(error)
+
+
+@pytest.mark.parametrize(
+    "spec", ["bagua_minmax", "async_bytegrad", "relax gradients { compress = 8bit, route = ring }"]
+)
+def test_other_routes_have_the_error_of_8_bits(pool: Pool, spec: str) -> None:
+    assert all(1e-3 < error < 5e-2 for error in pool.run(measured, 3, spec))

@@ -1,4 +1,4 @@
-"""Reports of a plan: bytes, profiler ranges, residual norms and drift. Global state of the process is left alone."""
+"""Reports of a plan: bytes, profiler ranges and drift. Global state of the process is left alone."""
 
 from __future__ import annotations
 
@@ -31,32 +31,13 @@ def bytes_sent(rank: int, workers: int, spec: str) -> None:
     assert stats["exchange_seconds"] >= 0 and stats["exposed_seconds"] >= 0
     if workers > 1 and spec == loops.CODED:
         whole = sum(p.numel() * 4 for p in model.parameters())
-        assert stats["predicted_wire_bytes_per_iteration"] < 0.35 * 2 * (workers - 1) / workers * whole, (
-            "not compressed"
-        )
+        assert stats["predicted_bytes_per_iteration"] < 0.35 * 2 * (workers - 1) / workers * whole, "not compressed"
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3])
 @pytest.mark.parametrize("spec", SPECS)
 def test_bytes_are_those_that_the_plan_predicts(pool: Pool, spec: str, workers: int) -> None:
     pool.run(bytes_sent, workers, spec)
-
-
-def norms(rank: int, workers: int) -> None:
-    model = loops.mlp()
-    relaxed = loops.attach(loops.CODED, model)
-    assert set(relaxed.residual_norms().values()) == {0.0}
-    loops.backward(model, rank, 0)
-    state, found = relaxed.state_dict(), relaxed.residual_norms()
-    for name, _ in model.named_parameters():
-        parts = [v.flatten() for k, v in state.items() if k.startswith(("residual/", "owner/")) and f"/{name}/" in k]
-        np.testing.assert_allclose(found[name], torch.cat(parts).norm().item(), rtol=1e-5)
-    assert max(found.values()) > 0
-    relaxed.detach()
-
-
-def test_residual_norms(pool: Pool) -> None:
-    pool.run(norms, 2)
 
 
 def ranges(rank: int, workers: int) -> None:

@@ -77,7 +77,7 @@ def kernels_of(plan: manifest.Manifest) -> list[manifest.KernelPlan]:
         exchanges += [t.exchange for t in part.program.transfers] if part.program else []
         found += [k for e in exchanges for k in e.kernels]
         found += [k for f in part.program.fused_kernels for k in f.kernels] if part.program else []
-    return found
+    return found + [kernel.measure for kernel in found if kernel.measure]
 
 
 def test_gradient_kernels_work_in_the_dtype_of_the_parameter():
