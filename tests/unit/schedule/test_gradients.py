@@ -118,7 +118,7 @@ def test_parameters_without_a_gradient_exchange_are_in_no_bucket() -> None:
     given = [Parameter(0, "v", (8,), "f32"), Parameter(1, "m", (2, 2), "f32"), Parameter(2, "w", (8,), "f32")]
     schedule = schedule_plan(plan, given, 2, 0)
     assert [(b.number, b.parameters) for b in schedule.gradient_buckets] == [(0, (1,))]
-    assert schedule.sent_bytes == 1.5 * 16 + 3
+    assert schedule.sent_bytes == 16 + 3
     assert schedule.used_parameters is not None and schedule.used_parameters.bucket == 1
     assert [(b.number, b.parameters) for b in schedule.program_buckets] == [(2, (2, 0))]
 
