@@ -13,7 +13,7 @@ def mean_bytes(schedule: Schedule) -> tuple[float, bool]:
 
     They are a limit if only a run can tell how often an exchange starts: it is asynchronous, or its period changes.
     """
-    total, is_limit = float(schedule.wire_bytes), False
+    total, is_limit = float(schedule.sent_bytes), False
     for bucket in schedule.program_buckets:
         shares, has_changing_period = _block_shares(bucket.program, schedule.workers)
         for number, transfer in enumerate(bucket.program.transfers):
@@ -21,8 +21,7 @@ def mean_bytes(schedule: Schedule) -> tuple[float, bool]:
             peers = PeerSchedule(transfer.exchange, schedule.workers, schedule.rank, seed=0)
             if peers.candidates and (pair := peers.without_dead(0, peers.candidates[:1])):  # ready_pairs meets one
                 first = bucket.schedule(number, pair)
-            all_reduce = 2 * (schedule.workers - 1) / schedule.workers * first.dense_bytes
-            total += shares[transfer.block] * (all_reduce if first.dense_bytes else first.sent_bytes)
+            total += shares[transfer.block] * first.sent_bytes
             is_limit |= has_changing_period or transfer.asynchronous
     return total, is_limit
 

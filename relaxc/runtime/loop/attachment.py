@@ -164,12 +164,12 @@ class Attachment:
         consensus = self.iteration.consensus
         if consensus.active:
             yield
-        elif not exchange or not consensus.needs_exchange():
+        elif not exchange or (call := consensus.collective_call()) is None:
             with consensus.replaced(consensus.common_weights(self._programs)):
                 yield
         else:
             try:
-                with self._failures.collective_call("consensus()"), consensus.replaced(self._average_replicas()):
+                with self._failures.collective_call(call), consensus.replaced(self._average_replicas()):
                     yield
             finally:
                 if self._programs is not None:

@@ -52,14 +52,19 @@ class Consensus:
         """Record that the buffers differ between the workers. All workers must call it."""
         self._equal_tensors.clear()
 
-    def needs_exchange(self) -> bool:
-        """Return whether the replicas may differ. Nothing is sent: workers that run the same code decide alike.
+    def collective_call(self) -> str | None:
+        """Return the name of the call for the lines about long waits, or None if the replicas are known to be equal.
 
-        A buffer that was replaced counts as changed, even if its new values are the old ones on this worker.
+        Nothing is sent: workers that run the same code decide alike. For this reason a buffer that was replaced counts
+        as changed, even if its new values are the old ones on this worker.
         """
-        if self._weights or any(b is not self._equal_tensors.get(name) for name, b in self._model_buffers().items()):
-            return True
-        return not torch.equal(self._describe_buffers(), self._equal_values)
+        if self._weights:
+            return "consensus()"
+        buffers, differs = self._model_buffers(), (self._describe_buffers() != self._equal_values).any(1).tolist()
+        for name, has_new_values in zip(self._places, differs, strict=True):
+            if has_new_values or buffers.get(name) is not self._equal_tensors.get(name):
+                return f"consensus() (buffer {name} has changed, so all workers must call it)"
+        return None
 
     def average(self, groups: ProcessGroups) -> Tensors:
         """Return the average of each tensor that differs between the workers. Collective.

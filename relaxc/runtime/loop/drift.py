@@ -7,10 +7,9 @@ the sketch to the store, and reads the sketches of the other workers.
 
 from __future__ import annotations
 
-import threading
 import time
+from collections import deque
 from collections.abc import Sequence
-from contextlib import suppress
 
 import msgspec
 import numpy as np
@@ -18,6 +17,7 @@ import torch
 
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.process_groups import ProcessGroups
+from relaxc.runtime.detection.poller import Poller
 from relaxc.runtime.execution.lockstep_group import starts_exchange
 
 ITERATIONS_BETWEEN_SKETCHES = 50
@@ -31,6 +31,8 @@ MOST_WORKERS = 8
 """Of more workers, evenly spaced ranks stand for all. This limits the work of the store."""
 PAUSES = (0.02, 0.1, 0.3, 1.0, 2.0, 4.0, 8.0)
 """Seconds before each look for the sketches that are still missing."""
+IDLE = 3600.0
+"""Seconds for which the thread sleeps if no sketch is missing. The next sketch wakes it."""
 
 
 class Sketch(msgspec.Struct, frozen=True):
@@ -73,38 +75,32 @@ class SketchExchange:
         self._store, self._traffic, self._workers = groups.store, groups.traffic, groups.workers
         self._keys = [f"sketch/{rank}" for rank in range(0, groups.workers, -(-groups.workers // MOST_WORKERS))]
         self._own_key = f"sketch/{groups.rank}"
-        self._pending: tuple[int, bytes] = (0, b"")
-        self._stopped, self._wake = False, threading.Event()
-        self._thread = threading.Thread(target=self._run, name="relaxc drift", daemon=True)
+        self._unsent: deque[tuple[int, bytes]] = deque(maxlen=1)
+        self._moment, self._pauses = 0, iter(PAUSES)
+        self._poller: Poller | None = None
 
     def compare(self, weights: Sequence[torch.Tensor], moment: int) -> None:
         """Start the comparison of the replicas at `moment`, and return at once."""
         message = msgspec.msgpack.encode(make_sketch(weights, moment)) if self._own_key in self._keys else b""
         self._traffic.bytes_sent += len(message)
-        self._pending = moment, message
-        self._wake.set()
-        if self._thread.ident is None:
-            self._thread.start()
+        self._unsent.append((moment, message))
+        if self._poller is None:
+            self._poller = Poller("relaxc drift", self._poll)
+            self._poller.start()
+        self._poller.wake()
 
     def stop(self) -> None:
-        """End the thread, which must not use torch while the interpreter ends. Give up if the store does not answer."""
-        self._stopped = True
-        self._wake.set()
-        if self._thread.is_alive():
-            self._thread.join(1.0)
+        if self._poller is not None:
+            self._poller.stop()
 
-    def _run(self) -> None:
-        while self._wake.wait():
-            self._wake.clear()
-            if self._stopped:
-                return
-            moment, message = self._pending
-            with suppress(RuntimeError):  # the failure detector reports a lost store
-                if message:
-                    self._store.set(self._own_key, message)  # type: ignore[arg-type]  # the store takes bytes, too
-                for pause in PAUSES:
-                    if self._wake.wait(pause) or self._read(moment):
-                        break
+    def _poll(self) -> float:
+        if self._unsent:
+            (self._moment, message), self._pauses = self._unsent.pop(), iter(PAUSES)
+            if message:
+                self._store.set(self._own_key, message)  # type: ignore[arg-type]  # the store takes bytes, too
+        elif self._read(self._moment):
+            return IDLE
+        return next(self._pauses, IDLE)
 
     def _read(self, moment: int) -> bool:
         """Update `drift` from the sketches of `moment`. Return whether all have arrived."""

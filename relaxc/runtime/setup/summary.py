@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from relaxc.runtime.attach_results import ScheduledPlan
+from relaxc.schedule.ddp import ddp_bytes
 from relaxc.schedule.mean_bytes import mean_bytes
 from relaxc.units import format_bytes
 
@@ -15,7 +16,7 @@ def summary(scheduled: ScheduledPlan, uses_nccl: bool) -> str:
     if workers == 1:
         return f"attached {spec} on 1 worker, which sends nothing"
     sent, is_limit = mean_bytes(scheduled.schedule)
-    of_ddp = 2 * (workers - 1) / workers * sum(p.bytes for p in scheduled.parameters.parameters)
+    of_ddp = ddp_bytes(scheduled.parameters.parameters, workers)
     return (
         f"attached {spec} on {workers} workers over {'NCCL' if uses_nccl else 'Gloo'}; this worker sends "
         f"{'at most ' * is_limit}{format_bytes(sent)} per iteration, {100 * sent / max(of_ddp, 1):.3g} % of DDP's bytes"

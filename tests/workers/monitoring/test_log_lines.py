@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import loops
 import pytest
+import torch
 import torch.distributed as dist
 from cases import one_in
 from detectors import until
@@ -113,3 +114,24 @@ LATE_RANK = r"rank 2 \(in iteration %d, last active \d+ s ago\)"
 )
 def test_a_long_wait_is_logged_with_the_awaited_rank(pool, spec: str, place: str, expected: str) -> None:
     pool.run(come_late, 3, spec, place, expected)
+
+
+def evaluate_with_batch_norm(rank: int, _workers: int) -> None:
+    store, model = dist.distributed_c10d._get_default_store(), loops.mlp().append(torch.nn.BatchNorm1d(3))
+
+    def on_line(line: str) -> None:
+        if "in consensus() (buffer 5.running_mean has changed, so all workers must call it) for rank 1" in line:
+            store.set("named the buffer", "1")
+
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan(loops.EXACT).attach(model, optimizer, timeout=80)
+    loops.step(model, optimizer, rank, 0)
+    with logged(on_line), patch.object(waits, "LONG_WAIT", 0.8):
+        until(lambda: rank == 0 or store.check(["named the buffer"]))
+        with relaxed.consensus():
+            pass
+    relaxed.detach()
+
+
+def test_a_worker_that_is_alone_in_consensus_names_the_buffer_that_needs_the_others(pool) -> None:
+    pool.run(evaluate_with_batch_norm, 2)
