@@ -98,18 +98,19 @@ class SketchExchange:
             (self._moment, message), self._pauses = self._unsent.pop(), iter(PAUSES)
             if message:
                 self._store.set(self._own_key, message)  # type: ignore[arg-type]  # the store takes bytes, too
-        elif self._read(self._moment):
-            return IDLE
-        return next(self._pauses, IDLE)
+            return next(self._pauses)
+        sketches, pause = self._read(), next(self._pauses, IDLE)
+        if len(sketches) < len(self._keys) and pause != IDLE:
+            return pause
+        if len(sketches) > 1:  # in the end the estimate does without the workers that are lost or have stopped training
+            self.drift = relative_drift(sketches, self._workers)
+        return IDLE
 
-    def _read(self, moment: int) -> bool:
-        """Update `drift` from the sketches of `moment`. Return whether all have arrived."""
+    def _read(self) -> list[Sketch]:
+        """Return the sketches of the current moment that have arrived."""
         keys = self._keys if self._store.check(self._keys) else [k for k in self._keys if self._store.check([k])]
         latest = [msgspec.msgpack.decode(raw, type=Sketch) for raw in (self._store.multi_get(keys) if keys else ())]
-        sketches = [sketch for sketch in latest if sketch.moment == moment]
-        if len(sketches) > 1:
-            self.drift = relative_drift(sketches, self._workers)
-        return len(sketches) == len(self._keys)
+        return [sketch for sketch in latest if sketch.moment == self._moment]
 
 
 class Drift:
