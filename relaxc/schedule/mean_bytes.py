@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from relaxc.kinds import ControlKind
 from relaxc.manifest import ProgramPlan
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.schedule.peers import PeerSchedule
@@ -28,13 +29,13 @@ def mean_bytes(schedule: Schedule) -> tuple[float, bool]:
 
 def _block_shares(program: ProgramPlan, workers: int) -> tuple[dict[int, float], bool]:
     """By block, the share of the iterations in which it runs; and whether a period changes, which then counts as 1."""
-    predicates = [step for step in program.control if step.kind != "set"]
+    predicates = [step for step in program.control if step.kind != ControlKind.SET]
     shares, has_changing_period = {0: 1.0}, False
     for step in predicates:
         share = shares[0 if step.parent < 0 else predicates[step.parent].block]
-        if step.kind == "phase" and step.end is not None:
+        if step.kind == ControlKind.PHASE and step.end is not None:
             share = 0.0
-        elif step.kind == "every":
+        elif step.kind == ControlKind.EVERY:
             try:
                 share /= max(1.0, evaluate(step.value, {"workers": float(workers)}))
             except KeyError:  # the period reads a state or the iteration

@@ -6,12 +6,16 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+import torch
 from cases import one_in
 from fake_cuda import fake_driver, fake_nccl, image_of
-from fixed_gradients import ITERATIONS, LOW_RANK, SHAPES, SPECS, plan_of, train
+from fixed_gradients import ITERATIONS, LOW_RANK, SHAPES, SPECS, backward, model_of, plan_of, train
 from pool import Pool
+
+from relaxc.runtime.exchange import compression_error
 
 FUSED = "algorithm a { step  weight = weight / 2 + weight / 4 }\nrelax with a"
 
@@ -43,6 +47,26 @@ def test_exchanges_with_cuda_kernels_give_the_same_bytes(name: str, pool: Pool, 
     there = pool.run(on_device, 3, spec, driver, image, timeout=200)
     for rank, (wanted, found) in enumerate(zip(on_cpu, there, strict=True)):
         assert [w == f for w, f in zip(wanted, found, strict=True)] == [True] * (ITERATIONS + 1), rank
+
+
+def measured_error(rank: int) -> tuple[float | str, ...]:
+    model = model_of(SHAPES)
+    with patch.object(compression_error, "ITERATIONS_BETWEEN_MEASUREMENTS", 1):
+        relaxed = plan_of(SPECS["bytegrad"], SHAPES).attach(model, torch.optim.SGD(model.parameters(), 0.1))
+    backward(model, rank, 0)
+    relaxed.detach()
+    metrics = relaxed.metrics()
+    return metrics["compression_error"], metrics["worst_compression_error"], metrics["worst_parameter"]
+
+
+def same_error(rank: int, _workers: int, driver: str, image: bytes) -> None:
+    on_cpu = measured_error(rank)
+    with fake_nccl(driver, image):
+        assert measured_error(rank) == on_cpu
+
+
+def test_cuda_kernels_measure_the_same_compression_error(pool: Pool, driver: str, built: Path) -> None:
+    pool.run(same_error, 3, driver, image_of(plan_of(SPECS["bytegrad"], SHAPES), built), timeout=200)
 
 
 def launched(

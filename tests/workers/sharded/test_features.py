@@ -39,6 +39,23 @@ def same_replicas(model: nn.Module) -> None:
         loops.same(weights, others)
 
 
+def common_weights(_rank: int, _workers: int) -> None:
+    model, optimizer, relaxed = attached(sharded.make_mesh(), "relax updates { every = 2 }")
+    for iteration in range(3):
+        after_round = [weight.clone() for weight in sharded.full_weights(model)]
+        sharded.ordinary_step(model, optimizer, iteration, relaxed)
+    with relaxed.consensus(exchange=False):
+        loops.same(sharded.full_weights(model), after_round)
+    with relaxed.consensus():
+        same_replicas(model)
+    assert relaxed.metrics()["members"] == 2
+    relaxed.detach()
+
+
+def test_consensus_with_and_without_an_exchange(pool: Pool) -> None:
+    pool.run(common_weights, 4)
+
+
 def uneven_batches(_rank: int, _workers: int) -> None:
     """The first replica has two batches less. All ranks of a replica have equally many, as FSDP needs."""
     mesh = sharded.make_mesh()
