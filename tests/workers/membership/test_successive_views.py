@@ -65,6 +65,9 @@ def train_in_three_views(rank: int, workers: int, port: int, library: str) -> tu
             optimizer.step()
             optimizer.zero_grad()
         assert (membership.view.number, relaxed.iterations) == (3, 6)
+        metrics = relaxed.metrics()  # the interval spans all views
+        assert (metrics["iterations"], metrics["members"]) == (6, 2) and "wait_share" not in metrics
+        assert metrics["bytes_sent"] > 2 * 8192, "the messages of the earlier views count"
         relaxed.detach()
     return torch.cat([p.detach().flatten() for p in model.parameters()]).tolist(), len(made)
 
