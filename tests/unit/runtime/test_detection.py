@@ -12,11 +12,13 @@ import time
 import pytest
 from detectors import answering_socket, silent_socket, until
 
+import relaxc
 from relaxc.runtime.detection import liveness, waits
 from relaxc.runtime.detection.detector import FailureDetector, Lost
 from relaxc.runtime.detection.liveness import Answer, NoAnswer, Process, ask
 from relaxc.runtime.detection.tracker import ENDED, Tracker
 from relaxc.runtime.detection.waits import WaitLog
+from relaxc.schedule.peers import PeerSchedule
 
 PROGRAM = """
 import ctypes, os, time
@@ -117,3 +119,13 @@ def test_the_socket_is_bound_to_the_interface_of_gloo(monkeypatch: pytest.Monkey
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     with liveness._listen() as listener:
         assert listener.getsockname()[0] == "127.0.0.1"
+
+
+def test_in_a_ring_only_the_neighbours_of_a_worker_have_to_reach_it() -> None:
+    program = relaxc.compile("relax weights { topology = ring, delay = async }").manifest.bodies[0].program
+    schedules = [PeerSchedule(program.transfers[0].exchange, 6, rank, 0) for rank in range(6)]
+
+    def asking(lost: set[int]) -> list[int]:
+        return [s.rank for s in schedules if s.rank not in {2, *lost} and s.has_to_ask(2, 0, lost)]
+
+    assert [asking(set()), asking({1}), asking({1, 3})] == [[1, 3], [3], [0, 4, 5]]
