@@ -87,6 +87,9 @@ def other_relaxc(model: Any) -> Any:
 def other_torch(model: Any) -> Any:
     import torch
 
+    from relaxc.build.runtime_library import load_runtime
+
+    load_runtime()  # else attach would build a runtime for the pretended version
     torch.__version__ = torch.torch_version.TorchVersion("2.9.1+cu128")
     return model, SPEC, {}
 
