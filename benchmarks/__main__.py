@@ -13,6 +13,7 @@ SCRIPTS = (
     "unrelaxed",
     "exchange",
     "overlap",
+    "spellings",
     "pair_average",
     "four_hosts",
     "long_links",

@@ -227,6 +227,8 @@ class OperationPlan(msgspec.Struct, frozen=True):
     number: int
     delayed: bool = False
     why: str = ""
+    is_early: bool = False
+    """Whether this start, with the operations before it, may run bucket by bucket during the backward pass."""
 
 
 class PathPlan(msgspec.Struct, frozen=True):
@@ -243,6 +245,16 @@ class PathPlan(msgspec.Struct, frozen=True):
     stages: dict[Stage, tuple[OperationPlan, ...]]
     steps: bool
     captures: tuple[tuple[int, str, Number], ...] = ()
+
+    @property
+    def overlap(self) -> Stage | None:
+        """The stage whose first exchange may start during the backward pass, if there is such a stage."""
+        return next((stage for stage, operations in self.stages.items() if any(o.is_early for o in operations)), None)
+
+    @property
+    def is_tentative(self) -> bool:
+        """Whether an exchange may start early that has to be repeated if the loop changes the gradients."""
+        return self.overlap not in (None, Stage.BACKWARD)
 
     def stage(self, stage: Stage) -> tuple[OperationPlan, ...]:
         return self.stages.get(stage, ())

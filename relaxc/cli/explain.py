@@ -13,6 +13,7 @@ from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.printer import print_program, print_selector, print_topology
 from relaxc.compiler.ir.program import ASYNC, Body, Program, State
 from relaxc.compiler.ir.replication import phase_blocks_of
+from relaxc.compiler.passes.overlap import BY_BUCKET, describe_overlap
 from relaxc.compiler.spec.spec import Cluster
 from relaxc.kinds import ExchangeKind, OperationKind, Shape, Stage
 from relaxc.planner.cost import spec_traffic
@@ -42,6 +43,14 @@ clipping: only some of the statements exchange gradients before backward() retur
   differs between workers. So before each step the workers compare checksums of the exchanged gradients, and
   average these again if clipping has made them different."""
 
+NO_GRADIENT_EXCHANGE = """\
+unlike `relax gradients`, this program converts 16-bit gradients to f32, also for messages without a codec,
+    reads a missing gradient as zeros, and needs no_sync() to accumulate gradients"""
+
+ONE_QUEUE = """\
+overlap: the exchanges of several statements that start during backward are sent one after the other, so the first
+  can delay the others. The gradient exchange is sent at the same time as they are."""
+
 ASYNCHRONOUS = "each worker starts it when its previous one has been applied, and trains on until the result arrives"
 
 WHEN = {
@@ -65,6 +74,8 @@ def explain(
         "\n".join(_statement(program, body, path, summary, number, workers, drawn))
         for number, (body, path, summary) in enumerate(statements, 1)
     ) + "\n"  # fmt: skip
+    if sum(any(path.overlap for path in body.paths) for body in paths.bodies) > 1:
+        text = f"{text}\n{ONE_QUEUE}\n"
     replicated = [_has_replicated_gradient(*body) for body in zip(paths.bodies, summaries, strict=True)]
     return text if all(replicated) or not any(replicated) else f"{text}\n{CLIPPING}\n"
 
@@ -98,6 +109,7 @@ def _statement(
     for phase_block in phase_blocks_of(body.statements):
         yield from _exchanges(body, phase_block)
     yield from _schedule(paths)
+    yield from _overlap(paths)
     yield from _states(body.states)
     yield f"  staleness: {_staleness(body, summary)}"
     yield from _replicas(summary)
@@ -152,10 +164,27 @@ def _schedule(paths: PathBody) -> Iterator[str]:
                 if operation.kind in (OperationKind.START, OperationKind.FINISH):
                     exchange = _name(paths, operation.number)
                     verb = "starts" if operation.kind == OperationKind.START else "completes"
-                    lines[f"{WHEN[stage]}, {exchange} {verb}: {operation.why}"] = None
+                    when = "during backward" if operation.is_early else WHEN[stage]
+                    lines[f"{when}, {exchange} {verb}: {operation.why}"] = None
     if lines:
         yield "  schedule of an iteration:"
         yield from (f"    {line}" for line in lines)
+
+
+def _overlap(paths: PathBody) -> Iterator[str]:
+    """For each exchange, the computation that it overlaps with, or why it can't overlap."""
+    lines: dict[str, None] = {}
+    if paths.gradient is not None:
+        later = ", and with the iterations until its result is applied" if paths.gradient.delay else ""
+        lines[f"the gradient exchange {BY_BUCKET}{later}"] = None
+    for path in paths.paths:
+        for number in path.numbers_of(OperationKind.START):
+            lines[f"{_name(paths, number)} {describe_overlap(paths, path, number)}"] = None
+    if lines:
+        yield "  overlap:"
+        yield from (f"    {line}" for line in lines)
+    if paths.gradient is None and any(path.stage(Stage.BACKWARD) for path in paths.paths):
+        yield f"  {NO_GRADIENT_EXCHANGE}"
 
 
 def _name(paths: PathBody, number: int) -> str:

@@ -200,6 +200,16 @@ class PyGradientReducer {
     if (call) reducer->on_backward = [call = *call] { with_gil([&] { call(); }); };
   }
 
+  void set_on_program_buckets(const std::optional<py::function>& call) {
+    reducer->on_program_buckets = nullptr;
+    if (!call) return;
+    reducer->on_program_buckets = [call = *call](size_t ready) {
+      bool sent = false;
+      with_gil([&] { sent = py::bool_(call(ready)); });
+      return sent;
+    };
+  }
+
   void set_loss_scale(const py::function& loss_scale) {
     reducer->loss_scale = [loss_scale] {
       double scale = 1;
@@ -287,6 +297,7 @@ void define_gradient_reducer(py::module_& module) {
       .def("add_parameter", [](Self& self, std::shared_ptr<GradientSource> source,
                                const std::string& name) { self.reducer->add_parameter(std::move(source), name); })
       .def("add_bucket", &Self::add_bucket)
+      .def("add_program_bucket", [](Self& self, const std::vector<int>& parameters) { self.reducer->add_program_bucket(parameters); })
       .def("start", &Self::start)
       .def("stop", [](Self& self) { self.reducer->detach(); })
       .def("drain", [](Self& self) { self.reducer->drain(); }, NoGil())
@@ -296,6 +307,7 @@ void define_gradient_reducer(py::module_& module) {
           NoGil())
       .def("set_loss_scale", &Self::set_loss_scale)
       .def("set_on_backward", &Self::set_on_backward)
+      .def("set_on_program_buckets", &Self::set_on_program_buckets)
       .def("first_lost_hook", [](const Self& self) { return self.reducer->first_lost_hook(); })
       .def("pending_parameters", [](const Self& self) { return self.reducer->pending_parameters(); })
       .def("used_parameters", [](const Self& self) { return self.reducer->used_parameters(); })

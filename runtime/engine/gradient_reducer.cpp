@@ -46,6 +46,11 @@ void GradientReducer::add_bucket(Bucket bucket, const std::vector<Residual>& res
   buckets_.push_back(std::move(bucket));
 }
 
+void GradientReducer::add_program_bucket(const std::vector<int>& parameters) {
+  for (int p : parameters) parameters_.at(p).program_bucket = static_cast<int>(program_bucket_sizes_.size());
+  program_bucket_sizes_.push_back(parameters.size());
+}
+
 void GradientReducer::attach() {
   std::weak_ptr<GradientReducer> self = shared_from_this();
   for (size_t i = 0; i < parameters_.size(); ++i) {
@@ -92,18 +97,28 @@ void GradientReducer::autograd_hook(int index) {
   Parameter& parameter = parameters_[index];
   if (parameter.bucket < 0) {
     if (at::Tensor grad = parameter.source->grad(); grad.defined()) check_gradient(parameter, grad);
-    work.gradient_ready[index] = 1;
+    const bool is_second = std::exchange(work.gradient_ready[index], 1);
+    if (parameter.program_bucket < 0) return;
+    if (!is_second)
+      report_to_programs(parameter.program_bucket);
+    else if (programs_.sent && static_cast<size_t>(parameter.program_bucket) < programs_.reported)
+      raise_second_gradient(parameter);
     return;
   }
-  if (work.gradient_ready[index])
-    raise_error("RX0611",
-                "parameter " + parameter.name +
-                    " received two gradients in one backward. Reentrant activation checkpointing does this to a module that is "
-                    "used twice",
-                "checkpoint with use_reentrant=False");
+  if (work.gradient_ready[index]) raise_second_gradient(parameter);
   work.gradient_ready[index] = 1;
   copy_to_bucket(index);
   if (--work.pending[parameter.bucket] == 0) queue_->mark_ready(work, parameter.bucket);
+}
+
+// Counts a gradient of a program's bucket. Buckets are reported in their order, which is the same on all workers.
+void GradientReducer::report_to_programs(int bucket) {
+  --programs_.pending[bucket];
+  const size_t before = programs_.reported;
+  while (programs_.reported < programs_.pending.size() && programs_.pending[programs_.reported] == 0) ++programs_.reported;
+  if (programs_.reported == before || !on_program_buckets) return;
+  const bool sent_before = std::exchange(programs_.sent, true);  // a call that throws may have sent a bucket
+  programs_.sent = on_program_buckets(programs_.reported) || sent_before;
 }
 
 // Runs `part`, and returns false if it throws because the view has ended. The iteration is then left out: nothing more
@@ -127,6 +142,7 @@ void GradientReducer::start_backward(int first) {
   rescale_residuals();
   current_ = std::make_shared<GradientWork>(schedule_, iterations_, residuals_, worker_.rank);
   for (size_t b = 0; b < buckets_.size(); ++b) current_->pending[b] = static_cast<int>(buckets_[b].parameters.size());
+  programs_ = {program_bucket_sizes_};
   auto backward = std::make_shared<Backward>(weak_from_this());
   backward_ = backward;
   if (has_buckets()) queue_->push(current_);
@@ -226,7 +242,9 @@ void GradientReducer::end_of_backward(const std::shared_ptr<Backward>& backward)
 
 void GradientReducer::backward_failed() {
   auto work = std::exchange(current_, nullptr);
-  if (!work || !has_buckets() || queue_->cancel(work) || queue_->failure()) return;
+  if (!work) return;
+  const bool gradients_sent = has_buckets() && !queue_->cancel(work);
+  if (!(gradients_sent || programs_.sent) || queue_->failure()) return;
   backward_unfinished_ = true;
   try {
     on_backward_exception(work->iteration);  // tells the other workers, which would wait until their timeout
@@ -341,6 +359,14 @@ void GradientReducer::drain() {
   if (backward_unfinished_) raise_unfinished_backward();
   callbacks.wait(*queue_, [&](int ms) { return queue_->wait_idle(ms); });
   queue_->stream_wait_idle();
+}
+
+void GradientReducer::raise_second_gradient(const Parameter& parameter) const {
+  raise_error("RX0611",
+              "parameter " + parameter.name +
+                  " received two gradients in one backward. Reentrant activation checkpointing does this to a module that is "
+                  "used twice",
+              "checkpoint with use_reentrant=False");
 }
 
 void GradientReducer::raise_unfinished_backward() const {

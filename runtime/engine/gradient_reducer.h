@@ -3,6 +3,8 @@
 // The exchange, its buffers and its residuals are made in Python, as for any other transfer. Hooks collect the gradients,
 // and tell the exchange queue when a bucket is ready. At the end of backward() the reducer waits for the results and writes them
 // to .grad. With a delay of d iterations it writes the results of the exchange that was started d iterations ago.
+//
+// The reducer also reports when the gradients of a program's buckets are ready, so that Python can start their exchange.
 #pragma once
 #include <ATen/core/Tensor.h>
 
@@ -36,6 +38,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   // Add all parameters, and then the buckets, before attach().
   void add_parameter(std::shared_ptr<GradientSource> source, std::string name);
   void add_bucket(Bucket bucket, const std::vector<Residual>& residuals);  // a residual for each parameter of the bucket
+  void add_program_bucket(const std::vector<int>& parameters);
   void attach();  // installs the hooks
   void detach();
 
@@ -45,6 +48,9 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   std::function<double()> loss_scale;
   // Called at the end of each backward outside of no_sync(), after the results were written to .grad. May be empty.
   std::function<void()> on_backward;
+  // Called during backward with the number of leading program buckets whose gradients are ready, whenever that number grows.
+  // Returns whether it has sent a bucket. May be empty.
+  std::function<bool(size_t)> on_program_buckets;
   FailureCallbacks callbacks;
   // raise_error(code, message, help) throws the exception that the user sees.
   std::function<void(const std::string&, const std::string&, const std::string&)> raise_error;
@@ -74,8 +80,15 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
     int bucket = -1;                     // -1 if the gradient is not exchanged
     int64_t offset = 0;                  // in the flat buffers
     std::vector<at::Tensor> views = {};  // of the flat buffers of its bucket
+    int program_bucket = -1;             // -1 if no program waits for the gradient
   };
   struct Backward;
+  // The progress of the program buckets in one backward.
+  struct ProgramBuckets {
+    std::vector<size_t> pending;  // gradients, by bucket
+    size_t reported = 0;
+    bool sent = false;
+  };
   struct ScaledWork {
     std::shared_ptr<GradientWork> work;
     double scale;
@@ -86,6 +99,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
 
   // During backward.
   void autograd_hook(int parameter);
+  void report_to_programs(int bucket);
   bool run_in_view(const std::function<void()>& part);
   void start_backward(int first);
   void rescale_residuals();
@@ -107,6 +121,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   void hide_gradients(const Bucket& bucket);
   void wait_complete(const Work& work, int bucket);
 
+  void raise_second_gradient(const Parameter& parameter) const;
   void raise_unfinished_backward() const;
   void raise_compiled_autograd() const;
 
@@ -116,6 +131,8 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   const std::shared_ptr<const ExchangeSchedule> schedule_;
   const std::shared_ptr<std::vector<Residual>> residuals_ = std::make_shared<std::vector<Residual>>();
   std::vector<Parameter> parameters_;
+  std::vector<size_t> program_bucket_sizes_;
+  ProgramBuckets programs_;
   uint64_t iterations_ = 0;
   double scale_ = 1;
   std::shared_ptr<GradientWork> current_;  // of the backward that runs

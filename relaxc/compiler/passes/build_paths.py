@@ -10,6 +10,7 @@ iteration, in stages.
     rematerialize.py     values that a kernel can't read or compute again are saved by an earlier one
     fused_kernels.py     the expressions of each kernel
     placement.py         the stage of the iteration for each kernel, start and finish
+    overlap.py           whether the first exchange may start during the backward pass
     verify_paths.py    checks the result
 """
 
@@ -25,6 +26,7 @@ from relaxc.compiler.ir.scalars import plain
 from relaxc.compiler.passes.fused_kernels import fused_kernel, initial_state_kernels
 from relaxc.compiler.passes.fusion import Entry, FusionGroup, fuse, has_decode_reference
 from relaxc.compiler.passes.normalize import NormalForm, normalize, spec_error
+from relaxc.compiler.passes.overlap import with_overlap
 from relaxc.compiler.passes.placement import assign_stages, reason
 from relaxc.compiler.passes.predicates import control_of, reachable_combinations
 from relaxc.compiler.passes.rematerialize import AvailableValues, rematerialize
@@ -49,7 +51,8 @@ def _build_body(body: Body) -> PathBody:
     gradient, rest = split_gradient_exchange(body.statements)
     if all(isinstance(statement, Step) for statement in rest):
         return PathBody(body.selector, gradient, body.states, (), (), (), (), (), (), body.span)
-    return replace(_BodyBuilder(body, normalize(body, rest)).build(), gradient=gradient)
+    built = replace(_BodyBuilder(body, normalize(body, rest)).build(), gradient=gradient)
+    return replace(built, paths=tuple(with_overlap(built, path) for path in built.paths))
 
 
 def _transfer(use: ExchangeUse) -> Transfer:

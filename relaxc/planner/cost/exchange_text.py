@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from relaxc.compiler.ir.program import EXACT, Assign, Body, Exchange, Let, Step, flattened, subexpressions
+from relaxc.compiler.ir.program import EXACT, Body
 from relaxc.kinds import ExchangeKind
 from relaxc.planner.cost.spec_traffic import Sent, is_with_neighbours, native_gradient
 from relaxc.protocol.collectives.operations import WHEN
@@ -38,7 +38,7 @@ SCALARS_WITH_NEIGHBOURS = (
 
 
 def describe_exchange(body: Body, sent: Sent) -> tuple[str, ...]:
-    """Describe the messages of an exchange: their senders, contents, receivers and times."""
+    """Describe the messages of an exchange: their senders, contents and receivers."""
     code = "" if sent.codec is None else sent.codec.text
     sentences = tuple(sentence.format(code=code) for sentence in _sentences(body, sent))
     return (*sentences, *_describe_nodes(sent.exchange.route)) if sent.codec is not None else sentences
@@ -50,13 +50,11 @@ def _sentences(body: Body, sent: Sent) -> tuple[str, ...]:
     is_native = exchange is native_gradient(body)
     if is_native and sent.codec is None:
         return ("each bucket is all-reduced as soon as its gradients are ready",)
-    when = stage_name(body, exchange)
     if sent.codec is not None and not (
         is_with_neighbours(sent) or sent.coded or sent.is_scalar or exchange.matrix_rank
     ):
-        return route_of(exchange.route).describe(kind, WHEN if is_native else f"{when} each worker")
-    first, *others = _sentences_without_route(sent)
-    return f"{when} {first}", *others
+        return route_of(exchange.route).describe(kind, WHEN if is_native else "each worker")
+    return _sentences_without_route(sent)
 
 
 def _sentences_without_route(sent: Sent) -> tuple[str, ...]:
@@ -84,18 +82,3 @@ def _describe_nodes(route: str) -> Iterator[str]:
             yield f"a node has {local_size} workers" if local_size > 1 else "each worker has a node of its own"
         else:
             yield "LOCAL_WORLD_SIZE gives the number of workers on a node; the figures assume two nodes"
-
-
-def stage_name(body: Body, exchange: Exchange) -> str:
-    """When an exchange takes place. Everything before the last assignment of grad belongs to backward."""
-    statements = list(flattened(body.statements))
-    position = next(
-        n
-        for n, s in enumerate(statements)
-        if isinstance(s, Let | Assign) and any(e is exchange for e in subexpressions(s.value))
-    )
-    if any(isinstance(s, Assign) and s.name == "grad" for s in statements[position:]):
-        return "at the end of backward"
-    if any(isinstance(s, Step) for s in statements[:position]):
-        return "after the optimizer's step"
-    return "before the optimizer's step" if any(isinstance(s, Step) for s in statements) else "in optimizer.step()"

@@ -262,6 +262,8 @@ def memory_bytes(body: Body, paths: PathBody, workers: int, elements: int = MILL
         if sent.exchange.feedback != "none":
             owner_residual = sent.exchange.feedback == "both" and not is_with_neighbours(sent)
             residuals += tensor + (tensor / workers if owner_residual else 0)
+    if any(path.is_tentative for path in paths.paths):
+        residuals *= 2  # a tentative exchange keeps a copy
     states = tensor * sum(state.shape == Shape.TENSOR for state in body.states)
     return MemoryBytes(states, round(residuals), round(messages), tensor * _waiting_tensors(paths))
 

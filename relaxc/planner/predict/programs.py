@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from relaxc.kinds import ControlKind, OperationKind, Shape, Stage
@@ -16,7 +16,7 @@ from relaxc.schedule.buckets import StaggerOffsets
 from relaxc.schedule.control_flow import Control, IterationControl, LazyScalars, set_finite
 from relaxc.schedule.peers import Peers, PeerSchedule
 from relaxc.schedule.plan_schedule import ScheduledBucket
-from relaxc.schedule.stages import Segment, segments
+from relaxc.schedule.stages import Segment, early_segments, segments
 from relaxc.schedule.transfers import MessageCall, TransferSchedule
 
 UNKNOWN_SETTING = 1.0
@@ -190,8 +190,18 @@ class Programs:
             group.commit()
 
     def stage(self, name: Stage) -> Thread:
-        for starting in segments(self.groups, name, self._exchange_key):
-            yield from self._run_segments(starting)
+        started = [group for group in self.groups if group.path.overlap == name]
+        for starting in segments(self.groups, name, self._exchange_key, started):
+            for _, operations in self._by_bucket(starting):
+                yield from operations
+
+    def early_buckets(self) -> Iterator[tuple[ScheduledBucket, Thread]]:
+        """Start the exchanges that overlap with the backward pass. Yield each bucket with the work that sends it.
+
+        The loop is assumed to leave the gradients unchanged, so that tentative exchanges are not repeated.
+        """
+        for starting in early_segments(self.groups, self._exchange_key):
+            yield from self._by_bucket(starting)
 
     def bucket_stage(self, group: SimulatedGroup, bucket: ScheduledBucket, name: Stage) -> Thread:
         """Run a stage that starts no exchange, for one bucket."""
@@ -206,14 +216,16 @@ class Programs:
         round = group.flow.rounds[transfer.block]
         return bucket.body, -1 - number, group.peer_schedules[number].round_of(round), round % transfer.copies
 
-    def _run_segments(self, starting: Sequence[Segment[SimulatedGroup]]) -> Thread:
+    def _by_bucket(self, starting: Sequence[Segment[SimulatedGroup]]) -> Iterator[tuple[ScheduledBucket, Thread]]:
         work = None if starting[0].transfer is None else self._start_exchange(starting, starting[0].transfer)
-        for segment in starting:
-            for bucket in segment.group.buckets:
-                for operation in segment.operations:
-                    yield from self._operation(segment.group, bucket, operation)
-                if work is not None and bucket.number in work.ready:
-                    self._simulator.set(work.ready[bucket.number])
+        for segment, bucket in sorted(((s, b) for s in starting for b in s.group.buckets), key=lambda sb: sb[1].number):
+            yield bucket, self._run_segment(segment, bucket, work)
+
+    def _run_segment(self, segment: Segment[SimulatedGroup], bucket: ScheduledBucket, work: Work | None) -> Thread:
+        for operation in segment.operations:
+            yield from self._operation(segment.group, bucket, operation)
+        if work is not None and bucket.number in work.ready:
+            self._simulator.set(work.ready[bucket.number])
 
     def _start_exchange(self, starting: Sequence[Segment[SimulatedGroup]], number: int) -> Work:
         group = starting[0].group

@@ -85,27 +85,38 @@ class TrainingLoop:
         return 1 - skipped / total
 
     def _backward(self) -> Thread:
-        """Send each bucket of gradients when it is ready, and the flags of used parameters at the end."""
-        buckets, flags, done = self._schedule.gradient_buckets, self._schedule.used_parameters, 0.0
+        """Send each bucket when its gradients are ready, and the flags of used parameters at the end."""
+        buckets, flags = self._schedule.gradient_buckets, self._schedule.used_parameters
         if flags is None:
-            yield Compute(self._profile.backward, "compute", "backward")
+            yield from self._send_when_ready([])
             return
         pieces = [
             p for b in buckets for p in queued_pieces(b.number, b.program.transfers[0].exchange, b.first_round[0])
         ]
         work = Work([*pieces, QueuedPiece(flags.bucket, flags, None)])
         self._queue.push(work)
-        for ready, number in sorted((_ready(self._profile, b.parameters), b.number) for b in buckets):
-            yield Compute(ready - done, "compute", "backward")
-            done = ready
-            if buckets[number].program.transfers[0].has_buffer:
-                yield self._copy(buckets[number], "collect")
-            if number in work.ready:
-                self._simulator.set(work.ready[number])
-        yield Compute(self._profile.backward - done, "compute", "backward")
+        yield from self._send_when_ready([(_ready(self._profile, b.parameters), self._send(b, work)) for b in buckets])
         self._simulator.set(work.ready[flags.bucket])
         self._in_flight.append(work)
         yield from self._complete(buckets, flags.bucket)
+
+    def _send_when_ready(self, of_gradients: Sequence[tuple[float, Thread]]) -> Thread:
+        """Run the backward pass, and the work for each bucket at its time. Buckets of programs keep their order."""
+        sends, ready, done = list(of_gradients), 0.0, 0.0
+        for bucket, send in self._programs.early_buckets():
+            ready = max(ready, _ready(self._profile, bucket.parameters))
+            sends.append((ready, send))
+        for ready, send in sorted(sends, key=lambda item: item[0]):
+            yield Compute(ready - done, "compute", "backward")
+            done = ready
+            yield from send
+        yield Compute(self._profile.backward - done, "compute", "backward")
+
+    def _send(self, bucket: ScheduledBucket, work: Work) -> Thread:
+        if bucket.program.transfers[0].has_buffer:
+            yield self._copy(bucket, "collect")
+        if bucket.number in work.ready:
+            self._simulator.set(work.ready[bucket.number])
 
     def _complete(self, buckets: Sequence[ScheduledBucket], flags: int) -> Thread:
         """Wait for the exchange that is due for each bucket. With a delay, copy the result into the gradients."""

@@ -111,5 +111,6 @@ def schedule_reasons(manifest: Manifest) -> Iterator[str]:
                     ):
                         kind = body.program.transfers[operation.number].exchange.kind
                         verb = "starts" if operation.kind == OperationKind.START else "completes"
-                        reasons[f"`{body.statement}`: {STAGE_NAMES[stage]}, the {kind} {verb}: {operation.why}"] = None
+                        when = "during backward" if operation.is_early else STAGE_NAMES[stage]
+                        reasons[f"`{body.statement}`: {when}, the {kind} {verb}: {operation.why}"] = None
     yield from reasons

@@ -1,18 +1,20 @@
 """Fits the buckets of a plan to a model, a network and a number of workers.
 
 Gradients fill buckets in the order in which they are ready, and weights in the order in which the next forward reads
-them. A few bucket sizes are simulated, and the plan gets the fastest one.
+them. A program that exchanges during the backward pass has the order of the gradients. A few bucket sizes are
+simulated, and the plan gets the fastest one.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import msgspec
 
-from relaxc.manifest import BucketPlan, FitPlan, Manifest
+from relaxc.kinds import Stage
+from relaxc.manifest import BucketPlan, FitPlan, Manifest, ProgramPlan
 from relaxc.planner.cost.network import Network
 from relaxc.planner.predict import forecast
 from relaxc.planner.profile.profile import Profile
@@ -115,15 +117,30 @@ def _buckets_of_size(
     def names(numbers: Sequence[int]) -> tuple[str, ...]:
         return tuple(parameters[number].name for number in numbers)
 
-    gradients = divide(sorted((p for p in parameters if manifest.bodies[bodies[p.number]].gradient), key=ready))
-    weights = divide(sorted((p for p in parameters if manifest.bodies[bodies[p.number]].program), key=needed))
-    # A bucket of gradients is ready with its last member, and a bucket of weights is needed with its first member.
-    gradients.sort(key=lambda bucket: ready(parameters[bucket[1][-1]]))
-    weights.sort(key=lambda bucket: needed(parameters[bucket[1][0]]))
+    def in_ready_order(members: Iterable[Parameter]) -> list[tuple[int, tuple[int, ...]]]:
+        """A bucket of gradients is ready with its last member."""
+        return sorted(divide(sorted(members, key=ready)), key=lambda bucket: ready(parameters[bucket[1][-1]]))
+
+    def in_needed_order(members: Iterable[Parameter]) -> list[tuple[int, tuple[int, ...]]]:
+        """A bucket of weights is needed with its first member."""
+        return sorted(divide(sorted(members, key=needed)), key=lambda bucket: needed(parameters[bucket[1][0]]))
+
+    programs = [(p, program) for p in parameters if (program := manifest.bodies[bodies[p.number]].program)]
+    gradients = in_ready_order(p for p in parameters if manifest.bodies[bodies[p.number]].gradient)
+    of_programs = [
+        *in_ready_order(p for p, program in programs if _sends_in_backward(program)),
+        *in_needed_order(p for p, program in programs if not _sends_in_backward(program)),
+    ]
     return (
         tuple(BucketPlan(body, names(numbers)) for body, numbers in gradients),
-        tuple(BucketPlan(body, names(numbers), tuple(map(reader, numbers))) for body, numbers in weights),
+        tuple(BucketPlan(body, names(numbers), tuple(map(reader, numbers))) for body, numbers in of_programs),
     )
+
+
+def _sends_in_backward(program: ProgramPlan) -> bool:
+    """Whether some exchanges overlap with the backward pass, and no other exchange with the next forward pass."""
+    overlaps = any(path.overlap for path in program.paths)
+    return overlaps and all(path.overlap or not path.stage(Stage.DEFERRED) for path in program.paths)
 
 
 def _divide(

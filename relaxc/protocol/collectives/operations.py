@@ -165,7 +165,7 @@ class Route:
         return f"{workers} workers don't fill nodes with {self.local_size} workers each"
 
     def describe(self, kind: ExchangeKind, when: str) -> tuple[str, ...]:
-        """Describe a "mean" or "sum". `when` includes the subject, as in "at the end of backward each worker"."""
+        """Describe a "mean" or "sum". `when` is the subject of the first sentence, such as "each worker"."""
         sentences = tuple(sentence.replace("{when}", when) for sentence in self.sentences)
         if kind == ExchangeKind.MEAN:
             return sentences

@@ -7,7 +7,7 @@ operations are equal on all workers. The messages of a bucket are sent as soon a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from relaxc.build import native
 from relaxc.kinds import OperationKind, Stage
@@ -15,7 +15,7 @@ from relaxc.manifest import FusedKernelPlan, Operand, OperationPlan
 from relaxc.runtime.exchange.kernel_calls import BoundBucket, plain_calls
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
-from relaxc.schedule.stages import Segment, segments
+from relaxc.schedule.stages import Segment, early_segments, segments
 
 
 class Executor:
@@ -34,9 +34,11 @@ class Executor:
                 for bucket in group.buckets:
                     self._compute(group, bucket, number)
 
-    def run_stage(self, groups: Sequence[LockstepGroup], stage: Stage) -> None:
-        for starting in segments(groups, stage, _exchange_key):
-            self._run_segments(starting)
+    def run_stage(self, groups: Sequence[LockstepGroup], stage: Stage, started: Collection[LockstepGroup] = ()) -> None:
+        """Run a stage. The groups in `started` have begun it in `start_early`."""
+        for starting in segments(groups, stage, _exchange_key, started):
+            for _ in self._run_segments(starting):
+                pass
         for group in groups:
             for exchange in group.async_exchanges.values():
                 exchange.on_stage_done(stage, group.path)
@@ -46,15 +48,26 @@ class Executor:
         for operation in group.stage(stage):
             self._run_operation(group, bucket, operation)
 
-    def _run_segments(self, starting: Sequence[Segment[LockstepGroup]]) -> None:
-        """Run segments that start the same exchange, or none."""
-        send = None if starting[0].transfer is None else self._start_exchange(starting, starting[0].transfer)
-        for segment in starting:
-            for bucket in segment.group.buckets:
-                for operation in segment.operations:
-                    self._run_operation(segment.group, bucket, operation)
-                if send is not None:
-                    send(bucket)
+    def start_early(self, groups: Sequence[LockstepGroup]) -> Iterator[tuple[LockstepGroup, BoundBucket]]:
+        """Start the first exchange of each group. Yield each bucket before its gradients are read."""
+        for starting in early_segments(groups, _exchange_key):
+            yield from self._run_segments(starting)
+
+    def drain(self) -> None:
+        """Wait until no synchronous exchange is in flight."""
+        self._engine.drain()
+
+    def _run_segments(self, starting: Sequence[Segment[LockstepGroup]]) -> Iterator[tuple[LockstepGroup, BoundBucket]]:
+        """Run segments that start the same exchange, or none. Yield each bucket before its operations run."""
+        send = None
+        for segment, bucket in sorted(((s, b) for s in starting for b in s.group.buckets), key=lambda sb: sb[1].number):
+            yield segment.group, bucket
+            if send is None and segment.transfer is not None:
+                send = self._start_exchange(starting, segment.transfer)
+            for operation in segment.operations:
+                self._run_operation(segment.group, bucket, operation)
+            if send is not None:
+                send(bucket)
 
     def _start_exchange(self, starting: Sequence[Segment[LockstepGroup]], number: int) -> Callable[[BoundBucket], None]:
         """Return a function that sends the messages of a bucket. It must be called for each one."""

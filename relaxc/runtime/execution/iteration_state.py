@@ -13,6 +13,7 @@ from relaxc.build import native
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import WEIGHT
+from relaxc.runtime.execution.backward_overlap import BackwardOverlap
 from relaxc.runtime.execution.executor import DeferredWork, Executor
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
@@ -33,6 +34,7 @@ class IterationState:
 
     def __init__(self, lockstep_groups: Sequence[LockstepGroup], executor: Executor) -> None:
         self.lockstep_groups, self.executor = tuple(lockstep_groups), executor
+        self.overlap = BackwardOverlap(self.lockstep_groups, executor)
         self.reached = Reached.IDLE
         self.backwards = 0
         self.iterations = 0
@@ -55,6 +57,13 @@ class IterationState:
     @property
     def weights_pending(self) -> bool:
         return self.reached is Reached.POST_STEP_DONE
+
+    @property
+    def weights_are_complete(self) -> bool:
+        """Whether no bucket waits for the deferred stage of the previous iteration."""
+        if not self.weights_pending or not self.has_work(Stage.DEFERRED):
+            return True
+        return self.deferred is not None and not self.deferred.pending
 
     @property
     def updated_by_programs(self) -> list[native.GradientSource]:
@@ -86,6 +95,7 @@ class IterationState:
             self.saved = [take_snapshot(group) for group in self.lockstep_groups]
             for group in self.lockstep_groups:
                 group.choose_path()
+            self.overlap.begin_iteration()
             self._run(Stage.START, Reached.STARTED)
             self.record_versions()
 
@@ -135,7 +145,7 @@ class IterationState:
             self.deferred = DeferredWork(self.lockstep_groups, self.executor)
 
     def _run(self, stage: Stage, reached: Reached) -> None:
-        self.executor.run_stage(self.lockstep_groups, stage)
+        self.executor.run_stage(self.lockstep_groups, stage, self.overlap.confirm(stage))
         self.reached = reached
 
     # --- iterations that differ from the ordinary one
@@ -175,6 +185,7 @@ class IterationState:
 
     def restore(self) -> None:
         """Undo the start of the iteration."""
+        self.overlap.undo()
         for group, snapshot in zip(self.lockstep_groups, self.saved, strict=True):
             restore(group, flatten(snapshot))
         self.reached = Reached.IDLE
@@ -183,6 +194,7 @@ class IterationState:
         """Forget the iteration that has started, since states are about to be loaded."""
         self.reached, self.backwards, self.deferred = Reached.IDLE, 0, None
         self.restart, self.resumed = False, True
+        self.overlap.forget()
 
     # --- checks that nothing else has changed the weights
 

@@ -15,7 +15,9 @@ from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.kinds import Stage
 from relaxc.runtime.asynchronous.async_exchanges import AsyncExchanges
+from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.transfers import TransferCache
+from relaxc.runtime.execution.backward_overlap import multiply_gradients
 from relaxc.runtime.execution.iteration_state import IterationState, Reached
 from relaxc.runtime.execution.module_waits import ModuleWaits, refuse_early_read
 
@@ -44,6 +46,12 @@ class ProgramRuntime:
         """Set if a forward waits for each bucket in the module that reads it, and not for all weights at its start."""
         self.announce_step: Callable[[int], None] = lambda _optimizer: None
         """Tells the other workers of a step of this optimizer, within join()."""
+        # Which optimizers take part in a backward pass is known only at its end. So only the first one that may
+        # exchange there starts early, or the order of exchanges would depend on the order of a worker's gradients.
+        first = next((state for state in self.iteration_states if _runs_in_backward(state)), None)
+        self._overlapping = self.iteration_states[: self.iteration_states.index(first) + 1] if first else []
+        self.early_buckets: Sequence[BoundBucket] = first.overlap.buckets if first else ()
+        """The buckets that may be sent while the backward pass runs."""
 
     @property
     def results(self) -> int:
@@ -87,8 +95,20 @@ class ProgramRuntime:
         if self.waits is None or not (whole and self.waits.forward_started()):
             self.start()
 
-    def backward_done(self, used: Sequence[bool]) -> None:
-        """`used[p]` says whether parameter p had a gradient in this backward pass."""
+    @torch.no_grad()
+    def buckets_ready(self, count: int, scale: float) -> bool:
+        """Send the first `count` of `early_buckets`, whose gradients have the loss scale `scale`.
+
+        Return whether any bucket was sent.
+        """
+        for state in self._overlapping:
+            if not state.weights_are_complete:
+                return False
+            state.start()
+        return self._overlapping[-1].overlap.send(self.early_buckets[count - 1].number, scale)
+
+    def backward_done(self, used: Sequence[bool], scale: float = 1.0) -> None:
+        """`used[p]` says whether parameter p had a gradient in this backward pass, and `scale` is the loss scale."""
         with torch.no_grad():
             for state in self.iteration_states:
                 if state.weights_pending and state.has_work(Stage.DEFERRED) and state.deferred is None:
@@ -97,7 +117,7 @@ class ProgramRuntime:
                 state.start()
                 if self.shadowing or any(used[p.number] for p in state.parameters):
                     state.count_backward()
-                    self._exchange_gradients(state)
+                    self._exchange_gradients(state, scale)
 
     def pre_step(self, optimizer: int) -> None:
         state = self.by_optimizer[optimizer]
@@ -131,8 +151,9 @@ class ProgramRuntime:
 
     # --- gradients
 
-    def _exchange_gradients(self, state: IterationState) -> None:
+    def _exchange_gradients(self, state: IterationState, scale: float) -> None:
         """Run the backward stage on unscaled gradients, because program states must not depend on the loss scale."""
+        state.overlap.send(scale=scale)
         if not state.has_work(Stage.BACKWARD):
             return
         if state.reached is Reached.BACKWARD_DONE and state.only_saves_in_backward:
@@ -142,16 +163,11 @@ class ProgramRuntime:
                 "RX0615", "a second backward() before optimizer.step(), and this program exchanges gradients in each",
                 "accumulate within relaxed.no_sync(), all micro-batches but the last",
             )  # fmt: skip
-        scale = float(self._scaler.get_scale()) if self._scaler is not None else 1.0
-        scale = scale or 1.0  # the scale of a diverged run falls to 0
-        self._multiply_gradients(state, 1 / scale)
+        for group in state.lockstep_groups:
+            for bucket in group.buckets if group.path.overlap != Stage.BACKWARD else ():  # `send` unscales the others
+                multiply_gradients(bucket.sources.values(), 1 / scale)
         state.backward()
-        self._multiply_gradients(state, scale)
-
-    def _multiply_gradients(self, state: IterationState, factor: float) -> None:
-        for source in state.sources if factor != 1 else ():
-            if source.grad is not None:
-                source.grad.mul_(factor)
+        multiply_gradients(state.sources, scale)
 
     # --- steps that the optimizer doesn't make
 
@@ -235,6 +251,12 @@ class ProgramRuntime:
     def drain(self) -> None:
         """Wait until no synchronous exchange is in flight."""
         self.engine.drain()
+
+
+def _runs_in_backward(state: IterationState) -> bool:
+    """Whether a program of this optimizer does anything in the backward pass of some iterations."""
+    paths = (path for group in state.lockstep_groups for path in group.program.paths)
+    return any(path.overlap or path.stage(Stage.BACKWARD) for path in paths)
 
 
 def _incomplete_weights() -> ExchangeError:

@@ -118,7 +118,10 @@ class Attachment:
         if scaler is not None:
             self._reducer.set_loss_scale(scaler.get_scale)
         self._failures.start()
+        for bucket in programs.early_buckets if programs is not None else ():
+            self._reducer.add_program_bucket(list(bucket.sources))
         self._reducer.start(self._failures)
+        self._reducer.set_on_program_buckets(weak_call(self.iteration.buckets_ready))
         self._reducer.set_on_backward(weak_call(self.iteration.backward_done))
         queues = [self.connection.gradient_engine, *((programs.async_exchanges, programs.engine) if programs else ())]
         queues.append(self.iteration.drift.exchange)
@@ -256,6 +259,7 @@ class Attachment:
 
 def _stop(reducer: native.GradientReducer, queues: Sequence[native.Engine], failures: FailureMonitor) -> None:
     reducer.set_on_backward(None)
+    reducer.set_on_program_buckets(None)
     reducer.stop()
     for queue in queues:
         if queue is not None:

@@ -113,6 +113,9 @@ class ElasticIteration(Iteration):
 
     # --- backward and step
 
+    def buckets_ready(self, count: int) -> bool:
+        return bool(self._run(super().buckets_ready, count))
+
     def backward_done(self) -> None:
         self._run(super().backward_done)
 

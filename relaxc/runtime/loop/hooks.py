@@ -160,16 +160,16 @@ def _refuse_other_optimizers(checked: CheckedModel, step_hooks: Sequence[StepHoo
     return watch_steps(refuse)
 
 
-def weak_call(method: Callable[..., None]) -> Callable[..., None]:
+def weak_call(method: Callable[..., Any]) -> Callable[..., Any]:
     """Return a function that calls `method` through a weak reference.
 
     The garbage collector can't see references held by C++ hooks, so a strong one would keep the model alive.
     """
     reference = weakref.WeakMethod(method)
 
-    def call(*arguments: Any) -> None:
-        if (alive := reference()) is not None:
-            alive(*arguments)
+    def call(*arguments: Any) -> Any:
+        alive = reference()
+        return None if alive is None else alive(*arguments)
 
     return call
 

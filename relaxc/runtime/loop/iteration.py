@@ -38,7 +38,7 @@ class Iteration:
     """The methods are called in this order:
 
     1. `pre_forward`: before a forward. The weights are completed, and the next iteration starts.
-    2. `backward_done`: at the end of backward(), when the exchanged gradients are in `.grad`.
+    2. `buckets_ready` during backward(), and `backward_done` at its end, when the exchanged gradients are in `.grad`.
     3. `pre_step`: before optimizer.step().
     4. `post_step`: after optimizer.step().
     5. `complete_deferred`: when the weights are read otherwise than by a forward, as state_dict() does.
@@ -126,6 +126,10 @@ class Iteration:
 
     # --- backward
 
+    def buckets_ready(self, count: int) -> bool:
+        """During backward(), when `count` buckets of programs have their gradients. Return whether any was sent."""
+        return self._programs is not None and self._programs.buckets_ready(count, self._reducer.scale)
+
     def backward_done(self) -> None:
         """At the end of each backward pass outside no_sync()."""
         self.begin()  # a loop may compute its loss from the parameters, without any forward
@@ -133,7 +137,7 @@ class Iteration:
             check.backward_done()
         self.join.backward_done()
         if self._programs is not None:
-            self._programs.backward_done(self._reducer.used_parameters())
+            self._programs.backward_done(self._reducer.used_parameters(), self._reducer.scale)
         waits = self._programs is not None and self._programs.waits_in_step and not self.join.active
         self._replicated_gradients.backward_done(waits)
         for dropped in self.dropped_gradients:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -71,6 +72,9 @@ def make_programs(
         for n in range(len(training.optimizers))
     ]
     programs = ProgramRuntime(engine, transfers, states, training.scaler, exchanges.all())
+    # A GradScaler changes the gradients before each step. With several optimizers a backward pass may precede any step.
+    if len(programs.iteration_states) == 1 and workers > 1 and not (training.scaler and training.scaler.is_enabled()):
+        programs.iteration_states[0].overlap.on_any_worker = partial(_on_any_worker, groups, failures)
     programs.waits = find_waits(manifest, training.model, programs.iteration_states)
     if programs.async_exchanges is not None:
         exchanges_gradients = any(body.gradient is not None for body in manifest.bodies)
@@ -80,6 +84,12 @@ def make_programs(
     with torch.no_grad():
         executor.initialize_states(programs.lockstep_groups)
     return programs
+
+
+def _on_any_worker(groups: ProcessGroups, failures: FailureMonitor, condition: bool) -> bool:
+    """Whether `condition` is true on any worker. Collective."""
+    with failures.diagnose_failures(-1):
+        return any(groups.gather_tensors(torch.tensor([int(condition)], device="cpu")))
 
 
 class _AsyncExchangeMaker:

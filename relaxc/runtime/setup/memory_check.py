@@ -19,7 +19,7 @@ META = torch.device("meta")
 def check_memory(scheduled: ScheduledPlan) -> None:
     """Raises ModelError (RX0425) if a GPU has too little free memory for the plan."""
     needed = bytes_needed(scheduled) + scratch_needed(scheduled.manifest, scheduled.parameters)
-    refuse_full(needed, scheduled.parameters.device)
+    refuse_full(needed + _residual_copies(scheduled), scheduled.parameters.device)
 
 
 def refuse_full(needed: int, device: torch.device) -> None:
@@ -47,6 +47,13 @@ def bytes_needed(scheduled: ScheduledPlan) -> int:
     buckets = scheduled.schedule.buckets
     messages = sum(sum(piece.buffers) for b in buckets for transfer in b.first_round for piece in transfer.pieces)
     return messages + sum(named.flat.tensor.nbytes for b in buckets for named in make_memory(b, META).named())
+
+
+def _residual_copies(scheduled: ScheduledPlan) -> int:
+    """Bytes of the copies with which tentative exchanges can be undone."""
+    buckets = (b for b in scheduled.schedule.program_buckets if any(path.is_tentative for path in b.program.paths))
+    residuals = (residual for bucket in buckets for residual in make_memory(bucket, META).residuals)
+    return sum(residual.worker.tensor.nbytes + residual.owner.tensor.nbytes for residual in residuals)
 
 
 def scratch_needed(manifest: Manifest, parameters: ModelParameters) -> int:

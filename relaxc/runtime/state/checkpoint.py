@@ -56,6 +56,8 @@ class Checkpoint:
             programs.complete()
             programs.quiesce()
             programs.drain()
+            for iteration in programs.iteration_states:
+                iteration.overlap.undo()
         state = self._current()
         if programs is not None and programs.async_exchanges is not None:
             # A worker that continued now could complete a round that a slower worker would still save as applied.

@@ -148,3 +148,27 @@ def test_traffic_of_a_hierarchical_mix() -> None:
         assert "4   on nodes of 2 workers an exchange sends 8.00 MB between nodes and 4.00 MB within a node" in shown
         assert "hierarchy(ring, inner = 2) of 4 workers" in shown
     assert "on nodes" not in explained("relax weights { topology = ring }")
+
+
+@pytest.mark.parametrize(
+    ("statements", "text"),
+    [
+        ("grad = mean(grad)  step", "the gradient exchange overlaps with the backward pass, bucket by bucket\n"),
+        ("grad = mix(grad, ring)  step", "over ring overlaps with the backward pass, bucket by bucket\n"),
+        ("grad = mean(grad, compress = lowrank(2))  step", "bucket by bucket (the first factor only"),
+        ("m = mean(m + grad)  weight -= lr * m", "bucket by bucket, unless the loop clips"),
+        ("weight = mix(weight, ring)  step", "overlaps with the forward and the backward pass"),
+        ("step  weight += delay(mean(weight), 2)", "overlaps with the iterations until its result is applied"),
+        ("step  weight = mean(weight)", "can't overlap with the backward pass: it follows the optimizer's step; with"),
+        ("grad = mean(grad)  grad = mix(grad, ring)  step", "it follows the gradient exchange"),
+        ("grad = sum(mix(grad, ring))  step", "(exchange 2) can't overlap with the backward pass: it follows another"),
+        ("grad *= 2  weight -= lr * mean(grad)", "it follows an assignment to `grad`"),
+        ("let rate = 2 * lr  weight -= mean(rate * grad)", "it needs the learning rate"),
+        ("weight = mean(weight - grad)", "it needs the weights as they are at the step"),
+        ("m += grad  weight -= lr * mean(m)", "since it changes a state"),
+        ("weight -= lr * mix(grad, ring)", "would make all workers wait for each other"),
+        ("grad = 2 * mean(grad)  step", "unlike `relax gradients`, this program converts 16-bit gradients to f32"),
+    ],
+)
+def test_overlap_is_explained(statements: str, text: str) -> None:
+    assert text in explained(f"algorithm a() {{ state m = 0  {statements} }}\nrelax with a")

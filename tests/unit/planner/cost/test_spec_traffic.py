@@ -102,17 +102,9 @@ def test_memory_of_an_algorithm() -> None:
     ("statements", "text"),
     [
         ("grad = mean(grad) step", "as soon as its gradients are ready"),
-        (
-            "step weight = mean(weight)",
-            "after the optimizer's step an all-reduce computes the mean over all workers",
-        ),
-        ("weight = mix(weight, ring) step", "before the optimizer's step each worker sends its value uncompressed"),
-        ("grad = 2 * mean(grad) step", "at the end of backward an all-reduce"),
-        ("weight -= lr * mean(grad)", "in optimizer.step() an all-reduce"),
-        (
-            "step weight = mean(weight, compress = 8bit)",
-            "after the optimizer's step each worker encodes its values (minmax(",
-        ),
+        ("step weight = mean(weight)", "an all-reduce computes the mean over all workers"),
+        ("weight = mix(weight, ring) step", "each worker sends its value uncompressed"),
+        ("step weight = mean(weight, compress = 8bit)", "each worker encodes its values (minmax("),
     ],
 )
 def test_descriptions(statements: str, text: str) -> None:

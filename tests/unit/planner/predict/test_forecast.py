@@ -284,3 +284,14 @@ def test_the_latencies_of_pipelined_pieces_overlap() -> None:
     manifest = manifest_of("relax gradients { compress = 8bit }")
     network = replace(free_network(0.0), link=LinearCost(1.0, 0.0))
     assert predict(manifest, profile_of([2 * MILLION], ready=[2.0]), network, 2).exposed < 2.1  # with 8 pieces
+
+
+@pytest.mark.parametrize(
+    "statements", ["grad = sum(grad)  step", "grad = mix(grad, ring)  step", "weight -= lr * mean(grad)"]
+)
+def test_the_exchange_of_a_program_overlaps_with_the_backward_pass(statements: str) -> None:
+    """The large gradient is ready 1.5 s before the backward pass ends, and takes 0.4 s to send."""
+    manifest = manifest_of(f"algorithm a() {{ {statements} }}\nrelax with a")
+    early, late = (profile_of([10, MILLION], ready=[2.0, ready]) for ready in (0.5, 2.0))
+    exposed = [predict(manifest, profile, free_network(EACH), 2).exposed for profile in (early, late)]
+    assert exposed[1] - exposed[0] == pytest.approx(4 * MILLION * EACH, abs=0.01)

@@ -149,3 +149,11 @@ def test_a_search_over_several_networks_gives_the_plan_of_each() -> None:
     of = profile(*"abcdefgh")
     search = BucketSearch(gradients(of), of, 4)
     assert all(search.over(network) == fitted(gradients(of), of, network, 4) for network in (FAST, SLOW))
+
+
+@pytest.mark.parametrize(
+    ("statements", "order"), [("grad = mix(grad, ring)  step", "dcba"), ("step  weight = mix(weight, ring)", "abcd")]
+)
+def test_a_program_is_sent_in_the_order_of_the_pass_that_it_overlaps_with(statements: str, order: str) -> None:
+    made = fit(manifest_of(f"algorithm a() {{ {statements} }}\nrelax with a"), profile(*"abcd"), SLOW, 2)
+    assert "".join(name for bucket in made.programs for name in bucket.parameters) == order

@@ -1,0 +1,108 @@
+"""Starts the exchanges of programs bucket by bucket, while the backward pass runs.
+
+The compiler marks the paths whose first exchange may start early (compiler/passes/overlap.py). These exchanges precede
+all others that follow the forward pass, and their buckets are sent in a fixed order. So all workers send the same
+messages in the same order, whenever their gradients are ready, and also if they have none.
+
+An exchange that belongs to optimizer.step() must use the gradients as the loop leaves them, so its early start is
+tentative. If a gradient has changed on any worker, all workers undo the exchange and repeat it in the step. Such a loop
+is likely to change gradients again, so from then on these exchanges wait for the step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+import torch
+
+from relaxc.build import native
+from relaxc.kinds import Stage
+from relaxc.log import logger
+from relaxc.runtime.exchange.kernel_calls import BoundBucket
+from relaxc.runtime.execution.executor import Executor
+from relaxc.runtime.execution.lockstep_group import LockstepGroup
+from relaxc.runtime.execution.tentative_bucket import TentativeBucket
+
+
+class BackwardOverlap:
+    """The early exchanges of the programs of one optimizer's parameters."""
+
+    def __init__(self, lockstep_groups: Sequence[LockstepGroup], executor: Executor) -> None:
+        self._lockstep_groups, self._executor = lockstep_groups, executor
+        groups = (group for group in lockstep_groups if any(path.overlap for path in group.program.paths))
+        self.buckets = sorted((bucket for group in groups for bucket in group.buckets), key=lambda b: b.number)
+        """The buckets that are sent early in some iterations."""
+        self.on_any_worker: Callable[[bool], bool] | None = None
+        """Returns whether its argument is true on any worker. Without this function nothing starts tentatively."""
+        self.groups: list[LockstepGroup] = []
+        """The groups whose first exchange starts early in this iteration, until the stage of that exchange runs."""
+        self._unsent: Iterator[tuple[LockstepGroup, BoundBucket]] = iter(())
+        self._next: tuple[LockstepGroup, BoundBucket] | None = None
+        self._tentative: dict[int, TentativeBucket] = {}
+        """The buckets that were sent tentatively, by number."""
+
+    def begin_iteration(self) -> None:
+        """Called when the groups have chosen their paths."""
+        stages = tuple(Stage) if self.on_any_worker is not None else (Stage.BACKWARD,)
+        self.groups = [group for group in self._lockstep_groups if group.path.overlap in stages]
+        self._unsent, self._tentative = self._executor.start_early(self.groups), {}
+        self._next = next(self._unsent, None)
+
+    def send(self, last: float = math.inf, scale: float = 1.0) -> bool:
+        """Send the buckets up to number `last`, and return whether there were any.
+
+        Gradients that the backward stage reads are first divided by the loss scale `scale`.
+        """
+        sent = False
+        while self._next is not None and self._next[1].number <= last:
+            group, bucket = self._next
+            if group.path.overlap == Stage.BACKWARD:
+                multiply_gradients(bucket.sources.values(), 1 / scale)
+            else:
+                self._tentative[bucket.number] = TentativeBucket(bucket)
+            self._next, sent = next(self._unsent, None), True
+        return sent
+
+    def confirm(self, stage: Stage) -> list[LockstepGroup]:
+        """Return the groups whose first exchange of `stage` has started and is valid. Collective if it is tentative."""
+        if stage == Stage.START or not self.groups:
+            return []
+        self.send()
+        groups = [group for group in self.groups if group.path.overlap == stage]
+        self.groups = [group for group in self.groups if group not in groups]
+        if stage == Stage.BACKWARD or not groups:
+            return groups
+        buckets = [self._tentative.pop(bucket.number) for group in groups for bucket in group.buckets]
+        if self.on_any_worker is not None and not self.on_any_worker(not all(b.is_valid() for b in buckets)):
+            return groups
+        self._undo(buckets)
+        if self.on_any_worker is not None and groups[0].worker.rank == 0:
+            logger.info(
+                "gradients or states were touched between backward() and optimizer.step(), as by clipping, so the "
+                "exchange was repeated; from now on it starts in the step and does not overlap with the backward pass"
+            )
+        self.on_any_worker = None
+        return []
+
+    def undo(self) -> None:
+        """Restore the residuals from before the tentative exchanges. The step repeats these exchanges."""
+        if self._tentative:
+            self.send()
+            self._undo(self._tentative.values())
+
+    def forget(self) -> None:
+        """Forget the tentative exchanges, since other residuals are about to be loaded."""
+        self._tentative = {}
+
+    def _undo(self, buckets: Iterable[TentativeBucket]) -> None:
+        self._executor.drain()
+        for bucket in buckets:
+            bucket.undo()
+
+
+@torch.no_grad()
+def multiply_gradients(sources: Iterable[native.GradientSource], factor: float) -> None:
+    for source in sources if factor != 1 else ():
+        if source.grad is not None:
+            source.grad.mul_(factor)

@@ -1,0 +1,40 @@
+"""Remembers enough about a bucket that is sent tentatively to check its gradients later, and to undo the exchange."""
+
+from __future__ import annotations
+
+import torch
+
+from relaxc.runtime.exchange.kernel_calls import BoundBucket
+
+
+class TentativeBucket:
+    """Made just before the bucket is encoded. It holds a copy of the bucket's residuals."""
+
+    def __init__(self, bucket: BoundBucket) -> None:
+        self._bucket = bucket
+        self._checksums: torch.Tensor | None = _checksums(bucket)
+        residuals = (flat.tensor for residual in bucket.memory.residuals for flat in (residual.worker, residual.owner))
+        self._residuals = [(tensor, tensor.clone()) for tensor in residuals]
+
+    def is_valid(self) -> bool:
+        """Whether the exchange stands, and the gradients are still the ones that were sent."""
+        return self._checksums is not None and torch.equal(self._checksums, _checksums(self._bucket))
+
+    def undo(self) -> None:
+        """Restore the residuals. No exchange of the bucket may be in flight."""
+        self._checksums = None
+        for tensor, before in self._residuals:
+            tensor.copy_(before)
+
+
+def _checksums(bucket: BoundBucket) -> torch.Tensor:
+    """The sum of the bits of each gradient, on its device. Version counters would miss changes through `.data`."""
+    missing = torch.zeros((), dtype=torch.int64, device=bucket.device)
+    gradients = (source.grad for source in bucket.sources.values())
+    return torch.stack([missing if gradient is None else _as_integers(gradient).sum() for gradient in gradients])
+
+
+def _as_integers(tensor: torch.Tensor) -> torch.Tensor:
+    """The bits of a tensor, as 64-bit integers if possible, which are added without a conversion."""
+    raw = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    return raw.view(torch.int64 if raw.numel() % 8 == raw.storage_offset() % 8 == 0 else torch.int16)

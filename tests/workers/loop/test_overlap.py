@@ -1,0 +1,207 @@
+"""The exchanges of programs start while the backward pass runs, and compute the same bits as when they start later."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import loops
+import ordered_groups
+import pytest
+import sharded
+import torch
+from cases import one_in
+from pool import Pool
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from relaxc.manifest import PathPlan
+from relaxc.runtime.session import AttachedPlan
+
+SPECS = {
+    "powersgd": "powersgd",
+    "qadam": "relax with qadam { warmup = 2, eps = 1e-3 }",
+    "one_bit_adam": "relax with one_bit_adam { warmup = 2, eps = 1e-3 }",
+    "post_local_sgd": "relax with post_local_sgd { start = 5 }",
+    "gossipgrad": "gossipgrad",
+}
+TENTATIVE_WITH_STEP = "algorithm a() { weight -= 0.1 * mean(grad, compress = 4bit)  step }\nrelax with a"
+STEPS = 5
+
+
+class Model(nn.Module):
+    """The two last layers fill the first bucket."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.side = nn.Linear(6, 520), nn.Linear(6, 520)
+        self.middle, self.last = nn.Linear(520, 520), nn.Linear(520, 3)
+
+    def forward(self, x: torch.Tensor, way: str = "", on_backward: Callable[[Any], None] | None = None) -> Any:
+        hidden = self.first(x) if way == "unused" else self.first(x) + self.side(x)
+        if on_backward is not None:
+            hidden.register_hook(on_backward)
+        if way == "first bucket last":
+            return self.last(self.middle(x.new_ones(520)).tanh()) + self.first(x)[:, :3]
+        for _ in range({"checkpoint": 1, "twice": 2}.get(way, 0)):
+            hidden = checkpoint(self.middle, hidden, use_reentrant=True)
+        return self.last((hidden if way in ("checkpoint", "twice") else self.middle(hidden)).tanh())
+
+
+def attached(name: str, **settings: Any) -> tuple[Model, torch.optim.Optimizer, AttachedPlan]:
+    model = Model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    return model, optimizer, loops.plan(SPECS[name]).attach(model, optimizer, timeout=30, **settings)
+
+
+def loss(model: Model, rank: int, t: int, *arguments: Any) -> torch.Tensor:
+    x, y = loops.batch(rank, t)
+    return nn.functional.mse_loss(model(x, *arguments), y)
+
+
+def starts_in_backward(rank: int, _workers: int, name: str) -> None:
+    model, optimizer, relaxed = attached(name)
+    for t in range(STEPS):
+        before, seen = relaxed.stats()["program_exchanges"], []
+
+        def wait_for_exchange(_gradient: torch.Tensor, before: float = before, seen: list[bool] = seen) -> None:
+            end = time.monotonic() + 20  # the exchange thread counts; the backward pass can't go on meanwhile
+            while relaxed.stats()["program_exchanges"] == before and time.monotonic() < end:
+                time.sleep(0.001)
+            seen.append(relaxed.stats()["program_exchanges"] > before and model.first.weight.grad is None)
+
+        loss(model, rank, t, "", wait_for_exchange).backward()
+        assert seen == [True], t
+        optimizer.step()
+        optimizer.zero_grad()
+    assert relaxed.stats()["program_exchanges"] == STEPS or name == "powersgd"
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("name", SPECS)
+def test_an_exchange_starts_before_the_first_layer_has_its_gradient(pool: Pool, name: str) -> None:
+    """With qadam and one_bit_adam this holds during the warm-up and after it, and no exchange is repeated."""
+    pool.run(starts_in_backward, 2, name)
+
+
+@contextmanager
+def without_overlap() -> Iterator[None]:
+    with patch.object(PathPlan, "overlap", None):
+        yield
+
+
+def trained(rank: int, name: str, way: str) -> list[torch.Tensor]:
+    """The weights after a loop that does something unusual, mostly on one worker only."""
+    scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, enabled=way == "scaler")
+    model, optimizer, relaxed = attached(name, scaler=scaler if way == "scaler" else None)
+    with relaxed.join() if way == "join" else nullcontext():
+        for t in range(STEPS - 2 * (way == "join" and rank == 1)):
+            if way == "no_sync":
+                with relaxed.no_sync():
+                    loss(model, rank, 100 + t).backward()
+            overflow = torch.inf if way == "scaler" and t in (1, 3) else 1.0
+            scaler.scale(overflow * loss(model, rank, t, way if rank == 1 else "")).backward()
+            if way == "clip":
+                nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+            if way == "data" and (rank, t) == (1, 3):
+                model.last.bias.grad.data.mul_(2)
+            if way == "state_dict" and t == 3 and "adam" in name:
+                relaxed.load_state_dict(relaxed.state_dict())
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+    relaxed.detach()
+    return loops.weights(model)
+
+
+def same_bits(rank: int, _workers: int, name: str, way: str, library: str = "") -> None:
+    with without_overlap():
+        wanted = trained(rank, name, way)
+    with ordered_groups.fake_nccl(Path(library)) if library else nullcontext():
+        loops.same(trained(rank, name, way), wanted)
+
+
+WAYS = ["", "unused", "first bucket last", "checkpoint", "no_sync", "clip", "data", "state_dict", "scaler", "join"]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_tentative_exchanges_change_no_bit(pool: Pool, way: str) -> None:
+    pool.run(same_bits, 2, "one_bit_adam", way)
+
+
+@pytest.mark.parametrize(("name", "way"), one_in(3, [(n, w) for n in SPECS if n != "one_bit_adam" for w in WAYS]))
+def test_the_overlap_changes_no_bit(pool: Pool, name: str, way: str) -> None:
+    pool.run(same_bits, 2, name, way)
+
+
+@pytest.mark.parametrize("name", ["powersgd", "one_bit_adam"])
+def test_workers_whose_gradients_come_in_other_orders_launch_in_one_order(pool: Pool, name: str) -> None:
+    pool.run(same_bits, 2, name, "first bucket last", str(ordered_groups.built()))
+
+
+def same_bits_with_shards(_rank: int, _workers: int) -> None:
+    """One rank of each replica has no element of the last layer."""
+    mesh, setting = sharded.make_mesh(), sharded.Setting(build=lambda: sharded.Net(outputs=1))
+    for spec in ("gossipgrad", TENTATIVE_WITH_STEP):
+        with without_overlap():
+            wanted = sharded.train(setting, mesh, spec)
+        loops.same(sharded.train(setting, mesh, spec), wanted)
+
+
+def test_the_overlap_changes_no_bit_of_a_sharded_model(pool: Pool) -> None:
+    pool.run(same_bits_with_shards, 4)
+
+
+def clips(rank: int, _workers: int) -> None:
+    model, optimizer, relaxed = attached("qadam")
+    with patch("relaxc.runtime.execution.backward_overlap.logger") as logger:
+        for t in range(STEPS):
+            loss(model, rank, t).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+            optimizer.step()
+            optimizer.zero_grad()
+    assert relaxed.stats()["program_exchanges"] == STEPS + 1
+    assert logger.info.call_count == (rank == 0)
+    relaxed.detach()
+
+
+def test_a_loop_that_clips_repeats_one_exchange_and_is_told(pool: Pool) -> None:
+    pool.run(clips, 2)
+
+
+def fail(_gradient: torch.Tensor) -> None:
+    raise ZeroDivisionError
+
+
+def raises(rank: int, _workers: int) -> None:
+    model, optimizer, relaxed = attached("gossipgrad")
+    handle = model.middle.weight.register_hook(fail)
+    with pytest.raises(ZeroDivisionError):
+        loss(model, rank, 0).backward()
+    handle.remove()
+    optimizer.zero_grad()
+    loss(model, rank, 0).backward()  # nothing was sent, so the loop can go on
+    optimizer.step()
+    with pytest.raises(ZeroDivisionError):
+        loss(model, rank, 1, "", fail).backward()
+    loops.refused("RX0612", loss(model, rank, 2).backward)
+    loops.refused("RX0612", relaxed.detach)
+
+
+def test_an_exception_in_backward_ends_the_run_only_after_a_bucket_was_sent(pool: Pool) -> None:
+    pool.run(raises, 2)
+
+
+def second_gradient(rank: int, _workers: int) -> None:
+    model, _optimizer, relaxed = attached("gossipgrad")
+    assert "middle" in loops.refused("RX0611", loss(model, rank, 0, "twice").backward)
+    loops.refused("RX0612", relaxed.detach)
+
+
+def test_a_second_gradient_for_a_bucket_that_was_sent_is_refused(pool: Pool) -> None:
+    pool.run(second_gradient, 2)
