@@ -328,6 +328,10 @@ class ProgramPlan(msgspec.Struct, frozen=True):
     self_weights: dict[str, tuple[Any, int]] = {}
     async_applies: tuple[PathPlan, ...] = ()
 
+    def starts_exchange(self, path: PathPlan) -> bool:
+        """Return whether a path starts a synchronous exchange."""
+        return any(not self.transfers[number].asynchronous for number in path.numbers_of(OperationKind.START))
+
     @property
     def initializes_from_weights(self) -> bool:
         """Whether the initial value of a state depends on the weights, as the anchor of DiLoCo does."""
@@ -439,6 +443,17 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """Only of a plan for one model, network and number of workers. Other plans have buckets of a fixed size."""
     architectures: tuple[str, ...] = ()
     launches: tuple[LaunchPlan, ...] = ()
+
+    @property
+    def keeps_replicas_equal(self) -> bool:
+        """Whether all workers have the same weights after each step."""
+        return all(body.replication == "replicated" for body in self.bodies)
+
+    @property
+    def exchanges_seldom(self) -> bool:
+        """Whether each body has iterations in which it starts no synchronous exchange."""
+        programs = [body.program if body.gradient is None else None for body in self.bodies]
+        return all(p is not None and not all(map(p.starts_exchange, p.paths)) for p in programs)
 
 
 def encode(manifest: Manifest) -> bytes:

@@ -5,18 +5,13 @@ from __future__ import annotations
 from relaxc.manifest import Manifest
 
 
-def keeps_replicas_equal(manifest: Manifest) -> bool:
-    """Return whether all workers have the same weights after each step."""
-    return all(body.replication == "replicated" for body in manifest.bodies)
-
-
 def advice_for(manifest: Manifest) -> list[str]:
     """Return a warning, with its remedy, for each thing that a script written for DDP leaves undone.
 
     Residuals get no warning. A run that resumes without them loses the compression error of one step.
     """
     advice = []
-    if not keeps_replicas_equal(manifest):
+    if not manifest.keeps_replicas_equal:
         advice.append(
             "with this spec the workers have different weights, so the script evaluates and saves the weights "
             "of one worker. For their average, let all workers do both within `with model.relaxed.consensus():`"

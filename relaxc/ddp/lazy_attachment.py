@@ -15,7 +15,7 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from relaxc.ddp import plain_exchanges
-from relaxc.ddp.advice import advice_for, keeps_replicas_equal
+from relaxc.ddp.advice import advice_for
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.runtime.comm.averaging import digest
@@ -131,7 +131,7 @@ class LazyAttachment:
     def broadcast_buffers(self) -> None:
         """Broadcast the buffers, if all workers make each step with equal weights. Other plans must not wait."""
         within_join = self.relaxed is not None and self.relaxed._attachment.iteration.join.active  # noqa: SLF001
-        if keeps_replicas_equal(self._plan.manifest) and not self._has_membership and not within_join:
+        if self._plan.manifest.keeps_replicas_equal and not self._has_membership and not within_join:
             plain_exchanges.broadcast_buffers(self._module, self.group)
 
     # --- finding out when to attach
@@ -189,7 +189,7 @@ class LazyAttachment:
         if previous is not None and _trained_ids[previous] == list(map(id, trained)):
             previous.complete()
             state = previous.state_dict()
-            own += [] if keeps_replicas_equal(self._plan.manifest) else map(local_part, trained)
+            own += [] if self._plan.manifest.keeps_replicas_equal else map(local_part, trained)
         elif previous is not None and self.group.rank() == 0:
             warnings.warn("other parameters train now, so the plan starts anew from rank 0's weights", stacklevel=1)
         values = [tensor.detach().to("cpu", copy=True) for tensor in own]  # attach overwrites them with rank 0's

@@ -6,53 +6,90 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from accelerate import Accelerator
+from accelerate import Accelerator, DistributedType
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch.optim import Optimizer
 
 import relaxc
-from relaxc.integrations.worker_files import load_worker, save_worker
+from relaxc.integrations.training_run import TrainingRun, refuse_sharding
+
+SHARDING = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM)
 
 
 def prepare(
-    accelerator: Accelerator, model: nn.Module, optimizer: Optimizer, plan: relaxc.Plan
+    accelerator: Accelerator, model: nn.Module, optimizer: Optimizer, plan: relaxc.Plan | str | Path, **arguments: Any
 ) -> tuple[nn.Module, AcceleratedOptimizer, relaxc.AttachedPlan]:
-    """Prepare a model and its optimizer as `accelerator.prepare` does, with `plan` instead of DistributedDataParallel.
+    """Prepare a model and its optimizer as `accelerator.prepare` does, with a plan instead of DistributedDataParallel.
 
-    Return the prepared model and optimizer, and the attached plan. Mixed precision, `accumulate()`, `save_state()` and
-    `load_state()` of the accelerator work as usual. All workers must call this function.
+    Mixed precision, `accumulate()`, `save_state()` and `load_state()` of the accelerator work as usual, and `log()`
+    adds the plan's metrics. All workers must call this function.
+
+    Args:
+        accelerator: The accelerator of the script.
+        model: The bare model.
+        optimizer: The optimizer of the model.
+        plan: A plan, or a spec in any form that `relaxc.compile` takes.
+        **arguments: Keyword arguments of `Plan.attach`, such as `timeout`.
+
+    Returns:
+        The prepared model, the prepared optimizer, and the attached plan.
+
+    Raises:
+        ModelError: (RX0484) The model is sharded, or `membership` is given. `Plan.attach` raises further errors.
+
+    Example:
+        >>> from accelerate import Accelerator
+        >>> model, optimizer, relaxed = prepare(Accelerator(cpu=True), model, optimizer, "quickstart", timeout=600)
     """
-    # In evaluation mode accelerate applies mixed precision, but doesn't wrap the model in DistributedDataParallel.
-    prepared = accelerator.prepare_model(model, evaluation_mode=True)
-    relaxed = plan.attach(model, optimizer, scaler=accelerator.scaler)
-    prepared.no_sync = relaxed.no_sync  # accumulate() calls it
-    accelerator.register_for_checkpointing(_Checkpoint(accelerator, plan, relaxed, model, optimizer))
+    run = TrainingRun("accelerate", plan, arguments)
+    prepared = wrap_model(accelerator, model, run)
+    relaxed = run.attach([optimizer], accelerator.scaler)
+    _AcceleratorHooks(accelerator, run, relaxed)
     return prepared, accelerator.prepare(optimizer), relaxed
 
 
-class _Checkpoint:
-    """Saves and loads the state of the plan.
+def wrap_model(accelerator: Accelerator, model: nn.Module, run: TrainingRun) -> nn.Module:
+    """Do the work of `accelerator.prepare_model`, with relaxc's wrapper in the place of torch's."""
+    if accelerator.distributed_type in SHARDING:
+        refuse_sharding("accelerate or Trainer")
+    # In evaluation mode accelerate applies mixed precision, but doesn't wrap the model in DistributedDataParallel.
+    prepared = accelerator.prepare_model(model, evaluation_mode=True)
+    return run.wrap(prepared, **({} if accelerator.ddp_handler is None else accelerator.ddp_handler.to_kwargs()))
 
-    accelerate loads registered objects last, as the plan needs, but saves them on rank 0 only. So each worker writes a
-    file of its own.
+
+class _AcceleratorHooks:
+    """Adds the plan's state to the accelerator's checkpoints, and the plan's metrics to its logs.
+
+    An object that is registered for checkpoints would make them differ from the checkpoints of DDP. So `load_state` is
+    wrapped instead, which has no hook at its end.
     """
 
-    def __init__(self, accelerator: Accelerator, plan: relaxc.Plan, relaxed: relaxc.AttachedPlan, *own: Any) -> None:
-        self._plan, self._relaxed, self._own = plan, relaxed, own
+    def __init__(self, accelerator: Accelerator, run: TrainingRun, relaxed: relaxc.AttachedPlan) -> None:
+        self._run, self._relaxed, self._folder = run, relaxed, ""
+        self._load_state, self._log = accelerator.load_state, accelerator.log
+        self._position = len(accelerator._models) - 1  # noqa: SLF001 - the place of the model in a checkpoint
+        self._name = f"relaxc{self._position or ''}"
         accelerator.register_save_state_pre_hook(self._save)
-        accelerator.register_load_state_pre_hook(self._remember)
+        accelerator.register_load_state_pre_hook(self._note_folder)
+        accelerator.load_state, accelerator.log = self.load_state, self.log
 
     def _save(self, _models: Any, weights: list[dict[str, Any]], folder: str) -> None:
-        save_worker(Path(folder, "relaxc"), self._plan, self._relaxed, *self._own)
-        with self._relaxed.consensus():  # accelerate writes `weights` after this call
-            weights[:] = deepcopy(weights)
+        """Send nothing, since a script may save on the main process alone. accelerate writes `weights` afterwards."""
+        self._run.save(Path(folder, self._name))
+        has_anchor = self._run.is_training and self._relaxed.has_common_weights
+        if has_anchor and not self._run.plan.manifest.keeps_replicas_equal:
+            with self._relaxed.consensus(exchange=False):
+                weights[self._position] = deepcopy(weights[self._position])
 
-    def _remember(self, _models: Any, folder: str) -> None:
+    def _note_folder(self, _models: Any, folder: str) -> None:
         self._folder = folder
 
-    def state_dict(self) -> dict[str, Any]:
-        return {}
+    def load_state(self, *args: Any, **options: Any) -> Any:
+        result = self._load_state(*args, **options)
+        if self._run.is_training:
+            self._run.load(Path(self._folder, self._name))
+        return result
 
-    def load_state_dict(self, _state: dict[str, Any]) -> None:
-        load_worker(Path(self._folder, "relaxc"), self._relaxed, *self._own)
+    def log(self, values: dict[str, Any], *args: Any, **options: Any) -> None:
+        self._log(self._run.metrics() | values, *args, **options)

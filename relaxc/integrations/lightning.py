@@ -2,88 +2,100 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from copy import deepcopy
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import lightning
 from lightning.pytorch.strategies import DDPStrategy
+from torch import nn
 
 import relaxc
-from relaxc.integrations.worker_files import load_worker, remove_worker, save_worker
+from relaxc.integrations.training_run import TrainingRun, take_attach_arguments
+from relaxc.integrations.worker_files import remove_worker
 
 
 class RelaxStrategy(DDPStrategy):
-    """The strategy `ddp`, with `plan` instead of DistributedDataParallel. It takes the options of DDPStrategy.
+    """The strategy `ddp`, with a plan instead of DistributedDataParallel.
 
     Validation and checkpoints use the average of all workers, and so does the model after `fit`. Checkpoints have a
-    file for each worker, which `fit(ckpt_path=...)` reads.
+    file for each worker, which `fit(ckpt_path=...)` reads. The trainer's loggers get the plan's metrics.
+
+    Args:
+        plan: A plan, or a spec in any form that `relaxc.compile` takes.
+        **options: The keyword arguments of DDPStrategy and of `Plan.attach`. `timeout` applies to both.
+
+    Raises:
+        ModelError: (RX0484) `membership` is given. `fit` raises it for a sharded model.
+
+    Example:
+        >>> trainer = lightning.Trainer(devices=2, accelerator="cpu", strategy=RelaxStrategy("quickstart"))
     """
 
-    def __init__(self, plan: relaxc.Plan, **options: Any) -> None:
+    def __init__(self, plan: relaxc.Plan | str | Path, **options: Any) -> None:
+        arguments = take_attach_arguments(options)
+        if (timeout := arguments.get("timeout")) is not None:
+            options["timeout"] = timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout)
         super().__init__(**options)
-        self.plan = plan
-        self.relaxed: relaxc.AttachedPlan | None = None
-        """The attached plan, while `fit` runs."""
+        self._run = TrainingRun("Lightning", plan, arguments)
         self._validation = ExitStack()
+        self._logged_step = 0
 
-    def configure_ddp(self) -> None:
-        """Leave the model as it is."""
+    @property
+    def relaxed(self) -> relaxc.AttachedPlan | None:
+        """The plan that `fit` has attached. After `fit` it is detached, and still has its `stats()`."""
+        return self._run.relaxed
+
+    def _setup_model(self, model: nn.Module) -> relaxc.DistributedDataParallel:
+        return self._run.wrap(model, device_ids=self.determine_ddp_device_ids(), **self._ddp_kwargs)
 
     def setup_optimizers(self, trainer: lightning.Trainer) -> None:
         super().setup_optimizers(trainer)
-        scaler = getattr(self.precision_plugin, "scaler", None)
-        self.relaxed = self.plan.attach(self.lightning_module, self.optimizers, scaler=scaler)
+        self._run.attach(self.optimizers, getattr(self.precision_plugin, "scaler", None))
 
-    def training_step(self, *args: Any, **options: Any) -> Any:
-        """Call the step as the forward of the module, since the plan has hooks there."""
-        module = self.lightning_module
-        with self.precision_plugin.train_step_context():
-            return self._forward_redirection(module, module, "training_step", *args, **options)
-
-    @contextmanager
-    def block_backward_sync(self) -> Iterator[None]:
-        assert self.relaxed is not None
-        with self.relaxed.no_sync():
-            yield
+    def on_train_batch_start(self, *_args: Any, **_options: Any) -> None:
+        trainer = self.lightning_module.trainer
+        step, interval = trainer.global_step, trainer.log_every_n_steps
+        if interval and step // interval != self._logged_step // interval:
+            self._logged_step, metrics = step, self._run.metrics()
+            for logger in trainer.loggers:
+                logger.log_metrics(metrics, step=step - 1)  # Lightning numbers a step from 0
 
     def on_validation_start(self) -> None:
-        if self.relaxed is not None:
-            self._validation.enter_context(self.relaxed.consensus())
+        self._validation.enter_context(self._run.average())
 
     def on_validation_end(self) -> None:
         self._validation.close()
 
     def on_train_end(self) -> None:
-        assert self.relaxed is not None
-        average = self.lightning_module_state_dict()
-        self.relaxed.detach()
-        self.relaxed = None
-        self.lightning_module.load_state_dict(average)
+        self._run.finish()
 
     def lightning_module_state_dict(self) -> Any:
-        if self.relaxed is None:
+        if not self._run.is_training:
             return super().lightning_module_state_dict()
-        with self.relaxed.consensus():
+        with self._run.average():
             return deepcopy(super().lightning_module_state_dict())  # keeps tied weights tied, unlike clones
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
         super().save_checkpoint(checkpoint, filepath, storage_options)
-        if self.relaxed is not None:
-            self._validation.close()  # ModelCheckpoint saves after a validation, but before on_validation_end
-            save_worker(Path(f"{filepath}.relaxc"), self.plan, self.relaxed, self.lightning_module, *self.optimizers)
+        self._validation.close()  # ModelCheckpoint saves after a validation, but before on_validation_end
+        self._run.save(_beside(filepath))
 
     def remove_checkpoint(self, filepath: str | Path) -> None:
         super().remove_checkpoint(filepath)
-        remove_worker(Path(f"{filepath}.relaxc"))
+        remove_worker(_beside(filepath))
 
-    def load_checkpoint(self, checkpoint_path: str | Path, **options: Any) -> Any:
-        self._worker_file = Path(f"{checkpoint_path}.relaxc")
-        return super().load_checkpoint(checkpoint_path, **options)
+    def load_checkpoint(self, checkpoint_path: str | Path, *args: Any, **options: Any) -> Any:
+        self._worker_files = _beside(Path(checkpoint_path).resolve())  # `last.ckpt` may be a link
+        return super().load_checkpoint(checkpoint_path, *args, **options)
 
     def load_optimizer_state_dict(self, checkpoint: dict[str, Any]) -> None:
-        assert self.relaxed is not None
         super().load_optimizer_state_dict(checkpoint)
-        load_worker(self._worker_file, self.relaxed, self.lightning_module, *self.optimizers)
+        self._run.load(self._worker_files)
+
+
+def _beside(checkpoint: str | Path) -> Path:
+    """The start of the names of the workers' files."""
+    return Path(f"{checkpoint}.relaxc")

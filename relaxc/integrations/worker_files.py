@@ -1,49 +1,95 @@
 """Files with the state of each worker, beside the checkpoint of a library. They are named `PATH-RANK-of-WORKERS.pt`.
 
 Checkpoints of these libraries have the model and the optimizer of one worker. If the weights differ between workers,
-the file of each worker also has its own model and optimizers.
+the file of each worker also has its trained weights, its buffers and the states of its optimizers.
 """
 
 from __future__ import annotations
 
+import warnings
+from collections.abc import Sequence
 from glob import escape
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import nn
 
 import relaxc
+from relaxc.errors import ExchangeError
 
 
-def save_worker(path: Path, plan: relaxc.Plan, relaxed: relaxc.AttachedPlan, *own: Any) -> None:
-    """Write the file of this worker. `own` are the model and the optimizers. All workers must call it."""
+def own_tensors(module: nn.Module, with_weights: bool = True) -> dict[str, torch.Tensor]:
+    """Return by name the tensors that training may change: persistent buffers, and weights that aren't frozen."""
+    saved = module.state_dict(keep_vars=True)
+    buffers = {id(buffer) for buffer in module.buffers()}
+    return {
+        name: tensor.detach()
+        for name, tensor in saved.items()
+        if id(tensor) in buffers or (with_weights and isinstance(tensor, nn.Parameter) and tensor.requires_grad)
+    }
+
+
+def save_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: Sequence[Any]) -> None:
+    """Write the file of this worker. Only a plan with asynchronous exchanges needs the other workers for this."""
     for file in _files(path):
         if not file.name.endswith(f"-of-{dist.get_world_size()}.pt"):
             file.unlink(missing_ok=True)  # of an older checkpoint with this name
-    weights_differ = any(body.replication != "replicated" for body in plan.manifest.bodies)
+    saved = {"plan": model.relaxed.state_dict()}
+    if not model.plan.manifest.keeps_replicas_equal:
+        saved |= {
+            "model": own_tensors(model.module),
+            "optimizers": {n: o.state_dict() for n, o in enumerate(optimizers)},
+        }
     path.parent.mkdir(parents=True, exist_ok=True)  # rank 0 may not have made it yet, or on another machine
-    torch.save([part.state_dict() for part in (relaxed, *(own if weights_differ else ()))], _file(path))
+    torch.save(saved, _file(path))
 
 
-def load_worker(path: Path, relaxed: relaxc.AttachedPlan, *own: Any) -> None:
-    """Load this worker's file. If the number of workers has changed, load the plan's state from all files.
+def load_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: Sequence[Any]) -> None:
+    """Load this worker's file, or the files of all workers if their number has changed. Collective.
 
-    Without files, as in a checkpoint of DistributedDataParallel, the plan starts anew.
+    If a worker finds no file, the plan starts anew on all workers, after a warning.
     """
-    if _file(path).exists():
-        state, *own_states = torch.load(_file(path), map_location="cpu")
-        for part, part_state in zip(own, own_states, strict=False):
-            part.load_state_dict(part_state)
-        relaxed.load_state_dict(state)
-    elif files := _files(path):
-        states = [torch.load(file, map_location="cpu")[0] for file in files]
+    relaxed = model.relaxed
+    own, others = _file(path), [f for f in _files(path) if not f.name.endswith(f"-of-{dist.get_world_size()}.pt")]
+    if missing := _ranks_without_file(own.exists() or bool(others), model):
+        _report_missing(path, missing, model)
+    elif own.exists():
+        saved = torch.load(own, map_location="cpu")
+        model.module.load_state_dict(saved.get("model", {}), strict=False)
+        for number, state in saved.get("optimizers", {}).items():
+            optimizers[number].load_state_dict(state)
+        relaxed.load_state_dict(saved["plan"])
+    else:
+        states = [torch.load(file, map_location="cpu", mmap=True)["plan"] for file in others]
         relaxed.load_state_dict({key: value for state in states for key, value in state.items()})
 
 
 def remove_worker(path: Path) -> None:
     """Delete the file of this worker."""
     _file(path).unlink(missing_ok=True)
+
+
+def _ranks_without_file(has_file: bool, model: relaxc.DistributedDataParallel) -> list[int]:
+    missing = torch.zeros(model.process_group.size(), dtype=torch.int32, device=model.device)
+    missing[model.process_group.rank()] = not has_file
+    dist.all_reduce(missing, group=model.process_group)
+    return missing.nonzero().flatten().tolist()
+
+
+def _report_missing(path: Path, ranks: Sequence[int], model: relaxc.DistributedDataParallel) -> None:
+    """Warn that the plan starts anew. Refuse (RX0684) to drop the own weights of the workers that have a file."""
+    names = f"{path}-RANK-of-{dist.get_world_size()}.pt"
+    if len(ranks) < model.process_group.size() and not model.plan.manifest.keeps_replicas_equal:
+        raise ExchangeError(
+            "RX0684", f"the checkpoint has a file {names} for some workers, but not for rank {ranks[0]}",
+            "save on all workers, and copy the files to their machines; or delete all of these files, so that the plan "
+            "starts anew from the weights of the checkpoint",
+        )  # fmt: skip
+    if model.process_group.rank() == 0:
+        message = f"rank {ranks[0]} finds no file {names}, so the plan starts anew from the weights of the checkpoint"
+        warnings.warn(message, stacklevel=2)
 
 
 def _file(path: Path) -> Path:

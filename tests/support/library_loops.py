@@ -1,14 +1,21 @@
 """Loops of other libraries with a plan, which tests/product/test_integrations.py starts with torchrun.
 
-Usage: library_loops.py LIBRARY SPEC FOLDER. Each trains a small language model for 6 iterations, resumes from a
-checkpoint of the 3rd, and writes what it saw to FOLDER/rankR.json.
+Usage: library_loops.py LIBRARY FOLDER NAME=SPEC... With each spec, the loop trains a small language model for 6
+iterations and resumes from a checkpoint of the 3rd. Then it tries the library's own features. The results are written to
+FOLDER/rankR.json.
 """
 
 from __future__ import annotations
 
+import doctest
 import json
+import os
 import sys
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -17,8 +24,10 @@ from torch.utils.data import DataLoader, DistributedSampler
 from transformers import GPT2Config, GPT2LMHeadModel
 
 import relaxc
+from relaxc.errors import RelaxError
 
 ITERATIONS, SAVED, MICRO_BATCHES = 6, 3, 2
+DILOCO = "relax with diloco { period = 2, momentum = 0.5 }"
 
 
 def language_model() -> Any:
@@ -50,9 +59,55 @@ def equal(a: dict[str, torch.Tensor], b: dict[str, torch.Tensor]) -> bool:
     return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
 
 
-def with_transformers(spec: str, folder: str, lora: bool = False) -> dict[str, Any]:
+@contextmanager
+def warned() -> Iterator[list[str]]:
+    """Collect the texts of relaxc's warnings. The list is filled when the block ends."""
+    texts: list[str] = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield texts
+    folder = str(Path(relaxc.__file__).parent)
+    texts += [str(w.message) for w in caught if w.filename.startswith(folder) and "RX0334" not in str(w.message)]
+
+
+def same_everywhere(model: torch.nn.Module) -> bool:
+    own = torch.cat([p.detach().flatten() for p in model.parameters()])
+    others = [torch.empty_like(own) for _ in range(dist.get_world_size())]
+    dist.all_gather(others, own)
+    return all(torch.equal(own, other) for other in others)
+
+
+def code_of(call: Callable[[], Any]) -> str | None:
+    try:
+        call()
+    except RelaxError as error:
+        return error.code
+    return None
+
+
+def failures_of_example(public: Any) -> str:
+    """Run the example in the docstring of `public`, and return the report of its failures."""
+    model, report = language_model(), list[str]()
+    names = {**vars(sys.modules[public.__module__]), "model": model, "optimizer": torch.optim.AdamW(model.parameters())}
+    test = doctest.DocTestParser().get_doctest(public.__doc__, names, public.__name__, None, None)
+    assert test.examples
+    doctest.DocTestRunner(verbose=False).run(test, out=report.append)
+    return "".join(report)
+
+
+def training_arguments(folder: str, **changes: Any) -> Any:
     from transformers import TrainingArguments
 
+    options = {
+        "max_steps": ITERATIONS, "save_steps": SAVED, "per_device_train_batch_size": 2, "learning_rate": 0.01,
+        "gradient_accumulation_steps": MICRO_BATCHES, "use_cpu": True, "ddp_backend": "gloo", "report_to": [],
+        "dataloader_pin_memory": False, "disable_tqdm": True, "eval_strategy": "steps", "eval_steps": SAVED,
+        "logging_steps": SAVED,
+    }  # fmt: skip
+    return TrainingArguments(folder, **options | changes)
+
+
+def with_transformers(spec: str, folder: str, lora: bool = False) -> dict[str, Any]:
     from relaxc.integrations.transformers import RelaxTrainer
 
     def trainer() -> Any:
@@ -61,12 +116,8 @@ def with_transformers(spec: str, folder: str, lora: bool = False) -> dict[str, A
             from peft import LoraConfig, get_peft_model
 
             model = get_peft_model(model, LoraConfig(target_modules=["c_attn"], fan_in_fan_out=True, r=2))
-        options = TrainingArguments(
-            folder, max_steps=ITERATIONS, save_steps=SAVED, per_device_train_batch_size=2, bf16=True,
-            gradient_accumulation_steps=MICRO_BATCHES, learning_rate=0.01, use_cpu=True, ddp_backend="gloo",
-            dataloader_pin_memory=False, report_to=[], disable_tqdm=True, eval_strategy="steps", eval_steps=2,
-        )  # fmt: skip
-        return RelaxTrainer(model, options, train_dataset=texts(64), eval_dataset=texts(4), plan=relaxc.compile(spec))
+        options = training_arguments(folder, bf16=True)
+        return RelaxTrainer(model, options, train_dataset=texts(64), eval_dataset=texts(4), plan=spec, timeout=100)
 
     first = trainer()
     before = first.evaluate()["eval_loss"]
@@ -76,6 +127,8 @@ def with_transformers(spec: str, folder: str, lora: bool = False) -> dict[str, A
         "before": before,
         "after": first.evaluate()["eval_loss"],
         "dtypes": sorted(dtypes),
+        "logged": sorted({key for record in first.state.log_history for key in record}),
+        "same_at_end": same_everywhere(first.model),
         **first.relaxed.stats(),
     }
     resumed = trainer()
@@ -88,6 +141,53 @@ def with_peft(spec: str, folder: str) -> dict[str, Any]:
     return with_transformers(spec, folder, lora=True)
 
 
+class ScheduleFree(torch.optim.SGD):
+    """Has other weights for evaluation than for training, as the optimizers of the package schedulefree have."""
+
+    is_training = True
+
+    def train(self) -> None:
+        self._switch(True, 0.5)
+
+    def eval(self) -> None:
+        self._switch(False, 2.0)
+
+    @torch.no_grad()
+    def _switch(self, is_training: bool, factor: float) -> None:
+        for parameter in self.param_groups[0]["params"] if is_training != self.is_training else ():
+            parameter.mul_(factor)
+        self.is_training = is_training
+
+
+def features_of_transformers(folder: str) -> dict[str, Any]:
+    from relaxc.integrations.transformers import RelaxTrainer
+
+    class WithOwnOptimizer(RelaxTrainer):
+        def create_optimizer(self, *_: Any) -> torch.optim.Optimizer:
+            self.optimizer = ScheduleFree(self.model.parameters(), lr=0.1)
+            return self.optimizer
+
+    def train(model: torch.nn.Module, spec: str, **changes: Any) -> Any:
+        options = training_arguments(folder, save_strategy="no", **changes)
+        trainer = WithOwnOptimizer(model, options, train_dataset=texts(64), eval_dataset=texts(4), plan=spec)
+        trainer.train()
+        return trainer
+
+    evaluated, plain = (
+        train(language_model(), DILOCO, eval_steps=1),
+        train(language_model(), DILOCO, eval_strategy="no"),
+    )
+    facts = {"evaluation_changes_nothing": equal(copy_of(evaluated.model), copy_of(plain.model))}
+    second = train(plain.model, "quickstart", eval_strategy="no")
+    second.train()
+    return facts | {
+        "second_stage": second.relaxed.stats()["exchanges"] == ITERATIONS and same_everywhere(second.model),
+        "counts_tokens_in_each_step": [t.args.average_tokens_across_devices for t in (plain, second)],
+        "membership": code_of(lambda: RelaxTrainer(plain.model, plain.args, plan="quickstart", membership=object())),
+        "example": failures_of_example(RelaxTrainer),
+    }
+
+
 def with_accelerate(spec: str, folder: str) -> dict[str, Any]:
     from accelerate import Accelerator
 
@@ -97,8 +197,10 @@ def with_accelerate(spec: str, folder: str) -> dict[str, Any]:
     plain = language_model()
     dtypes = dtypes_of(plain.transformer.h[0].mlp)
     model, optimizer, relaxed = prepare(
-        accelerator, plain, torch.optim.AdamW(plain.parameters(), lr=0.01), relaxc.compile(spec)
+        accelerator, plain, torch.optim.AdamW(plain.parameters(), lr=0.01), spec, timeout=100
     )
+    logged: set[str] = set()
+    accelerator.trackers = [SimpleNamespace(name="test", log=lambda values, step: logged.update(values))]
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer.optimizer, 2)
     loader, scheduler = accelerator.prepare(DataLoader(texts(64), batch_size=2), scheduler)
     batches = list(loader)
@@ -119,16 +221,54 @@ def with_accelerate(spec: str, folder: str) -> dict[str, Any]:
 
     before = loss()
     train(0)
-    facts = {"before": before, "after": loss(), "dtypes": sorted(dtypes), **relaxed.stats()}
+    accelerator.log({"loss": 0.0})
+    facts = {"before": before, "after": loss(), "dtypes": sorted(dtypes), "logged": sorted(logged), **relaxed.stats()}
     weights = copy_of(plain)
     accelerator.load_state(f"{folder}/saved")
     train(SAVED)
+    relaxed.detach()
     return facts | {"resumes": equal(weights, copy_of(plain))}
+
+
+def features_of_accelerate(folder: str) -> dict[str, Any]:
+    from accelerate import Accelerator
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    from relaxc.integrations.accelerate import prepare
+
+    def prepared(spec: str | None, model: torch.nn.Module | None = None) -> Accelerator:
+        accelerator, model = Accelerator(cpu=True, mixed_precision="bf16"), model or torch.nn.Linear(4, 4)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        accelerator.prepare(model, optimizer) if spec is None else prepare(accelerator, model, optimizer, spec)
+        return accelerator
+
+    def resumed(saving_spec: str | None, loading_spec: str | None, alone: bool) -> str | list[str]:
+        saving, path = prepared(saving_spec), f"{folder}/{next(numbers)}"
+        if saving.is_main_process or not alone:
+            saving.save_state(path)
+        saving.wait_for_everyone()
+        with warned() as texts:
+            code = code_of(lambda: prepared(loading_spec).load_state(path))
+        return code or ["starts anew" if "starts anew" in text else text for text in texts]
+
+    numbers = iter(range(9))
+    return {
+        "saved_alone": resumed("quickstart", "quickstart", alone=True),
+        "own_weights_saved_alone": resumed(DILOCO, DILOCO, alone=True),
+        "from_ddp": resumed(None, "quickstart", alone=False),
+        "to_ddp": resumed("quickstart", None, alone=False),
+        "sharded": code_of(
+            lambda: prepared("quickstart", fully_shard(torch.nn.Linear(4, 4), mesh=init_device_mesh("cpu", (2,))))
+        ),
+        "example": failures_of_example(prepare),
+    }
 
 
 def with_lightning(spec: str, folder: str) -> dict[str, Any]:
     import lightning
     from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.loggers import CSVLogger
 
     from relaxc.integrations.lightning import RelaxStrategy
 
@@ -153,8 +293,9 @@ def with_lightning(spec: str, folder: str) -> dict[str, Any]:
 
     def fit(checkpoint: str | None = None) -> Module:
         trainer = lightning.Trainer(
-            accelerator="cpu", devices=2, strategy=RelaxStrategy(relaxc.compile(spec)), max_steps=ITERATIONS,
-            accumulate_grad_batches=MICRO_BATCHES, precision="bf16-mixed", logger=False, enable_progress_bar=False,
+            accelerator="cpu", devices=2, strategy=RelaxStrategy(spec, timeout=100), max_steps=ITERATIONS,
+            accumulate_grad_batches=MICRO_BATCHES, precision="bf16-mixed", enable_progress_bar=False,
+            logger=CSVLogger(folder), log_every_n_steps=2, limit_val_batches=1,
             callbacks=[ModelCheckpoint(folder, "{step}", save_top_k=-1)], use_distributed_sampler=False,
         )  # fmt: skip
         data = texts(SAVED * MICRO_BATCHES * 2 * 2)  # an epoch has SAVED iterations: Lightning resumes between epochs
@@ -167,18 +308,59 @@ def with_lightning(spec: str, folder: str) -> dict[str, Any]:
     dtypes = sorted(first.dtypes)
     with torch.no_grad():
         after = float(first.model(**next(iter(DataLoader(texts(4), 4)))).loss)
-    resumed = fit(f"{folder}/step={SAVED}.ckpt")
+    logged = Path(folder, "lightning_logs/version_0/metrics.csv").read_text().splitlines()[0].split(",")
+    if dist.get_rank() == 0:
+        Path(folder, "link.ckpt").symlink_to(f"step={SAVED}.ckpt")  # as `save_last="link"` does
+    dist.barrier()
+    resumed = fit(f"{folder}/link.ckpt")
     return {
-        "before": first.losses[0], "after": after, "dtypes": dtypes, **first.stats,
+        "before": first.losses[0], "after": after, "dtypes": dtypes, **first.stats, "logged": logged,
+        "same_at_end": same_everywhere(first),
         "resumes": equal(first.own_weights, resumed.own_weights),
     }  # fmt: skip
 
 
+def features_of_lightning(folder: str) -> dict[str, Any]:
+    import lightning
+    from lightning.pytorch.callbacks import LearningRateFinder
+
+    from relaxc.integrations.lightning import RelaxStrategy
+
+    class Module(lightning.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.layer = torch.nn.Linear(4, 1)
+
+        def training_step(self, x: torch.Tensor) -> torch.Tensor:
+            return (self.layer(x) - x[:, :1]).square().mean()
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.AdamW(self.parameters(), lr=0.01)
+
+    def with_finder(spec: str) -> bool:
+        module, strategy = Module(), RelaxStrategy(spec, check_every=0)
+        lightning.Trainer(
+            accelerator="cpu", devices=2, strategy=strategy, max_steps=ITERATIONS, logger=False, default_root_dir=folder,
+            callbacks=[LearningRateFinder(num_training_steps=5, update_attr=False)], enable_progress_bar=False,
+        ).fit(module, DataLoader(torch.randn(64, 4), 4))  # fmt: skip
+        assert strategy.relaxed is not None
+        return strategy.relaxed.stats()["steps"] == ITERATIONS and same_everywhere(module)
+
+    return {
+        "finder": [with_finder("quickstart"), with_finder(DILOCO)],
+        "membership": code_of(lambda: RelaxStrategy("quickstart", membership=object())),
+        "example": failures_of_example(RelaxStrategy),
+    }
+
+
 if __name__ == "__main__":
-    library, spec, folder = sys.argv[1:]
-    loops = {
-        "transformers": with_transformers, "peft": with_peft, "accelerate": with_accelerate,
-        "lightning": with_lightning,
-    }  # fmt: skip
-    facts = loops[library](spec, folder)
-    Path(folder, f"rank{dist.get_rank()}.json").write_text(json.dumps(facts))
+    library, folder, *specs = sys.argv[1:]
+    os.chdir(folder)
+    results = {}
+    for name, spec in (text.split("=", 1) for text in specs):
+        with warned() as texts_of_warnings:
+            results[name] = globals()[f"with_{library}"](spec, f"{folder}/{name}")
+        results[name]["warnings"] = texts_of_warnings
+    if features := globals().get(f"features_of_{library}"):
+        results["features"] = features(f"{folder}/features")
+    Path(folder, f"rank{dist.get_rank()}.json").write_text(json.dumps(results))

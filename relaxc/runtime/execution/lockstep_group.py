@@ -51,12 +51,6 @@ class Inputs(dict[str, float]):
         return self._read(name)
 
 
-def starts_exchange(program: ProgramPlan, path: PathPlan) -> bool:
-    """Whether a path starts a synchronous exchange."""
-    started = path.numbers_of(OperationKind.START)
-    return any(not program.transfers[number].asynchronous for number in started)
-
-
 def _waits_for_all(program: ProgramPlan, path: PathPlan) -> bool:
     """Whether a path has a synchronous mean or sum over all workers."""
     finished = path.numbers_of(OperationKind.FINISH)
@@ -176,7 +170,7 @@ class LockstepGroup:
         """Advance the counters by an iteration. Return whether it would have started a synchronous exchange."""
         flow = self.control.evaluate(self.t, defer_async=True)
         self.t += 1
-        return starts_exchange(self.program, self._paths[flow.predicate_values])
+        return self.program.starts_exchange(self._paths[flow.predicate_values])
 
     # --- an asynchronous exchange that is applied between two iterations
 

@@ -18,7 +18,6 @@ import torch
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.detection.poller import Poller
-from relaxc.runtime.execution.lockstep_group import starts_exchange
 
 ITERATIONS_BETWEEN_SKETCHES = 50
 SECONDS_BETWEEN_SKETCHES = 20.0
@@ -146,7 +145,7 @@ class Drift:
             interval = moment // ITERATIONS_BETWEEN_SKETCHES
         if self._interval is None:
             self._interval = interval
-        exchanges = (starts_exchange(group.program, group.path) for group in state.lockstep_groups)
+        exchanges = (group.program.starts_exchange(group.path) for group in state.lockstep_groups)
         if interval != self._interval and (not programs.is_synchronous or any(exchanges)):
             self._interval = interval
             self.exchange.compare(self._weights, moment)

@@ -15,7 +15,7 @@ from relaxc.kinds import OperationKind
 from relaxc.manifest import Operand, ProgramPlan
 from relaxc.runtime.attach_results import Connection
 from relaxc.runtime.execution.iteration_state import IterationState
-from relaxc.runtime.execution.lockstep_group import LockstepGroup, starts_exchange
+from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
 from relaxc.runtime.state.control_state import control_prefix, restore_scalars
 from relaxc.runtime.state.entries import RESIDUAL_KINDS, entries
@@ -87,7 +87,7 @@ def changes_states_at_start(program: ProgramPlan) -> bool:
     if any(transfer.exchange.topology is not None for transfer in program.transfers):
         return False
     states = {Operand.state(state.name) for state in program.states}
-    starting = (path for path in program.paths if starts_exchange(program, path))
+    starting = (path for path in program.paths if program.starts_exchange(path))
     operations = (
         o for path in starting for stage in path.stages.values() for o in stage if o.kind == OperationKind.COMPUTE
     )

@@ -10,32 +10,38 @@ from pool import Pool
 import relaxc
 from relaxc.integrations.worker_files import load_worker, save_worker
 
+FROZEN_BYTES = 1 << 20
 
-def attach(spec: str) -> tuple[relaxc.Plan, relaxc.AttachedPlan, torch.nn.Module, torch.optim.Optimizer]:
-    model = torch.nn.Linear(8, 8)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    plan = relaxc.compile(spec)
-    return plan, plan.attach(model, optimizer), model, optimizer
+
+def wrap(spec: str) -> tuple[relaxc.DistributedDataParallel, torch.optim.Optimizer]:
+    layers = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, FROZEN_BYTES // 32).requires_grad_(False))
+    model = relaxc.DistributedDataParallel(layers, spec=spec, advise=False)
+    return model, torch.optim.SGD(layers[0].parameters(), lr=1e-4)
 
 
 def train_and_save(rank: int, _workers: int, spec: str, path: Path) -> torch.Tensor:
-    plan, relaxed, model, optimizer = attach(spec)
+    model, optimizer = wrap(spec)
     for _ in range(3):
-        model(torch.randn(4, 8, generator=torch.Generator().manual_seed(rank))).square().sum().backward()
+        model(torch.randn(4, 8, generator=torch.Generator().manual_seed(rank))).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-    save_worker(path, plan, relaxed, model, optimizer)
-    weight = model.weight.detach().clone()
-    relaxed.detach()
+    save_worker(path, model, [optimizer])
+    weight = next(model.parameters()).detach().clone()
+    model.detach()
     return weight
 
 
 def load(_rank: int, _workers: int, spec: str, path: Path) -> tuple[int, torch.Tensor]:
-    _, relaxed, model, optimizer = attach(spec)
-    load_worker(path, relaxed, model, optimizer)
-    result = relaxed.state_dict()["iterations"], model.weight.detach().clone()
-    relaxed.detach()
+    model, optimizer = wrap(spec)
+    load_worker(path, model, [optimizer])
+    result = model.relaxed.state_dict()["iterations"], next(model.parameters()).detach().clone()
+    model.detach()
     return result
+
+
+def test_a_file_has_no_frozen_weights(pool: Pool, tmp_path: Path) -> None:
+    pool.run(train_and_save, 2, "dpsgd", tmp_path / "relaxc")
+    assert [file.stat().st_size < FROZEN_BYTES / 10 for file in tmp_path.iterdir()] == [True, True]
 
 
 def test_workers_with_different_weights_get_their_own_back(pool: Pool, tmp_path: Path) -> None:

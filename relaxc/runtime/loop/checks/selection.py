@@ -8,8 +8,6 @@ import torch
 import torch.distributed as dist
 
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
-from relaxc.runtime.execution.lockstep_group import starts_exchange
-from relaxc.runtime.execution.programs import ProgramRuntime
 from relaxc.runtime.loop.checks.blocking_calls import BlockingCalls
 from relaxc.runtime.loop.checks.changed_weights import ChangedWeights
 from relaxc.runtime.loop.checks.loop_check import LoopCheck
@@ -33,7 +31,7 @@ def loop_checks(
     yield ChangedWeights(programs)
     if not has_peers:
         return
-    if not exchanges_gradients and _exchanges_seldom(programs):
+    if scheduled.manifest.exchanges_seldom:
         yield BlockingCalls(workers)
     for number, state in enumerate(programs.by_optimizer):
         buckets = [bucket for group in state.lockstep_groups for bucket in group.buckets] if state is not None else []
@@ -43,9 +41,3 @@ def loop_checks(
             yield GatheredWeights(number, optimizers[number], sources, workers, connection)
         if written := [source for b in buckets if b.program.writes_weights for source in b.sources.values()]:
             yield MasterWeights(number, optimizers[number], written[-1])  # the last layer gets the densest gradients
-
-
-def _exchanges_seldom(programs: ProgramRuntime) -> bool:
-    """Whether each program has iterations in which it starts no synchronous exchange."""
-    bodies = [group.program for group in programs.lockstep_groups]
-    return all(any(not starts_exchange(program, path) for path in program.paths) for program in bodies)

@@ -1,0 +1,133 @@
+"""The part that all integrations share: the wrapped model, its average, its checkpoints and its metrics."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+import relaxc
+from relaxc.errors import ModelError
+from relaxc.integrations.worker_files import load_worker, own_tensors, remove_worker, save_worker
+
+LOGGED = ("wait_share", "bytes_share", "compression_error", "worst_compression_error", "drift", "staleness", "members")
+"""The metrics that a library gets for its logs."""
+OWN_LOOP = "write the loop yourself, and call plan.attach"
+
+
+def take_attach_arguments(options: dict[str, Any]) -> dict[str, Any]:
+    """Remove the keyword arguments of `Plan.attach` from `options`, and return them."""
+    parameters = inspect.signature(relaxc.Plan.attach).parameters.values()
+    return {p.name: options.pop(p.name) for p in parameters if p.kind is p.KEYWORD_ONLY and p.name in options}
+
+
+def refuse_sharding(library: str) -> None:
+    raise ModelError(
+        "RX0484", f"relaxc's integration for {library} can't train a sharded model: the library would average over all "
+        "replicas itself, and its checkpoints have no place for the state of each replica",
+        f'{OWN_LOOP} with group=mesh["replicate"]',
+    )  # fmt: skip
+
+
+class TrainingRun:
+    """The training of one model with `plan`, in the loop of `library`. `arguments` are for `Plan.attach`."""
+
+    def __init__(self, library: str, plan: relaxc.Plan | str | Path, arguments: Mapping[str, Any]) -> None:
+        if arguments.get("membership") is not None:
+            raise ModelError(
+                "RX0484", f"{library} can't train with a membership: it divides the data among a fixed set of workers, "
+                "and its own collective calls fail when one of them is lost",
+                f"{OWN_LOOP} with the membership, or let torchrun restart the workers from a checkpoint",
+            )  # fmt: skip
+        self.plan = plan if isinstance(plan, relaxc.Plan) else relaxc.compile(plan)
+        self._library, self._arguments = library, dict(arguments)
+        self.model: relaxc.DistributedDataParallel | None = None
+        self._optimizers: list[Any] = []
+        self._relaxed: relaxc.AttachedPlan | None = None
+
+    @property
+    def relaxed(self) -> relaxc.AttachedPlan | None:
+        """The attached plan, or the last one if training has ended."""
+        if self.model is not None and self.model.is_attached:
+            self._relaxed = self.model.relaxed
+        return self._relaxed
+
+    @property
+    def is_training(self) -> bool:
+        return self.model is not None and self.model.is_attached
+
+    @property
+    def _attached(self) -> relaxc.AttachedPlan | None:
+        return self.relaxed if self.is_training else None
+
+    def wrap(self, module: nn.Module, **ddp_arguments: Any) -> relaxc.DistributedDataParallel:
+        """Wrap the module where the library would wrap it in DistributedDataParallel. Collective."""
+        tensors = sys.modules.get("torch.distributed.tensor")
+        if tensors is not None and any(isinstance(p, tensors.DTensor) for p in module.parameters()):
+            refuse_sharding(self._library)
+        arguments = {**ddp_arguments, **self._arguments}
+        self.model = relaxc.DistributedDataParallel(module, spec=self.plan, advise=False, **arguments)
+        return self.model
+
+    def attach(self, optimizers: Sequence[Any], scaler: Any) -> relaxc.AttachedPlan:
+        """Attach the plan to the wrapped model, with the optimizers that the library will step. Collective."""
+        assert self.model is not None
+        self._optimizers = list(optimizers)
+        return self.model.attach(self._optimizers, scaler=self._arguments.get("scaler", scaler))
+
+    def average(self) -> AbstractContextManager[None]:
+        """Give the model the average of all workers within the block, if it trains."""
+        return nullcontext() if (relaxed := self._attached) is None else relaxed.consensus()
+
+    @contextmanager
+    def evaluation(self) -> Iterator[None]:
+        """Like `average`, for a block that switches the optimizer to evaluation, as schedule-free optimizers need.
+
+        The switch changes the weights, so it must come before the average, and be undone after it.
+        """
+        if (relaxed := self._attached) is None:
+            yield
+            return
+        switched = [o for o in self._optimizers if callable(getattr(o, "eval", None))]
+        with relaxed.swap():
+            for optimizer in switched:
+                optimizer.eval()
+            with relaxed.consensus():
+                yield
+            for optimizer in switched:
+                optimizer.train()
+
+    def finish(self) -> None:
+        """Detach the plan, and leave the average of all workers in the model. Collective."""
+        if self.model is None or (relaxed := self._attached) is None:
+            return
+        tensors = own_tensors(self.model.module, with_weights=not self.plan.manifest.keeps_replicas_equal)
+        with relaxed.consensus():
+            average = {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}
+        self.model.detach()
+        with torch.no_grad():
+            for name, tensor in tensors.items():
+                tensor.copy_(average[name])
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics since the last call, under the names that the library logs. Sends nothing."""
+        metrics = {} if (relaxed := self._attached) is None else relaxed.metrics(self._library)
+        return {f"relaxc/{name}": float(metrics[name]) for name in LOGGED if name in metrics}
+
+    def save(self, path: Path) -> None:
+        """Write this worker's file beside a checkpoint of the library."""
+        if self.model is not None and self.is_training:
+            save_worker(path, self.model, self._optimizers)
+        else:
+            remove_worker(path)  # It would belong to an older checkpoint with this name.
+
+    def load(self, path: Path) -> None:
+        """Load this worker's file, after the library has loaded its checkpoint. Collective."""
+        assert self.model is not None
+        load_worker(path, self.model, self._optimizers)
