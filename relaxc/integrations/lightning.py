@@ -54,6 +54,9 @@ class RelaxStrategy(DDPStrategy):
     def setup_optimizers(self, trainer: lightning.Trainer) -> None:
         super().setup_optimizers(trainer)
         self._run.attach(self.optimizers, getattr(self.precision_plugin, "scaler", None))
+        if self._run.plan.manifest.exchanges_seldom:
+            # Lightning asks rank 0 before each step whether it got SIGTERM. Each worker also notices its own signal.
+            trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = _do_nothing  # noqa: SLF001
 
     def on_train_batch_start(self, *_args: Any, **_options: Any) -> None:
         trainer = self.lightning_module.trainer
@@ -94,6 +97,10 @@ class RelaxStrategy(DDPStrategy):
     def load_optimizer_state_dict(self, checkpoint: dict[str, Any]) -> None:
         super().load_optimizer_state_dict(checkpoint)
         self._run.load(self._worker_files)
+
+
+def _do_nothing() -> None:
+    pass
 
 
 def _beside(checkpoint: str | Path) -> Path:

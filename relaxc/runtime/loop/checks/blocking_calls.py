@@ -33,7 +33,7 @@ class BlockingCalls(LoopCheck):
                 warnings.warn(
                     "this loop makes a collective call of torch.distributed in every iteration, so each step waits for "
                     "the slowest worker and for the network, which the plan avoids. Reduce losses and metrics less "
-                    "often, and use neither SyncBatchNorm, `sync_dist=True` in training_step, nor Trainer's "
-                    "`average_tokens_across_devices`",
+                    "often, and don't use SyncBatchNorm. Trainer and Lightning make such calls themselves, which "
+                    "RelaxTrainer and RelaxStrategy turn off",
                     stacklevel=2,
                 )
