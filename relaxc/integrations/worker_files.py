@@ -36,7 +36,7 @@ def save_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: S
     for file in _files(path):
         if not file.name.endswith(f"-of-{dist.get_world_size()}.pt"):
             file.unlink(missing_ok=True)  # of an older checkpoint with this name
-    saved = {"plan": model.relaxed.state_dict()}
+    saved: dict[str, Any] = {"plan": model.relaxed.state_dict()}
     if not model.plan.manifest.keeps_replicas_equal:
         saved |= {
             "model": own_tensors(model.module),

@@ -353,7 +353,7 @@ class AttachedPlan:
         - `steps`: steps of the last optimizer. `ddp_bytes`: the bytes that DDP would have sent for these steps.
         - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
         - `bytes_sent`: all messages to other workers. `control_bytes` of them are not exchanges of the plan: they
-          belong to attach, `consensus()`, checks, `join()` and transfers of state.
+          belong to attach, `consensus()`, checks, `join()` and handovers of state.
         - `predicted_bytes`: the plan's prediction for its exchanges. `predicted_bytes_per_iteration` is the
           prediction for one gradient exchange.
         - `exchange_seconds`: an exchange was in flight. `kernel_seconds`: kernels ran. `exposed_seconds`: the training

@@ -106,14 +106,14 @@ class Control:
 
         With `defer_async`, asynchronous blocks neither start nor apply anything until `apply_arrivals` is called.
         """
-        evaluation = _Evaluation(self, t, defer_async)
+        evaluation = _ControlEvaluation(self, t, defer_async)
         for step in self.plan:
             evaluation.evaluate(step)
         return evaluation.result()
 
     def apply_arrivals(self, flow: IterationControl) -> IterationControl:
         """Evaluate the asynchronous blocks of an iteration that `evaluate(t, defer_async=True)` has evaluated."""
-        evaluation = _Evaluation(self, flow.t, False)
+        evaluation = _ControlEvaluation(self, flow.t, False)
         evaluation.rounds, evaluation.applied_rounds = dict(flow.rounds), dict(flow.applied_rounds)
         predicates = (step for step in self.plan if step.kind != ControlKind.SET)
         for step, value in zip(predicates, flow.predicate_values, strict=True):
@@ -125,7 +125,7 @@ class Control:
         return evaluation.result()
 
 
-class _Evaluation:
+class _ControlEvaluation:
     """One evaluation of all predicates, from the first to the last."""
 
     def __init__(self, control: Control, t: int, defer_async: bool) -> None:

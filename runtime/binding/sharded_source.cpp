@@ -15,7 +15,7 @@ ShardedSource::ShardedSource(py::object part)
       local_(part_.attr("local").cast<at::Tensor>()),
       offset_(part_.attr("offset").cast<int64_t>()) {}
 
-// The last owner may be a thread without the GIL, also at the end of the process.
+// The last reference may be dropped by a thread without the GIL, also at the end of the process.
 ShardedSource::~ShardedSource() {
   if (!Py_IsInitialized()) {
     part_.release();

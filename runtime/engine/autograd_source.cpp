@@ -10,10 +10,11 @@ using torch::autograd::variable_list;
 
 class PostHook final : public torch::autograd::FunctionPostHook {
  public:
-  PostHook(std::function<void()> run, std::function<void()> on_compiled)
-      : run_(std::move(run)), on_compiled_(std::move(on_compiled)) {}
-  variable_list operator()(const variable_list& outputs, const variable_list&) override {
-    run_();
+  PostHook(std::function<void()> run, std::function<void()> on_compiled, bool needs_gradient)
+      : run_(std::move(run)), on_compiled_(std::move(on_compiled)), needs_gradient_(needs_gradient) {}
+  variable_list operator()(const variable_list& outputs, const variable_list& inputs) override {
+    // A custom function may return None for a parameter, which then counts as unused.
+    if (!needs_gradient_ || inputs.front().defined()) run_();
     return outputs;
   }
   void compiled_args(torch::dynamo::autograd::CompiledNodeArgs&) const override {
@@ -24,17 +25,18 @@ class PostHook final : public torch::autograd::FunctionPostHook {
  private:
   std::function<void()> run_;
   std::function<void()> on_compiled_;
+  bool needs_gradient_;
 };
 
 }  // namespace
 
-std::unique_ptr<torch::autograd::FunctionPostHook> post_hook(std::function<void()> run, std::function<void()> on_compiled) {
-  return std::make_unique<PostHook>(std::move(run), std::move(on_compiled));
+std::unique_ptr<torch::autograd::FunctionPostHook> post_hook(std::function<void()> run) {
+  return std::make_unique<PostHook>(std::move(run), nullptr, false);
 }
 
 void AutogradSource::connect(std::function<void()> on_ready, std::function<void()> on_compiled) {
   accumulator_ = torch::autograd::impl::grad_accumulator(parameter_);
-  hook_ = accumulator_->add_post_hook(post_hook(std::move(on_ready), std::move(on_compiled)));
+  hook_ = accumulator_->add_post_hook(std::make_unique<PostHook>(std::move(on_ready), std::move(on_compiled), true));
 }
 
 void AutogradSource::disconnect() {

@@ -35,8 +35,7 @@ class AutogradSource final : public GradientSource {
   uintptr_t hook_ = 0;
 };
 
-// A hook that calls `run` after a node of the autograd graph. Compiled autograd can't call `run`, since it traces hooks into
-// its own graph. Instead it calls `on_compiled`, which may throw a helpful error.
-std::unique_ptr<torch::autograd::FunctionPostHook> post_hook(std::function<void()> run, std::function<void()> on_compiled = {});
+// A hook that calls `run` after a node of the autograd graph. Compiled autograd, which traces hooks, throws instead.
+std::unique_ptr<torch::autograd::FunctionPostHook> post_hook(std::function<void()> run);
 
 }  // namespace relaxc

@@ -19,14 +19,14 @@ using Clock = std::chrono::steady_clock;
 
 // The next phase of a piece in the pipeline of run_work(). The smallest one runs first.
 struct NextPhase {
-  size_t round, phase, piece;
+  size_t slot, phase, piece;
   bool operator<(const NextPhase& other) const {
-    return std::tie(round, phase, piece) < std::tie(other.round, other.phase, other.piece);
+    return std::tie(slot, phase, piece) < std::tie(other.slot, other.phase, other.piece);
   }
 };
 
 // An all-reduce needs no help from the exchange thread, so the thread waits for it last.
-constexpr size_t last_round = std::numeric_limits<size_t>::max();
+constexpr size_t last_slot = std::numeric_limits<size_t>::max();
 
 uint64_t nanoseconds_since(Clock::time_point start) {
   return std::chrono::duration_cast<std::chrono::nanoseconds>(Clock::now() - start).count();
@@ -63,7 +63,7 @@ void ExchangeQueue::stop() {
   if (thread_.joinable()) join_thread();
   if (!transport_) return;
   transport_.reset();  // closes the connections, if no one else uses them. It may still call on_failure
-  orphaned_transfers_.clear();
+  orphaned_requests_.clear();
 }
 
 void ExchangeQueue::join_thread() {
@@ -73,7 +73,7 @@ void ExchangeQueue::join_thread() {
     stopping_ = true;
     in_flight = failure_ || current_ || !queued_.empty();
     if (!queued_.empty() && !failure_) failure_ = Failure{queued_.front()->iteration, -1, -1, "stopped"};
-    if (awaited_transfer_ != nullptr) awaited_transfer_->abort();
+    if (awaited_request_ != nullptr) awaited_request_->abort();
   }
   if (in_flight) transport_->abort();
   work_available_.notify_all();
@@ -138,7 +138,7 @@ void ExchangeQueue::abort(const std::shared_ptr<Work>& work) {
       queued_.erase(position);
       work->failure = Failure{work->iteration, -1, -1, "aborted"};
     }
-    if (current_ == work && awaited_transfer_ != nullptr) awaited_transfer_->abort();
+    if (current_ == work && awaited_request_ != nullptr) awaited_request_->abort();
   }
   completed_.notify_all();
 }
@@ -261,18 +261,18 @@ void ExchangeQueue::finish(const std::shared_ptr<Work>& work) {
   completed_.notify_all();
 }
 
-// A software pipeline in rounds. Phase k of piece i belongs to round i + k * depth, and phases run in the order of their rounds.
+// A software pipeline in slots. Phase k of piece i belongs to slot i + k * depth, and phases run in the order of their slots.
 // So one piece is encoded while another is sent and a third is decoded. On a long link, `depth` further pieces are sent before
 // the thread waits for a message, which keeps the link busy.
 //
-// A phase waits for messages that other workers send in the phase before, that is, in an earlier round. So workers that keep to
-// the rounds can't deadlock.
+// A phase waits for messages that other workers send in the phase before, that is, in an earlier slot. So workers that keep to
+// the slots can't deadlock.
 //
-// While the next bucket isn't ready, the pieces in flight continue, less than 2 * depth rounds ahead. More could deadlock. Take a
+// While the next bucket isn't ready, the pieces in flight continue, less than 2 * depth slots ahead. More could deadlock. Take a
 // depth of 1 and pieces 0 and 1, with piece 1 held back here. Phase 3 of piece 0 waits for phase 2 of piece 0 on another worker,
 // which comes after phase 1 of piece 1 there, which waits for phase 0 of piece 1 here.
 //
-// If the transport matches messages by their order, no round runs ahead: the order would depend on when buckets become ready.
+// If the transport matches messages by their order, no slot runs ahead: the order would depend on when buckets become ready.
 void ExchangeQueue::run_work(Work& work) {
   WorkState state(work);
   const std::vector<Piece>& pieces = state.pieces();
@@ -296,13 +296,13 @@ void ExchangeQueue::run_work(Work& work) {
     run_phase(state, piece);
     const size_t phase = state.next_phase[piece];
     if (phase >= pieces[piece].steps()) return finish_piece(piece);
-    in_flight.insert({pieces[piece].is_all_reduce() ? last_round : piece + phase * depth, phase, piece});
+    in_flight.insert({pieces[piece].is_all_reduce() ? last_slot : piece + phase * depth, phase, piece});
   };
-  size_t started = 0;  // the number of started pieces, and so the round in which the next piece starts
+  size_t started = 0;  // the number of started pieces, and so the slot in which the next piece starts
   auto starts_next = [&] {
-    const size_t round = in_flight.empty() ? last_round : in_flight.begin()->round;
-    if (started == pieces.size() || round < started) return false;
-    return is_ordered || round >= started + 2 * depth || is_ready(work, pieces[started].bucket);
+    const size_t slot = in_flight.empty() ? last_slot : in_flight.begin()->slot;
+    if (started == pieces.size() || slot < started) return false;
+    return is_ordered || slot >= started + 2 * depth || is_ready(work, pieces[started].bucket);
   };
   try {
     while (started < pieces.size() || !in_flight.empty()) {
@@ -382,10 +382,10 @@ void ExchangeQueue::fail(WorkState& state, const std::string& what) {
   completed_.notify_all();
   if (!tolerates_failures) return;
   for (auto& receives : state.receives)
-    for (auto& transfer : receives)
-      if (transfer) orphaned_transfers_.push_back(std::move(transfer));
+    for (auto& request : receives)
+      if (request) orphaned_requests_.push_back(std::move(request));
   for (auto& send : state.sends)
-    if (send.transfer) orphaned_transfers_.push_back(std::move(send.transfer));
+    if (send.request) orphaned_requests_.push_back(std::move(send.request));
 }
 
 void ExchangeQueue::record_failure(Work& work, Failure failure) {

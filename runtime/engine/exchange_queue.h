@@ -72,7 +72,7 @@ class ExchangeQueue {
 
   // The number of workers, on which the bytes of an all-reduce depend.
   uint64_t workers = 1;
-  // Rounds between two phases of a piece; see run_work(). Workers with different depths could deadlock.
+  // Slots between two phases of a piece; see run_work(). Workers with different depths could deadlock.
   size_t pipeline_depth = 1;
   // If an exchange fails, only its Work fails, and the next one starts. For asynchronous exchanges, which may be dropped.
   bool tolerates_failures = false;
@@ -103,14 +103,14 @@ class ExchangeQueue {
   int tag_of(const WorkState& state, const Action& action) const;
   std::string profiler_label(const char* action, int bucket) const;
 
-  // Messages and sums in flight (transfers.cpp).
+  // Messages and sums in flight (requests.cpp).
   void send(WorkState& state, const at::Tensor& message, int bucket, const Action& action);
   void all_reduce(WorkState& state, size_t piece, bool is_start);
   void allocate_receives(WorkState& state, size_t piece);
   void post_receives(WorkState& state, size_t piece, const Phase& phase);
   void post_receives_ahead(WorkState& state, size_t piece);
   void wait_sends(WorkState& state, int bucket = -1);  // -1: of all buckets
-  void wait_transfer(WorkState& state, Transfer& transfer, int bucket, int peer);
+  void wait_request(WorkState& state, Request& request, int bucket, int peer);
 
   template <typename Condition>
   bool wait_until(int ms, Condition condition) const;
@@ -127,11 +127,11 @@ class ExchangeQueue {
   std::shared_ptr<Work> current_;
   bool current_sent_ = false;            // a bucket of `current_` has been sent
   int awaited_bucket_ = -1;              // the thread waits until this bucket is ready
-  Transfer* awaited_transfer_ = nullptr;
+  Request* awaited_request_ = nullptr;
   StreamEvent last_event_;               // of the last work that finished
   std::optional<Failure> failure_;
   // Receives of failed exchanges. Their buffers are kept, because a late message may still be written to them.
-  std::vector<std::unique_ptr<Transfer>> orphaned_transfers_;
+  std::vector<std::unique_ptr<Request>> orphaned_requests_;
   bool stopping_ = false;
   std::thread thread_;
 };

@@ -18,7 +18,7 @@ struct GradientReducer::Backward {
   explicit Backward(std::weak_ptr<GradientReducer> reducer) : reducer(std::move(reducer)) {}
   ~Backward() {
     if (finished) return;
-    if (auto owner = reducer.lock()) owner->backward_failed();
+    if (auto alive = reducer.lock()) alive->backward_failed();
   }
   std::weak_ptr<GradientReducer> reducer;
   bool finished = false;
@@ -96,7 +96,7 @@ void GradientReducer::autograd_hook(int index) {
   GradientWork& work = *current_;
   Parameter& parameter = parameters_[index];
   if (parameter.bucket < 0) {
-    if (at::Tensor grad = parameter.source->grad(); grad.defined()) check_gradient(parameter, grad);
+    check_gradient(parameter, parameter.source->grad());
     const bool is_second = std::exchange(work.gradient_ready[index], 1);
     if (parameter.program_bucket < 0) return;
     if (!is_second)
@@ -207,6 +207,12 @@ void GradientReducer::copy_to_bucket(int index) {
 }
 
 void GradientReducer::check_gradient(const Parameter& parameter, const at::Tensor& grad) const {
+  if (!grad.defined())
+    raise_error("RX0475",
+                "the gradient of parameter " + parameter.name +
+                    " is None before it is exchanged: a hook of backward() has used it up, as an optimizer that steps in a "
+                    "hook does",
+                "call optimizer.step() after backward(), with one optimizer for all layers");
   if (grad.layout() != at::kStrided)
     raise_error("RX0406", "parameter " + parameter.name + " has a sparse gradient", "use sparse=False in its embedding");
   if (grad.scalar_type() != parameter.source->local().scalar_type())

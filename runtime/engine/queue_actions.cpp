@@ -22,7 +22,7 @@ void ExchangeQueue::run_action(WorkState& state, size_t index, const Action& act
     }
     case Kind::receive: {
       RECORD_FUNCTION(profiler_label("receive", piece.bucket), c10::ArrayRef<const c10::IValue>{});
-      wait_transfer(state, *state.receives[index][action.buffer], piece.bucket, action.peer);
+      wait_request(state, *state.receives[index][action.buffer], piece.bucket, action.peer);
       break;
     }
     case Kind::check:
@@ -32,7 +32,7 @@ void ExchangeQueue::run_action(WorkState& state, size_t index, const Action& act
       resend_blocks(state, index, action);
       break;
     case Kind::receive_resent:
-      if (auto& transfer = state.resent[index][action.buffer].transfer) wait_transfer(state, *transfer, piece.bucket, action.peer);
+      if (auto& request = state.resent[index][action.buffer].request) wait_request(state, *request, piece.bucket, action.peer);
       break;
     case Kind::set_decode_references:
       action.references->values = decode_references(state, index, action);
@@ -68,7 +68,7 @@ void ExchangeQueue::run_check(WorkState& state, size_t index, const Action& acti
   counters.failed_blocks += blocks;
   ResentBlocks& resent = state.resent[index][action.buffer];
   resent.values = allocate_failed(*action.call, failed, action.block);
-  resent.transfer = transport_->receive(resent.values, action.peer, tag_of(state, action));
+  resent.request = transport_->receive(resent.values, action.peer, tag_of(state, action));
 }
 
 void ExchangeQueue::resend_blocks(WorkState& state, size_t index, const Action& action) {

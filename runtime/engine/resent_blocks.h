@@ -16,7 +16,7 @@ namespace relaxc {
 // The failed blocks of one message. Undefined and null if no check failed.
 struct ResentBlocks {
   at::Tensor values;
-  std::unique_ptr<Transfer> transfer;
+  std::unique_ptr<Request> request;
 };
 
 // In these functions `failed` has a byte for each block, `block` is the number of its elements (0: each segment is one block),

@@ -22,12 +22,12 @@ struct ExchangeQueue::WorkState {
   Work& work;
   std::vector<size_t> next_phase;                                // by piece
   size_t posted_pieces = 0;                                      // pieces whose receives were posted ahead
-  std::vector<std::vector<std::unique_ptr<Transfer>>> receives;  // by piece and buffer
-  std::vector<std::unique_ptr<Transfer>> all_reduces;            // by piece
+  std::vector<std::vector<std::unique_ptr<Request>>> receives;  // by piece and buffer
+  std::vector<std::unique_ptr<Request>> all_reduces;            // by piece
   std::vector<std::vector<ResentBlocks>> resent;                 // by piece and buffer of a decode check
 
   struct Send {
-    std::unique_ptr<Transfer> transfer;
+    std::unique_ptr<Request> request;
     int bucket;
     int peer;
   };

@@ -13,7 +13,7 @@
 namespace relaxc {
 namespace {
 
-class Message final : public Transfer {
+class Message final : public Request {
  public:
   explicit Message(c10::intrusive_ptr<c10d::Work> work) : work_(std::move(work)) {}
   bool wait(int) override {
@@ -28,7 +28,7 @@ class Message final : public Transfer {
 
 // A collective runs on a thread of its process group, and the destructor of the group joins that thread. If the thread still
 // waits for a failed worker, the process could not end before the timeout. Then the group is leaked instead.
-class Collective final : public Transfer {
+class Collective final : public Request {
  public:
   Collective(c10::intrusive_ptr<c10d::Work> work, c10::intrusive_ptr<c10d::ProcessGroup> group)
       : work_(std::move(work)), group_(std::move(group)) {}
@@ -56,17 +56,17 @@ class C10dTransport final : public Transport {
   explicit C10dTransport(c10::intrusive_ptr<c10d::ProcessGroup> group)
       : group_(std::move(group)), backend_(group_->getBackend(c10::DeviceType::CPU)) {}
 
-  std::unique_ptr<Transfer> send(const at::Tensor& bytes, int peer, int tag) override {
+  std::unique_ptr<Request> send(const at::Tensor& bytes, int peer, int tag) override {
     std::vector<at::Tensor> tensors{bytes};
     return std::make_unique<Message>(backend_->send(tensors, peer, tag));
   }
 
-  std::unique_ptr<Transfer> receive(const at::Tensor& bytes, int peer, int tag) override {
+  std::unique_ptr<Request> receive(const at::Tensor& bytes, int peer, int tag) override {
     std::vector<at::Tensor> tensors{bytes};
     return std::make_unique<Message>(backend_->recv(tensors, peer, tag));
   }
 
-  std::unique_ptr<Transfer> all_reduce(const at::Tensor& values) override {
+  std::unique_ptr<Request> all_reduce(const at::Tensor& values) override {
     std::vector<at::Tensor> tensors{values};
     return std::make_unique<Collective>(backend_->allreduce(tensors), group_);
   }

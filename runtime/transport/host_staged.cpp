@@ -11,9 +11,9 @@ namespace {
 
 // `destination` is undefined for a message that is sent. A received tensor is copied to it on the stream of the thread that
 // waits.
-class StagedTransfer final : public Transfer {
+class StagedRequest final : public Request {
  public:
-  StagedTransfer(std::unique_ptr<Transfer> inner, at::Tensor host, at::Tensor destination)
+  StagedRequest(std::unique_ptr<Request> inner, at::Tensor host, at::Tensor destination)
       : inner_(std::move(inner)), host_(std::move(host)), destination_(std::move(destination)) {}
   bool wait(int ms) override {
     if (!inner_->wait(ms)) return false;
@@ -23,7 +23,7 @@ class StagedTransfer final : public Transfer {
   void abort() override { inner_->abort(); }
 
  private:
-  std::unique_ptr<Transfer> inner_;
+  std::unique_ptr<Request> inner_;
   at::Tensor host_, destination_;
 };
 
@@ -31,22 +31,22 @@ class HostStagedTransport final : public Transport {
  public:
   HostStagedTransport(std::unique_ptr<Transport> inner, c10::Device device) : inner_(std::move(inner)), device_(device) {}
 
-  std::unique_ptr<Transfer> send(const at::Tensor& bytes, int peer, int tag) override {
+  std::unique_ptr<Request> send(const at::Tensor& bytes, int peer, int tag) override {
     if (bytes.device() != device_) return inner_->send(bytes, peer, tag);
     at::Tensor host = copy_to_host(bytes);
-    return std::make_unique<StagedTransfer>(inner_->send(host, peer, tag), host, at::Tensor());
+    return std::make_unique<StagedRequest>(inner_->send(host, peer, tag), host, at::Tensor());
   }
 
-  std::unique_ptr<Transfer> receive(const at::Tensor& bytes, int peer, int tag) override {
+  std::unique_ptr<Request> receive(const at::Tensor& bytes, int peer, int tag) override {
     if (bytes.device() != device_) return inner_->receive(bytes, peer, tag);
     at::Tensor host = host_buffer(bytes);
-    return std::make_unique<StagedTransfer>(inner_->receive(host, peer, tag), host, bytes);
+    return std::make_unique<StagedRequest>(inner_->receive(host, peer, tag), host, bytes);
   }
 
-  std::unique_ptr<Transfer> all_reduce(const at::Tensor& values) override {
+  std::unique_ptr<Request> all_reduce(const at::Tensor& values) override {
     if (values.device() != device_) return inner_->all_reduce(values);
     at::Tensor host = copy_to_host(values);
-    return std::make_unique<StagedTransfer>(inner_->all_reduce(host), host, values);
+    return std::make_unique<StagedRequest>(inner_->all_reduce(host), host, values);
   }
 
  private:

@@ -21,9 +21,9 @@ namespace {
 using C10dWork = c10::intrusive_ptr<c10d::Work>;
 
 // A message of a group. All messages of a group complete together. wait() makes the current stream wait, not the host.
-class GroupedTransfer final : public Transfer {
+class GroupedRequest final : public Request {
  public:
-  explicit GroupedTransfer(std::shared_ptr<C10dWork> work) : work_(std::move(work)) {}
+  explicit GroupedRequest(std::shared_ptr<C10dWork> work) : work_(std::move(work)) {}
   bool wait(int) override {
     if (!*work_) throw std::logic_error("wait() for a message whose group has not been started");
     if (!(*work_)->wait()) throw std::runtime_error("aborted");
@@ -73,20 +73,20 @@ class GroupedTransport final : public Transport {
     watch(*group_work_);
   }
 
-  std::unique_ptr<Transfer> send(const at::Tensor& bytes, int peer, int tag) override {
+  std::unique_ptr<Request> send(const at::Tensor& bytes, int peer, int tag) override {
     return is_on_device(bytes) ? add_message(bytes, peer, true) : inner_->send(bytes, peer, tag);
   }
 
-  std::unique_ptr<Transfer> receive(const at::Tensor& bytes, int peer, int tag) override {
+  std::unique_ptr<Request> receive(const at::Tensor& bytes, int peer, int tag) override {
     return is_on_device(bytes) ? add_message(bytes, peer, false) : inner_->receive(bytes, peer, tag);
   }
 
-  std::unique_ptr<Transfer> all_reduce(const at::Tensor& values) override {
+  std::unique_ptr<Request> all_reduce(const at::Tensor& values) override {
     if (!is_on_device(values)) return inner_->all_reduce(values);
     std::vector<at::Tensor> tensors{values};
     C10dWork work = backend_->allreduce(tensors);
     watch(work);
-    return std::make_unique<GroupedTransfer>(std::make_shared<C10dWork>(std::move(work)));
+    return std::make_unique<GroupedRequest>(std::make_shared<C10dWork>(std::move(work)));
   }
 
   bool is_idle() const override { return watchdog_.empty(); }
@@ -106,9 +106,9 @@ class GroupedTransport final : public Transport {
 
   bool is_on_device(const at::Tensor& tensor) const { return tensor.device() == device_; }
 
-  std::unique_ptr<Transfer> add_message(const at::Tensor& bytes, int peer, bool is_send) {
+  std::unique_ptr<Request> add_message(const at::Tensor& bytes, int peer, bool is_send) {
     messages_.push_back({bytes, peer, is_send});
-    return std::make_unique<GroupedTransfer>(group_work_);
+    return std::make_unique<GroupedRequest>(group_work_);
   }
 
   void watch(const C10dWork& work) {

@@ -5,7 +5,7 @@
 namespace relaxc {
 namespace {
 
-class CompletedTransfer final : public Transfer {
+class CompletedRequest final : public Request {
  public:
   bool wait(int) override { return true; }
   void abort() override {}
@@ -13,9 +13,9 @@ class CompletedTransfer final : public Transfer {
 
 class SingleRankTransport final : public Transport {
  public:
-  std::unique_ptr<Transfer> send(const at::Tensor&, int, int) override { throw no_peer(); }
-  std::unique_ptr<Transfer> receive(const at::Tensor&, int, int) override { throw no_peer(); }
-  std::unique_ptr<Transfer> all_reduce(const at::Tensor&) override { return std::make_unique<CompletedTransfer>(); }
+  std::unique_ptr<Request> send(const at::Tensor&, int, int) override { throw no_peer(); }
+  std::unique_ptr<Request> receive(const at::Tensor&, int, int) override { throw no_peer(); }
+  std::unique_ptr<Request> all_reduce(const at::Tensor&) override { return std::make_unique<CompletedRequest>(); }
 
  private:
   static std::logic_error no_peer() { return std::logic_error("a run with one worker has no peers"); }

@@ -10,9 +10,9 @@ namespace {
 // Bytes. A shorter message fits into the first packets of a connection, so it is sent in one part.
 constexpr int64_t shortest_part = 16 << 10;
 
-class StripedTransfer final : public Transfer {
+class StripedRequest final : public Request {
  public:
-  explicit StripedTransfer(std::vector<std::unique_ptr<Transfer>> parts) : parts_(std::move(parts)) {}
+  explicit StripedRequest(std::vector<std::unique_ptr<Request>> parts) : parts_(std::move(parts)) {}
   bool wait(int ms) override {
     for (; complete_ < parts_.size(); ++complete_)
       if (!parts_[complete_]->wait(ms)) return false;
@@ -23,7 +23,7 @@ class StripedTransfer final : public Transfer {
   }
 
  private:
-  const std::vector<std::unique_ptr<Transfer>> parts_;
+  const std::vector<std::unique_ptr<Request>> parts_;
   size_t complete_ = 0;
 };
 
@@ -31,13 +31,13 @@ class StripedTransport final : public Transport {
  public:
   explicit StripedTransport(std::vector<std::unique_ptr<Transport>> transports) : transports_(std::move(transports)) {}
 
-  std::unique_ptr<Transfer> send(const at::Tensor& bytes, int peer, int tag) override {
+  std::unique_ptr<Request> send(const at::Tensor& bytes, int peer, int tag) override {
     return divide(as_bytes(bytes), [&](Transport& transport, const at::Tensor& part) { return transport.send(part, peer, tag); });
   }
-  std::unique_ptr<Transfer> receive(const at::Tensor& bytes, int peer, int tag) override {
+  std::unique_ptr<Request> receive(const at::Tensor& bytes, int peer, int tag) override {
     return divide(as_bytes(bytes), [&](Transport& transport, const at::Tensor& part) { return transport.receive(part, peer, tag); });
   }
-  std::unique_ptr<Transfer> all_reduce(const at::Tensor& values) override {
+  std::unique_ptr<Request> all_reduce(const at::Tensor& values) override {
     return divide(values.view(-1), [](Transport& transport, const at::Tensor& part) { return transport.all_reduce(part); });
   }
 
@@ -47,14 +47,14 @@ class StripedTransport final : public Transport {
 
   // Both ends of a message, and all workers of a sum, have tensors of the same size, so they divide them alike.
   template <typename Start>
-  std::unique_ptr<Transfer> divide(const at::Tensor& tensor, Start start) {
+  std::unique_ptr<Request> divide(const at::Tensor& tensor, Start start) {
     const int64_t most = static_cast<int64_t>(transports_.size());
     const int64_t count = std::clamp<int64_t>(tensor.nbytes() / shortest_part, 1, most);
     if (count == 1) return start(*transports_[0], tensor);
-    std::vector<std::unique_ptr<Transfer>> parts;
+    std::vector<std::unique_ptr<Request>> parts;
     const std::vector<at::Tensor> tensors = tensor.tensor_split(count);
     for (int64_t i = 0; i < count; ++i) parts.push_back(start(*transports_[i], tensors[i]));
-    return std::make_unique<StripedTransfer>(std::move(parts));
+    return std::make_unique<StripedRequest>(std::move(parts));
   }
 
   const std::vector<std::unique_ptr<Transport>> transports_;

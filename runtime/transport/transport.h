@@ -10,10 +10,10 @@
 namespace relaxc {
 
 // A message or collective in flight. Its buffers stay in use until wait() has returned true or has thrown.
-class Transfer {
+class Request {
  public:
-  virtual ~Transfer() = default;
-  // Returns true when the transfer is complete, false if the caller has to wait again. Throws std::exception if the transfer
+  virtual ~Request() = default;
+  // Returns true when the request is complete, false if the caller has to wait again. Throws std::exception if the request
   // failed or the timeout of the group passed. A message waits until it is complete or aborted. A collective waits at most
   // `ms`, because it can't be aborted.
   virtual bool wait(int ms) = 0;
@@ -23,9 +23,9 @@ class Transfer {
 class Transport {
  public:
   virtual ~Transport() = default;
-  virtual std::unique_ptr<Transfer> send(const at::Tensor& bytes, int peer, int tag) = 0;
-  virtual std::unique_ptr<Transfer> receive(const at::Tensor& bytes, int peer, int tag) = 0;
-  virtual std::unique_ptr<Transfer> all_reduce(const at::Tensor& values) = 0;
+  virtual std::unique_ptr<Request> send(const at::Tensor& bytes, int peer, int tag) = 0;
+  virtual std::unique_ptr<Request> receive(const at::Tensor& bytes, int peer, int tag) = 0;
+  virtual std::unique_ptr<Request> all_reduce(const at::Tensor& values) = 0;
 
   // Whether messages are matched by their order and not by tags, as in NCCL. Then all messages between begin_group() and
   // end_group() are one group. All workers must start their groups in the same order, with matching messages.
@@ -33,12 +33,12 @@ class Transport {
   virtual void begin_group(uint64_t /*iteration*/, int /*bucket*/) {}
   virtual void end_group() {}
 
-  // A transport on a device does not make the host wait for a transfer. If the transfer fails or does not end within the
-  // timeout, the transport calls `on_failure`, from any thread, and aborts. is_idle() is true when no transfer is left.
+  // A transport on a device does not make the host wait for a request. If the request fails or does not end within the
+  // timeout, the transport calls `on_failure`, from any thread, and aborts. is_idle() is true when no request is left.
   virtual bool is_idle() const { return true; }
   std::function<void(uint64_t iteration, int bucket, const std::string& what)> on_failure;
 
-  // Aborts everything in flight, if the transport can do that for all transfers at once.
+  // Aborts everything in flight, if the transport can do that for all requests at once.
   virtual void abort() {}
 };
 

@@ -16,7 +16,7 @@ from relaxc.schedule.buckets import StaggerOffsets
 from relaxc.schedule.control_flow import Control, IterationControl, LazyScalars, set_finite
 from relaxc.schedule.peers import Peers, PeerSchedule
 from relaxc.schedule.plan_schedule import ScheduledBucket
-from relaxc.schedule.stages import Segment, early_segments, segments
+from relaxc.schedule.stages import StagePart, early_parts, stage_parts
 from relaxc.schedule.transfers import MessageCall, TransferSchedule
 
 UNKNOWN_SETTING = 1.0
@@ -191,7 +191,7 @@ class Programs:
 
     def stage(self, name: Stage) -> Thread:
         started = [group for group in self.groups if group.path.overlap == name]
-        for starting in segments(self.groups, name, self._exchange_key, started):
+        for starting in stage_parts(self.groups, name, self._exchange_key, started):
             for _, operations in self._by_bucket(starting):
                 yield from operations
 
@@ -200,7 +200,7 @@ class Programs:
 
         The loop is assumed to leave the gradients unchanged, so that tentative exchanges are not repeated.
         """
-        for starting in early_segments(self.groups, self._exchange_key):
+        for starting in early_parts(self.groups, self._exchange_key):
             yield from self._by_bucket(starting)
 
     def bucket_stage(self, group: SimulatedGroup, bucket: ScheduledBucket, name: Stage) -> Thread:
@@ -216,21 +216,21 @@ class Programs:
         round = group.flow.rounds[transfer.block]
         return bucket.body, -1 - number, group.peer_schedules[number].round_of(round), round % transfer.copies
 
-    def _by_bucket(self, starting: Sequence[Segment[SimulatedGroup]]) -> Iterator[tuple[ScheduledBucket, Thread]]:
+    def _by_bucket(self, starting: Sequence[StagePart[SimulatedGroup]]) -> Iterator[tuple[ScheduledBucket, Thread]]:
         work = None if starting[0].transfer is None else self._start_exchange(starting, starting[0].transfer)
-        for segment, bucket in sorted(((s, b) for s in starting for b in s.group.buckets), key=lambda sb: sb[1].number):
-            yield bucket, self._run_segment(segment, bucket, work)
+        for part, bucket in sorted(((s, b) for s in starting for b in s.group.buckets), key=lambda sb: sb[1].number):
+            yield bucket, self._run_part(part, bucket, work)
 
-    def _run_segment(self, segment: Segment[SimulatedGroup], bucket: ScheduledBucket, work: Work | None) -> Thread:
-        for operation in segment.operations:
-            yield from self._operation(segment.group, bucket, operation)
+    def _run_part(self, part: StagePart[SimulatedGroup], bucket: ScheduledBucket, work: Work | None) -> Thread:
+        for operation in part.operations:
+            yield from self._operation(part.group, bucket, operation)
         if work is not None and bucket.number in work.ready:
             self._simulator.set(work.ready[bucket.number])
 
-    def _start_exchange(self, starting: Sequence[Segment[SimulatedGroup]], number: int) -> Work:
+    def _start_exchange(self, starting: Sequence[StagePart[SimulatedGroup]], number: int) -> Work:
         group = starting[0].group
         transfer = group.program.transfers[number]
-        buckets = sorted((b for segment in starting for b in segment.group.buckets), key=lambda b: b.number)
+        buckets = sorted((b for part in starting for b in part.group.buckets), key=lambda b: b.number)
         pieces = (queued_pieces(b.number, transfer.exchange, self._schedule(group, number, b)) for b in buckets)
         work = Work([piece for of_bucket in pieces for piece in of_bucket])
         for bucket in buckets:

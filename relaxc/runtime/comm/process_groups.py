@@ -167,7 +167,7 @@ class ProcessGroups:
         self.traffic.bytes_sent += sent
         start = time.perf_counter()
         try:
-            with self.detector.waiting() if peer is None else self.detector.waiting("a transfer of state", [peer]):
+            with self.detector.waiting() if peer is None else self.detector.waiting("a handover of state", [peer]):
                 call(*args).wait()
         except RuntimeError as error:
             raise CollectiveError(str(error)) from error

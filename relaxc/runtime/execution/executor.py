@@ -15,7 +15,7 @@ from relaxc.manifest import FusedKernelPlan, Operand, OperationPlan
 from relaxc.runtime.exchange.kernel_calls import BoundBucket, plain_calls
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
-from relaxc.schedule.stages import Segment, early_segments, segments
+from relaxc.schedule.stages import StagePart, early_parts, stage_parts
 
 
 class Executor:
@@ -36,8 +36,8 @@ class Executor:
 
     def run_stage(self, groups: Sequence[LockstepGroup], stage: Stage, started: Collection[LockstepGroup] = ()) -> None:
         """Run a stage. The groups in `started` have begun it in `start_early`."""
-        for starting in segments(groups, stage, _exchange_key, started):
-            for _ in self._run_segments(starting):
+        for starting in stage_parts(groups, stage, _exchange_key, started):
+            for _ in self._run_parts(starting):
                 pass
         for group in groups:
             for exchange in group.async_exchanges.values():
@@ -50,32 +50,34 @@ class Executor:
 
     def start_early(self, groups: Sequence[LockstepGroup]) -> Iterator[tuple[LockstepGroup, BoundBucket]]:
         """Start the first exchange of each group. Yield each bucket before its gradients are read."""
-        for starting in early_segments(groups, _exchange_key):
-            yield from self._run_segments(starting)
+        for starting in early_parts(groups, _exchange_key):
+            yield from self._run_parts(starting)
 
     def drain(self) -> None:
         """Wait until no synchronous exchange is in flight."""
         self._engine.drain()
 
-    def _run_segments(self, starting: Sequence[Segment[LockstepGroup]]) -> Iterator[tuple[LockstepGroup, BoundBucket]]:
-        """Run segments that start the same exchange, or none. Yield each bucket before its operations run."""
+    def _run_parts(self, starting: Sequence[StagePart[LockstepGroup]]) -> Iterator[tuple[LockstepGroup, BoundBucket]]:
+        """Run parts that start the same exchange, or none. Yield each bucket before its operations run."""
         send = None
-        for segment, bucket in sorted(((s, b) for s in starting for b in s.group.buckets), key=lambda sb: sb[1].number):
-            yield segment.group, bucket
-            if send is None and segment.transfer is not None:
-                send = self._start_exchange(starting, segment.transfer)
-            for operation in segment.operations:
-                self._run_operation(segment.group, bucket, operation)
+        for part, bucket in sorted(((s, b) for s in starting for b in s.group.buckets), key=lambda sb: sb[1].number):
+            yield part.group, bucket
+            if send is None and part.transfer is not None:
+                send = self._start_exchange(starting, part.transfer)
+            for operation in part.operations:
+                self._run_operation(part.group, bucket, operation)
             if send is not None:
                 send(bucket)
 
-    def _start_exchange(self, starting: Sequence[Segment[LockstepGroup]], number: int) -> Callable[[BoundBucket], None]:
+    def _start_exchange(
+        self, starting: Sequence[StagePart[LockstepGroup]], number: int
+    ) -> Callable[[BoundBucket], None]:
         """Return a function that sends the messages of a bucket. It must be called for each one."""
         group = starting[0].group
         transfer = group.program.transfers[number]
         if transfer.asynchronous:
             return group.async_exchanges[transfer.block].reserve_messages(number)
-        buckets = sorted((b for segment in starting for b in segment.group.buckets), key=lambda bucket: bucket.number)
+        buckets = sorted((b for part in starting for b in part.group.buckets), key=lambda bucket: bucket.number)
         peers = group.peer_schedules[number].peers_at(group.flow.rounds[transfer.block])
         version = group.buffer_version(Operand.buffer(number), delayed=False)
         job = self._transfers.start(buckets, number, peers, version, group.t)

@@ -24,7 +24,7 @@ from relaxc.runtime.loop.checks.resumed_replica import ResumedReplica
 from relaxc.runtime.loop.checks.selection import loop_checks
 from relaxc.runtime.loop.consensus import Consensus
 from relaxc.runtime.loop.drift import Drift
-from relaxc.runtime.loop.join import Join
+from relaxc.runtime.loop.join import UnevenInputs
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 from relaxc.runtime.model.training_objects import TrainingObjects
@@ -63,7 +63,7 @@ class Iteration:
         self._replicated_gradients = ReplicatedGradients(training, scheduled, connection)
         self.consensus = Consensus(training.model, scheduled)
         self.drift = Drift(scheduled, connection)
-        self.join = Join(scheduled, connection, self._replicated_gradients)
+        self.join = UnevenInputs(scheduled, connection, self._replicated_gradients)
         self.dropped_gradients = [
             DroppedGradients(scheduled, connection, training.scaler, n) for n in range(len(training.optimizers))
         ]

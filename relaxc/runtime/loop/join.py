@@ -19,7 +19,7 @@ DONE, BACKWARD, STEP = 0, 1, 2
 """Events. STEP + n is a step of optimizer n."""
 
 
-class Join:
+class UnevenInputs:
     """The state of AttachedPlan.join(). Outside of it `active` is False, and the events have no effect."""
 
     def __init__(

@@ -19,7 +19,7 @@ from relaxc.schedule.timeline import TimelineFile, write_timeline
 
 
 class Profiling:
-    """Marks the phases of each iteration in the profile, and stops the profiler after `iterations` of them."""
+    """Marks the parts of each iteration in the profile, and stops the profiler after `iterations` of them."""
 
     def __init__(self, training: TrainingObjects, iterations: int) -> None:
         self._training, self._remaining = training, iterations
@@ -80,7 +80,7 @@ class Profiling:
                 pass
 
     def ranges(self) -> list[RecordedRange]:
-        """The phases and exchanges in the profile, in seconds."""
+        """The parts of iterations and the exchanges in the profile, in seconds."""
         return [
             RecordedRange(e.name, e.time_range.start * 1e-6, e.time_range.end * 1e-6, e.thread)
             for e in self._profiler.events() or ()  # type: ignore[no-untyped-call]

@@ -23,26 +23,26 @@ class MethodWrapper:
     Several plans may wrap the same method. Deep copies and pickles of the object have the original method.
     """
 
-    def __init__(self, owner: Any, name: str, hook: Callable[..., Any]) -> None:
-        self._owner, self._name = owner, name
-        self.method = getattr(owner, name)
-        self.was_instance_attribute = name in vars(owner)
+    def __init__(self, instance: Any, name: str, hook: Callable[..., Any]) -> None:
+        self._instance, self._name = instance, name
+        self.method = getattr(instance, name)
+        self.was_instance_attribute = name in vars(instance)
         self.hook: Callable[..., Any] | None = hook
-        setattr(owner, name, self)
+        setattr(instance, name, self)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.method(*args, **kwargs) if self.hook is None else self.hook(self.method, *args, **kwargs)
 
     def __reduce__(self) -> Any:
-        return getattr, (self._owner, self._name)
+        return getattr, (self._instance, self._name)
 
     def remove(self) -> None:
         self.hook = None
-        while isinstance(outermost := getattr(self._owner, self._name), MethodWrapper) and outermost.hook is None:
+        while isinstance(outermost := getattr(self._instance, self._name), MethodWrapper) and outermost.hook is None:
             if outermost.was_instance_attribute:
-                setattr(self._owner, self._name, outermost.method)
+                setattr(self._instance, self._name, outermost.method)
             else:
-                delattr(self._owner, self._name)
+                delattr(self._instance, self._name)
 
 
 class ScalerHooks:

@@ -2,7 +2,7 @@
 
 The donor is the worker that has applied the latest result of an exchange. If several have, it is the one with the most
 iterations. Workers that lack this result, and processes that join, take over all of the donor's state
-(state_transfer.py). The others don't wait for that: they go on until an exchange needs all workers.
+(handover_messages.py). The others don't wait for that: they go on until an exchange needs all workers.
 
 A left-out iteration may also have changed something on some workers only. So all workers take over the donor's
 counters, the settings of its optimizers, and the user's shared objects.
@@ -27,14 +27,14 @@ from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.state.carried_state import CarriedState, restore_state, skip_iterations
-from relaxc.runtime.state.state_transfer import (
+from relaxc.runtime.state.handover_messages import (
     StateSender,
     copy_state,
     receive_state,
 )
 
 
-class Status(NamedTuple):
+class MemberStatus(NamedTuple):
     """The state that a worker brings to a view. The worker with the largest status is the donor."""
 
     has_state: bool
@@ -42,7 +42,7 @@ class Status(NamedTuple):
     iterations: int
     has_lost_a_round: bool
 
-    def is_behind(self, donor: Status) -> bool:
+    def is_behind(self, donor: MemberStatus) -> bool:
         if not donor.has_state:  # a run begins, from a checkpoint if its workers have loaded one
             return self.iterations < donor.iterations
         return not self.has_state or self.last_result < donor.last_result
@@ -63,8 +63,8 @@ class Handover:
         """`carried` is this worker's state from the previous view, or None if the worker has just joined."""
         self._training, self._scheduled, self._groups, self._progress = training, scheduled, groups, progress
         has_lost_a_round = carried is not None and carried.has_lost_a_round
-        status = Status(carried is not None, list(progress.last_result), membership.iteration, has_lost_a_round)
-        statuses = [Status(*each) for each in groups.gather(status)]
+        status = MemberStatus(carried is not None, list(progress.last_result), membership.iteration, has_lost_a_round)
+        statuses = [MemberStatus(*each) for each in groups.gather(status)]
         best = max(statuses)
         if not best.has_state:
             carried = CarriedState()

@@ -375,9 +375,9 @@ def leave_a_round(job):
 
 def die_as_donor(job):
     """End when another worker asks for this one's state."""
-    from relaxc.runtime.state import state_transfer
+    from relaxc.runtime.state import handover_messages
 
-    state_transfer._send = lambda *_: die(job)
+    handover_messages._send = lambda *_: die(job)
 
 
 FAULTS = {"dies amid a round": die_amid_a_round, "leaves a round": leave_a_round, "dies as donor": die_as_donor}
@@ -385,15 +385,15 @@ FAULTS = {"dies amid a round": die_amid_a_round, "leaves a round": leave_a_round
 
 def send_slowly(job):
     """Take a second for a message of a state, as over a slow link."""
-    from relaxc.runtime.state import state_transfer
+    from relaxc.runtime.state import handover_messages
 
-    send = state_transfer.send
+    send = handover_messages.send
 
     def sent(*arguments):
         time.sleep(job["slow"] / 10)  # a model of five layers has ten tensors
         send(*arguments)
 
-    state_transfer.send = sent
+    handover_messages.send = sent
 
 
 def digest(tensors):

@@ -185,6 +185,49 @@ def test_an_optimizer_that_steps_in_hooks_is_refused(pool: Pool, family: str, gi
     pool.run(stepped_in_hooks, 2, family, given)
 
 
+def updated_in_hooks(rank: int, workers: int, family: str) -> None:
+    def update(parameter: nn.Parameter) -> None:
+        assert parameter.grad is not None
+        parameter.data.sub_(parameter.grad)
+        parameter.grad = None
+
+    model = loops.mlp()
+    attach(family, model, adam(model))
+    for parameter in model.parameters():
+        parameter.register_post_accumulate_grad_hook(update)  # type: ignore[no-untyped-call]
+    loops.refused("RX0475", lambda: loops.backward(model, rank, 0))
+    dist.barrier()
+
+
+@pytest.mark.parametrize("family", ["exact", "compressed", "diloco"])
+def test_a_hook_that_uses_up_the_gradient_is_refused(pool: Pool, family: str) -> None:
+    pool.run(updated_in_hooks, 2, family)
+
+
+class WithoutGradient(torch.autograd.Function):
+    """Adds a bias, and gives it no gradient."""
+
+    @staticmethod
+    def forward(_context: Any, x: torch.Tensor, bias: torch.Tensor) -> torch.Tensor:
+        return x + bias
+
+    @staticmethod
+    def backward(_context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:  # type: ignore[override]
+        return gradient, None
+
+
+def without_gradient(rank: int, workers: int) -> None:
+    model = nn.ParameterList([torch.ones(3), torch.ones(3)])
+    relaxed = attach("exact", model, adam(model))
+    WithoutGradient.apply(model[0] * rank, model[1]).sum().backward()  # type: ignore[no-untyped-call]
+    assert model[0].grad.tolist() == [0.5] * 3 and model[1].grad is None
+    relaxed.detach()
+
+
+def test_a_function_that_returns_no_gradient_leaves_its_parameter_unused(pool: Pool) -> None:
+    pool.run(without_gradient, 2)
+
+
 # --- loops that lose the gain of the plan
 
 

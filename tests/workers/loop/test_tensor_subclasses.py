@@ -11,7 +11,7 @@ from pool import Pool
 from torch import nn
 
 from relaxc.runtime.comm.objects import decode, encode
-from relaxc.runtime.state.state_transfer import _copy, _tensors, _without_data
+from relaxc.runtime.state.handover_messages import _copy, _tensors, _without_data
 
 
 def quantized(seed: int, trained: bool = False) -> nn.Sequential:

@@ -59,8 +59,8 @@ class ForwardChecks:
         Temporary replacements by torch.func.functional_call and FSDP are allowed, because their gradients still reach
         the original parameters.
         """
-        for owner, name, original, path in self._places:
-            current = owner.get(name)
+        for members, name, original, path in self._places:
+            current = members.get(name)
             if current is original or (current is not None and not isinstance(current, nn.Module | nn.Parameter)):
                 continue
             if _mesh_dimensions(current) > _mesh_dimensions(original):

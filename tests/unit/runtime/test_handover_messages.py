@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from relaxc.runtime.state.state_transfer import _load_exactly
+from relaxc.runtime.state.handover_messages import _load_exactly
 
 
 def test_float32_states_of_bfloat16_weights_are_not_rounded() -> None:

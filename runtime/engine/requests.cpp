@@ -1,4 +1,4 @@
-// The messages and sums of an exchange: receives are posted before their messages are sent, and all transfers are waited for.
+// The messages and sums of an exchange: receives are posted before their messages are sent, and all requests are waited for.
 #include <ATen/record_function.h>
 
 #include <algorithm>
@@ -17,7 +17,7 @@ void ExchangeQueue::send(WorkState& state, const at::Tensor& message, int bucket
 void ExchangeQueue::all_reduce(WorkState& state, size_t index, bool is_start) {
   const Piece& piece = state.pieces()[index];
   RECORD_FUNCTION(profiler_label(is_start ? "send" : "receive", piece.bucket), c10::ArrayRef<const c10::IValue>{});
-  if (!is_start) return wait_transfer(state, *state.all_reduces[index], piece.bucket, -1);
+  if (!is_start) return wait_request(state, *state.all_reduces[index], piece.bucket, -1);
   const at::Tensor& values = piece.sums[state.work.iteration % piece.sums.size()];
   counters.bytes_sent += 2 * (workers - 1) * values.nbytes() / workers;  // a reduce-scatter and an all-gather
   state.all_reduces[index] = transport_->all_reduce(values);
@@ -53,15 +53,15 @@ void ExchangeQueue::post_receives(WorkState& state, size_t index, const Phase& p
 
 void ExchangeQueue::wait_sends(WorkState& state, int bucket) {
   for (auto& send : state.sends) {
-    if (!send.transfer || (bucket >= 0 && send.bucket != bucket)) continue;
-    wait_transfer(state, *send.transfer, send.bucket, send.peer);
-    send.transfer.reset();
+    if (!send.request || (bucket >= 0 && send.bucket != bucket)) continue;
+    wait_request(state, *send.request, send.bucket, send.peer);
+    send.request.reset();
   }
 }
 
-// stop() and abort() end the wait. They abort `awaited_transfer_`; a collective can't be aborted, but it returns after
+// stop() and abort() end the wait. They abort `awaited_request_`; a collective can't be aborted, but it returns after
 // `slice_ms`.
-void ExchangeQueue::wait_transfer(WorkState& state, Transfer& transfer, int bucket, int peer) {
+void ExchangeQueue::wait_request(WorkState& state, Request& request, int bucket, int peer) {
   constexpr int slice_ms = 100;
   state.bucket = bucket;
   state.peer = peer;
@@ -70,15 +70,15 @@ void ExchangeQueue::wait_transfer(WorkState& state, Transfer& transfer, int buck
     ExchangeQueue& queue;
     ~Reset() {
       std::lock_guard<std::mutex> lock(queue.mutex_);
-      queue.awaited_transfer_ = nullptr;
+      queue.awaited_request_ = nullptr;
     }
   } reset{*this};
   do {
     std::lock_guard<std::mutex> lock(mutex_);
     if (stopping_) throw std::runtime_error("stopped");
     if (state.work.aborted) throw std::runtime_error("aborted");
-    awaited_transfer_ = &transfer;
-  } while (!transfer.wait(slice_ms));
+    awaited_request_ = &request;
+  } while (!request.wait(slice_ms));
 }
 
 }  // namespace relaxc

@@ -26,7 +26,7 @@ from relaxc.runtime.state.carried_state import CarriedState
 from relaxc.units import format_bytes
 
 PIECE = 1 << 24
-"""Bytes of a message. A transfer that is given up still completes the message that it has begun."""
+"""Bytes of a message. A handover that is given up still completes the message that it has begun."""
 
 
 def copy_state(
