@@ -12,7 +12,7 @@ from relaxc.manifest import Manifest
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
-from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.model.optimizer_groups import OptimizerGroup
 from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.model.training_objects import TrainingObjects
@@ -74,7 +74,7 @@ class Connection:
     other."""
     reducer: native.GradientReducer
     """Triggers the gradient exchange and reports the end of each backward()."""
-    programs: ProgramRuntime | None
+    programs: PlanPrograms | None
     """None if no parameter has a program."""
     uses_nccl: bool
     pipeline_depth: int

@@ -13,7 +13,7 @@ import torch
 from relaxc.errors import ExchangeError
 from relaxc.runtime.asynchronous.event_log import EventLog
 from relaxc.runtime.comm.failure import FailureMonitor
-from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.attachment import Attachment
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import register_module_hooks
@@ -37,7 +37,7 @@ class AttachedPlan:
         self._attachment = attachment
 
     @property
-    def _programs(self) -> ProgramRuntime | None:
+    def _programs(self) -> PlanPrograms | None:
         return self._attachment.connection.programs
 
     @property

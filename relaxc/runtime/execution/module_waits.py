@@ -13,7 +13,7 @@ from torch import nn
 
 from relaxc.errors import ExchangeError
 from relaxc.manifest import Manifest
-from relaxc.runtime.execution.iteration_state import IterationState
+from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
 from relaxc.runtime.model.sharded_parameter import is_sharded
 from relaxc.schedule.module_waits import can_defer_by_bucket, weight_readers
 
@@ -21,8 +21,8 @@ from relaxc.schedule.module_waits import can_defer_by_bucket, weight_readers
 class ModuleWaits:
     """`modules` has for each module that reads weights the numbers of the buckets that must be complete there."""
 
-    def __init__(self, states: Sequence[IterationState], modules: Mapping[nn.Module, Sequence[int]]) -> None:
-        self._states, self.modules = tuple(states), modules
+    def __init__(self, per_optimizer: Sequence[OptimizerPrograms], modules: Mapping[nn.Module, Sequence[int]]) -> None:
+        self._per_optimizer, self.modules = tuple(per_optimizer), modules
         self._called: set[nn.Module] = set()
         self._hooks_verified = False
         self.active = False
@@ -32,17 +32,17 @@ class ModuleWaits:
         """Return whether the modules will complete the weights of this forward."""
         self._called = set()
         self.active = self._hooks_verified
-        for state in self._states if self.active else ():
-            state.complete_by_bucket()
+        for programs in self._per_optimizer if self.active else ():
+            programs.complete_by_bucket()
         return self.active
 
     def read(self, module: nn.Module) -> None:
         """Complete the weights that the module reads."""
         self._called.add(module)
-        for state in self._states:
-            if state.deferred is not None:
+        for programs in self._per_optimizer:
+            if programs.deferred is not None:
                 for number in self.modules[module]:
-                    state.deferred.complete_bucket(number)
+                    programs.deferred.complete_bucket(number)
 
     def forward_ended(self) -> None:
         self.active = False
@@ -50,9 +50,9 @@ class ModuleWaits:
         self._called = set()
 
 
-def find_waits(manifest: Manifest, model: nn.Module, states: Sequence[IterationState]) -> ModuleWaits | None:
+def find_waits(manifest: Manifest, model: nn.Module, per_optimizer: Sequence[OptimizerPrograms]) -> ModuleWaits | None:
     """Return None if a forward must wait for all weights at its start, as FSDP does when it gathers them."""
-    groups = [group for state in states for group in state.lockstep_groups]
+    groups = [group for programs in per_optimizer for group in programs.lockstep_groups]
     if any(map(is_sharded, model.parameters())) or not all(can_defer_by_bucket(group.program) for group in groups):
         return None
     first_readers = weight_readers(manifest)
@@ -63,7 +63,7 @@ def find_waits(manifest: Manifest, model: nn.Module, states: Sequence[IterationS
             if module is None:
                 return None
             modules.setdefault(module, []).append(bucket.number)
-    return ModuleWaits(states, modules) if modules else None
+    return ModuleWaits(per_optimizer, modules) if modules else None
 
 
 def _submodule(model: nn.Module, name: str) -> nn.Module | None:
@@ -73,9 +73,9 @@ def _submodule(model: nn.Module, name: str) -> nn.Module | None:
         return None
 
 
-def refuse_early_read(state: IterationState, used: Sequence[bool]) -> None:
+def refuse_early_read(programs: OptimizerPrograms, used: Sequence[bool]) -> None:
     """Raises ExchangeError (RX0616) for a weight that has a gradient, and whose module did not complete it."""
-    incomplete = state.deferred.pending.values() if state.deferred is not None else ()
+    incomplete = programs.deferred.pending.values() if programs.deferred is not None else ()
     name = next((p.name for _, bucket in incomplete for p in bucket.members if used[p.number]), None)
     if name is not None:
         raise ExchangeError(

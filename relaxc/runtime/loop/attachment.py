@@ -17,7 +17,7 @@ from relaxc.log import logger
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.process_groups import CollectiveError
-from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.consensus import Tensors
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.hooks import ModuleHook, register_gradient_hooks, register_hooks, weak_call
@@ -73,7 +73,7 @@ class Attachment:
             raise
 
     @property
-    def _programs(self) -> ProgramRuntime | None:
+    def _programs(self) -> PlanPrograms | None:
         return self.connection.programs
 
     @property

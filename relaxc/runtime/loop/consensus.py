@@ -15,7 +15,7 @@ from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import ScheduledPlan
 from relaxc.runtime.comm.averaging import average, broadcast, fingerprint
 from relaxc.runtime.comm.process_groups import ProcessGroups
-from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.model.plain_tensors import plain_parts
 
 Tensors = Mapping[str, torch.Tensor]
@@ -90,7 +90,7 @@ class Consensus:
             self._accept_buffers()
         return self._last[1]
 
-    def common_weights(self, programs: ProgramRuntime | None) -> Tensors:
+    def common_weights(self, programs: PlanPrograms | None) -> Tensors:
         """Return views of the anchors, for the weights that differ between the workers. Nothing is sent.
 
         Raises:
@@ -104,8 +104,9 @@ class Consensus:
             )  # fmt: skip
         anchors = {}
         # Until the first step the weights are the common ones, and may have been loaded after the anchors were set.
-        states = [state for state in programs.iteration_states if state.iterations or state.resumed] if programs else []
-        for bucket in (bucket for state in states for group in state.lockstep_groups for bucket in group.buckets):
+        per_optimizer = programs.per_optimizer if programs else []
+        groups = [g for each in per_optimizer if each.iterations or each.resumed for g in each.lockstep_groups]
+        for bucket in (bucket for group in groups for bucket in group.buckets):
             if (anchor := self._bodies[bucket.body].anchor) is not None:
                 for parameter in bucket.members:
                     flat, weight = bucket.memory.states[anchor].view(parameter.number), self._weights[parameter.name]

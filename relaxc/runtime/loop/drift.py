@@ -135,17 +135,17 @@ class Drift:
         programs = self._programs
         if not self._may_differ or programs is None:
             return
-        state = programs.iteration_states[0]
-        if state is not programs.by_optimizer[optimizer]:
+        first = programs.per_optimizer[0]
+        if first is not programs.by_optimizer_number[optimizer]:
             return
         if programs.async_exchanges is not None:
             moment = interval = int(time.time() / SECONDS_BETWEEN_SKETCHES)
         else:
-            moment = state.lockstep_groups[0].t + 1
+            moment = first.lockstep_groups[0].t + 1
             interval = moment // ITERATIONS_BETWEEN_SKETCHES
         if self._interval is None:
             self._interval = interval
-        exchanges = (group.program.starts_exchange(group.path) for group in state.lockstep_groups)
+        exchanges = (group.program.starts_exchange(group.path) for group in first.lockstep_groups)
         if interval != self._interval and (not programs.is_synchronous or any(exchanges)):
             self._interval = interval
             self.exchange.compare(self._weights, moment)

@@ -13,7 +13,7 @@ from torch import nn
 
 from relaxc.errors import ModelError
 from relaxc.runtime.attach_results import CheckedModel
-from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.checks.misuse import parameters_of, refuse_step_in_backward
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.iteration import Iteration
@@ -90,7 +90,7 @@ class StepHooks:
         return False
 
 
-def register_hooks(checked: CheckedModel, programs: ProgramRuntime | None, iteration: Iteration) -> list[Any]:
+def register_hooks(checked: CheckedModel, programs: PlanPrograms | None, iteration: Iteration) -> list[Any]:
     """Return the handles that remove the hooks.
 
     The hooks before a forward pass run before all other hooks, such as the hooks by which FSDP gathers the weights. The

@@ -149,7 +149,7 @@ class Iteration:
         """Return the closure that the step must call instead of `closure`."""
         self._step_checks[number].pre_step(optimizer, closure is not None)
         self.dropped_gradients[number].forget()
-        if self._programs is not None and self._programs.by_optimizer[number] is not None:
+        if self._programs is not None and self._programs.by_optimizer_number[number] is not None:
             if closure is not None:
                 closure = _run_once(closure, self._bodies)
             with torch.no_grad():
@@ -212,11 +212,11 @@ class Iteration:
         """
         pending = [self._sources[p] for p in self._reducer.pending_parameters()]
         if pending:
-            of_optimizer = {id(p) for group in optimizer.param_groups for p in group["params"]}
-            pending = [source for source in pending if id(source.parameter) in of_optimizer]
-        state = self._programs.by_optimizer[number] if self._programs is not None else None
-        if state is not None:
-            pending += [source for source in state.updated_by_programs if source not in pending]
+            ids = {id(p) for group in optimizer.param_groups for p in group["params"]}
+            pending = [source for source in pending if id(source.parameter) in ids]
+        of_optimizer = self._programs.by_optimizer_number[number] if self._programs is not None else None
+        if of_optimizer is not None:
+            pending += [source for source in of_optimizer.updated_by_programs if source not in pending]
         self._hidden[number] = [(source, source.grad) for source in pending]
         for source in pending:
             source.grad = None

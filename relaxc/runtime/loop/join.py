@@ -111,13 +111,13 @@ class UnevenInputs:
         self._announced_backward = False
 
     def _shadow_step(self, optimizer: int) -> None:
-        state = self._programs.by_optimizer[optimizer] if self._programs is not None else None
+        of_optimizer = self._programs.by_optimizer_number[optimizer] if self._programs is not None else None
         self._drop_gradients()
         self._replicated_gradients.pre_step(optimizer, has_batch=False)
-        if self._programs is not None and state is not None:
+        if self._programs is not None and of_optimizer is not None:
             with torch.no_grad():
-                state.skip()
-                self._programs.complete_step(state)
+                of_optimizer.skip()
+                self._programs.complete_step(of_optimizer)
 
     def _drop_gradients(self) -> None:
         for source in self._sources:

@@ -30,7 +30,7 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection) -> dict[str, floa
     }
     if programs is not None:
         stats["program_exchanges"] = sum(each["exchanges"] for each in counters[1:])
-        stats["iterations"] = max(state.iterations for state in programs.iteration_states)
+        stats["iterations"] = max(of_optimizer.iterations for of_optimizer in programs.per_optimizer)
         stats["predicted_bytes"] += programs.transfers.predicted_bytes
     if asynchronous is not None:
         stats |= asynchronous.stats()

@@ -19,10 +19,10 @@ from relaxc.runtime.comm.process_groups import BACKEND_TIMEOUT_FACTOR, ProcessGr
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.executor import Executor
-from relaxc.runtime.execution.iteration_state import IterationState
 from relaxc.runtime.execution.lockstep_group import GroupSettings, LockstepGroup, Worker
 from relaxc.runtime.execution.module_waits import find_waits
-from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
+from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.model.optimizer_groups import OptimizerGroup
 from relaxc.runtime.setup.binding import bind_bucket, make_engine
@@ -37,7 +37,7 @@ def make_programs(
     channel: native.Channel,
     pipeline_depth: int,
     membership: Membership | None,
-) -> ProgramRuntime | None:
+) -> PlanPrograms | None:
     """Return None if no parameter has a program. `channel` is the runtime's Channel of synchronous exchanges."""
     if not scheduled.schedule.program_buckets:
         return None
@@ -67,15 +67,15 @@ def make_programs(
             lockstep.control.start_staggered(block, offset)
         lockstep.set_async_exchanges(exchanges.make(lockstep))
         lockstep_groups.setdefault(group.optimizer, []).append(lockstep)
-    states = [
-        IterationState(lockstep_groups[n], executor) if n in lockstep_groups else None
+    by_optimizer_number = [
+        OptimizerPrograms(lockstep_groups[n], executor) if n in lockstep_groups else None
         for n in range(len(training.optimizers))
     ]
-    programs = ProgramRuntime(engine, transfers, states, training.scaler, exchanges.all())
+    programs = PlanPrograms(engine, transfers, by_optimizer_number, training.scaler, exchanges.all())
     # A GradScaler changes the gradients before each step. With several optimizers a backward pass may precede any step.
-    if len(programs.iteration_states) == 1 and workers > 1 and not (training.scaler and training.scaler.is_enabled()):
-        programs.iteration_states[0].overlap.on_any_worker = partial(_on_any_worker, groups, failures)
-    programs.waits = find_waits(manifest, training.model, programs.iteration_states)
+    if len(programs.per_optimizer) == 1 and workers > 1 and not (training.scaler and training.scaler.is_enabled()):
+        programs.per_optimizer[0].overlap.on_any_worker = partial(_on_any_worker, groups, failures)
+    programs.waits = find_waits(manifest, training.model, programs.per_optimizer)
     if programs.async_exchanges is not None:
         exchanges_gradients = any(body.gradient is not None for body in manifest.bodies)
         programs.async_exchanges.set_has_sync_exchanges(exchanges_gradients or programs.is_synchronous)

@@ -14,8 +14,8 @@ import torch
 from relaxc.kinds import OperationKind
 from relaxc.manifest import Operand, ProgramPlan
 from relaxc.runtime.attach_results import Connection
-from relaxc.runtime.execution.iteration_state import IterationState
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
+from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
 from relaxc.runtime.state.control_state import control_prefix, restore_scalars
 from relaxc.runtime.state.entries import RESIDUAL_KINDS, entries
@@ -58,12 +58,12 @@ def collect(connection: Connection) -> CarriedState:
             state.tensors[entry.key] = entry.unscaled()
     if connection.programs is None:
         return state
-    for iteration in connection.programs.iteration_states:
-        state.control.update(_control(iteration))
-    return replace(state, has_lost_a_round=any(map(_has_lost_a_round, connection.programs.iteration_states)))
+    for programs in connection.programs.per_optimizer:
+        state.control.update(_control(programs))
+    return replace(state, has_lost_a_round=any(map(_has_lost_a_round, connection.programs.per_optimizer)))
 
 
-def _has_lost_a_round(iteration: IterationState) -> bool:
+def _has_lost_a_round(programs: OptimizerPrograms) -> bool:
     """Whether an exchange that has already changed states was in flight.
 
     An exchange leaves its queue at the start of the iteration that applies it, so the earlier queues count, too.
@@ -71,15 +71,15 @@ def _has_lost_a_round(iteration: IterationState) -> bool:
     return any(
         changes_states_at_start(group.program)
         and any([*before.counters.queues.values(), *group.control.counts.queues.values()])
-        for group, before in _before_iteration(iteration)
+        for group, before in _before_iteration(programs)
     )
 
 
-def _before_iteration(iteration: IterationState) -> Iterator[tuple[LockstepGroup, GroupSnapshot]]:
+def _before_iteration(programs: OptimizerPrograms) -> Iterator[tuple[LockstepGroup, GroupSnapshot]]:
     """Each group with its snapshot from before the iteration that was interrupted."""
-    for number, group in enumerate(iteration.lockstep_groups):
-        started = number < len(iteration.saved) and iteration.saved[number].t == group.t
-        yield group, iteration.saved[number] if started else take_snapshot(group)
+    for number, group in enumerate(programs.lockstep_groups):
+        started = number < len(programs.saved) and programs.saved[number].t == group.t
+        yield group, programs.saved[number] if started else take_snapshot(group)
 
 
 def changes_states_at_start(program: ProgramPlan) -> bool:
@@ -95,9 +95,9 @@ def changes_states_at_start(program: ProgramPlan) -> bool:
     return any(not kernel.delayed_operands and not states.isdisjoint(kernel.writes) for kernel in kernels)
 
 
-def _control(iteration: IterationState) -> Iterator[tuple[str, dict[str, float]]]:
+def _control(programs: OptimizerPrograms) -> Iterator[tuple[str, dict[str, float]]]:
     """The scalars and counters from before the iteration that was interrupted, which starts again."""
-    for group, before in _before_iteration(iteration):
+    for group, before in _before_iteration(programs):
         scalars = flatten(before)
         for block, exchange in group.async_exchanges.items():
             scalars[f"runs/{block}"] = float(exchange.next_round)

@@ -56,8 +56,8 @@ class Checkpoint:
             programs.complete()
             programs.quiesce()
             programs.drain()
-            for iteration in programs.iteration_states:
-                iteration.overlap.undo()
+            for of_optimizer in programs.per_optimizer:
+                of_optimizer.overlap.undo()
         state = self._current()
         if programs is not None and programs.async_exchanges is not None:
             # A worker that continued now could complete a round that a slower worker would still save as applied.
@@ -77,8 +77,8 @@ class Checkpoint:
         own |= {buffer.key: buffer.value() for buffer in self._relay_buffers()}
         for back, (scale, used) in enumerate(reversed(delayed)):
             common[f"delayed/{back}/scale"], own[f"delayed/{back}/used"] = scale, used
-        for iteration in () if self._programs is None else self._programs.iteration_states:
-            for group, scalars in zip(iteration.lockstep_groups, current_scalars(iteration), strict=True):
+        for of_optimizer in () if self._programs is None else self._programs.per_optimizer:
+            for group, scalars in zip(of_optimizer.lockstep_groups, current_scalars(of_optimizer), strict=True):
                 own |= {f"{control_prefix(group)}{key}": value for key, value in scalars.items()}
         return common | {f"{key}/rank{self._rank}": value for key, value in own.items()}
 

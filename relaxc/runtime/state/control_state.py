@@ -9,8 +9,8 @@ from collections.abc import Mapping
 
 from relaxc.errors import ExchangeError
 from relaxc.kinds import Stage
-from relaxc.runtime.execution.iteration_state import IterationState, Reached
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
+from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms, Reached
 from relaxc.runtime.execution.snapshot import flatten, restore, take_snapshot
 from relaxc.runtime.state.saved_state import SavedState, another_plan
 
@@ -21,19 +21,19 @@ def control_prefix(group: LockstepGroup) -> str:
     return f"control/{first.name}/"
 
 
-def current_scalars(iteration: IterationState) -> list[dict[str, float]]:
+def current_scalars(programs: OptimizerPrograms) -> list[dict[str, float]]:
     """The host scalars and counters of each lockstep group at the start of the iteration. An asynchronous round that
     has not been matched is started again."""
-    if iteration.reached is Reached.IDLE:
-        all_scalars = [flatten(take_snapshot(group)) for group in iteration.lockstep_groups]
-    elif iteration.reached is Reached.STARTED or not iteration.has_work(Stage.BACKWARD):
-        all_scalars = [flatten(saved) for saved in iteration.saved]
+    if programs.reached is Reached.IDLE:
+        all_scalars = [flatten(take_snapshot(group)) for group in programs.lockstep_groups]
+    elif programs.reached is Reached.STARTED or not programs.has_work(Stage.BACKWARD):
+        all_scalars = [flatten(saved) for saved in programs.saved]
     else:
         raise ExchangeError(
             "RX0615", "the program is in the middle of an iteration, between backward() and optimizer.step()",
             "call state_dict() after optimizer.step()",
         )  # fmt: skip
-    for group, scalars in zip(iteration.lockstep_groups, all_scalars, strict=True):
+    for group, scalars in zip(programs.lockstep_groups, all_scalars, strict=True):
         for block, exchange in group.async_exchanges.items():
             work = exchange.in_flight
             scalars[f"runs/{block}"] = float(work.number if work is not None else exchange.next_round)

@@ -22,7 +22,7 @@ from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import average, broadcast_model
 from relaxc.runtime.comm.objects import broadcast_object
 from relaxc.runtime.comm.process_groups import ProcessGroups
-from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.training_objects import TrainingObjects
@@ -115,7 +115,7 @@ class Handover:
         self._progress.take_over(Progress(**self._common["progress"]))
         return replace(self._carried, control=self._common["control"], backwards=self._common["backwards"])
 
-    def _catch_up(self, programs: ProgramRuntime) -> None:
+    def _catch_up(self, programs: PlanPrograms) -> None:
         """Skip the iterations without an exchange that the donor has made while this worker received its state."""
         latest = self._latest
         if latest is None or any(b.gradient is not None for b in self._scheduled.manifest.bodies):

@@ -17,7 +17,7 @@ from relaxc.log import logger
 from relaxc.runtime.comm.averaging import bytes_of, digest
 from relaxc.runtime.comm.objects import decode, encode, receive, receive_object, send, send_object
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups
-from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.model.plain_tensors import is_plain, plain_parts
@@ -62,7 +62,7 @@ class StateSender(threading.Thread):
         self._latest: dict[str, Any] = {"iterations": 0}
         self._records = True
 
-    def record_iterations(self, programs: ProgramRuntime) -> None:
+    def record_iterations(self, programs: PlanPrograms) -> None:
         """Record how many iterations the receiver may skip: the iterations before the first synchronous exchange."""
         self._records = self._records and self.is_alive() and not programs.transfers.any_started
         if self._records:

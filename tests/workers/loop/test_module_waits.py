@@ -60,7 +60,7 @@ def step(net: Net, optimizer: torch.optim.Optimizer, rank: int, t: int) -> None:
 
 def waiting(relaxed: Any) -> int:
     """The number of buckets whose weights are not complete, during a forward."""
-    tail = relaxed._programs.iteration_states[0].deferred
+    tail = relaxed._programs.per_optimizer[0].deferred
     return len(tail.pending) if tail is not None else 0
 
 

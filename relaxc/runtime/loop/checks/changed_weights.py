@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 
 from relaxc.runtime.comm.averaging import checksum
-from relaxc.runtime.execution.programs import ProgramRuntime
+from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.checks.loop_check import LoopCheck
 
 
@@ -16,14 +16,14 @@ class ChangedWeights(LoopCheck):
     torch's counters of in-place changes.
     """
 
-    def __init__(self, programs: ProgramRuntime) -> None:
+    def __init__(self, programs: PlanPrograms) -> None:
         self._programs = programs
-        self._weights = [source.local for state in programs.iteration_states for source in state.sources]
+        self._weights = [source.local for of_optimizer in programs.per_optimizer for source in of_optimizer.sources]
         self._checksum_at_attach: int | None = int(checksum(self._weights))
         self._with_copy = [
-            state
-            for state in programs.iteration_states
-            if any(group.program.initializes_from_weights for group in state.lockstep_groups)
+            of_optimizer
+            for of_optimizer in programs.per_optimizer
+            if any(group.program.initializes_from_weights for group in of_optimizer.lockstep_groups)
         ]
         self._has_stepped = False
         """Whether a step has followed attach, or the last load of the plan's state."""
@@ -34,7 +34,9 @@ class ChangedWeights(LoopCheck):
             self._programs.before_load()
         # While weights are pending, the program refuses a change itself.
         changed = [
-            state.changed_weight() for state in self._with_copy if self._has_stepped and not state.weights_pending
+            of_optimizer.changed_weight()
+            for of_optimizer in self._with_copy
+            if self._has_stepped and not of_optimizer.weights_pending
         ]
         if name := next(filter(None, changed), None):
             self._with_copy = []

@@ -135,7 +135,9 @@ class StepChecks:
         }
         self._bodies = scheduled.manifest.bodies
         self._alone = connection.groups.workers == 1
-        self._has_program = connection.programs is not None and connection.programs.by_optimizer[number] is not None
+        self._has_program = (
+            connection.programs is not None and connection.programs.by_optimizer_number[number] is not None
+        )
         self._group_sizes = _group_sizes(optimizer)
         self._iterations = self._reducer.iterations
         """The number of backward passes with an exchange at the end of the last step."""

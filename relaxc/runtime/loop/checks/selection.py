@@ -33,8 +33,9 @@ def loop_checks(
         return
     if scheduled.manifest.exchanges_seldom:
         yield BlockingCalls(workers)
-    for number, state in enumerate(programs.by_optimizer):
-        buckets = [bucket for group in state.lockstep_groups for bucket in group.buckets] if state is not None else []
+    for number, of_optimizer in enumerate(programs.by_optimizer_number):
+        groups = of_optimizer.lockstep_groups if of_optimizer is not None else ()
+        buckets = [bucket for group in groups for bucket in group.buckets]
         local = [b for b in buckets if not scheduled.manifest.bodies[b.body].has_replicated_gradient]
         if local:
             sources = {p.name: bucket.sources[p.number] for bucket in local for p in bucket.members}

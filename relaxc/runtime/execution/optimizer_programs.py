@@ -1,4 +1,4 @@
-"""How far the programs of one optimizer's parameters have come in an iteration.
+"""The programs of one optimizer's parameters, and the stage of the iteration that they have reached.
 
 The stages are start, backward, pre_step, the optimizer's own step, post_step and deferred. The next iteration starts at
 once if no work is deferred, else when the weights are read.
@@ -29,7 +29,7 @@ class Reached(Enum):
     POST_STEP_DONE = auto()
 
 
-class IterationState:
+class OptimizerPrograms:
     """`iterations` counts the steps since attach, and `backwards` the backward passes since the last step."""
 
     def __init__(self, lockstep_groups: Sequence[LockstepGroup], executor: Executor) -> None:

@@ -1,7 +1,7 @@
 """The programs of a plan, and their actions at each event of the training loop.
 
-An `IterationState` has the programs of the parameters of one optimizer. This class advances all of them, and handles
-their common parts: exchanges that wait for nobody, the loss scale, and steps that a GradScaler has skipped.
+`OptimizerPrograms` has the programs of one optimizer's parameters. `PlanPrograms` advances the programs of all
+optimizers, and handles asynchronous exchanges, the loss scale, and steps that a GradScaler has skipped.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from relaxc.runtime.asynchronous.async_exchanges import AsyncExchanges
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.backward_overlap import multiply_gradients
-from relaxc.runtime.execution.iteration_state import IterationState, Reached
 from relaxc.runtime.execution.module_waits import ModuleWaits, refuse_early_read
+from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms, Reached
 
 
-class ProgramRuntime:
-    """`by_optimizer` has None for an optimizer whose parameters have no program. `iteration_states` leaves these
+class PlanPrograms:
+    """`by_optimizer_number` has None for an optimizer whose parameters have no program. `per_optimizer` leaves these
     entries out.
 
     `engine` is the C++ runtime's Engine for synchronous exchanges, and `transfers` has their messages.
@@ -31,13 +31,13 @@ class ProgramRuntime:
     """
 
     def __init__(
-        self, engine: native.Engine, transfers: TransferCache, by_optimizer: Sequence[IterationState | None],
+        self, engine: native.Engine, transfers: TransferCache, by_optimizer_number: Sequence[OptimizerPrograms | None],
         scaler: Any, async_exchanges: AsyncExchanges | None = None,
     ) -> None:  # fmt: skip
         self.engine, self.transfers, self.async_exchanges = engine, transfers, async_exchanges
-        self.by_optimizer = tuple(by_optimizer)
-        self.iteration_states = [state for state in by_optimizer if state is not None]
-        self.lockstep_groups = [group for state in self.iteration_states for group in state.lockstep_groups]
+        self.by_optimizer_number = tuple(by_optimizer_number)
+        self.per_optimizer = [programs for programs in by_optimizer_number if programs is not None]
+        self.lockstep_groups = [group for programs in self.per_optimizer for group in programs.lockstep_groups]
         self._scaler = scaler
         self._trained_since_load = True
         self.shadowing = False
@@ -48,15 +48,15 @@ class ProgramRuntime:
         """Tells the other workers of a step of this optimizer, within join()."""
         # Which optimizers take part in a backward pass is known only at its end. So only the first one that may
         # exchange there starts early, or the order of exchanges would depend on the order of a worker's gradients.
-        first = next((state for state in self.iteration_states if _runs_in_backward(state)), None)
-        self._overlapping = self.iteration_states[: self.iteration_states.index(first) + 1] if first else []
+        first = next((programs for programs in self.per_optimizer if _runs_in_backward(programs)), None)
+        self._overlapping = self.per_optimizer[: self.per_optimizer.index(first) + 1] if first else []
         self.early_buckets: Sequence[BoundBucket] = first.overlap.buckets if first else ()
         """The buckets that may be sent while the backward pass runs."""
 
     @property
     def results(self) -> int:
         """The number of results of a mean or a sum over all workers that the programs have applied."""
-        return self.iteration_states[0].executor.results
+        return self.per_optimizer[0].executor.results
 
     @property
     def exchange_in_backward(self) -> bool:
@@ -72,13 +72,13 @@ class ProgramRuntime:
         """Whether weights may be read: the model's forward has waited for them, or each module will wait."""
         if self.waits is not None and self.waits.active:
             return True
-        return all(state.reached is Reached.STARTED and not state.backwards for state in self.iteration_states)
+        return all(programs.reached is Reached.STARTED and not programs.backwards for programs in self.per_optimizer)
 
     # --- events of the training loop, in their order
 
     def start(self) -> None:
-        for state in self.iteration_states:
-            state.start()
+        for programs in self.per_optimizer:
+            programs.start()
 
     def pre_forward(self, training: bool, whole: bool = True) -> None:
         """Complete the weights. If a backward pass will follow, start the next iteration.
@@ -87,11 +87,11 @@ class ProgramRuntime:
         """
         self._trained_since_load = self._trained_since_load or training
         if not training:
-            for state in self.iteration_states:
-                state.complete()
+            for programs in self.per_optimizer:
+                programs.complete()
             return
-        for state in self.iteration_states:
-            self._refuse_dropped_gradients(state)
+        for programs in self.per_optimizer:
+            self._refuse_dropped_gradients(programs)
         if self.waits is None or not (whole and self.waits.forward_started()):
             self.start()
 
@@ -101,41 +101,41 @@ class ProgramRuntime:
 
         Return whether any bucket was sent.
         """
-        for state in self._overlapping:
-            if not state.weights_are_complete:
+        for programs in self._overlapping:
+            if not programs.weights_are_complete:
                 return False
-            state.start()
+            programs.start()
         return self._overlapping[-1].overlap.send(self.early_buckets[count - 1].number, scale)
 
     def backward_done(self, used: Sequence[bool], scale: float = 1.0) -> None:
         """`used[p]` says whether parameter p had a gradient in this backward pass, and `scale` is the loss scale."""
         with torch.no_grad():
-            for state in self.iteration_states:
-                if state.weights_pending and state.has_work(Stage.DEFERRED) and state.deferred is None:
+            for programs in self.per_optimizer:
+                if programs.weights_pending and programs.has_work(Stage.DEFERRED) and programs.deferred is None:
                     raise _incomplete_weights()
-                refuse_early_read(state, used)
-                state.start()
-                if self.shadowing or any(used[p.number] for p in state.parameters):
-                    state.count_backward()
-                    self._exchange_gradients(state, scale)
+                refuse_early_read(programs, used)
+                programs.start()
+                if self.shadowing or any(used[p.number] for p in programs.parameters):
+                    programs.count_backward()
+                    self._exchange_gradients(programs, scale)
 
     def pre_step(self, optimizer: int) -> None:
-        state = self.by_optimizer[optimizer]
-        if state is not None:
+        programs = self.by_optimizer_number[optimizer]
+        if programs is not None:
             self.announce_step(optimizer)
-            state.pre_step()
+            programs.pre_step()
 
     def post_step(self, optimizer: int) -> None:
-        state = self.by_optimizer[optimizer]
-        if state is None:
+        programs = self.by_optimizer_number[optimizer]
+        if programs is None:
             return
-        state.post_step()
-        self.complete_step(state)
+        programs.post_step()
+        self.complete_step(programs)
 
-    def complete_step(self, state: IterationState) -> None:
+    def complete_step(self, programs: OptimizerPrograms) -> None:
         """Complete the weights at the end of a step: the loop may read them, for example for a running average."""
         if self.waits is None:
-            state.complete()
+            programs.complete()
 
     @property
     def waits_in_step(self) -> bool:
@@ -146,48 +146,48 @@ class ProgramRuntime:
     def complete(self) -> None:
         """Complete the weights: run the work that the last iteration has deferred."""
         with torch.no_grad():
-            for state in self.iteration_states:
-                state.complete()
+            for programs in self.per_optimizer:
+                programs.complete()
 
     # --- gradients
 
-    def _exchange_gradients(self, state: IterationState, scale: float) -> None:
+    def _exchange_gradients(self, programs: OptimizerPrograms, scale: float) -> None:
         """Run the backward stage on unscaled gradients, because program states must not depend on the loss scale."""
-        state.overlap.send(scale=scale)
-        if not state.has_work(Stage.BACKWARD):
+        programs.overlap.send(scale=scale)
+        if not programs.has_work(Stage.BACKWARD):
             return
-        if state.reached is Reached.BACKWARD_DONE and state.only_saves_in_backward:
-            state.reached = Reached.STARTED
-        if state.reached is not Reached.STARTED:
+        if programs.reached is Reached.BACKWARD_DONE and programs.only_saves_in_backward:
+            programs.reached = Reached.STARTED
+        if programs.reached is not Reached.STARTED:
             raise ExchangeError(
                 "RX0615", "a second backward() before optimizer.step(), and this program exchanges gradients in each",
                 "accumulate within relaxed.no_sync(), all micro-batches but the last",
             )  # fmt: skip
-        for group in state.lockstep_groups:
+        for group in programs.lockstep_groups:
             for bucket in group.buckets if group.path.overlap != Stage.BACKWARD else ():  # `send` unscales the others
                 multiply_gradients(bucket.sources.values(), 1 / scale)
-        state.backward()
-        multiply_gradients(state.sources, scale)
+        programs.backward()
+        multiply_gradients(programs.sources, scale)
 
     # --- steps that the optimizer doesn't make
 
     def skipped_step(self, optimizer: int) -> None:
         """Run the programs of a step that a GradScaler has skipped, because the other workers wait for them."""
-        state = self.by_optimizer[optimizer]
-        if state is not None and state.backwards:
+        programs = self.by_optimizer_number[optimizer]
+        if programs is not None and programs.backwards:
             self.announce_step(optimizer)
-            state.skip()
-            self.complete_step(state)
+            programs.skip()
+            self.complete_step(programs)
 
-    def _refuse_dropped_gradients(self, state: IterationState) -> None:
+    def _refuse_dropped_gradients(self, programs: OptimizerPrograms) -> None:
         """Raises ExchangeError (RX0621) if the gradients were set to None after backward() without a step.
 
         The check is off with a GradScaler or if several optimizers have programs, where this is normal. It is also
         off if the programs exchange nothing, since no worker waits for the step then.
         """
-        alone = len(self.iteration_states) == 1 and self._scaler is None
-        exchanges = any(group.program.transfers for group in state.lockstep_groups)
-        if alone and exchanges and state.backwards and all(source.grad is None for source in state.sources):
+        alone = len(self.per_optimizer) == 1 and self._scaler is None
+        exchanges = any(group.program.transfers for group in programs.lockstep_groups)
+        if alone and exchanges and programs.backwards and all(source.grad is None for source in programs.sources):
             raise ExchangeError(
                 "RX0621", "gradients were dropped without an optimizer.step(), for which the other workers wait",
                 "step with the optimizer that attach was given; where a GradScaler left the step out: attach(..., "
@@ -198,25 +198,25 @@ class ProgramRuntime:
 
     def accept_weights(self) -> None:
         """Called when the weights that consensus() or swap() had replaced are back: they count as unchanged."""
-        for state in self.iteration_states:
-            state.record_versions()
+        for programs in self.per_optimizer:
+            programs.record_versions()
 
     def before_load(self) -> None:
         """Other weights are about to be loaded, on all workers. An iteration that has started with the old weights
         starts again."""
         self.complete()
-        started = [state for state in self.iteration_states if state.reached is Reached.STARTED]
+        started = [programs for programs in self.per_optimizer if programs.reached is Reached.STARTED]
         if self.async_exchanges is not None and self._trained_since_load:
             self._trained_since_load = False
             self.async_exchanges.quiesce()
             self.async_exchanges.discard_all()
             self.async_exchanges.resume()
-        if any(state.has_work(Stage.START) for state in started):
+        if any(programs.has_work(Stage.START) for programs in started):
             self.transfers.discard()
-        for state in started:
-            state.restore()
-        for state in self.iteration_states:
-            state.restart = state.iterations == 0 and not state.resumed
+        for programs in started:
+            programs.restore()
+        for programs in self.per_optimizer:
+            programs.restart = programs.iterations == 0 and not programs.resumed
 
     # --- exchanges in flight
 
@@ -226,11 +226,13 @@ class ProgramRuntime:
             return
         self.complete()
         self.async_exchanges.quiesce()
-        if any(state.has_work(Stage.START) for state in self.iteration_states if state.reached is Reached.STARTED):
+        if any(
+            programs.has_work(Stage.START) for programs in self.per_optimizer if programs.reached is Reached.STARTED
+        ):
             self.transfers.discard()
         with torch.no_grad():
-            for state in self.iteration_states:
-                state.apply_arrived()
+            for programs in self.per_optimizer:
+                programs.apply_arrived()
 
     def discard_iteration(self) -> None:
         """Forget the iteration that has started and all exchanges in flight, since states are about to be loaded.
@@ -241,8 +243,8 @@ class ProgramRuntime:
             self.async_exchanges.quiesce()
             self.async_exchanges.discard_all()
         self.transfers.discard()
-        for state in self.iteration_states:
-            state.reset()
+        for programs in self.per_optimizer:
+            programs.reset()
 
     def resume_async(self) -> None:
         if self.async_exchanges is not None:
@@ -253,9 +255,9 @@ class ProgramRuntime:
         self.engine.drain()
 
 
-def _runs_in_backward(state: IterationState) -> bool:
+def _runs_in_backward(programs: OptimizerPrograms) -> bool:
     """Whether a program of this optimizer does anything in the backward pass of some iterations."""
-    paths = (path for group in state.lockstep_groups for path in group.program.paths)
+    paths = (path for group in programs.lockstep_groups for path in group.program.paths)
     return any(path.overlap or path.stage(Stage.BACKWARD) for path in paths)
 
 
