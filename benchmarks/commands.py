@@ -62,7 +62,7 @@ def _compiler_seconds(folder_: Path) -> float:
         [
             *find().command,
             *KERNEL_FLAGS,
-            *find().own_kernel_flags,
+            *find().extra_kernel_flags,
             include,
             str(source),
             "-o",

@@ -1,7 +1,7 @@
 """The logger `relaxc`, through which a run reports its events (docs/how-to/read-the-log.md).
 
 relaxc adds no handler and sets no level, so an application's configuration of `logging` alone decides where the lines
-go. Only while no handler would receive a line, it is written to stderr. `logging.lastResort` does the same, but drops
+go. A line is written to stderr only if no handler would receive it. `logging.lastResort` does the same, but drops
 the level INFO.
 """
 
@@ -23,7 +23,7 @@ class _VisibleByDefault(logging.LoggerAdapter[logging.Logger]):
             handler.handle(self.logger.makeRecord(self.logger.name, level, "", 0, msg, args, None))
 
     def _shows(self, level: int) -> bool:
-        """Whether a line of `level` goes to stderr. The root logger's default level, WARNING, is nobody's choice."""
+        """Whether a line of `level` goes to stderr. The root logger's default, WARNING, counts as not set."""
         is_chosen = self.logger.level != logging.NOTSET or logging.root.level != logging.WARNING
         lowest = self.logger.getEffectiveLevel() if is_chosen else logging.INFO
         return level >= lowest and level > self.logger.manager.disable and not self.logger.disabled

@@ -124,7 +124,7 @@ class Compiler:
         return self.version.startswith("gcc")
 
     @property
-    def own_kernel_flags(self) -> tuple[str, ...]:
+    def extra_kernel_flags(self) -> tuple[str, ...]:
         """The flags that this compiler needs beside KERNEL_FLAGS. They change the speed, but no result."""
         # g++ 12 would merge the loops of two messages, and then not vectorize them. clang doesn't know the flag.
         return ("-fno-loop-unroll-and-jam",) if self.is_gcc else ()

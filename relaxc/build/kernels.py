@@ -21,7 +21,7 @@ def build_kernels(source: str, report: Report | None = None) -> Path:
     RX0501 if there is no compiler, RX0503 if it fails, RX0504 and RX0505 from the cache.
     """
     compiler, runtime = find(), resources.folder("runtime")
-    flags = [*KERNEL_FLAGS, *compiler.own_kernel_flags]
+    flags = [*KERNEL_FLAGS, *compiler.extra_kernel_flags]
     key = cache.key_of([source, *headers(runtime), *flags, compiler.version, str(compiler.cpu)])
 
     def build(folder: Path) -> None:

@@ -28,7 +28,7 @@ MANIFEST = "manifest.json"
 
 
 def is_plan(folder: str | Path) -> bool:
-    """Whether `folder` is the folder of a plan. It may be any text, even one that is too long for a path."""
+    """Whether `folder` is the folder of a plan. `folder` may be any text, even if too long for a path."""
     return os.path.isfile(Path(folder, LISTING))  # noqa: PTH113
 
 

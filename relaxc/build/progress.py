@@ -17,6 +17,6 @@ def on_stderr(line: str) -> None:
 
 
 def on_any_rank(line: str) -> None:
-    """Print a line on stderr. This is for the process that builds, which is whichever gets the lock first."""
+    """Print a line on stderr. Any rank may be the one that builds, since it got the lock first."""
     sys.stderr.write(f"relaxc: {line}\n")
     sys.stderr.flush()

@@ -21,7 +21,7 @@ LINK_HELP = 'rate, delay in one direction and lost packets of each host\'s link:
 
 
 class Command(NamedTuple):
-    """`function` is `MODULE:NAME` below relaxc.cli. `relaxc -h` shows `summary`, and `relaxc NAME -h` all."""
+    """`function` is `MODULE:NAME` below relaxc.cli. `relaxc -h` shows `summary`; `relaxc NAME -h` adds `details`."""
 
     function: str
     add_arguments: Callable[[ArgumentParser], None]
@@ -44,7 +44,7 @@ def _compile(parser: ArgumentParser) -> None:
     arguments.add_settings(parser)
     arguments.add_model(parser, "compile for this model only: the plan has kernels for its dtypes")
     arguments.add_network(parser, "optimize the sizes of buckets for this network")
-    arguments.add_workers(parser, "and for this number of workers")
+    arguments.add_workers(parser, "optimize the sizes of buckets for this number of workers")
     arguments.add_shards(parser, default=1)
     arguments.add_cores(parser)
     parser.add_argument(
@@ -215,8 +215,8 @@ GROUPS = {
             "It trains with DistributedDataParallel, with its fp16 hook and with a five-line spec.",
         ),
         "doctor": Command(
-            "doctor:doctor", _doctor, "Check that this machine has all that relaxc needs.",
-            "It says how to install the rest.",
+            "doctor:doctor", _doctor, "Check this machine for the tools that relaxc needs.",
+            "It says how to install the missing tools.",
         ),
     },
     "write": {
@@ -252,7 +252,7 @@ COMMANDS = {name: command for group in GROUPS.values() for name, command in grou
 
 
 def make_parser(only: str | None = None) -> ArgumentParser:
-    """Return the parser of the command line. With `only`, it knows no other command, and takes less time to make."""
+    """Return the parser of the command line. With `only`, it parses only this command, and is built faster."""
     parser = ArgumentParser(
         "relaxc", "relaxc COMMAND [ARGUMENTS]", _overview(), "`relaxc COMMAND -h` describes a command.",
         formatter_class=RawDescriptionHelpFormatter, allow_abbrev=False,

@@ -1,4 +1,4 @@
-"""`relaxc doctor`: a table of all that relaxc needs on this machine, with advice for each missing part.
+"""`relaxc doctor`: a table of the tools that relaxc needs on this machine, with advice for each missing part.
 
 It works without torch, without a compiler and without a home folder.
 """
@@ -54,7 +54,7 @@ class Finding:
     do."""
 
     name: str
-    state: Level
+    level: Level
     detail: str
     help: str = ""
 
@@ -90,7 +90,8 @@ def _relaxc() -> Finding:
         for name in FOLDERS:
             folder(name)
     except MissingResource as error:
-        return Finding("relaxc", Level.MISSING, str(error), "pip install --force-reinstall --no-deps relaxc")
+        help = "install it again from a checkout: pip install --force-reinstall --no-deps ./relaxc"
+        return Finding("relaxc", Level.MISSING, str(error), help)
     return Finding("relaxc", Level.OK, f"{relaxc.__version__} ({Path(relaxc.__file__).parent})")
 
 
@@ -252,6 +253,6 @@ def findings_table(findings: list[Finding]) -> Table:
     table.add_column("part")
     table.add_column("found", overflow="fold")
     for finding in findings:
-        color = COLORS[finding.state]
-        table.add_row(f"[{color}]{finding.state}[/{color}]", finding.name, escape(finding.detail))
+        color = COLORS[finding.level]
+        table.add_row(f"[{color}]{finding.level}[/{color}]", finding.name, escape(finding.detail))
     return table

@@ -43,7 +43,7 @@ clipping: only some of the statements exchange gradients before backward() retur
   differs between workers. So before each step the workers compare checksums of the exchanged gradients, and
   average these again if clipping has made them different."""
 
-NO_GRADIENT_EXCHANGE = """\
+UNLIKE_RELAX_GRADIENTS = """\
 unlike `relax gradients`, this program converts 16-bit gradients to f32, also for messages without a codec,
     reads a missing gradient as zeros, and needs no_sync() to accumulate gradients"""
 
@@ -184,7 +184,7 @@ def _overlap(paths: PathBody) -> Iterator[str]:
         yield "  overlap:"
         yield from (f"    {line}" for line in lines)
     if paths.gradient is None and any(path.stage(Stage.BACKWARD) for path in paths.paths):
-        yield f"  {NO_GRADIENT_EXCHANGE}"
+        yield f"  {UNLIKE_RELAX_GRADIENTS}"
 
 
 def _name(paths: PathBody, number: int) -> str:

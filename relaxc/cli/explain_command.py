@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def explain(
     spec: str, settings: dict[str, str], model: str | None, sample: str | None, shards: int | None, **prediction: Any
 ) -> int:
-    """Explain `spec`, and return the exit status. `prediction` are the fields of `report.Options`."""
+    """Explain `spec`, and return the exit status. `prediction` are the fields of `ReportOptions`."""
     if spec[:2].upper() == "RX" and spec[2:].isdigit():
         from relaxc.error_reference import find_entry
 
@@ -44,7 +44,7 @@ def explain(
 
 
 def _is_plan_to_predict(spec: str, options: ReportOptions) -> bool:
-    """Whether `spec` is a plan that has the times of a model, or a plan for which the options ask for a prediction."""
+    """Whether `spec` is a plan's folder, and either has the times of a model or the options ask for a prediction."""
     from relaxc.build.plan_directory import is_plan
     from relaxc.planner.profile.profile import PROFILE
 

@@ -60,7 +60,7 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
 
 
 def _run(command: list[str], environment: Mapping[str, str]) -> int:
-    """Run the command, and pass signals on to it. After an exec nobody could tell whether a model was wrapped."""
+    """Run the command as a child, and pass signals on to it. With exec, nobody would be left to check the marker."""
     process: subprocess.Popen[bytes] | None = None
     early: list[int] = []
 
@@ -70,7 +70,7 @@ def _run(command: list[str], environment: Mapping[str, str]) -> int:
         elif number != signal.SIGINT or not _is_in_foreground():  # The terminal sends Ctrl-C to the command, too.
             process.send_signal(number)
 
-    # A signal that is ignored, as under nohup, gets no handler: the command then inherits that it is ignored.
+    # A signal that is ignored, as under nohup, gets no handler: the command then ignores it, too.
     handlers = {n: signal.signal(n, pass_on) for n in SIGNALS if signal.getsignal(n) != signal.SIG_IGN}
     try:
         process = subprocess.Popen(command, env=environment, close_fds=False)

@@ -47,7 +47,7 @@ def format_(specs: Sequence[str], check_only: bool, write: bool, json: bool, col
     """
     sources = [read_spec(spec) for spec in specs]
     if write and (others := [spec for spec in specs if spec != STDIN and not os.path.isfile(spec)]):  # noqa: PTH113
-        raise UsageError(f"--write changes files, and {others[0]!r} is none: leave it out to print the result")
+        raise UsageError(f"--write changes files, and {others[0]!r} is not a file: leave out --write")
     results = [attempt(partial(formatted, source)) for source in sources]
     show([error for _, errors in results for error in errors], json, color)
     changed = False

@@ -47,7 +47,7 @@ def print_ranking(ranking: Ranking, target: Target) -> None:
 
 
 def _as_argument(candidate: Candidate) -> str:
-    """Return the name of the library's spec that has the candidate's text, or else this text without comment lines."""
+    """Return the candidate's name if it is a spec of the library, or else its text without comment lines."""
     text = with_settings(candidate.source, candidate.settings)
     lines = [line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#")]
     return next((name for name in library.specs() if text_of(name) == text), "\n".join(lines))

@@ -1,4 +1,4 @@
-"""The requirements that a plan has for a script, beyond DDP's requirements."""
+"""Warnings about the additions that a plan needs in a script that was written for DDP."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from relaxc.manifest import Manifest
 
 
 def advice_for(manifest: Manifest) -> list[str]:
-    """Return a warning, with its remedy, for each thing that a script written for DDP leaves undone.
+    """Return a warning, with its remedy, for each addition that this plan needs.
 
     Residuals get no warning. A run that resumes without them loses the compression error of one step.
     """

@@ -25,45 +25,45 @@ REMEDIES = {"mixed_precision": "use torch.autocast, and the spec `bf16` for grad
 
 @dataclass(frozen=True)
 class WrapperArguments:
-    """The arguments that have an effect. `of_attach` are the keyword arguments for `Plan.attach`."""
+    """The arguments that have an effect. `attach_arguments` are the keyword arguments for `Plan.attach`."""
 
     device_ids: Sequence[Any] | None
     init_sync: bool
     init_sync_buffers: bool
     broadcast_buffers: bool
-    of_attach: dict[str, Any]
+    attach_arguments: dict[str, Any]
 
 
 def sort_arguments(
     ddp_init: Callable[..., None], module: nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> WrapperArguments:
-    """Read the arguments by the signatures of `Plan.attach` and of `ddp_init`, the constructor of torch's class.
+    """Sort the arguments by the signatures of `Plan.attach` and of `ddp_init`, the constructor of torch's class.
 
     Raises:
         TypeError: Neither function has an argument of this name.
-        ModelError: (RX0457) No plan supports an argument or the module.
+        ModelError: (RX0457) relaxc doesn't support one of the arguments, or the module.
     """
     _refuse_module(module)
-    names_of_attach = inspect.signature(relaxc.Plan.attach).parameters.keys() - {"self", "model"}
-    of_attach = {name: value for name, value in kwargs.items() if name in names_of_attach}
+    attach_names = inspect.signature(relaxc.Plan.attach).parameters.keys() - {"self", "model"}
+    attach_arguments = {name: value for name, value in kwargs.items() if name in attach_names}
     signature = inspect.signature(ddp_init)
-    bound = signature.bind(None, module, *args, **{k: v for k, v in kwargs.items() if k not in names_of_attach})
+    bound = signature.bind(None, module, *args, **{k: v for k, v in kwargs.items() if k not in attach_names})
     given = {k: v for k, v in list(bound.arguments.items())[2:] if v is not signature.parameters[k].default}
 
-    groups = [given.pop("process_group", None), given.pop("device_mesh", None), of_attach.get("group")]
+    groups = [given.pop("process_group", None), given.pop("device_mesh", None), attach_arguments.get("group")]
     groups = [group for group in groups if group is not None]
     if len(groups) > 1:
         raise ModelError("RX0457", "the wrapper got more than one of process_group, device_mesh and group", "pass one")
-    of_attach["group"] = groups[0] if groups else None
+    attach_arguments["group"] = groups[0] if groups else None
     if given.pop("gradient_as_bucket_view", False):
-        of_attach["gradient_as_bucket_view"] = True
+        attach_arguments["gradient_as_bucket_view"] = True
     broadcast_buffers, forward_sync = given.pop("broadcast_buffers", True), given.pop("forward_sync_buffers", None)
     arguments = WrapperArguments(
         device_ids=given.pop("device_ids", None),
         init_sync=given.pop("init_sync", True),
         init_sync_buffers=broadcast_buffers or forward_sync is not None,
         broadcast_buffers=broadcast_buffers if forward_sync is None else forward_sync,
-        of_attach=of_attach,
+        attach_arguments=attach_arguments,
     )
     for name in (name for name in given if name not in WITHOUT_EFFECT):
         raise ModelError(
@@ -78,7 +78,7 @@ def ignored_names(module: nn.Module) -> set[str]:
 
 
 def _refuse_module(module: nn.Module) -> None:
-    if isinstance(module, nn.ParameterList):  # replicate() wraps one, and then calls private methods of DDP
+    if isinstance(module, nn.ParameterList):  # replicate() wraps such a list, and then calls private methods of DDP
         raise ModelError(
             "RX0457", "the script uses replicate(), which `relaxc run` doesn't reach",
             "wrap the model in DistributedDataParallel instead",

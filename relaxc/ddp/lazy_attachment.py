@@ -27,15 +27,15 @@ from relaxc.runtime.plan import Plan
 from relaxc.runtime.session import AttachedPlan
 from relaxc.runtime.setup.sharding import process_group
 
-_trained_ids: weakref.WeakKeyDictionary[AttachedPlan, list[int]] = weakref.WeakKeyDictionary()
+_trained_ids_by_plan: weakref.WeakKeyDictionary[AttachedPlan, list[int]] = weakref.WeakKeyDictionary()
 """The plans that wrappers have attached, with the ids of their parameters. A plan may outlive its wrapper."""
 
 
 class LazyAttachment:
     """Attaches `plan` as late as possible, and again when the script changes its optimizers or its scaler.
 
-    `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, no other is looked
-    for. With `advises`, the first attach warns of the plan's requirements for the script.
+    `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, the search for
+    it is skipped. With `advises`, the first attach warns of the additions that the script needs (advice.py).
     """
 
     def __init__(self, module: nn.Module, plan: Plan, arguments: Mapping[str, Any], advises: bool) -> None:
@@ -58,7 +58,7 @@ class LazyAttachment:
     @property
     def relaxed(self) -> AttachedPlan | None:
         """The attached plan. None before the first attach, and after another wrapper has taken the model."""
-        return self._relaxed if self._relaxed is not None and self._relaxed in _trained_ids else None
+        return self._relaxed if self._relaxed is not None and self._relaxed in _trained_ids_by_plan else None
 
     @property
     def group(self) -> dist.ProcessGroup:
@@ -75,8 +75,8 @@ class LazyAttachment:
         return self._arguments.get("membership") is not None
 
     @property
-    def _is_like_ddp(self) -> bool:
-        """Whether the workers are fixed and have whole models. Otherwise only the plan can exchange anything."""
+    def _allows_plain_exchanges(self) -> bool:
+        """Whether the workers are fixed and have whole models, as plain_exchanges.py requires."""
         return not self._has_membership and not any(map(is_sharded, self._module.parameters()))
 
     # --- methods for the wrapper
@@ -84,7 +84,7 @@ class LazyAttachment:
     def take_model(self, sync_weights: bool, sync_buffers: bool) -> None:
         """Detach the plan of an earlier wrapper, and give all workers the weights of rank 0."""
         self._detach_others()
-        if sync_weights and self._is_like_ddp:
+        if sync_weights and self._allows_plain_exchanges:
             plain_exchanges.broadcast_weights(self._module, self.group, sync_buffers)
 
     def update(self) -> None:
@@ -93,7 +93,7 @@ class LazyAttachment:
             return
         self._newest_number = newest_number()
         optimizers = self._find_optimizers()
-        if not optimizers and self.relaxed is None and self._is_like_ddp:
+        if not optimizers and self.relaxed is None and self._allows_plain_exchanges:
             if self._plain_average is None:
                 with _unfrozen(self._trainable()):
                     self._plain_average = plain_exchanges.PlainAverage(self._module, self.group)
@@ -115,7 +115,7 @@ class LazyAttachment:
 
     def detach(self) -> None:
         if (relaxed := self.relaxed) is not None:
-            del _trained_ids[relaxed]
+            del _trained_ids_by_plan[relaxed]
             relaxed.detach()
         if self._plain_average is not None:
             self._plain_average.detach()
@@ -129,7 +129,7 @@ class LazyAttachment:
             self._plain_average.require_backward_grad_sync = exchanges
 
     def broadcast_buffers(self) -> None:
-        """Broadcast the buffers, if all workers make each step with equal weights. Other plans must not wait."""
+        """Broadcast the buffers, if the plan keeps the weights equal. With other plans the workers must not wait."""
         within_join = self.relaxed is not None and self.relaxed._attachment.iteration.join.active  # noqa: SLF001
         if self._plan.manifest.keeps_replicas_equal and not self._has_membership and not within_join:
             plain_exchanges.broadcast_buffers(self._module, self.group)
@@ -185,24 +185,24 @@ class LazyAttachment:
         optimized = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
         trained = [p for p in self._trainable() if p.requires_grad or id(p) in optimized]
         previous, state = self.relaxed, None
-        own = [] if self._has_membership else list(self._module.buffers())
-        if previous is not None and _trained_ids[previous] == list(map(id, trained)):
+        kept = [] if self._has_membership else list(self._module.buffers())
+        if previous is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
             previous.complete()
             state = previous.state_dict()
-            own += [] if self._plan.manifest.keeps_replicas_equal else map(local_part, trained)
+            kept += [] if self._plan.manifest.keeps_replicas_equal else map(local_part, trained)
         elif previous is not None and self.group.rank() == 0:
             warnings.warn("other parameters train now, so the plan starts anew from rank 0's weights", stacklevel=1)
-        values = [tensor.detach().to("cpu", copy=True) for tensor in own]  # attach overwrites them with rank 0's
+        values = [tensor.detach().to("cpu", copy=True) for tensor in kept]  # attach overwrites them with rank 0's
         self.detach()
         self._detach_others()
         arguments = {**self._arguments, "optimizer": optimizers, "scaler": scaler}
         with _unfrozen(trained):
             self._relaxed = self._plan.attach(self._module, **arguments)
-        _trained_ids[self._relaxed] = list(map(id, trained))
+        _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
         self._module.__dict__["_relaxc_wrapper_plan"] = KeepAlive(self._relaxed)  # for a later wrapper to detach
         self._optimizers, self._scaler, self._group_sizes = optimizers, scaler, _group_sizes(optimizers)
-        if own:
-            _restore(self._relaxed, own, values)
+        if kept:
+            _restore(self._relaxed, kept, values)
         if state is not None:
             self._relaxed.load_state_dict(state)
         self._advise()
@@ -221,8 +221,8 @@ class LazyAttachment:
 
     def _detach_others(self) -> None:
         own = set(map(id, self._module.parameters()))
-        for relaxed in [relaxed for relaxed, ids in _trained_ids.items() if not own.isdisjoint(ids)]:
-            del _trained_ids[relaxed]
+        for relaxed in [relaxed for relaxed, ids in _trained_ids_by_plan.items() if not own.isdisjoint(ids)]:
+            del _trained_ids_by_plan[relaxed]
             relaxed.detach()
 
     def _advise(self) -> None:

@@ -1,7 +1,7 @@
 """Finds the optimizers and the GradScaler of a model, which DistributedDataParallel is never given.
 
-From the import of this module on, each optimizer and scaler is noted when it is constructed. Older ones are looked up
-once among the objects of the garbage collector.
+From the import of this module on, each optimizer and scaler is noted when it is constructed. Older objects are looked
+up once among the objects of the garbage collector.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 _numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
-"""The optimizers and scalers that exist, numbered in the order of their construction. Older ones have the number 0."""
+"""The optimizers and scalers that exist, numbered in the order of their construction.
+Objects that are older than this module have the number 0."""
 _counter = itertools.count(1)
 _has_searched = False
 
@@ -99,13 +100,13 @@ def _existing() -> list[Any]:
     return list(_numbers)
 
 
-def skip_search() -> None:
+def skip_search_for_older_objects() -> None:
     """Declare that no optimizer or scaler is older than this module."""
     global _has_searched  # noqa: PLW0603
     _has_searched = True
 
 
-def _note_calls(owner: type, name: str) -> None:
+def _note_new_objects(owner: type, name: str) -> None:
     method = getattr(owner, name)
 
     @wraps(method)
@@ -119,5 +120,5 @@ def _note_calls(owner: type, name: str) -> None:
 
 
 for _owner in (Optimizer, GradScaler):
-    _note_calls(_owner, "__init__")
-    _note_calls(_owner, "__setstate__")  # copies and unpickled objects
+    _note_new_objects(_owner, "__init__")
+    _note_new_objects(_owner, "__setstate__")  # copies and unpickled objects

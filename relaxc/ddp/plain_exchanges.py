@@ -12,12 +12,12 @@ from torch.distributed.utils import _sync_module_states, _verify_param_shape_acr
 from relaxc.ddp.arguments import ignored_names
 from relaxc.runtime.comm.averaging import digest
 
-MESSAGE_BYTES = 250 << 20
-"""The size to which DDP gathers the tensors of a broadcast."""
+BROADCAST_BUCKET_BYTES = 250 << 20
+"""The size of the buckets in which DDP broadcasts tensors."""
 
 
 def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers: bool) -> None:
-    """Give all workers the weights of rank 0. Equal weights are not sent, which takes minutes on a slow link."""
+    """Give all workers the weights of rank 0. Equal weights are not sent, to save minutes on a slow link."""
     parameters: list[torch.Tensor] = list(module.parameters())
     values = digest([*parameters, *(module.buffers() if with_buffers else ())])
     own = torch.tensor(list(bytes.fromhex(values)), dtype=torch.uint8, device=parameters[0].device)
@@ -25,7 +25,7 @@ def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers:
     dist.all_gather(digests, own, group)
     if not all(torch.equal(own, other) for other in digests):
         _verify_param_shape_across_processes(group, parameters)
-        _sync_module_states(module, group, MESSAGE_BYTES, 0, ignored_names(module), with_buffers)
+        _sync_module_states(module, group, BROADCAST_BUCKET_BYTES, 0, ignored_names(module), with_buffers)
 
 
 def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> None:
@@ -36,7 +36,7 @@ def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> None:
         if name not in ignored and key not in module.get_submodule(path)._non_persistent_buffers_set:  # noqa: SLF001
             buffers.append(buffer.data)  # Autograd must not see a write: an earlier forward may have saved the buffer.
     if buffers:
-        dist._broadcast_coalesced(group, buffers, MESSAGE_BYTES, 0)  # type: ignore[attr-defined]  # noqa: SLF001
+        dist._broadcast_coalesced(group, buffers, BROADCAST_BUCKET_BYTES, 0)  # type: ignore[attr-defined]  # noqa: SLF001
 
 
 class PlainAverage:

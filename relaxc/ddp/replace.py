@@ -11,21 +11,22 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from relaxc.ddp.optimizers import skip_search
+from relaxc.ddp.optimizers import skip_search_for_older_objects
 from relaxc.ddp.wrapper import DistributedDataParallel
 from relaxc.run_environment import MARKER
 
 
 def replace_ddp() -> None:
-    """Replace the class under both of its names. Called as soon as torch is imported, before other code reads them."""
+    """Replace the class under both of its names. Called as soon as torch is imported, before any code reads them."""
     for module in (torch.nn.parallel, torch.nn.parallel.distributed):
         module.DistributedDataParallel = DistributedDataParallel  # type: ignore[attr-defined]
-    skip_search()
+    skip_search_for_older_objects()
     register_optimizer_step_pre_hook(_FirstStepCheck())
 
 
 class _FirstStepCheck:
-    """Warns if the workers begin to train without a wrapped model, since the end of the command may be days away."""
+    """Warns if the workers begin to train without a wrapped model, since the command may run for days before
+    `relaxc run` can say so."""
 
     def __init__(self) -> None:
         self._is_done = False

@@ -33,8 +33,8 @@ class DistributedDataParallel(TorchDDP):
     """Wraps a model as torch's DistributedDataParallel does, and exchanges as a spec says.
 
     All workers get the weights of rank 0 when they wrap the model. The plan is attached in the first forward pass that
-    records gradients and has an optimizer, so all workers must run this pass. The wrapper finds the optimizers and the
-    GradScaler itself. If the script replaces them, the plan goes on with the new ones and keeps its state.
+    records gradients once an optimizer exists, so all workers must run this pass. The wrapper finds the optimizers and
+    the GradScaler itself. If the script replaces them, the plan goes on with the new ones and keeps its state.
 
     `module`, `no_sync()`, `require_backward_grad_sync`, `join()` and the keys of `state_dict()` are the same as in DDP.
 
@@ -50,7 +50,7 @@ class DistributedDataParallel(TorchDDP):
             spec keeps the weights of all workers equal and there is no membership.
 
     Raises:
-        ModelError: (RX0457) There is no spec, or no plan supports one of the arguments.
+        ModelError: (RX0457) There is no spec, or relaxc doesn't support one of the arguments.
 
     Example:
         >>> model = relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="quickstart")
@@ -85,7 +85,7 @@ class DistributedDataParallel(TorchDDP):
         self.require_forward_param_sync = False
         self._requires_sync, self._in_forward = True, False
         self._join: ExitStack | None = None
-        self._attachment = _new_attachment(module, self.plan, arguments.of_attach, advise)
+        self._attachment = _new_attachment(module, self.plan, arguments.attach_arguments, advise)
         self._attachment.take_model(arguments.init_sync, arguments.init_sync_buffers)
 
     # --- the plan
@@ -97,7 +97,7 @@ class DistributedDataParallel(TorchDDP):
         Before the first training pass this attaches the plan, which all workers must do together.
 
         Returns:
-            The attached plan. It is another object after the script has replaced its optimizer.
+            The attached plan. A new object is returned after the script has replaced its optimizer.
 
         Example:
             >>> model = relaxc.DistributedDataParallel(model, spec="local_sgd", advise=False)
@@ -108,7 +108,7 @@ class DistributedDataParallel(TorchDDP):
 
     @property
     def is_attached(self) -> bool:
-        """Whether the plan is attached. A worker may ask this alone.
+        """Whether the plan is attached. One worker may read this property alone.
 
         Returns:
             False before the first training pass, and after `detach()`.
@@ -124,7 +124,7 @@ class DistributedDataParallel(TorchDDP):
 
         Args:
             optimizer: The optimizer or optimizers, if the wrapper should not look for them.
-            **arguments: Arguments of `Plan.attach` that didn't exist yet at the wrap, such as `state=[scheduler]`.
+            **arguments: Arguments of `Plan.attach` whose values didn't exist at the wrap, such as `state=[scheduler]`.
 
         Returns:
             The attached plan.

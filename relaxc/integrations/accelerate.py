@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 import relaxc
 from relaxc.integrations.training_run import TrainingRun, refuse_sharding
 
-SHARDING = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM)
+SHARDING_TYPES = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM)
 
 
 def prepare(
@@ -51,7 +51,7 @@ def prepare(
 
 def wrap_model(accelerator: Accelerator, model: nn.Module, run: TrainingRun) -> nn.Module:
     """Do the work of `accelerator.prepare_model`, with relaxc's wrapper in the place of torch's."""
-    if accelerator.distributed_type in SHARDING:
+    if accelerator.distributed_type in SHARDING_TYPES:
         refuse_sharding("accelerate or Trainer")
     # In evaluation mode accelerate applies mixed precision, but doesn't wrap the model in DistributedDataParallel.
     prepared = accelerator.prepare_model(model, evaluation_mode=True)
@@ -61,8 +61,8 @@ def wrap_model(accelerator: Accelerator, model: nn.Module, run: TrainingRun) -> 
 class _AcceleratorHooks:
     """Adds the plan's state to the accelerator's checkpoints, and the plan's metrics to its logs.
 
-    An object that is registered for checkpoints would make them differ from the checkpoints of DDP. So `load_state` is
-    wrapped instead, which has no hook at its end.
+    With `register_for_checkpointing`, accelerate would no longer load a checkpoint of DDP. So a hook saves the state.
+    The state must be loaded at the end of `load_state`, where accelerate has no hook, so this method is wrapped.
     """
 
     def __init__(self, accelerator: Accelerator, run: TrainingRun, relaxed: relaxc.AttachedPlan) -> None:
@@ -75,7 +75,10 @@ class _AcceleratorHooks:
         accelerator.load_state, accelerator.log = self.load_state, self.log
 
     def _save(self, _models: Any, weights: list[dict[str, Any]], folder: str) -> None:
-        """Send nothing, since a script may save on the main process alone. accelerate writes `weights` afterwards."""
+        """Save this worker's file, and put the common weights into `weights`, which accelerate writes afterwards.
+
+        No average is computed, since a script may save on the main process alone.
+        """
         self._run.save(Path(folder, self._name))
         has_anchor = self._run.is_training and self._relaxed.has_common_weights
         if has_anchor and not self._run.plan.manifest.keeps_replicas_equal:

@@ -55,7 +55,7 @@ class RelaxStrategy(DDPStrategy):
         super().setup_optimizers(trainer)
         self._run.attach(self.optimizers, getattr(self.precision_plugin, "scaler", None))
         if self._run.plan.manifest.exchanges_seldom:
-            # Lightning asks rank 0 before each step whether it got SIGTERM. Each worker also notices its own signal.
+            # In each step, Lightning broadcasts whether rank 0 got SIGTERM. Each worker notices its own signal, too.
             trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = _do_nothing  # noqa: SLF001
 
     def on_train_batch_start(self, *_args: Any, **_options: Any) -> None:
@@ -84,14 +84,14 @@ class RelaxStrategy(DDPStrategy):
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
         super().save_checkpoint(checkpoint, filepath, storage_options)
         self._validation.close()  # ModelCheckpoint saves after a validation, but before on_validation_end
-        self._run.save(_beside(filepath))
+        self._run.save(_worker_files_of(filepath))
 
     def remove_checkpoint(self, filepath: str | Path) -> None:
         super().remove_checkpoint(filepath)
-        remove_worker(_beside(filepath))
+        remove_worker(_worker_files_of(filepath))
 
     def load_checkpoint(self, checkpoint_path: str | Path, *args: Any, **options: Any) -> Any:
-        self._worker_files = _beside(Path(checkpoint_path).resolve())  # `last.ckpt` may be a link
+        self._worker_files = _worker_files_of(Path(checkpoint_path).resolve())  # `last.ckpt` may be a link
         return super().load_checkpoint(checkpoint_path, *args, **options)
 
     def load_optimizer_state_dict(self, checkpoint: dict[str, Any]) -> None:
@@ -103,6 +103,6 @@ def _do_nothing() -> None:
     pass
 
 
-def _beside(checkpoint: str | Path) -> Path:
-    """The start of the names of the workers' files."""
+def _worker_files_of(checkpoint: str | Path) -> Path:
+    """Return the path with which the names of the workers' files begin."""
     return Path(f"{checkpoint}.relaxc")

@@ -14,11 +14,19 @@ from torch import nn
 
 import relaxc
 from relaxc.errors import ModelError
-from relaxc.integrations.worker_files import load_worker, own_tensors, remove_worker, save_worker
+from relaxc.integrations.worker_files import changing_tensors, load_worker, remove_worker, save_worker
 
-LOGGED = ("wait_share", "bytes_share", "compression_error", "worst_compression_error", "drift", "staleness", "members")
+LOGGED_METRICS = (
+    "wait_share",
+    "bytes_share",
+    "compression_error",
+    "worst_compression_error",
+    "drift",
+    "staleness",
+    "members",
+)
 """The metrics that a library gets for its logs."""
-OWN_LOOP = "write the loop yourself, and call plan.attach"
+USE_OWN_LOOP = "write the loop yourself, and call plan.attach"
 
 
 def take_attach_arguments(options: dict[str, Any]) -> dict[str, Any]:
@@ -31,7 +39,7 @@ def refuse_sharding(library: str) -> None:
     raise ModelError(
         "RX0484", f"relaxc's integration for {library} can't train a sharded model: the library would average over all "
         "replicas itself, and its checkpoints have no place for the state of each replica",
-        f'{OWN_LOOP} with group=mesh["replicate"]',
+        f'{USE_OWN_LOOP} with group=mesh["replicate"]',
     )  # fmt: skip
 
 
@@ -43,7 +51,7 @@ class TrainingRun:
             raise ModelError(
                 "RX0484", f"{library} can't train with a membership: it divides the data among a fixed set of workers, "
                 "and its own collective calls fail when one of them is lost",
-                f"{OWN_LOOP} with the membership, or let torchrun restart the workers from a checkpoint",
+                f"{USE_OWN_LOOP} with the membership, or let torchrun restart the workers from a checkpoint",
             )  # fmt: skip
         self.plan = plan if isinstance(plan, relaxc.Plan) else relaxc.compile(plan)
         self._library, self._arguments = library, dict(arguments)
@@ -82,7 +90,7 @@ class TrainingRun:
         return self.model.attach(self._optimizers, scaler=self._arguments.get("scaler", scaler))
 
     def average(self) -> AbstractContextManager[None]:
-        """Give the model the average of all workers within the block, if it trains."""
+        """Give the model the average of all workers within the block. Does nothing if no plan is attached."""
         return nullcontext() if (relaxed := self._attached) is None else relaxed.consensus()
 
     @contextmanager
@@ -107,7 +115,7 @@ class TrainingRun:
         """Detach the plan, and leave the average of all workers in the model. Collective."""
         if self.model is None or (relaxed := self._attached) is None:
             return
-        tensors = own_tensors(self.model.module, with_weights=not self.plan.manifest.keeps_replicas_equal)
+        tensors = changing_tensors(self.model.module, with_weights=not self.plan.manifest.keeps_replicas_equal)
         with relaxed.consensus():
             average = {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}
         self.model.detach()
@@ -118,14 +126,14 @@ class TrainingRun:
     def metrics(self) -> dict[str, float]:
         """Return the metrics since the last call, under the names that the library logs. Sends nothing."""
         metrics = {} if (relaxed := self._attached) is None else relaxed.metrics(self._library)
-        return {f"relaxc/{name}": float(metrics[name]) for name in LOGGED if name in metrics}
+        return {f"relaxc/{name}": float(metrics[name]) for name in LOGGED_METRICS if name in metrics}
 
     def save(self, path: Path) -> None:
         """Write this worker's file beside a checkpoint of the library."""
         if self.model is not None and self.is_training:
             save_worker(path, self.model, self._optimizers)
         else:
-            remove_worker(path)  # It would belong to an older checkpoint with this name.
+            remove_worker(path)  # An existing file belongs to an older checkpoint with this name.
 
     def load(self, path: Path) -> None:
         """Load this worker's file, after the library has loaded its checkpoint. Collective."""

@@ -20,7 +20,7 @@ import relaxc
 from relaxc.errors import ExchangeError
 
 
-def own_tensors(module: nn.Module, with_weights: bool = True) -> dict[str, torch.Tensor]:
+def changing_tensors(module: nn.Module, with_weights: bool = True) -> dict[str, torch.Tensor]:
     """Return by name the tensors that training may change: persistent buffers, and weights that aren't frozen."""
     saved = module.state_dict(keep_vars=True)
     buffers = {id(buffer) for buffer in module.buffers()}
@@ -35,14 +35,14 @@ def save_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: S
     """Write the file of this worker. Only a plan with asynchronous exchanges needs the other workers for this."""
     for file in _files(path):
         if not file.name.endswith(f"-of-{dist.get_world_size()}.pt"):
-            file.unlink(missing_ok=True)  # of an older checkpoint with this name
+            file.unlink(missing_ok=True)  # it belongs to an older checkpoint with this name
     saved: dict[str, Any] = {"plan": model.relaxed.state_dict()}
     if not model.plan.manifest.keeps_replicas_equal:
         saved |= {
-            "model": own_tensors(model.module),
+            "model": changing_tensors(model.module),
             "optimizers": {n: o.state_dict() for n, o in enumerate(optimizers)},
         }
-    path.parent.mkdir(parents=True, exist_ok=True)  # rank 0 may not have made it yet, or on another machine
+    path.parent.mkdir(parents=True, exist_ok=True)  # rank 0 may create it later, or on another machine
     torch.save(saved, _file(path))
 
 
@@ -50,6 +50,9 @@ def load_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: S
     """Load this worker's file, or the files of all workers if their number has changed. Collective.
 
     If a worker finds no file, the plan starts anew on all workers, after a warning.
+
+    Raises:
+        ExchangeError: (RX0684) The weights differ between workers, and only some workers find their file.
     """
     relaxed = model.relaxed
     own, others = _file(path), [f for f in _files(path) if not f.name.endswith(f"-of-{dist.get_world_size()}.pt")]
@@ -79,7 +82,7 @@ def _ranks_without_file(has_file: bool, model: relaxc.DistributedDataParallel) -
 
 
 def _report_missing(path: Path, ranks: Sequence[int], model: relaxc.DistributedDataParallel) -> None:
-    """Warn that the plan starts anew. Refuse (RX0684) to drop the own weights of the workers that have a file."""
+    """Warn that the plan starts anew, or raise RX0684 if this would drop the saved weights of some workers."""
     names = f"{path}-RANK-of-{dist.get_world_size()}.pt"
     if len(ranks) < model.process_group.size() and not model.plan.manifest.keeps_replicas_equal:
         raise ExchangeError(

@@ -86,8 +86,9 @@ def state_variables(body: Body) -> tuple[str, ...]:
 def iteration(
     body: Body, phase_block: str, blocks: frozenset[int], eigenvalue: complex, t: float | None = None
 ) -> Recurrence:
-    """Return the recurrence of an iteration of `phase_block` in which `blocks` run, in iteration `t` if the body reads
-    it.
+    """Return the recurrence of an iteration of `phase_block` in which `blocks` run.
+
+    `t` is the number of the iteration, for a body that reads `t`.
 
     Raises NonlinearBody.
     """

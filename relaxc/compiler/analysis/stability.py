@@ -1,7 +1,7 @@
 """Find out if differences between workers and compression errors die out.
 
-The body is a linear recurrence (linear_recurrence.py). This module pushes it once, with each input, and follows how
-much of the push remains in the weights. Plain Python is fast enough, since the matrices have one row for each state.
+The body is a linear recurrence (linear_recurrence.py). This module disturbs each input once, and follows how much of
+the disturbance remains in the weights. Plain Python is fast enough, since the matrices have one row for each state.
 """
 
 from __future__ import annotations
@@ -135,8 +135,8 @@ def _largest_weight(cycle: Matrix, state: Matrix) -> float:
 
 
 def _cycle(body: Body, phase_block: str, eigenvalue: complex) -> tuple[Matrix, Matrix]:
-    """The matrix of a whole cycle of the body's blocks, and the result of pushes in all of its iterations. The pushes
-    have different sizes, so that they don't cancel."""
+    """The matrix of a whole cycle of the body's blocks, and the result of disturbances in all of its iterations. The
+    disturbances have different sizes, so that they don't cancel."""
     names, iterations = state_variables(body), {}
     cycle = block_period(body, phase_block)
     for blocks in cycle:

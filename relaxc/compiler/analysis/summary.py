@@ -69,8 +69,8 @@ def summarize(body: Body) -> BodySummary:
 def _anchor(body: Body, facts: ReplicationFacts) -> str | None:
     """Return the state that starts as the weights, changes, and is always equal on all workers.
 
-    Of several such states, as with the anchor of the previous round, the anchor is the one that the weights are set
-    from.
+    A spec may have several such states, for example the anchors of this round and of the previous round. The result is
+    then the state from which the weights are set.
     """
     assignments = [s for s in flattened(body.statements) if isinstance(s, Assign)]
     copies = {s.name for s in body.states if isinstance(s.initial, Read) and s.initial.name == "weight"}

@@ -265,7 +265,7 @@ class _BodyChecker:
             case tree.Name():
                 self.name(e, where)
             case tree.Attribute():
-                self.member(e, where)
+                self.attribute(e, where)
             case tree.Quantity() if e.unit not in UNITS_OF_NUMBERS:
                 self.report_not_a_number(e, "arithmetic takes numbers, percentages, bits and steps")
             case tree.String():
@@ -281,7 +281,7 @@ class _BodyChecker:
     def report_not_a_number(self, e: tree.Expression, label: str, help_: str | None = None) -> None:
         self.report.error("RX0209", f"`{short_text(e)}` is not a number", e.span, label, help_)
 
-    def member(self, e: tree.Attribute, where: Where) -> None:
+    def attribute(self, e: tree.Attribute, where: Where) -> None:
         if e.base != "optimizer":
             help_ = f"write optimizer.{truncated(e.name)}"
             self.report.error("RX0105", f"`{truncated(e.base)}` has no members", e.span, "only `optimizer` has", help_)

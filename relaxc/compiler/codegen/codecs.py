@@ -125,7 +125,7 @@ def new_residual(builder: Builder, value: int, decoded: int, old: int) -> int:
     return where_finite(builder, builder.add("sub", value, decoded), old)
 
 
-def measured(
+def error_measurement(
     builder: Builder, operands: Operands, value: int, decoded: int
 ) -> tuple[tuple[TypedOperand, ...], Section]:
     """Return the operands and the section of a kernel that measures the compression error of `value`.

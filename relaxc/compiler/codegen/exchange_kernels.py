@@ -11,7 +11,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
-from relaxc.compiler.codegen.codecs import accumulate_messages, decoded, encoded, failed_check, measured, new_residual
+from relaxc.compiler.codegen.codecs import (
+    accumulate_messages,
+    decoded,
+    encoded,
+    error_measurement,
+    failed_check,
+    new_residual,
+)
 from relaxc.compiler.codegen.kernel_ir import (
     BlockKernel,
     Builder,
@@ -97,7 +104,7 @@ class _RouteKernelBuilder:
             return self.builder.section()
         message = encoded(self.builder, self.codec, real_of(self.dtype), value, self.operands)
         if self.kernel.contributes and self.codec != EXACT:
-            self.measure = measured(self.builder, self.operands, value, message)
+            self.measure = error_measurement(self.builder, self.operands, value, message)
         if self.kernel.residual:
             residual = new_residual(self.builder, value, message, self.load(RESIDUAL))
             self.operands.store(self.builder, RESIDUAL, OperandType.REAL, residual)
@@ -205,7 +212,7 @@ def _plain_layout(layout: Layout) -> Layout:
 
 
 def plain_field(field: Field) -> Field:
-    """Return `field` for the manifest, which has only the format of the codec inside of a `top` field."""
+    """Return `field` as the manifest stores it: the codec inside a `top` field is reduced to its format."""
     codec = field.wire.values
     values = None if codec is None else CodecFormat(codec.text, _plain_layout(codec.layout))
     return replace(field, wire=replace(field.wire, values=values))

@@ -64,8 +64,7 @@ class LoopNest:
             yield Loop(False, needed(self.section, outputs, stage, self.scratch), others, stores, scratch, last)
         if sums:
             outputs = [values[r].arguments[0] for r in sums]
-            # This loop comes second, so it can read the scratch that the first one writes: the scratch of the next
-            # stage.
+            # This loop comes second, so it can read the next stage's scratch, which the first loop writes.
             yield Loop(True, needed(self.section, outputs, stage + 1, self.scratch), sums, [], [])
 
     def from_scratch(self, number: int, stage: int, ordered: bool) -> bool:

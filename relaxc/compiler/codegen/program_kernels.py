@@ -6,7 +6,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from relaxc.compiler.codegen.arithmetic import Arithmetic
-from relaxc.compiler.codegen.codecs import accumulate_messages, decoded, encoded, measured, new_residual, where_finite
+from relaxc.compiler.codegen.codecs import (
+    accumulate_messages,
+    decoded,
+    encoded,
+    error_measurement,
+    new_residual,
+    where_finite,
+)
 from relaxc.compiler.codegen.exchange_kernels import block_of
 from relaxc.compiler.codegen.kernel_ir import (
     BlockKernel,
@@ -238,7 +245,7 @@ class _KernelBuilder:
             self.corrected = value = self.builder.add("add", value, old)
         message = encoded(self.builder, self.codec, real_of(self.dtype), value, operands)
         if self.codec != EXACT:
-            self.measure = measured(self.builder, operands, value, message)
+            self.measure = error_measurement(self.builder, operands, value, message)
         if old is not None:
             operands.store(self.builder, RESIDUAL, OperandType.REAL, new_residual(self.builder, value, message, old))
         return message

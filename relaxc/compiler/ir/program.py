@@ -424,7 +424,7 @@ def exchanges(statements: tuple[Statement, ...]) -> Iterator[Exchange]:
 
 
 def name_of(e: Read | Optimizer) -> str:
-    """The key of a name among numbers and tensors."""
+    """The name under which the value of `e` is looked up."""
     return f"optimizer.{e.name}" if isinstance(e, Optimizer) else e.name
 
 

@@ -38,7 +38,7 @@ from relaxc.kinds import ExchangeKind
 from relaxc.protocol.scalar_expressions import evaluate
 
 GRAD = Read("grad")
-SHARE = Apply("/", (Constant(1.0), Read("workers")))
+ONE_OVER_WORKERS = Apply("/", (Constant(1.0), Read("workers")))
 """A mean is the sum times this number. `sum(x) / workers` is rounded differently."""
 
 Lets = Mapping[str, Expression]
@@ -68,14 +68,15 @@ def with_leading_mean(statements: tuple[Statement, ...]) -> tuple[Statement, ...
     if isinstance(update, After):
         assignment = Assign("grad", Read(names[0], update.span), update.body[-1].span)
         return (Let(names[0], mean, mean.span), replace(update, body=(assignment,)), *others, *after)
-    # The loop may clip `.grad` after the last assignment to it. A let keeps the mean from before, so it is read first.
+    # The loop may clip `.grad` after the last assignment to it. A let must keep the unclipped mean, so `grad = grad`
+    # follows the lets, and marks where backward() returns.
     if copies and not any(_assigns(s, "grad") for s in flattened(after)):
         return (Assign("grad", mean, update.span), *copies, Assign("grad", GRAD, update.span), *others, *after)
     return (Assign("grad", mean, update.span), *copies, *others, *after)
 
 
 def simplified(e: Expression, lets: Lets) -> Expression:
-    """`e` with the same bits, but without copies, constant conditions and operations that change nothing."""
+    """Return `e` without copies, constant conditions and operations that change nothing. The bits stay the same."""
     match e:
         case Read(name=name) if name in lets:
             return lets[name]
@@ -98,9 +99,9 @@ def _simplified_call(function: str, arguments: Sequence[Expression]) -> Expressi
             return value
         case "-", [value, Constant(value=0.0)]:  # `x + 0` is not x for x = -0
             return value
-        case "/", _ if tuple(arguments) == SHARE.arguments:
-            return SHARE
-        case "*", [Exchange() as total, _] | [_, Exchange() as total] if SHARE in arguments:
+        case "/", _ if tuple(arguments) == ONE_OVER_WORKERS.arguments:
+            return ONE_OVER_WORKERS
+        case "*", [Exchange() as total, _] | [_, Exchange() as total] if ONE_OVER_WORKERS in arguments:
             return (
                 replace(total, kind=ExchangeKind.MEAN)
                 if total.kind == ExchangeKind.SUM and total.codec is None

@@ -1,8 +1,9 @@
 """Decide which exchange of a path starts bucket by bucket while the backward pass runs, and say why others don't.
 
-Only the first exchange after the forward pass can, together with the kernels that compute its value. In the backward
-stage it uses the gradients as autograd makes them. In a later stage it uses the gradients as the training loop leaves
-them, so its early start is tentative: the runtime must be able to undo it (runtime/execution/backward_overlap.py).
+Only the first exchange after the forward pass can start early, together with the kernels that compute its value. An
+exchange of the backward stage uses the gradients as autograd makes them. An exchange of a later stage uses the
+gradients as the training loop leaves them, so its early start is tentative: the runtime must be able to undo it
+(relaxc/runtime/execution/backward_overlap.py).
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def with_overlap(body: PathBody, path: PathPlan) -> PathPlan:
 
 
 def describe_overlap(body: PathBody, path: PathPlan, number: int) -> str:
-    """Say with which computation transfer `number` overlaps on this path, or why it can't. The subject is left out."""
+    """Say with which computation transfer `number` overlaps on this path, or why it can't. Its name is left out."""
     transfer, obstacle = body.transfers[number], _obstacle(body, path, number)
     started, finished = (_stage_of(path, kind, number) for kind in (OperationKind.START, OperationKind.FINISH))
     if finished is None or transfer.asynchronous:
@@ -69,7 +70,10 @@ def _stage_of(path: PathPlan, kind: OperationKind, number: int) -> Stage | None:
 
 
 def _first_exchange(body: PathBody, path: PathPlan) -> _FirstExchange | None:
-    """A message is sent by the kernel that encodes it, so that exchange precedes others that the kernel prepares."""
+    """Return the first exchange after the forward pass, or None if there is none.
+
+    A kernel sends the message that it encodes. So this exchange precedes other exchanges that the kernel prepares.
+    """
     before: list[OperationPlan] = []
     for stage in tuple(Stage)[1:]:
         for operation in path.stage(stage):

@@ -73,8 +73,8 @@ class AvailableValues:
     def readable(self, group: FusionGroup, operands: Locations) -> Locations:
         """The `operands` that `group` can read, and the messages that its kernel itself encodes or decodes.
 
-        A buffer has one name for the value of this iteration and for the value of an earlier iteration. The group can
-        read only the one that it doesn't store or read otherwise.
+        A buffer has one name for the value of this iteration and for the value of an earlier iteration. So the group
+        can use only one of the two values.
         """
         targets, inputs = {t for t, _ in group.stores}, self.line.inputs
         readable = {

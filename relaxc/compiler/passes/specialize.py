@@ -53,7 +53,7 @@ LARGEST = sys.float_info.max
 
 
 class Origin(Enum):
-    """Where a value comes from that the line doesn't compute."""
+    """The origin of a value that the straight-line code doesn't compute itself."""
 
     INITIAL = auto()
     """The operand as the iteration finds it."""

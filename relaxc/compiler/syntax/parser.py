@@ -41,8 +41,8 @@ def parse(source: Source) -> File:
     comments: list[Comment] = []
     tokens = tokenize(source, _parser().vocabulary, 0, errors, comments)
     items = []
-    for piece in _pieces(source, tokens):
-        items.append(_parse_piece("item", source, piece, errors))
+    for item in _split_into_items(source, tokens):
+        items.append(_parse_item("item", source, item, errors))
         if len(errors) > 2 * MAX_ERRORS:
             break
     _raise_errors(errors)
@@ -53,7 +53,7 @@ def parse_expression(source: Source, start: int = 0) -> Expression:
     """The expression from offset `start` to the end of the text. Raises SpecError (RX00)."""
     errors: list[Diagnostic] = list(islice(forbidden_characters(source), MAX_ERRORS))
     tokens = tokenize(source, _parser().vocabulary, start, errors, [])
-    expression: Expression = _parse_piece("expr", source, ItemTokens(tokens, _end(source)), errors)
+    expression: Expression = _parse_item("expr", source, ItemTokens(tokens, _end(source)), errors)
     _raise_errors(errors)
     return expression
 
@@ -120,7 +120,7 @@ def _end(source: Source) -> Token:
     return Token("$END", "", len(source.text), len(source.text))
 
 
-def _pieces(source: Source, tokens: list[Token]) -> Iterator[ItemTokens]:
+def _split_into_items(source: Source, tokens: list[Token]) -> Iterator[ItemTokens]:
     borders = [*_item_starts(source, tokens), len(tokens)]
     if borders[0] > 0:
         borders.insert(0, 0)
@@ -146,18 +146,18 @@ def _is_first_of_line(source: Source, tokens: list[Token], index: int) -> bool:
     return index == 0 or "\n" in source.text[tokens[index - 1].end : tokens[index].start]
 
 
-# --- one piece
+# --- one item
 
 
-def _parse_piece(start: str, source: Source, piece: ItemTokens, errors: list[Diagnostic]) -> Any:
+def _parse_item(start: str, source: Source, item: ItemTokens, errors: list[Diagnostic]) -> Any:
     """The item or expression, by the grammar's rule `start`. If it has errors, add them to `errors` and return None."""
-    if any(token.type == "UNKNOWN" for token in piece.tokens):
+    if any(token.type == "UNKNOWN" for token in item.tokens):
         return None
-    too_deep = _bracket_too_deep(piece)
+    too_deep = _bracket_too_deep(item)
     if too_deep:
         errors.append(_nested_too_deeply(Span(source, too_deep.start, too_deep.end)))
         return None
-    tree = _concrete_tree(start, source, piece, errors)
+    tree = _concrete_tree(start, source, item, errors)
     if tree is None:
         return None
     builder = TreeBuilder(source)
@@ -175,45 +175,45 @@ def _nested_too_deeply(span: Span) -> Diagnostic:
     return Diagnostic("RX0007", f"an expression of more than {MAX_DEPTH} levels", (label,), help=help_)
 
 
-def _bracket_too_deep(piece: ItemTokens) -> Token | None:
+def _bracket_too_deep(item: ItemTokens) -> Token | None:
     level = 0
-    for token in piece.tokens:
+    for token in item.tokens:
         level += (token.type in OPENING) - (token.type in CLOSING)
         if level > MAX_DEPTH:
             return token
     return None
 
 
-def _concrete_tree(start: str, source: Source, piece: ItemTokens, errors: list[Diagnostic]) -> Any:
+def _concrete_tree(start: str, source: Source, item: ItemTokens, errors: list[Diagnostic]) -> Any:
     parser = _parser().lark.parse_interactive(start=start)
-    token = piece.next
+    token = item.next
     try:
-        for token in piece.tokens:
+        for token in item.tokens:
             parser.feed_token(token)  # type: ignore[arg-type]  # lark reads only the type of a token
-        token = piece.next
+        token = item.next
         return parser.feed_eof()  # type: ignore[no-untyped-call]
     except UnexpectedToken:
-        errors.append(_unexpected(source, piece, token, parser.accepts()))  # type: ignore[no-untyped-call]
+        errors.append(_unexpected(source, item, token, parser.accepts()))  # type: ignore[no-untyped-call]
         return None
 
 
 # --- explaining a syntax error
 
 
-def _unexpected(source: Source, piece: ItemTokens, token: Token, accepted: set[str]) -> Diagnostic:
+def _unexpected(source: Source, item: ItemTokens, token: Token, accepted: set[str]) -> Diagnostic:
     """The error at `token`, where the grammar accepts tokens of the types `accepted`."""
     span = Span(source, token.start, token.end)
     expected = expected_text(accepted, _parser().text_of)
-    if token is piece.next and (opening := _unclosed_bracket(piece)):
-        return _never_closed(Span(source, opening.start, opening.end), _last_span(source, piece), expected)
+    if token is item.next and (opening := _unclosed_bracket(item)):
+        return _never_closed(Span(source, opening.start, opening.end), _last_span(source, item), expected)
     for explain in (_keyword_as_name, _nothing_to_close, _misspelt_item):
-        if diagnostic := explain(piece, token, accepted, span):
+        if diagnostic := explain(item, token, accepted, span):
             return diagnostic
     return Diagnostic(
         "RX0002",
         f"{_found(token)}, expected {expected}",
         (Label(span),),
-        help=_operator_help(token, accepted) or _separate_unit_help(piece, token),
+        help=_operator_help(token, accepted) or _separate_unit_help(item, token),
     )
 
 
@@ -221,15 +221,15 @@ def _found(token: Token) -> str:
     return f"found `{truncated(token.text)}`" if token.text else "found the end of the text"
 
 
-def _last_span(source: Source, piece: ItemTokens) -> Span:
-    token = piece.tokens[-1]
+def _last_span(source: Source, item: ItemTokens) -> Span:
+    token = item.tokens[-1]
     return Span(source, token.start, token.end)
 
 
-def _unclosed_bracket(piece: ItemTokens) -> Token | None:
-    """The innermost bracket that is open at the end of the piece."""
+def _unclosed_bracket(item: ItemTokens) -> Token | None:
+    """The innermost bracket that is open at the end of the item."""
     open_: list[Token] = []
-    for token in piece.tokens:
+    for token in item.tokens:
         if token.type in OPENING:
             open_.append(token)
         elif token.type in CLOSING and open_:
@@ -243,22 +243,22 @@ def _never_closed(opening: Span, last: Span, expected: str) -> Diagnostic:
     return Diagnostic("RX0004", f"`{opening.text}` is never closed", labels, help=f"add the `{closing}`")
 
 
-def _keyword_as_name(piece: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
+def _keyword_as_name(item: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
     if "NAME" not in accepted or not token.text.isidentifier() or token.type == "NAME":
         return None
     label = Label(span, "a keyword can't be a name")
     return Diagnostic("RX0003", f"`{token.text}` is a keyword", (label,), help="choose another name")
 
 
-def _nothing_to_close(piece: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
-    before = piece.before(token) if token in piece.tokens else []
+def _nothing_to_close(item: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
+    before = item.before(token) if token in item.tokens else []
     open_brackets = sum((t.type in OPENING) - (t.type in CLOSING) for t in before)
     if token.type not in CLOSING or open_brackets > 0:
         return None
     return Diagnostic("RX0004", f"`{token.text}` closes nothing", (Label(span),), help="delete it")
 
 
-def _misspelt_item(piece: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
+def _misspelt_item(item: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
     if not accepted >= set(ITEMS):
         return None
     help_ = did_you_mean(token.text, ITEMS.values()) or f"statements start with {join_words(list(ITEMS.values()))}"
@@ -287,9 +287,9 @@ UNITS = {
 }  # fmt: skip
 
 
-def _separate_unit_help(piece: ItemTokens, token: Token) -> str | None:
+def _separate_unit_help(item: ItemTokens, token: Token) -> str | None:
     """Help if a blank separates a number from its unit at or right before the error."""
-    before = piece.before(token)
+    before = item.before(token)
     for number, unit in (before[-2:], [*before[-1:], token]) if len(before) > 1 else ():
         if number.type == "NUMBER" and unit.text in UNITS:
             return f"write a unit right after its number: {number.text}{unit.text.removesuffix('s') or 's'}"

@@ -1,7 +1,7 @@
 """Replaces DistributedDataParallel as soon as a process imports torch. Other processes import nothing of relaxc.
 
 `relaxc run` puts this folder first in PYTHONPATH, so each Python process of its command imports this file at its start.
-That may be any version of Python.
+Such a process may have any version of Python.
 """
 
 from __future__ import annotations

@@ -89,8 +89,8 @@ class Queue:
 class _Execution:
     """Executes pieces as a pipeline.
 
-    Phase k of piece i belongs to slot i + k * depth. While the next bucket is not ready, the started pieces run less
-    than 2 * depth slots ahead.
+    Phase k of piece i belongs to slot i + k * depth. While the next bucket is not ready, the started pieces may
+    advance by fewer than 2 * depth slots.
     """
 
     def __init__(self, work: Work, simulator: Simulator, links: Links, costs: KernelCosts) -> None:

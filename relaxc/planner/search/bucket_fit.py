@@ -1,7 +1,7 @@
 """Fits the buckets of a plan to a model, a network and a number of workers.
 
 Gradients fill buckets in the order in which they are ready, and weights in the order in which the next forward reads
-them. A program that exchanges during the backward pass has the order of the gradients. A few bucket sizes are
+them. Programs that send during the backward pass follow the order of the gradients. A few bucket sizes are
 simulated, and the plan gets the fastest one.
 """
 
@@ -138,7 +138,7 @@ def _buckets_of_size(
 
 
 def _sends_in_backward(program: ProgramPlan) -> bool:
-    """Whether some exchanges overlap with the backward pass, and no other exchange with the next forward pass."""
+    """Whether some paths overlap with the backward pass, and no other path overlaps with the next forward pass."""
     overlaps = any(path.overlap for path in program.paths)
     return overlaps and all(path.overlap or not path.stage(Stage.DEFERRED) for path in program.paths)
 

@@ -17,10 +17,10 @@ def by_name() -> dict[str, doctor.Finding]:
 def test_this_machine(own_cache: Path) -> None:
     found = by_name()
     for name in ("python", "relaxc", "torch", "torch.distributed", "cache", "lark", "jinja2"):
-        assert found[name].state is Level.OK, found[name]
+        assert found[name].level is Level.OK, found[name]
     assert "gloo" in found["torch.distributed"].detail
     assert str(own_cache) in found["cache"].detail
-    assert found["runtime"].state is Level.WARN
+    assert found["runtime"].level is Level.WARN
 
 
 def test_every_problem_comes_with_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,11 +37,11 @@ def test_every_problem_comes_with_advice(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(doctor, "TUN", str(tmp_path / "tun"))
     found = by_name()
     for name in ("C++ compiler", "torch", "Python.h"):
-        assert found[name].state is Level.MISSING, found[name]
+        assert found[name].level is Level.MISSING, found[name]
     assert "not installed" in found["torch"].detail
-    assert found["cache"].state is Level.WARN
-    assert found["emulated hosts"].state is Level.WARN
-    assert all(finding.help for finding in found.values() if finding.state is not Level.OK)
+    assert found["cache"].level is Level.WARN
+    assert found["emulated hosts"].level is Level.WARN
+    assert all(finding.help for finding in found.values() if finding.level is not Level.OK)
 
 
 @pytest.mark.usefixtures("own_cache")

@@ -134,7 +134,7 @@ def test_specs_of_the_library_go_by_their_names(
             spec_commands.read_spec(name)
         assert str(caught.value) == f"there is no file '{name}', and the library has no spec of that name: {said}"
     assert main.status(["format", "--write", "choco"]) == 2
-    assert "--write changes files, and 'choco' is none" in capsys.readouterr().err
+    assert "--write changes files, and 'choco' is not a file" in capsys.readouterr().err
 
 
 def test_usage_is_status_2() -> None:
