@@ -20,8 +20,8 @@ MODULE = "relaxc_runtime"
 LIBRARIES = ("torch", "torch_cpu", "torch_python", "c10")
 OLDEST_TORCH = (2, 7)
 """Older versions can't abort a backend from C++, so a worker whose peer has failed would wait for ever in NCCL."""
-HEADER = "include/torch/csrc/utils/pybind.h"
-"""A header that the runtime includes, by which the folder of torch's headers is recognized."""
+HEADERS = ("include/torch/csrc/utils/pybind.h", "include/pybind11/pybind11.h")
+"""Headers that the runtime includes. pip's torch has both in its package, and conda's has one or none there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +82,10 @@ def _check_version(version: str) -> None:
 
 def _folders(package: Path) -> list[Path]:
     """The folders with torch's `include` and `lib`: its package and, with conda, the root of the environment."""
-    if (package / HEADER).is_file():
-        return [package]
-    # The compiler searches /usr itself. Naming it again would hide the headers of the C library from the C++ headers.
-    return [package, *[above for above in package.parents if above != Path("/usr") and (above / HEADER).is_file()][:1]]
+    # The compiler searches /usr itself. Naming it again would hide the headers of the C library from those of C++.
+    candidates = [folder for folder in (package, *package.parents) if folder != Path("/usr")]
+    found = (next((f for f in candidates if (f / header).is_file()), package) for header in HEADERS)
+    return list(dict.fromkeys([package, *found]))
 
 
 def _pybind_defines(torch: ModuleType) -> list[str]:

@@ -56,7 +56,8 @@ def trained(*names: str) -> dict[str, str]:
             stack.callback(workers[-1].kill)
         outputs = [worker.communicate()[0] for worker in workers]
     assert [worker.returncode for worker in workers] == [0] * len(names)
-    first, second = (json.loads(output.splitlines()[-1]) for output in outputs)
+    # Gloo prints to standard output, too, in some versions.
+    first, second = (json.loads(re.search(rb'{"DDP".*}', output)[0]) for output in outputs)
     assert first == second
     return first
 
@@ -64,13 +65,13 @@ def trained(*names: str) -> dict[str, str]:
 @pytest.mark.parametrize("name", ENVIRONMENTS)
 def test_each_build_trains_to_the_same_bits(name: str) -> None:
     digests = trained(name, name)
-    assert digests["exact"] == digests["DDP"] != digests["compressed"]
+    assert digests["exact"] == digests["wrapper"] == digests["DDP"] != digests["compressed"]
     assert digests == trained("development", "development")
 
 
 @pytest.mark.parametrize("names", [("oldest", "newest"), ("clang", "newest")], ids="-with-".join)
 def test_different_builds_train_together(names: tuple[str, str]) -> None:
-    assert trained(*names) == trained("development", "development")
+    assert trained(*names).items() <= trained("development", "development").items()
 
 
 @pytest.mark.parametrize("name", ["oldest", "newest"])

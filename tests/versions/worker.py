@@ -71,6 +71,7 @@ def digest(model: nn.Module) -> str:
 
 
 def finish(model: nn.Module, relaxed: relaxc.AttachedPlan) -> str:
+    assert relaxed.metrics()
     relaxed.load_state_dict(relaxed.state_dict())
     with relaxed.consensus():
         result = digest(model)
@@ -81,6 +82,12 @@ def finish(model: nn.Module, relaxed: relaxc.AttachedPlan) -> str:
 def with_ddp() -> str:
     model, optimizer = start()
     train(DistributedDataParallel(model), optimizer)
+    return digest(model)
+
+
+def with_the_wrapper() -> str:
+    model, optimizer = start()
+    train(relaxc.DistributedDataParallel(model, spec="allreduce"), optimizer)
     return digest(model)
 
 
@@ -133,9 +140,13 @@ def main() -> None:
     faulthandler.dump_traceback_later(TIMEOUT.total_seconds(), exit=True)
     dist.init_process_group("gloo", timeout=TIMEOUT)
     results = {"DDP": with_ddp()} | {family: with_spec(spec) for family, spec in FAMILIES.items()}
+    results["wrapper"] = with_the_wrapper()
     results["GradScaler"] = with_spec(FAMILIES["local steps"], torch.amp.GradScaler("cpu"))
     results["sample"] = with_spec("allreduce", sample=(torch.zeros(40, 50),))
-    results |= {"two replicas": with_shards(2), "two shards": with_shards(1)}
+    versions = [None, None]
+    dist.all_gather_object(versions, str(torch.__version__))
+    if versions[0] == versions[1]:  # torch's own init_device_mesh hangs between 2.7 and 2.13
+        results |= {"two replicas": with_shards(2), "two shards": with_shards(1)}
     # The bits of these depend on timing, or on torch's own arithmetic. They only have to converge.
     with_spec("swarm")
     with_spec("relax gradients { compress = lowrank(2) }")

@@ -150,10 +150,15 @@ def test_no_torch_or_a_broken_one(tmp_path: Path, module: str, message: str) -> 
     assert message in done.stderr
 
 
-def test_the_headers_of_condas_torch_are_in_its_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("header", torch_flags.HEADERS)
+def test_the_headers_of_condas_torch_are_in_its_environment(
+    header: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     package = tmp_path / "lib" / "python3.13" / "site-packages" / "torch"
-    (tmp_path / torch_flags.HEADER).parent.mkdir(parents=True)
-    (tmp_path / torch_flags.HEADER).touch()
+    for name in torch_flags.HEADERS:
+        path = (tmp_path if name == header else package) / name
+        path.parent.mkdir(parents=True)
+        path.touch()
     monkeypatch.setattr("torch.__path__", [str(package)])
     flags = torch_flags.torch_flags()
     assert f"-isystem{tmp_path}/include" in flags.includes and f"-L{tmp_path}/lib" in flags.link
