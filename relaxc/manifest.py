@@ -450,6 +450,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return all(body.replication == "replicated" for body in self.bodies)
 
     @property
+    def exchanges_gradients(self) -> bool:
+        """Whether some body begins with the gradient exchange."""
+        return any(body.gradient is not None for body in self.bodies)
+
+    @property
     def exchanges_seldom(self) -> bool:
         """Whether each body has iterations in which it starts no synchronous exchange."""
         programs = [body.program if body.gradient is None else None for body in self.bodies]

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from relaxc.kinds import ControlKind
-from relaxc.manifest import ControlPlan
+from relaxc.manifest import ControlPlan, predicates_of
 from relaxc.protocol.random_numbers import geometric
 from relaxc.protocol.scalar_expressions import evaluate
 
@@ -115,8 +115,7 @@ class Control:
         """Evaluate the asynchronous blocks of an iteration that `evaluate(t, defer_async=True)` has evaluated."""
         evaluation = _ControlEvaluation(self, flow.t, False)
         evaluation.rounds, evaluation.applied_rounds = dict(flow.rounds), dict(flow.applied_rounds)
-        predicates = (step for step in self.plan if step.kind != ControlKind.SET)
-        for step, value in zip(predicates, flow.predicate_values, strict=True):
+        for step, value in zip(predicates_of(self.plan), flow.predicate_values, strict=True):
             if step.delay == ASYNC:
                 evaluation.evaluate(step)
             else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from relaxc.kinds import ControlKind
-from relaxc.manifest import ProgramPlan
+from relaxc.manifest import ProgramPlan, predicates_of
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.schedule.peers import PeerSchedule
 from relaxc.schedule.plan_schedule import Schedule
@@ -20,7 +20,7 @@ def mean_bytes(schedule: Schedule) -> tuple[float, bool]:
         for number, transfer in enumerate(bucket.program.transfers):
             first = bucket.first_round[number]
             peers = PeerSchedule(transfer.exchange, schedule.workers, schedule.rank, seed=0)
-            if peers.candidates and (pair := peers.without_dead(0, peers.candidates[:1])):  # ready_pairs meets one
+            if peers.candidates and (pair := peers.peers_among(0, peers.candidates[:1])):  # ready_pairs meets one
                 first = bucket.schedule(number, pair)
             total += shares[transfer.block] * first.sent_bytes
             is_limit |= has_changing_period or transfer.asynchronous
@@ -29,7 +29,7 @@ def mean_bytes(schedule: Schedule) -> tuple[float, bool]:
 
 def _block_shares(program: ProgramPlan, workers: int) -> tuple[dict[int, float], bool]:
     """By block, the share of the iterations in which it runs; and whether a period changes, which then counts as 1."""
-    predicates = [step for step in program.control if step.kind != ControlKind.SET]
+    predicates = predicates_of(program.control)
     shares, has_changing_period = {0: 1.0}, False
     for step in predicates:
         share = shares[0 if step.parent < 0 else predicates[step.parent].block]

@@ -73,7 +73,7 @@ class PeerSchedule:
         left = {*peers.send_to, *peers.receive_from} - {rank, *lost}
         return self.rank in left or not left
 
-    def without_dead(self, round: int, alive: Collection[int]) -> Peers | None:
+    def peers_among(self, round: int, alive: Collection[int]) -> Peers | None:
         """The peers of a round among the ranks that are alive. The weights of the others go to this worker itself.
 
         Returns None if the exchange is a mean or a sum and a rank is dead. With `ready_pairs`, `alive` are the ranks
@@ -86,10 +86,10 @@ class PeerSchedule:
             return ALL_RANKS if len(alive) == self._workers else None
         peers = self.peers_at(round)
         weight_of = dict(zip(peers.receive_from, peers.weights, strict=True))
-        dead_weight = sum(weight for rank, weight in weight_of.items() if rank not in alive)
-        if dead_weight == 0 and set(peers.send_to) <= set(alive):
+        missing_weight = sum(weight for rank, weight in weight_of.items() if rank not in alive)
+        if missing_weight == 0 and set(peers.send_to) <= set(alive):
             return peers
-        weight_of = {r: w + dead_weight * (r == self.rank) for r, w in weight_of.items() if r in alive}
+        weight_of = {r: w + missing_weight * (r == self.rank) for r, w in weight_of.items() if r in alive}
         return Peers(tuple(r for r in peers.send_to if r in alive), tuple(weight_of), tuple(weight_of.values()))
 
 

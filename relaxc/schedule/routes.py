@@ -96,10 +96,6 @@ def pieces_of(
     return cut_whole(members, layout, few_piece_bytes if few_peers else piece_bytes)
 
 
-Connection = tuple[int, int]
-"""The sender and the receiver of a message."""
-
-
 def is_gathered(exchange: ExchangePlan) -> bool:
     """Whether each worker decodes the messages of its peers itself. Otherwise the owner of each chunk does."""
     return exchange.kind == ExchangeKind.RELAY or gathers(exchange.kind, exchange.encoded, exchange.route)

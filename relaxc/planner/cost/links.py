@@ -12,7 +12,10 @@ from relaxc.protocol.collectives.operations import Receive, Send
 from relaxc.protocol.collectives.routes import route_of
 from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import Topology, from_plain
-from relaxc.schedule.routes import Connection, is_gathered, receivers_by_round
+from relaxc.schedule.routes import is_gathered, receivers_by_round
+
+RankPair = tuple[int, int]
+"""The sender and the receiver of a message."""
 
 RING_WINDOW = 2 << 20
 """Bytes that Gloo's all-reduce has in flight: two messages of 1 MiB."""
@@ -67,7 +70,7 @@ def _routed_sharing(route: str, workers: int, rank: int, per_machine: int) -> Sh
     return _sharing(list(_connections(route, workers, ranks)), rank, per_machine)
 
 
-def _connections(route: str, workers: int, ranks: Sequence[int]) -> Iterator[Connection]:
+def _connections(route: str, workers: int, ranks: Sequence[int]) -> Iterator[RankPair]:
     """The messages that these workers send and receive."""
     for rank in ranks:
         for phase in route_of(route).phases(rank, workers):
@@ -88,7 +91,7 @@ def _gathered_sharing(topology: Topology | None, workers: int, rank: int, per_ma
     return _sharing(connections, rank, per_machine)
 
 
-def _sharing(connections: Sequence[Connection], rank: int, per_machine: int) -> SharedLinks:
+def _sharing(connections: Sequence[RankPair], rank: int, per_machine: int) -> SharedLinks:
     node = rank // per_machine
     across = [(s, r) for s, r in connections if s // per_machine != r // per_machine]
     out, into = ([c for c in across if c[end] // per_machine == node] for end in (0, 1))

@@ -120,7 +120,7 @@ class SimulatedGroup:
     def peers(self, number: int) -> Peers:
         """The peers of a transfer in this iteration. With `ready_pairs`, any neighbour will do."""
         schedule, round = self.peer_schedules[number], self.flow.rounds.get(self.program.transfers[number].block, 0)
-        pair = schedule.candidates and schedule.without_dead(round, schedule.candidates[:1])
+        pair = schedule.candidates and schedule.peers_among(round, schedule.candidates[:1])
         return pair or schedule.peers_at(round)
 
 

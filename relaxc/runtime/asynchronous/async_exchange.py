@@ -83,7 +83,6 @@ class AsyncStats:
 
 BARRIER_CHECK_INTERVAL = 0.05
 """Seconds between two checks whether a peer waits at a barrier."""
-"""The stages of an iteration in their order (compiler/ir/paths.py)."""
 OnEvent = Callable[[str, "AsyncExchange", "AsyncWork", int], None]
 """Receives an event (start, apply, flush or drop: see event_log.py), its exchange and round, and the iteration."""
 
@@ -234,7 +233,7 @@ class AsyncExchange:
         self.stats.matching_seconds += time.monotonic() - work.requested_at
         alive = {rank for rank, _ in match.peers} | {self._rank}
         for transfer in self.transfers:
-            peers = self._peer_schedules[transfer].without_dead(work.number, alive)
+            peers = self._peer_schedules[transfer].peers_among(work.number, alive)
             if peers is None:
                 work.status = Status.DROPPED
                 return

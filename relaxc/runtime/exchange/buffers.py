@@ -67,7 +67,7 @@ class NamedBuffer(NamedTuple):
 
 
 @dataclass(frozen=True)
-class BucketState:
+class BucketMemory:
     """`states` and `codecs` are by name, all others by the number of the saved value or the transfer.
 
     A saved value or an exchange buffer has several versions if several exchanges may be in flight. The states in
@@ -109,7 +109,7 @@ class BucketState:
                 yield NamedBuffer("owner", name, self.residuals[number].owner, transfer)
 
 
-def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketState:
+def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketMemory:
     """Allocate the memory of a bucket. All values are zero, except the states of codecs."""
     program, members, workers, rank = bucket.program, bucket.members, bucket.workers, bucket.rank
     real = real_type(bucket.dtype)
@@ -149,7 +149,7 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketS
         return allocate(lambda p: factors_of(p.shape, low_rank).q if low_rank else 0)
 
     transfers = [t.exchange for t in program.transfers]
-    return BucketState(
+    return BucketMemory(
         program.transfers,
         {s.name: of_shape(s.shape) for s in program.states if s.shape != Shape.HOST_SCALAR},
         tuple(tuple(of_shape(saved.shape) for _ in range(saved.copies)) for saved in program.saved_values),

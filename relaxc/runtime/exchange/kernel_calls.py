@@ -15,7 +15,7 @@ from relaxc.errors import ModelError
 from relaxc.kinds import OperandKind
 from relaxc.manifest import GRAD, RESIDUAL, SQUARES, WEIGHT, FusedKernelPlan, KernelPlan, Operand, ProgramPlan
 from relaxc.protocol.parameters import Parameter
-from relaxc.runtime.exchange.buffers import BucketState, FlatBuffer, real_type
+from relaxc.runtime.exchange.buffers import BucketMemory, FlatBuffer, real_type
 from relaxc.runtime.exchange.compression_error import SquaredErrors
 from relaxc.runtime.model.plain_tensors import is_plain
 from relaxc.runtime.model.sharded_parameter import local_part
@@ -32,7 +32,7 @@ class BoundBucket:
 
     bucket: ScheduledBucket
     sources: Mapping[int, native.GradientSource]
-    memory: BucketState
+    memory: BucketMemory
     optimizer: torch.optim.Optimizer | None
     engine: native.Engine
     cache: dict[Hashable, list[native.Call]] = field(default_factory=dict)

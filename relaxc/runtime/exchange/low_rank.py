@@ -21,7 +21,7 @@ from relaxc.kinds import ExchangeKind
 from relaxc.manifest import ProgramPlan
 from relaxc.protocol.low_rank import Factors, factors_of, first_q
 from relaxc.protocol.parameters import Parameter
-from relaxc.runtime.exchange.buffers import BucketState
+from relaxc.runtime.exchange.buffers import BucketMemory
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.schedule.pieces import Range
 
@@ -31,7 +31,7 @@ SAFE = 1e30
 then, and a NaN or infinity on any worker would have propagated to Q."""
 
 
-def start_factors(program: ProgramPlan, memory: BucketState, members: tuple[Parameter, ...], seed: int) -> None:
+def start_factors(program: ProgramPlan, memory: BucketMemory, members: tuple[Parameter, ...], seed: int) -> None:
     """Set Q to its first value, which is random and equal on all workers."""
     for transfer, factors in zip(program.transfers, memory.factors, strict=True):
         for parameter in members if transfer.exchange.rank else ():

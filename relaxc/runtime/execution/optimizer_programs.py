@@ -38,7 +38,7 @@ class OptimizerPrograms:
         self.reached = Reached.IDLE
         self.backwards = 0
         self.iterations = 0
-        self.saved: list[GroupSnapshot] = []
+        self.snapshots: list[GroupSnapshot] = []
         """Snapshots of the lockstep groups from before the iteration started."""
         buckets = [bucket for group in self.lockstep_groups for bucket in group.buckets]
         self.parameters = tuple(p for bucket in buckets for p in bucket.members)
@@ -49,7 +49,7 @@ class OptimizerPrograms:
         self._backward_versions: list[int] = []
         self.deferred: DeferredWork | None = None
         """Set during a forward in which each module completes the buckets that it reads."""
-        self.restart = False
+        self.needs_initial_states = False
         """Whether weights were loaded before the first iteration, so that states must be initialized from them."""
         self.resumed = False
         """Whether states were loaded. They are not initialized again, even if weights are loaded later."""
@@ -89,10 +89,10 @@ class OptimizerPrograms:
     def start(self) -> None:
         self.complete()
         if self.reached is Reached.IDLE:
-            if self.restart:
+            if self.needs_initial_states:
                 self.executor.initialize_states(self.lockstep_groups)
-                self.restart = False
-            self.saved = [take_snapshot(group) for group in self.lockstep_groups]
+                self.needs_initial_states = False
+            self.snapshots = [take_snapshot(group) for group in self.lockstep_groups]
             for group in self.lockstep_groups:
                 group.choose_path()
             self.overlap.begin_iteration()
@@ -186,14 +186,14 @@ class OptimizerPrograms:
     def restore(self) -> None:
         """Undo the start of the iteration."""
         self.overlap.undo()
-        for group, snapshot in zip(self.lockstep_groups, self.saved, strict=True):
+        for group, snapshot in zip(self.lockstep_groups, self.snapshots, strict=True):
             restore(group, flatten(snapshot))
         self.reached = Reached.IDLE
 
     def reset(self) -> None:
         """Forget the iteration that has started, since states are about to be loaded."""
         self.reached, self.backwards, self.deferred = Reached.IDLE, 0, None
-        self.restart, self.resumed = False, True
+        self.needs_initial_states, self.resumed = False, True
         self.overlap.forget()
 
     # --- checks that nothing else has changed the weights

@@ -59,7 +59,7 @@ class PlanPrograms:
         return self.per_optimizer[0].executor.results
 
     @property
-    def exchange_in_backward(self) -> bool:
+    def has_backward_stage(self) -> bool:
         return any(path.stage(Stage.BACKWARD) for group in self.lockstep_groups for path in group.program.paths)
 
     @property
@@ -216,7 +216,7 @@ class PlanPrograms:
         for programs in started:
             programs.restore()
         for programs in self.per_optimizer:
-            programs.restart = programs.iterations == 0 and not programs.resumed
+            programs.needs_initial_states = programs.iterations == 0 and not programs.resumed
 
     # --- exchanges in flight
 

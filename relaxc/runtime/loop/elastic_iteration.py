@@ -49,7 +49,7 @@ class ElasticIteration(Iteration):
     def connect(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         super().connect(scheduled, connection)
         self._failures, self._pre_iteration_hook = connection.failures, connection.pre_iteration_hook
-        self._exchanges_gradients = any(body.gradient is not None for body in scheduled.manifest.bodies)
+        self._exchanges_gradients = scheduled.manifest.exchanges_gradients
 
     @property
     def left_out(self) -> bool:

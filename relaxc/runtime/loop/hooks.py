@@ -14,11 +14,12 @@ from torch import nn
 from relaxc.errors import ModelError
 from relaxc.runtime.attach_results import CheckedModel
 from relaxc.runtime.execution.plan_programs import PlanPrograms
-from relaxc.runtime.loop.checks.misuse import parameters_of, refuse_step_in_backward
+from relaxc.runtime.loop.checks.misuse import refuse_step_in_backward
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.iteration import Iteration
 from relaxc.runtime.loop.scaler_hooks import ScalerHooks
 from relaxc.runtime.loop.step_watchers import watch_steps
+from relaxc.runtime.model.optimizer_groups import parameters_of
 
 Step = tuple[tuple[Any, ...], dict[str, Any]]
 """The arguments of a step. The first is the optimizer."""

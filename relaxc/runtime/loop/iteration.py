@@ -26,6 +26,7 @@ from relaxc.runtime.loop.consensus import Consensus
 from relaxc.runtime.loop.drift import Drift
 from relaxc.runtime.loop.join import UnevenInputs
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
+from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.remedies import or_plain_delay
@@ -212,7 +213,7 @@ class Iteration:
         """
         pending = [self._sources[p] for p in self._reducer.pending_parameters()]
         if pending:
-            ids = {id(p) for group in optimizer.param_groups for p in group["params"]}
+            ids = set(map(id, parameters_of(optimizer)))
             pending = [source for source in pending if id(source.parameter) in ids]
         of_optimizer = self._programs.by_optimizer_number[number] if self._programs is not None else None
         if of_optimizer is not None:

@@ -28,7 +28,7 @@ class UnevenInputs:
         self._replicated_gradients = replicated_gradients
         self._groups, self._programs, self._sources = connection.groups, connection.programs, connection.sources
         self._replicated = scheduled.weights_with("replicated")
-        self._exchanges_gradients = any(body.gradient is not None for body in scheduled.manifest.bodies)
+        self._exchanges_gradients = scheduled.manifest.exchanges_gradients
         self.active = False
         self._announced_backward = False
         self._last_rank = -1
@@ -38,7 +38,7 @@ class UnevenInputs:
 
     def pre_forward(self) -> None:
         """Announce the backward pass that follows this forward."""
-        exchanges = self._exchanges_gradients or (self._programs is not None and self._programs.exchange_in_backward)
+        exchanges = self._exchanges_gradients or (self._programs is not None and self._programs.has_backward_stage)
         if self.active and not self._announced_backward and exchanges:
             self._announced_backward = True
             self._announce(BACKWARD)

@@ -14,7 +14,17 @@ from torch.profiler import ProfilerActivity, profile, record_function
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import ScheduledPlan
 from relaxc.runtime.model.training_objects import TrainingObjects
-from relaxc.schedule.measured_timeline import BACKWARD, BEGIN, BETWEEN, MARK, PREFIX, STEP, RecordedRange, timeline_of
+from relaxc.schedule.measured_timeline import (
+    BACKWARD,
+    BEGIN,
+    BETWEEN,
+    FORWARD,
+    MARK,
+    PREFIX,
+    STEP,
+    RecordedRange,
+    timeline_of,
+)
 from relaxc.schedule.timeline import TimelineFile, write_timeline
 
 
@@ -55,7 +65,7 @@ class Profiling:
     def _before_forward(self, *_: Any) -> None:
         if not self._running or not torch.is_grad_enabled():
             return
-        self._mark(BEGIN if self._stepped else "forward")
+        self._mark(BEGIN if self._stepped else FORWARD)
         if self._stepped:
             self._stepped = False
             self._remaining -= 1

@@ -11,7 +11,7 @@ from torch.amp.grad_scaler import OptState
 from torch.optim import Optimizer
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.loop.checks.misuse import parameters_of
+from relaxc.runtime.model.optimizer_groups import parameters_of
 
 FUSED_UNSCALING = "_step_supports_amp_scaling"
 """The attribute by which an optimizer tells a GradScaler that its step unscales gradients and handles overflows."""

@@ -31,6 +31,11 @@ class OptimizerGroup:
     stagger_offsets: tuple[tuple[int, int], ...]
 
 
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    """Return the parameters of all groups of an optimizer, in order."""
+    return [p for group in optimizer.param_groups for p in group["params"]]
+
+
 def find_groups(
     manifest: Manifest, parameters: ModelParameters, bodies: Sequence[int], optimizers: Sequence[torch.optim.Optimizer],
     workers: int,

@@ -11,7 +11,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from relaxc.errors import ModelError
 
-KEY = "_relaxc_anchor"
+KEY = "_relaxc_keep_alive"
 
 _attached: WeakIdKeyDictionary = WeakIdKeyDictionary()
 """By parameter a weak reference to its plan. Parameters are compared by identity: `==` compares their elements."""

@@ -77,8 +77,7 @@ def make_programs(
         programs.per_optimizer[0].overlap.on_any_worker = partial(_on_any_worker, groups, failures)
     programs.waits = find_waits(manifest, training.model, programs.per_optimizer)
     if programs.async_exchanges is not None:
-        exchanges_gradients = any(body.gradient is not None for body in manifest.bodies)
-        programs.async_exchanges.set_has_sync_exchanges(exchanges_gradients or programs.is_synchronous)
+        programs.async_exchanges.set_has_sync_exchanges(manifest.exchanges_gradients or programs.is_synchronous)
         if membership is None:  # a membership has its own limit
             programs.async_exchanges.drop_silent_workers()
     with torch.no_grad():

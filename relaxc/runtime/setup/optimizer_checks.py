@@ -12,7 +12,7 @@ from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import assign
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.runtime.comm.averaging import fingerprint
-from relaxc.runtime.model.optimizer_groups import optimizer_settings
+from relaxc.runtime.model.optimizer_groups import optimizer_settings, parameters_of
 from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.model.plain_tensors import is_plain, plain_parts
 from relaxc.runtime.remedies import or_plain_delay
@@ -40,7 +40,7 @@ def check_optimizers(
                 "RX0419", f"{name} exchanges weights itself, and expects that all workers have the same gradients",
                 or_plain_delay("use an ordinary optimizer, or a plan of `relax gradients` alone", bodies),
             )  # fmt: skip
-        parameters = [p for group in optimizer.param_groups for p in group["params"]]
+        parameters = parameters_of(optimizer)
         if any(map(_is_freed, parameters)):
             raise ModelError(
                 "RX0429", f"{name} has weights that FSDP had gathered for a forward, in place of sharded parameters",

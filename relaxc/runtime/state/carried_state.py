@@ -78,8 +78,8 @@ def _has_lost_a_round(programs: OptimizerPrograms) -> bool:
 def _before_iteration(programs: OptimizerPrograms) -> Iterator[tuple[LockstepGroup, GroupSnapshot]]:
     """Each group with its snapshot from before the iteration that was interrupted."""
     for number, group in enumerate(programs.lockstep_groups):
-        started = number < len(programs.saved) and programs.saved[number].t == group.t
-        yield group, programs.saved[number] if started else take_snapshot(group)
+        started = number < len(programs.snapshots) and programs.snapshots[number].t == group.t
+        yield group, programs.snapshots[number] if started else take_snapshot(group)
 
 
 def changes_states_at_start(program: ProgramPlan) -> bool:

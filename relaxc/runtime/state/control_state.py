@@ -27,7 +27,7 @@ def current_scalars(programs: OptimizerPrograms) -> list[dict[str, float]]:
     if programs.reached is Reached.IDLE:
         all_scalars = [flatten(take_snapshot(group)) for group in programs.lockstep_groups]
     elif programs.reached is Reached.STARTED or not programs.has_work(Stage.BACKWARD):
-        all_scalars = [flatten(saved) for saved in programs.saved]
+        all_scalars = [flatten(snapshot) for snapshot in programs.snapshots]
     else:
         raise ExchangeError(
             "RX0615", "the program is in the middle of an iteration, between backward() and optimizer.step()",

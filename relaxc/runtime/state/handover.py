@@ -118,7 +118,7 @@ class Handover:
     def _catch_up(self, programs: PlanPrograms) -> None:
         """Skip the iterations without an exchange that the donor has made while this worker received its state."""
         latest = self._latest
-        if latest is None or any(b.gradient is not None for b in self._scheduled.manifest.bodies):
+        if latest is None or self._scheduled.manifest.exchanges_gradients:
             return
         if latest["iterations"] and skip_iterations(programs.lockstep_groups, latest["iterations"]):
             self._progress.iterations += latest["iterations"]

@@ -19,13 +19,14 @@ from relaxc.runtime.comm.objects import decode, encode, receive, receive_object,
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.membership.progress import Progress
+from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.model.plain_tensors import is_plain, plain_parts
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.state.carried_state import CarriedState
 from relaxc.units import format_bytes
 
-PIECE = 1 << 24
+MESSAGE_BYTES = 1 << 24
 """Bytes of a message. A handover that is given up still completes the message that it has begun."""
 
 
@@ -83,8 +84,8 @@ def _send(state: Mapping[str, Any], rank: int, groups: ProcessGroups) -> None:
     state = {**state, "frozen": frozen}
     send_object(_without_data(state), rank, groups)
     for tensor in _tensors(state):
-        for piece in _pieces(tensor.cpu().contiguous()):
-            send(piece, rank, groups)
+        for message in _messages(tensor.cpu().contiguous()):
+            send(message, rank, groups)
 
 
 def receive_state(
@@ -103,8 +104,8 @@ def receive_state(
     for number, leaf in enumerate(leaves):
         if isinstance(leaf, torch.Tensor) and leaf.is_meta:
             leaves[number] = torch.empty(leaf.shape, dtype=leaf.dtype, device="cpu")
-            for piece in _pieces(leaves[number]):
-                receive(piece, rank, groups)
+            for message in _messages(leaves[number]):
+                receive(message, rank, groups)
     latest = receive_object(rank, groups)
     state = tree_unflatten(leaves, structure)
     with torch.no_grad():
@@ -126,8 +127,7 @@ def _load_exactly(optimizer: torch.optim.Optimizer, states: Mapping[int, Any]) -
     states, and its weights would drift away from the weights of the others.
     """
     optimizer.load_state_dict({**optimizer.state_dict(), "state": states})
-    parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    for position, parameter in enumerate(parameters):
+    for position, parameter in enumerate(parameters_of(optimizer)):
         for key, sent in states.get(position, {}).items():
             if _dtypes(sent) != _dtypes(optimizer.state[parameter].get(key, sent)):
                 optimizer.state[parameter][key] = tree_map_only(
@@ -149,7 +149,7 @@ def _trained(parameters: ModelParameters) -> list[torch.Tensor]:
 
 
 def _without_data(value: Any) -> Any:
-    """Leave out the values of plain tensors, which follow in pieces. A tensor subclass travels within the object."""
+    """Leave out the values of plain tensors, which are sent afterwards. A tensor subclass stays in the object."""
     return tree_map_only(torch.Tensor, lambda tensor: tensor.to("meta") if is_plain(tensor) else tensor, value)
 
 
@@ -166,5 +166,5 @@ def _tensors(value: Any) -> list[torch.Tensor]:
     return [leaf for leaf in tree_flatten(value)[0] if isinstance(leaf, torch.Tensor) and is_plain(leaf)]
 
 
-def _pieces(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
-    yield from (piece for piece in torch.split(bytes_of(tensor), PIECE) if piece.numel())
+def _messages(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
+    yield from (message for message in torch.split(bytes_of(tensor), MESSAGE_BYTES) if message.numel())

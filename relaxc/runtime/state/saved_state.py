@@ -9,6 +9,7 @@ import torch
 
 from relaxc.errors import ExchangeError
 from relaxc.protocol.parameters import Parameter
+from relaxc.runtime.exchange.buffers import real_type
 from relaxc.schedule.residuals import ResidualShare
 
 LOCAL_SIZES = "machines"
@@ -97,7 +98,7 @@ class SavedState:
         """
         if self.same_workers and (shares is None or self._same_local_sizes):
             return self.own(key, parameter.elements)
-        residual = torch.zeros(parameter.elements, dtype=_real_type(parameter), device="cpu")
+        residual = torch.zeros(parameter.elements, dtype=real_type(parameter.dtype), device="cpu")
         if shares is None:
             for rank in range(self._rank, self.workers, self._new_workers):
                 residual += self.of_rank(key, rank, parameter.elements)
@@ -118,15 +119,11 @@ class SavedState:
         """
         if self.same_workers:
             return self.own(key, owned[1] - owned[0])
-        residual = torch.zeros(parameter.elements, dtype=_real_type(parameter), device="cpu")
+        residual = torch.zeros(parameter.elements, dtype=real_type(parameter.dtype), device="cpu")
         for rank, (first, end) in enumerate(saved):
             if end > first:
                 residual[first:end] = self.of_rank(key, rank, end - first)
         return residual[owned[0] : owned[1]]
-
-
-def _real_type(parameter: Parameter) -> torch.dtype:
-    return torch.float64 if parameter.dtype == "f64" else torch.float32
 
 
 def _check_size(key: str, tensor: torch.Tensor, elements: int) -> torch.Tensor:

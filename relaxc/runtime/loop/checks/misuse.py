@@ -15,7 +15,7 @@ from relaxc.errors import ExchangeError, ModelError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import check_replicas
 from relaxc.runtime.loop.consensus import Consensus
-from relaxc.runtime.model.optimizer_groups import optimizer_settings
+from relaxc.runtime.model.optimizer_groups import optimizer_settings, parameters_of
 from relaxc.runtime.model.parameters import refuse_under_ddp
 from relaxc.runtime.model.sharded_parameter import is_sharded
 from relaxc.runtime.model.training_objects import TrainingObjects
@@ -100,7 +100,7 @@ def _places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place
 def _keeps_scaled_state(scheduled: ScheduledPlan, connection: Connection) -> bool:
     """Whether states made of scaled gradients are used in later iterations."""
     gradients = [body.gradient for body in scheduled.manifest.bodies if body.gradient is not None]
-    programs = connection.programs is not None and connection.programs.exchange_in_backward
+    programs = connection.programs is not None and connection.programs.has_backward_stage
     return programs or any(gradient.is_remembered for gradient in gradients)
 
 
@@ -212,10 +212,6 @@ def refuse_step_in_backward(optimizer: torch.optim.Optimizer) -> None:
             "RX0475", f"{type(optimizer).__name__} steps in a hook of backward(), before gradients are exchanged",
             "call optimizer.step() after backward(), with one optimizer for all layers",
         )  # fmt: skip
-
-
-def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    return [p for group in optimizer.param_groups for p in group["params"]]
 
 
 def _group_sizes(optimizer: torch.optim.Optimizer) -> list[int]:
