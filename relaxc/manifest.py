@@ -70,8 +70,8 @@ class KernelPlan(msgspec.Struct, frozen=True):
 class LaunchPlan(msgspec.Struct, frozen=True):
     """How a GPU runs a kernel.
 
-    `per_block` is in elements; None if a thread block handles one segment, also an empty one if `empty`. `real_bytes`
-    is the size of the type that the kernel computes in.
+    `per_block` is the number of elements of a codec block, or None if each segment is one block. An empty segment
+    then counts as a block if `empty` is True. `real_bytes` is the size of the type that the kernel computes in.
     """
 
     symbol: str
@@ -167,7 +167,7 @@ class TransferPlan(TransferOf[ExchangePlan], frozen=True):
 
     @property
     def delay(self) -> int:
-        """The most runs of this transfer that start before an earlier result is applied.
+        """How many more rounds of this transfer may start before the result of a round is applied.
 
         The gradient exchange runs in each iteration, so its delay is in iterations.
         """
@@ -175,7 +175,7 @@ class TransferPlan(TransferOf[ExchangePlan], frozen=True):
 
     @property
     def is_remembered(self) -> bool:
-        """Whether later runs depend on the value that one run sends, also if the user drops the result."""
+        """Whether later rounds depend on the value that one round sends, even if the user drops the result."""
         return self.delay > 0 or self.exchange.feedback != "none"
 
 
@@ -195,9 +195,9 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
     writes_scalars: bool = False
     """Whether the kernel writes parameter scalars and not tensors."""
     computes_norm: bool = False
-    """Whether it reduces tensors to these scalars, for which it needs whole parameters."""
+    """Whether the kernel reduces tensors to parameter scalars, for which it needs whole parameters."""
     sends_weight_in_place: bool = False
-    """Whether the message may be the memory of the weight itself, which doesn't change until it was sent."""
+    """Whether the weight's own memory may serve as the message, since it doesn't change until it has been sent."""
 
     @property
     def transfer(self) -> int | None:
@@ -218,7 +218,7 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
 
 
 class OperationPlan(msgspec.Struct, frozen=True):
-    """A step of a stage. `number` is the fused kernel that it runs, or the transfer that it starts or finishes.
+    """An operation of a stage. `number` is the fused kernel that it runs, or the transfer that it starts or finishes.
 
     `delayed`: it finishes an exchange of an earlier iteration. `why` is the reason for its place, for `relaxc explain`.
     """
@@ -315,7 +315,7 @@ class SavedValuePlan(msgspec.Struct, frozen=True):
 
 
 class ProgramPlan(msgspec.Struct, frozen=True):
-    """The program of a body without the exchange of gradients. PathBody in compiler/ir/paths.py explains the fields."""
+    """The program of a body without the gradient exchange. PathBody in compiler/ir/paths.py explains the fields."""
 
     states: tuple[StatePlan, ...] = ()
     control: tuple[ControlPlan, ...] = ()
@@ -373,7 +373,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
 
     @property
     def exchanges(self) -> tuple[ExchangePlan, ...]:
-        """The exchange of gradients and the program's exchanges."""
+        """The gradient exchange and the exchanges of the program."""
         gradient = () if self.gradient is None else (self.gradient.exchange,)
         return gradient + (() if self.program is None else tuple(t.exchange for t in self.program.transfers))
 
@@ -393,7 +393,7 @@ class ParameterPlan(msgspec.Struct, frozen=True):
 class BucketPlan(msgspec.Struct, frozen=True):
     """Parameters of one body and dtype that are exchanged together, by name, in the order in which they are expected.
 
-    `readers` are the modules that read them first in a forward. Only buckets of programs have some.
+    `readers` are the modules that first read these parameters in a forward. Only buckets of programs have readers.
     """
 
     body: int
@@ -440,7 +440,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     cautions: tuple[str, ...] = ()
     """Warnings that `attach` shows, about algorithms that need a long run or another setting."""
     fit: FitPlan | None = None
-    """Only of a plan for one model, network and number of workers. Other plans have buckets of a fixed size."""
+    """Set if the plan is optimized for a model, a network and a number of workers. Otherwise buckets go by size."""
     architectures: tuple[str, ...] = ()
     launches: tuple[LaunchPlan, ...] = ()
 

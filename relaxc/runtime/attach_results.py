@@ -34,7 +34,7 @@ class CheckedModel:
     """The result of `check_model`: a model that the plan can serve. It doesn't depend on other workers."""
 
     compiled: Manifest
-    """The manifest as the plan has it."""
+    """The manifest as it was compiled. It may leave the local size open."""
     training: TrainingObjects
     parameters: ModelParameters
     kernels: LoadedKernels
@@ -54,7 +54,7 @@ class ScheduledPlan:
     warnings: tuple[str, ...] = ()
 
     def weights_with(self, *replications: str) -> list[torch.Tensor]:
-        """The local weights that are replicated between workers in one of these ways after an iteration."""
+        """Return this rank's weights of the bodies whose `BodyPlan.replication` is one of `replications`."""
         bodies = zip(self.schedule.bodies, self.parameters.local, strict=True)
         return [tensor for body, tensor in bodies if self.manifest.bodies[body].replication in replications]
 
@@ -70,8 +70,7 @@ class Connection:
     buckets: tuple[BoundBucket, ...]
     """The buckets of gradients and the buckets of programs, with their memory."""
     gradient_engine: native.Engine
-    """The engine on which the gradient exchange runs. Programs have other engines, so neither waits for the
-    other."""
+    """The engine of the gradient exchange. Programs have their own engines, so they never queue behind it."""
     reducer: native.GradientReducer
     """Triggers the gradient exchange and reports the end of each backward()."""
     programs: PlanPrograms | None
@@ -80,7 +79,7 @@ class Connection:
     pipeline_depth: int
     """How many pieces a worker sends ahead over Gloo. The number is the same on all workers."""
     pre_iteration_hook: Callable[[], None] | None = None
-    """Called before each iteration, if this worker sends its state to another one."""
+    """Called before each iteration. It is set only on the donor of a handover (state/handover.py)."""
 
     def drain(self) -> None:
         """Wait until no synchronous exchange is in flight."""

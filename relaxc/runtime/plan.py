@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 class Plan:
     """A plan that `relaxc.compile` or `relaxc.load` returned.
 
-    `library` has its kernels for a CPU, if it needs some and they are compiled. `runtime` is the binary of the runtime
-    that the plan carries, if it does. `folder` has the plan's files.
+    `library` is the file with its compiled kernels for a CPU, and `runtime` is a binary of the C++ runtime that the
+    plan carries. Both may be None. `folder` has the plan's files.
     """
 
     manifest: Manifest
@@ -74,7 +74,7 @@ class Plan:
                 a replica, and `group` connects the ranks that have the same part: `mesh["replicate"]`.
             scaler: The GradScaler, if the loop uses one.
             timeout: Seconds after which a wait for another worker fails. Default: the timeout of the process group.
-            check_every: After every so many iterations compare the weights that must be equal on all workers. 0: never.
+            check_every: Iterations between two comparisons of the weights that must be equal on all workers. 0: never.
             membership: The result of `relaxc.membership()`, for a run that goes on when workers fail.
             state: With a membership, the objects with `state_dict()` and `load_state_dict()` that are the same on all
                 workers, such as a learning-rate scheduler.

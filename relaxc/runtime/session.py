@@ -26,8 +26,8 @@ from relaxc.runtime.state.distributed_checkpoint import read_checkpoint
 class AttachedPlan:
     """A plan that exchanges the gradients and weights of a model while it trains.
 
-    When backward() returns, `.grad` has the plan's result. Weights are complete when optimizer.step() returns;
-    with a plan that was compiled with a sample, when the model next reads them.
+    When backward() returns, `.grad` has the plan's result. Weights are complete when optimizer.step() returns.
+    If the plan was compiled with a sample, they may be complete only when the model next reads them.
     Buffers, such as the running statistics of BatchNorm, are each worker's own, and averaged within `consensus()`.
 
     The plan stays attached as long as the model exists, also if nobody holds this object.
@@ -362,7 +362,7 @@ class AttachedPlan:
         - `staleness`: the largest number of iterations between the start of an exchange and its result.
 
         A plan with asynchronous exchanges counts them in `started`, `applied` and `dropped`. `matching_seconds` is how
-        long they waited for their peers, and `lost_workers` is the number of dead workers. `summed_staleness` is the
+        long they waited for their peers, and `lost_workers` is the number of lost workers. `summed_staleness` is the
         sum over the applied results.
 
         Returns:

@@ -28,7 +28,10 @@ def mean_bytes(schedule: Schedule) -> tuple[float, bool]:
 
 
 def _block_shares(program: ProgramPlan, workers: int) -> tuple[dict[int, float], bool]:
-    """By block, the share of the iterations in which it runs; and whether a period changes, which then counts as 1."""
+    """Return the share of the iterations in which each block runs, and whether some period changes.
+
+    A period that changes counts as 1.
+    """
     predicates = predicates_of(program.control)
     shares, has_changing_period = {0: 1.0}, False
     for step in predicates:

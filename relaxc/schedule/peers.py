@@ -65,8 +65,11 @@ class PeerSchedule:
         return _connected_component(self._topology, self.round_of(round), self._workers, self.rank, self._seed)
 
     def has_to_ask(self, rank: int, round: int, lost: Collection[int]) -> bool:
-        """Whether this worker has to find out if `rank` is alive. That is the task of the neighbours of `rank`, unless
-        all of them are lost. Other workers need not be able to reach it."""
+        """Whether this worker has to find out if `rank` is alive.
+
+        Only the neighbours of `rank` do so, since other workers may have no route to it. If all its neighbours are
+        lost, every worker asks.
+        """
         if self._topology is None or self.candidates is not None:
             return True
         peers = _peers(self._topology, self.round_of(round), self._workers, rank, self._seed)
@@ -76,7 +79,7 @@ class PeerSchedule:
     def peers_among(self, round: int, alive: Collection[int]) -> Peers | None:
         """The peers of a round among the ranks that are alive. The weights of the others go to this worker itself.
 
-        Returns None if the exchange is a mean or a sum and a rank is dead. With `ready_pairs`, `alive` are the ranks
+        Returns None if the exchange is a mean or a sum and a rank is lost. With `ready_pairs`, `alive` are the ranks
         that were matched.
         """
         if self.candidates is not None:

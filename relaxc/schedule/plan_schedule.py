@@ -70,7 +70,7 @@ class Schedule:
     gradient_buckets: tuple[ScheduledBucket, ...]
     """The buckets that the reducer sends, in the order in which they are sent."""
     used_parameters: Piece | None
-    """Exchanges which parameters had a gradient, after the last bucket of gradients. None without such buckets."""
+    """The piece with the flags of used parameters. It follows the last bucket of gradients, if there is one."""
     program_buckets: tuple[ScheduledBucket, ...]
 
     @property

@@ -1,4 +1,4 @@
-"""The route of an exchange for one bucket: its pieces, its phases, and the connections between workers."""
+"""The route of an exchange for one bucket: its pieces, its phases, and which workers send to which."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from relaxc.schedule.nodes import exchange_with_local_size
 from relaxc.schedule.pieces import Chunk, cut_apart, cut_pieces, cut_whole
 
 FEW_PEERS = 2
-"""Messages from so many workers at once don't congest the receiver's link, so pieces may be larger."""
+"""Messages from this many workers at once don't congest the receiver's link, so pieces may be larger."""
 
 
 def phases_of(

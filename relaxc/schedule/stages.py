@@ -32,7 +32,7 @@ G = TypeVar("G", bound=LockstepParameters)
 
 @dataclass(frozen=True)
 class StagePart(Generic[G]):
-    """Operations of one group. The last one starts exchange `transfer`, unless that is None."""
+    """Operations of one group. The last operation starts the transfer with number `transfer`, unless that is None."""
 
     group: G
     operations: Sequence[OperationPlan]

@@ -48,7 +48,7 @@ class AsyncWork:
     t: int
     """The iteration that started it."""
     rounds: Mapping[int, int]
-    """By block of the program, how often it had run before that iteration."""
+    """For each block of the program, how often it had run before iteration `t`."""
     status: Status = Status.ENCODING
     not_encoded: set[tuple[int, int]] = field(default_factory=set)
     """(transfer, bucket) of the messages that are still to be encoded."""
@@ -120,7 +120,7 @@ class AsyncExchange:
         self._last_stages: dict[tuple[bool, ...], Stage | None] = {}
         self._jobs: OrderedDict[Hashable, native.PersistentExchange] = OrderedDict()
         self._blocked_by_barrier = (-1, -1)
-        """The round whose peer waits at a barrier, and the number of barriers that were complete at that time. The
+        """The number of a round whose peer waits at a barrier, and `Barrier.reached` at that time. The
         round can't complete before this barrier is over, so training doesn't wait for the round until then."""
 
     # --- called by control flow in each iteration
@@ -166,8 +166,10 @@ class AsyncExchange:
         return self.applying.t
 
     def self_weight(self, transfer: int, rank: int) -> float:
-        """The weight of worker `rank` on its own value, in the round that is applied now or else the one in flight. It
-        is 0.5 until the peers are known, as in all pairs."""
+        """Return the self weight of worker `rank` in the round that is applied now, or else in the round in flight.
+
+        Until the peers are known it is 0.5, the self weight in any pair.
+        """
         work = self.applying or self.in_flight
         peers = work.peers_of.get(transfer) if work is not None else None
         return dict(zip(peers.receive_from, peers.weights, strict=True))[rank] if peers is not None else 0.5
@@ -263,7 +265,7 @@ class AsyncExchange:
         """Update the status. Returns False when the round has ended.
 
         A broken connection is no verdict, since a healthy worker also closes its connections when it leaves a view. The
-        round stays in flight until the failure detector has found a lost peer, or has had the time for it.
+        round stays in flight until the failure detector has found a lost peer, or for SILENT seconds at most.
         """
         failure = next(filter(None, (self.engine.failure(job) for job in work.jobs)), None)
         if failure is None and all(self.engine.is_done(job) for job in work.jobs):
@@ -292,7 +294,7 @@ class AsyncExchange:
     # --- called by the failure detector's thread
 
     def current_wait(self) -> Wait | None:
-        """The ranks that the round in flight waits for, and that this worker has to reach."""
+        """Return the wait of the round in flight. It names only ranks whose liveness this worker has to check."""
         work, matchmaker = self.in_flight, self.matchmaker
         if work is not None and work.status is Status.IN_FLIGHT:
             ranks = [rank for rank, _ in work.peers]
@@ -314,7 +316,7 @@ class AsyncExchange:
                 self._cache.use_async(bucket, transfer, job, work.peers_of[transfer])
 
     def applied(self, t: int, event: str = "apply") -> None:
-        """Called at the end of iteration `t`: the result that was applied in it, if any, is not needed any more."""
+        """Count and release the round that was applied in iteration `t`, if any. Called at the end of `t`."""
         work, self.applying = self.applying, None
         if work is not None:
             self.stats.applied += 1

@@ -40,13 +40,13 @@ class AsyncExchanges:
             exchange.has_sync_exchanges = has_sync_exchanges
 
     def drop_silent_workers(self) -> None:
-        """Let a worker be lost after SILENT seconds without an answer, if the plan can go on without it."""
+        """Shorten the failure detector's limit to SILENT seconds, if the plan can go on without a lost worker."""
         if not any(exchange.has_sync_exchanges or exchange.kind_for_all_ranks() for exchange in self.exchanges):
             # The verdict has to come before the waits for that worker time out.
             self.matchmaker.detector.silent = min(SILENT, self.matchmaker.timeout / 2)
 
     def _current_wait(self) -> Wait | None:
-        """The longest wait of a round. When a verdict has ended it, the next one follows."""
+        """Return the oldest wait of any round. The detector turns to the next wait when this wait has ended."""
         waits = [wait for exchange in self.exchanges if (wait := exchange.current_wait()) is not None and wait.ranks]
         return min(waits, key=lambda wait: wait.since, default=None)
 
@@ -63,7 +63,7 @@ class AsyncExchanges:
     def quiesce(self) -> None:
         """Wait until nothing is in flight on any worker. No round starts before `resume`. Collective.
 
-        Workers may be in different iterations; this one waits for all that are alive.
+        Workers may be in different iterations. This worker waits for all workers that are not lost.
         """
         self.matchmaker.pause()
         self.barrier()

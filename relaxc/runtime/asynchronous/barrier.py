@@ -45,7 +45,7 @@ class Barrier:
                 if time.monotonic() - wait.since > self._timeout:
                     self._refuse_idle(wait.ranks)
                 time.sleep(POLL_INTERVAL)
-        # The first worker to leave decides, since the others may read a verdict a moment later.
+        # The first worker to leave fixes the members, since workers read a verdict at slightly different times.
         alive = msgspec.json.encode([r for r in range(len(detector.processes)) if r not in detector.lost]).decode()
         members = msgspec.json.decode(self._store.compare_set(key, "", alive), type=tuple[int, ...])
         if detector.rank not in members:

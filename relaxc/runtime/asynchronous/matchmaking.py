@@ -2,7 +2,7 @@
 never waits for the store.
 
 A worker requests a match for each round of an exchange, and sends nothing before it is matched. So it can withdraw a
-request. There are two kinds:
+request. There are two kinds of requests:
 
 Known peers, such as the neighbours in a ring. Each worker publishes how many rounds it has requested. A round starts
 when all its members have requested it.
@@ -228,7 +228,7 @@ class Matchmaker:
             return Match((), request.round)
         if value != waiting:
             self._publish(own_key, waiting)
-        # Nobody waits for a worker that fails between two rounds, so each worker also asks its next candidate.
+        # Nobody waits for a worker that fails between two rounds, so the detector also checks the next candidate.
         self.detector.ask_soon([min(candidates, key=lambda rank: (rank < self._rank, rank))])
         return self._claim(request, own_key, waiting, candidates) if claim else None
 

@@ -21,7 +21,7 @@ def average(tensors: Sequence[torch.Tensor], groups: ProcessGroups) -> None:
     """Replace `tensors` by their means over the workers. Collective.
 
     The messages have the dtypes of the tensors. The sums are computed in f64, so tensors that are equal on all workers
-    keep their exact bits. The exception are f64 tensors, whose last bit may change.
+    keep their exact bits. Only the last bit of an f64 tensor may change.
     """
     real = [torch.view_as_real(t) if t.is_complex() else t for t in tensors if t.numel()]
     for dtype in dict.fromkeys(t.dtype for t in real):

@@ -26,8 +26,7 @@ from relaxc.runtime.detection.waits import Wait
 POLL_INTERVAL = 0.5
 """Seconds between two reads of the store while nothing has failed."""
 REPORT_TIMEOUT = 5.0
-"""Seconds to wait for the reports of workers whose process has not ended. One that is able to report has done so by
-then."""
+"""Seconds to wait for the reports of workers whose process has not ended. A healthy worker has reported by then."""
 READ_TIMEOUT = 0.5
 """Seconds to wait until the others have read all reports, too. The store may end with this process."""
 IDLE_AFTER = 0.5
@@ -125,7 +124,7 @@ class FailureLog:
         return 0.1
 
     def _read(self, records: Sequence[FailureReport | Lost]) -> None:
-        """Take over the reports and the verdicts. The first rank that is left logs each verdict."""
+        """Take over the reports and verdicts. The lowest remaining rank and the lost rank itself log each verdict."""
         ranks = {process.name: rank for rank, process in enumerate(self._detector.processes)}
         lost: dict[int, str] = {}
         for record in records:
@@ -168,7 +167,7 @@ class FailureMonitor:
 
     @contextmanager
     def collective_call(self, name: str) -> Iterator[None]:
-        """While the user is in a collective function, such as consensus(), reports and long waits name it."""
+        """Within the block, reports and the lines about long waits name the call `name`, such as consensus()."""
         outer, self._detector.call = self._detector.call, name
         try:
             yield

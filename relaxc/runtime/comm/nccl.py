@@ -1,6 +1,6 @@
 """Chooses how exchanges travel: over NCCL from GPU to GPU, or over Gloo.
 
-NCCL is used if the user's own process group uses it and all exchanges of the plan can. NCCL requires that all workers
+NCCL is used if the user's own process group uses it and no exchange has a decode check. NCCL requires that all workers
 issue the same messages in the same order. Asynchronous exchanges therefore always use Gloo, and so do the small
 messages about which parameters had a gradient, which the CPU reads.
 """
@@ -26,7 +26,7 @@ POLL_INTERVAL = 0.002
 
 @dataclass(frozen=True)
 class Channels:
-    """The C++ runtime's `Channel` for gradients and that for the synchronous exchanges of programs."""
+    """The C++ runtime's channels: one for the gradient exchange, and one for the synchronous exchanges of programs."""
 
     gradients: native.Channel
     programs: native.Channel

@@ -118,10 +118,10 @@ class ProcessGroups:
                 _abort(group)
 
     def gather(self, value: Any) -> list[Any]:
-        """The `value` of every worker, by rank, as msgpack has it: tuples become lists. It is compressed, and never
-        unpickled, so that no worker can make another one run code.
+        """Return the `value` of every worker, by rank. Tuples become lists.
 
-        A short value takes one round trip over a long link. Of a longer one, the rest follows in a second message.
+        Values travel as compressed msgpack, not as pickles, so that no worker can make another worker run code. The
+        first SHORT bytes travel in one message, which saves a round trip. The rest follows in a second message.
         """
         raw = torch.frombuffer(bytearray(zlib.compress(msgspec.msgpack.encode(value), level=1)), dtype=torch.uint8)
         first = torch.zeros(SIZE_BYTES + SHORT, dtype=torch.uint8, device="cpu")
@@ -161,8 +161,8 @@ class ProcessGroups:
     def collective(self, call: Callable[..., dist.Work], *args: Any, sent: int, peer: int | None = None) -> None:
         """Wait for `call(*args)`, in which `sent` bytes leave this worker. All messages of `control` are counted here.
 
-        The call needs all workers, or only `peer`. Raises CollectiveError, which tells a failed worker from a mistake
-        in a training loop.
+        The call needs all workers, or only `peer`. Raises CollectiveError if the call fails, so that callers can tell
+        a failed worker from a RuntimeError of the training loop.
         """
         self.traffic.bytes_sent += sent
         start = time.perf_counter()

@@ -10,8 +10,8 @@ import torch.distributed as dist
 def count_user_calls(workers: dist.ProcessGroup | None) -> int:
     """Return the number of collective calls so far, over all process groups that have another member of `workers`.
 
-    The plan's own groups are unknown to torch.distributed, and the groups of FSDP stay within one worker, so neither
-    are counted.
+    The plan's own groups are unknown to torch.distributed, and the groups of FSDP stay within one worker, so their
+    calls don't count.
     """
     others = set(dist.get_process_group_ranks(workers or dist.group.WORLD)) - {dist.get_rank()}
     count = 0

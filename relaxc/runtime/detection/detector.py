@@ -25,21 +25,23 @@ from relaxc.runtime.detection.waits import Wait, WaitLog
 SILENT = 10.0
 """Seconds without an answer after which a worker is lost, if the run can go on without it."""
 INTERVAL = 0.25
-"""Seconds between two looks at the waits."""
+"""Seconds between two checks of the current waits."""
 ASK_AFTER = 0.5
 """Seconds of waiting after which the awaited ranks are asked."""
 
 
 class Lost(msgspec.Struct, frozen=True, tag=True):
-    """The verdict that a process has ended, has left the run, or is excluded. It names processes as `Process` does."""
+    """The verdict that a process has ended, has left the run, or is excluded. Both names are a `Process.name`."""
 
     member: str
     by: str
-    """The process that says so."""
+    """The process that has made the verdict."""
     reason: str
 
 
 class FailureDetector:
+    """Finds lost workers among the ranks that this worker waits for, and logs long waits."""
+
     def __init__(self, processes: Sequence[Process], rank: int, silent: float, tracker: Tracker) -> None:
         """Start the thread. `processes` has all workers by rank."""
         self.processes, self.rank, self.silent, self.tracker = processes, rank, silent, tracker
@@ -66,7 +68,7 @@ class FailureDetector:
 
     @contextmanager
     def waiting(self, place: str = "", ranks: Sequence[int] = ()) -> Iterator[Wait]:
-        """Put this around a call that blocks until `ranks` take part. The default is a collective call of all ranks."""
+        """Register a wait for `ranks` while the block runs. By default it is a collective call of all ranks."""
         wait = Wait(place or self.call or "a collective call", ranks or self.others)
 
         def source() -> Wait:
@@ -99,7 +101,8 @@ class FailureDetector:
         awaited = [wait.ranks for wait in waits if time.monotonic() - wait.since > ASK_AFTER]
         suspects, self._suspects = self._suspects, set()
         ranks = suspects.union(*awaited).intersection(self.others)
-        self.tracker.ask((self.processes[rank] for rank in ranks), max_age=min(len(ranks) / 20, 2.0))  # 20 a second
+        max_age = min(len(ranks) / 20, 2.0)  # about 20 questions a second, but each rank at least every 2 s
+        self.tracker.ask((self.processes[rank] for rank in ranks), max_age)
         for rank in ranks:
             if reason := self.tracker[self.processes[rank]].verdict(self.silent):
                 self.declare_lost(rank, reason)

@@ -140,7 +140,7 @@ def ask(processes: Collection[Process], timeout: float = ANSWER_TIMEOUT) -> dict
                 replies[process] = NoAnswer.REFUSED
         end, left = time.monotonic() + timeout, timeout
         while selector.get_map() and left > 0:
-            left = end - time.monotonic()  # the last look comes after the end: this thread may have lacked the GIL
+            left = end - time.monotonic()  # select once more after the end: this thread may have lacked the GIL
             for key, _ in selector.select(left):
                 process, connection = key.data
                 replies[process] = _read_answer(connection, process)

@@ -8,7 +8,10 @@ from weakref import WeakMethod
 
 
 class Poller:
-    """Calls `poll`, which returns the seconds until the next call. The thread ends with the object of that method."""
+    """Calls `poll`, which returns the seconds until the next call.
+
+    `poll` is a bound method. The thread ends when the object of that method is freed.
+    """
 
     def __init__(self, name: str, poll: Callable[[], float]) -> None:
         self.error: Exception | None = None
@@ -33,5 +36,5 @@ class Poller:
                 self._woken.clear()
         except Exception as error:
             self.error = error
-            if not isinstance(error, RuntimeError):  # a lost store is expected, and the owner reports it
+            if not isinstance(error, RuntimeError):  # a lost store is expected, and the object of `poll` reports it
                 raise

@@ -26,7 +26,7 @@ class History:
     asked: float = -inf
     silent_since: float = 0.0
     silence: float = 0.0
-    """The seconds without an answer. It is 0 after one question, since this process may itself have been stopped."""
+    """The seconds without an answer. One missing answer counts as 0, since this process may have been stopped."""
 
     def verdict(self, silent: float) -> str | None:
         """Why the process is lost, or None. `silent` is the number of seconds that it may give no answer.

@@ -68,10 +68,10 @@ class NamedBuffer(NamedTuple):
 
 @dataclass(frozen=True)
 class BucketMemory:
-    """`states` and `codecs` are by name, all others by the number of the saved value or the transfer.
+    """The flat buffers of a bucket. `states` are by name, the others by the number of the saved value or transfer.
 
     A saved value or an exchange buffer has several versions if several exchanges may be in flight. The states in
-    `codecs` have one element for each codec block. `factors` are the matrices Q of low-rank exchanges.
+    `codecs` are by name, and have one element for each codec block. `factors` are the matrices Q of low-rank exchanges.
     """
 
     transfers: tuple[TransferPlan, ...]

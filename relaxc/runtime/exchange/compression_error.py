@@ -51,7 +51,7 @@ class SquaredErrors:
         return self._first_columns.get(range.parameter, 0) + block
 
     def is_due(self, iteration: int) -> bool:
-        """Return whether an exchange without kernels is measured in this iteration, and remember that."""
+        """Return whether a measurement is due, and count it as made. Low-rank exchanges call this method."""
         if 0 < iteration - int(self.last_iteration) < self.interval:
             return False
         self.last_iteration.fill_(iteration)

@@ -36,7 +36,7 @@ class BoundBucket:
     optimizer: torch.optim.Optimizer | None
     engine: native.Engine
     cache: dict[Hashable, list[native.Call]] = field(default_factory=dict)
-    """Calls that were made before."""
+    """The calls that `plain_calls` has bound, for reuse."""
     errors: dict[int, SquaredErrors] = field(default_factory=dict)
     """By the number of each compressed transfer that has been bound."""
 
@@ -74,7 +74,7 @@ class BoundBucket:
     def segments(
         self, kernel: KernelPlan, ranges: Iterable[Range], bind: Callable[[Operand, Range], native.Operand]
     ) -> list[native.Segment]:
-        """`bind` makes the operand of a name and a range."""
+        """Make a segment for each range. `bind` gives the memory of one of the kernel's operands in a range."""
         return [
             native.Segment(
                 r.parameter,
@@ -96,7 +96,7 @@ class BoundBucket:
         self, call: native.Call, kernel: KernelPlan, transfer: int, ranges: Iterable[Range],
         bind: Callable[[Operand, Range], native.Operand], output: torch.Tensor | None,
     ) -> None:  # fmt: skip
-        """Let `call` measure its compression error now and then, if it encodes. The other arguments are the call's."""
+        """Let `call`, made from the other arguments, measure its compression error now and then if it encodes."""
         if kernel.measure is None:
             return
         errors, encoding_id = self.errors_of(transfer), self.program.transfers[transfer].exchange.encoding_id

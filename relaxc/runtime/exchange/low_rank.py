@@ -46,7 +46,7 @@ class _Matrix:
     factors: Factors
     shape: torch.Size
     stride: tuple[int, ...]
-    """Of the parameter. The elements of `buffer` are in its memory order, so they are read with this stride."""
+    """The stride of the parameter. The elements of `buffer` are in the same memory order."""
     buffer: torch.Tensor
     """The exchange buffer: the value before the exchange, and the result after it."""
     residual: torch.Tensor

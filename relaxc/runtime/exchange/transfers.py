@@ -70,7 +70,7 @@ class TransferCache:
         """By bucket and transfer."""
         self._jobs: OrderedDict[Hashable, native.PersistentExchange] = OrderedDict()
         self._active: dict[Key, tuple[native.PersistentExchange | None, BoundTransfer]] = {}
-        """The job and the transfer that were started last."""
+        """For each key, the job and the transfer that were started last."""
         self._newest: dict[int, tuple[BoundTransfer, int]] = {}
         """By bucket, the transfer that was started last, and its iteration."""
         self.predicted_bytes = 0

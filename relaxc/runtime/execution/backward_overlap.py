@@ -2,7 +2,7 @@
 
 The compiler marks the paths whose first exchange may start early (compiler/passes/overlap.py). These exchanges precede
 all others that follow the forward pass, and their buckets are sent in a fixed order. So all workers send the same
-messages in the same order, whenever their gradients are ready, and also if they have none.
+messages in the same order, no matter when their gradients become ready, or whether they have any.
 
 An exchange that belongs to optimizer.step() must use the gradients as the loop leaves them, so its early start is
 tentative. If a gradient has changed on any worker, all workers undo the exchange and repeat it in the step. Such a loop
@@ -34,7 +34,8 @@ class BackwardOverlap:
         self.buckets = sorted((bucket for group in groups for bucket in group.buckets), key=lambda b: b.number)
         """The buckets that are sent early in some iterations."""
         self.on_any_worker: Callable[[bool], bool] | None = None
-        """Returns whether its argument is true on any worker. Without this function nothing starts tentatively."""
+        """A collective function that returns whether its argument is true on any worker. If it is None, no exchange
+        starts tentatively."""
         self.groups: list[LockstepGroup] = []
         """The groups whose first exchange starts early in this iteration, until the stage of that exchange runs."""
         self._unsent: Iterator[tuple[LockstepGroup, BoundBucket]] = iter(())
@@ -43,7 +44,7 @@ class BackwardOverlap:
         """The buckets that were sent tentatively, by number."""
 
     def begin_iteration(self) -> None:
-        """Called when the groups have chosen their paths."""
+        """Select the groups that start early. Called when all groups have chosen their paths."""
         stages = tuple(Stage) if self.on_any_worker is not None else (Stage.BACKWARD,)
         self.groups = [group for group in self._lockstep_groups if group.path.overlap in stages]
         self._unsent, self._tentative = self._executor.start_early(self.groups), {}
@@ -65,7 +66,10 @@ class BackwardOverlap:
         return sent
 
     def confirm(self, stage: Stage) -> list[LockstepGroup]:
-        """Return the groups whose first exchange of `stage` has started and is valid. Collective if it is tentative."""
+        """Return the groups whose first exchange of `stage` has started early, and need not be repeated.
+
+        The call is collective if that exchange is tentative.
+        """
         if stage == Stage.START or not self.groups:
             return []
         self.send()

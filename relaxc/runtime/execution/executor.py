@@ -24,7 +24,8 @@ class Executor:
     def __init__(self, engine: native.Engine, transfers: TransferCache) -> None:
         self._engine, self._transfers = engine, transfers
         self.results = 0
-        """How often weights, gradients or states were changed in iterations with a mean or sum over all workers."""
+        """Counts the kernels that have changed weights, gradients or states in iterations with a mean or sum over all
+        workers. In a handover, the worker with the highest count has the newest state."""
 
     def initialize_states(self, groups: Sequence[LockstepGroup]) -> None:
         """Compute the initial values of all states that are tensors."""
@@ -35,7 +36,7 @@ class Executor:
                     self._compute(group, bucket, number)
 
     def run_stage(self, groups: Sequence[LockstepGroup], stage: Stage, started: Collection[LockstepGroup] = ()) -> None:
-        """Run a stage. The groups in `started` have begun it in `start_early`."""
+        """Run a stage. The groups in `started` have run its first part in `start_early`."""
         for starting in stage_parts(groups, stage, _exchange_key, started):
             for _ in self._run_parts(starting):
                 pass
@@ -72,7 +73,7 @@ class Executor:
     def _start_exchange(
         self, starting: Sequence[StagePart[LockstepGroup]], number: int
     ) -> Callable[[BoundBucket], None]:
-        """Return a function that sends the messages of a bucket. It must be called for each one."""
+        """Start transfer `number`. Return a function that sends a bucket, and must be called for each bucket."""
         group = starting[0].group
         transfer = group.program.transfers[number]
         if transfer.asynchronous:
@@ -118,7 +119,7 @@ def _random_key(group: LockstepGroup, fused_kernel: FusedKernelPlan) -> int:
 
 
 def _exchange_key(group: LockstepGroup, number: int) -> tuple[int, ...]:
-    """Equal for transfers of several groups that are sent as one exchange. An asynchronous one is always on its own."""
+    """Return a key that is equal for transfers that are sent together. An asynchronous transfer is sent alone."""
     transfer = group.program.transfers[number]
     if transfer.asynchronous:
         return group.buckets[0].number, number, -1

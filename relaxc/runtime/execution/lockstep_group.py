@@ -59,7 +59,9 @@ def _waits_for_all(program: ProgramPlan, path: PathPlan) -> bool:
 
 
 class LockstepGroup:
-    """`buckets` are the group's buckets, and `peer_schedules` the peers of each transfer. `t` counts iterations.
+    """Evaluates the control flow and the host scalars of a program for some buckets.
+
+    `peer_schedules` has the peers of each transfer, and `t` counts iterations.
 
     `scalars` are the states of the program that are host scalars. During an iteration `flow` has the predicates and
     rounds, `path` the operations, and `values` the host scalars that the path computes.
@@ -72,7 +74,7 @@ class LockstepGroup:
         self.t = 0
         self.scalars: dict[str, float] = {}
         self.captured_scalars: dict[tuple[int, int], dict[str, float]] = {}
-        """By block of an `after` and iteration of its start: the scalars that the block reads when it is applied."""
+        """The scalars that an `after` block will read, by the block and the iteration that started its exchange."""
         self.peer_schedules = [
             PeerSchedule(t.exchange, worker.workers, worker.rank, worker.seed) for t in program.transfers
         ]
@@ -118,8 +120,11 @@ class LockstepGroup:
         self.values = LazyScalars((), Inputs(self._fixed_scalars, self._read_input))
 
     def choose_path(self) -> None:
-        """Evaluate the predicates of iteration `t`. If asynchronous exchanges make no difference before the optimizer's
-        step, `apply_arrivals` decides about them, so that more of them have completed."""
+        """Evaluate the predicates of iteration `t`.
+
+        If nothing before the optimizer's step depends on asynchronous exchanges, `apply_arrivals` evaluates their
+        predicates in the step. More exchanges have completed by then.
+        """
         self._set_path(self.control.evaluate(self.t, defer_async=self._applies_before_step))
 
     def apply_arrivals(self) -> None:
@@ -137,7 +142,7 @@ class LockstepGroup:
         self.values = LazyScalars(self.path.numbers, inputs)
 
     def _pop_captured(self) -> Iterator[dict[str, float]]:
-        """The scalars that were captured when the exchanges started that are applied in this iteration."""
+        """For each exchange that is applied in this iteration, yield the scalars that were captured at its start."""
         for number in self.flow.applied_rounds:
             predicate = self._predicates[number]
             asynchronous = predicate.delay == ASYNC
@@ -212,9 +217,9 @@ class LockstepGroup:
         return {o: self.buffer_version(o, o in delayed) for o in operands if o.is_temporary}
 
     def buffer_version(self, operand: Operand, delayed: bool) -> int:
-        """A saved value or an exchange buffer exists several times if several exchanges may be in flight.
+        """Return the version to use of a saved value or an exchange buffer. Each exchange in flight has its own.
 
-        `delayed`: the buffer belongs to the exchange that is applied in this iteration, not to the one that starts.
+        If `delayed`, this is the version of the exchange that is applied now, not of the exchange that starts.
         """
         plans = self.program.saved_values if operand.kind == OperandKind.SAVED else self.program.transfers
         plan = plans[operand.number]

@@ -19,7 +19,7 @@ from relaxc.schedule.module_waits import can_defer_by_bucket, weight_readers
 
 
 class ModuleWaits:
-    """`modules` has for each module that reads weights the numbers of the buckets that must be complete there."""
+    """Completes buckets during a forward. `modules` maps each module to the numbers of the buckets that it reads."""
 
     def __init__(self, per_optimizer: Sequence[OptimizerPrograms], modules: Mapping[nn.Module, Sequence[int]]) -> None:
         self._per_optimizer, self.modules = tuple(per_optimizer), modules
@@ -74,7 +74,7 @@ def _submodule(model: nn.Module, name: str) -> nn.Module | None:
 
 
 def refuse_early_read(programs: OptimizerPrograms, used: Sequence[bool]) -> None:
-    """Raises ExchangeError (RX0616) for a weight that has a gradient, and whose module did not complete it."""
+    """Raises ExchangeError (RX0616) if a weight has a gradient although no module has completed its bucket."""
     incomplete = programs.deferred.pending.values() if programs.deferred is not None else ()
     name = next((p.name for _, bucket in incomplete for p in bucket.members if used[p.number]), None)
     if name is not None:

@@ -30,7 +30,10 @@ class Reached(Enum):
 
 
 class OptimizerPrograms:
-    """`iterations` counts the steps since attach, and `backwards` the backward passes since the last step."""
+    """Runs the stages of the lockstep groups that belong to one optimizer.
+
+    `iterations` counts the steps since attach, and `backwards` the backward passes since the last step.
+    """
 
     def __init__(self, lockstep_groups: Sequence[LockstepGroup], executor: Executor) -> None:
         self.lockstep_groups, self.executor = tuple(lockstep_groups), executor
@@ -67,7 +70,7 @@ class OptimizerPrograms:
 
     @property
     def updated_by_programs(self) -> list[native.GradientSource]:
-        """The parameters that their program updates in this iteration, instead of the optimizer."""
+        """The parameters that the optimizer must not update in this iteration, since their program does."""
         buckets = [bucket for group in self.lockstep_groups if not group.path.steps for bucket in group.buckets]
         return [source for bucket in buckets for source in bucket.sources.values()]
 
@@ -199,11 +202,11 @@ class OptimizerPrograms:
     # --- checks that nothing else has changed the weights
 
     def record_versions(self) -> None:
-        """From now on the weights must not change until they are read or the optimizer steps."""
+        """Record the version counters of the weights, by which `changed_weight` later finds a change."""
         self._versions = self._current_versions()
 
     def _current_versions(self) -> list[int]:
-        """torch counts the changes in place of a tensor, except changes through `.data`."""
+        """Return torch's counters of in-place changes. They miss changes through `.data`."""
         return [weight._version for weight in self._weights]  # noqa: SLF001 - there is no public name
 
     def count_backward(self) -> None:

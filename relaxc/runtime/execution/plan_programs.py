@@ -23,8 +23,10 @@ from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms, Reach
 
 
 class PlanPrograms:
-    """`by_optimizer_number` has None for an optimizer whose parameters have no program. `per_optimizer` leaves these
-    entries out.
+    """Advances the programs of all optimizers.
+
+    `by_optimizer_number` has None for an optimizer whose parameters have no program, and `per_optimizer` has the
+    other items.
 
     `engine` is the C++ runtime's Engine for synchronous exchanges, and `transfers` has their messages.
     `async_exchanges` is None if the plan has none.
@@ -41,13 +43,13 @@ class PlanPrograms:
         self._scaler = scaler
         self._trained_since_load = True
         self.shadowing = False
-        """Whether this worker has run out of batches within join(). A backward without gradients then counts."""
+        """Whether this worker has run out of batches within join(). It then exchanges even without gradients."""
         self.waits: ModuleWaits | None = None
         """Set if a forward waits for each bucket in the module that reads it, and not for all weights at its start."""
         self.announce_step: Callable[[int], None] = lambda _optimizer: None
         """Tells the other workers of a step of this optimizer, within join()."""
-        # Which optimizers take part in a backward pass is known only at its end. So only the first one that may
-        # exchange there starts early, or the order of exchanges would depend on the order of a worker's gradients.
+        # Which optimizers take part in a backward pass is known only at its end. So only the first optimizer that
+        # may exchange there starts early. Otherwise the order of exchanges would depend on the order of gradients.
         first = next((programs for programs in self.per_optimizer if _runs_in_backward(programs)), None)
         self._overlapping = self.per_optimizer[: self.per_optimizer.index(first) + 1] if first else []
         self.early_buckets: Sequence[BoundBucket] = first.overlap.buckets if first else ()
@@ -55,11 +57,12 @@ class PlanPrograms:
 
     @property
     def results(self) -> int:
-        """The number of results of a mean or a sum over all workers that the programs have applied."""
+        """A count that grows whenever the programs apply a mean or sum over all workers (`Executor.results`)."""
         return self.per_optimizer[0].executor.results
 
     @property
     def has_backward_stage(self) -> bool:
+        """Whether some path has operations in the backward stage."""
         return any(path.stage(Stage.BACKWARD) for group in self.lockstep_groups for path in group.program.paths)
 
     @property
@@ -83,7 +86,7 @@ class PlanPrograms:
     def pre_forward(self, training: bool, whole: bool = True) -> None:
         """Complete the weights. If a backward pass will follow, start the next iteration.
 
-        `whole` says that the forward is one of the whole model, which may wait for each bucket in its modules.
+        `whole` is True for a forward of the whole model. Only then may each module wait for its own buckets.
         """
         self._trained_since_load = self._trained_since_load or training
         if not training:
@@ -197,7 +200,7 @@ class PlanPrograms:
     # --- weights that the user replaces
 
     def accept_weights(self) -> None:
-        """Called when the weights that consensus() or swap() had replaced are back: they count as unchanged."""
+        """Count the weights as unchanged. Called when consensus() or swap() has put them back."""
         for programs in self.per_optimizer:
             programs.record_versions()
 

@@ -1,4 +1,4 @@
-"""Reads from the predicates of a program when its delayed and asynchronous exchanges run."""
+"""Decides how late in an iteration the predicates of asynchronous blocks may be evaluated."""
 
 from __future__ import annotations
 

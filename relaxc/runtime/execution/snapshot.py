@@ -27,7 +27,7 @@ def take_snapshot(group: LockstepGroup) -> GroupSnapshot:
 
 
 def flatten(snapshot: GroupSnapshot) -> dict[str, float]:
-    """Return the entries that a checkpoint stores."""
+    """Return a snapshot as numbers by name, as a checkpoint stores it."""
     counters, entries = snapshot.counters, {"t": float(snapshot.t)}
     entries |= {f"number/{name}": value for name, value in snapshot.scalars.items()}
     for kind, values in (("waited", counters.waited), ("reached", counters.reached), ("runs", counters.runs)):
@@ -41,7 +41,7 @@ def flatten(snapshot: GroupSnapshot) -> dict[str, float]:
 
 
 def restore(group: LockstepGroup, entries: Mapping[str, float]) -> None:
-    """Take over the entries that `flatten` returned. Raises KeyError if one is missing."""
+    """Set the scalars and counters of `group` to a result of `flatten`. Raises KeyError if a number is missing."""
     counters, queues = BlockCounters(), dict[int, dict[int, dict[int, int]]]()
     group.captured_scalars = {}
     for key, value in entries.items():

@@ -17,7 +17,7 @@ class TentativeBucket:
         self._residuals = [(tensor, tensor.clone()) for tensor in residuals]
 
     def is_valid(self) -> bool:
-        """Whether the exchange stands, and the gradients are still the ones that were sent."""
+        """Whether the exchange was not undone, and the gradients have not changed since they were sent."""
         return self._checksums is not None and torch.equal(self._checksums, _checksums(self._bucket))
 
     def undo(self) -> None:

@@ -112,7 +112,7 @@ class Attachment:
             self.require_sync(bool(flag))
 
     def _start(self) -> None:
-        """Start the engines. They must not hold this object, which would keep an unused model alive."""
+        """Start the reducer and the programs. Their callbacks hold this object weakly, so a model can be freed."""
         scaler, programs = self.checked.training.scaler, self._programs
         self._reducer.enabled = self._exchanges and self._requires_sync
         if scaler is not None:
@@ -200,7 +200,10 @@ class Attachment:
 
     @contextmanager
     def report_failed_worker(self) -> Iterator[None]:
-        """If a collective call fails, find out which worker has failed, and raise ExchangeError with its rank."""
+        """If a collective call fails, find out which worker has failed, and raise ExchangeError with its rank.
+
+        Unlike `FailureMonitor.diagnose_failures`, the block may run many iterations, as in join().
+        """
         try:
             yield
         except CollectiveError as error:

@@ -1,4 +1,4 @@
-"""Gives a model the weights and buffers that stand for all replicas, for the block of `consensus()`."""
+"""Puts the average of the replicas, or their common weights, into the model for the block of `consensus()`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Tensors = Mapping[str, torch.Tensor]
 class Consensus:
     """Computes the average of the replicas, and puts values into the model for a while.
 
-    All copies are in host memory. Only persistent buffers count: the others are caches, which no checkpoint has. The
+    All copies are in host memory. Only persistent buffers count, since the others are caches. The
     buffers are equal on all workers at attach, so each worker knows by itself whether a buffer has changed since.
     """
 
@@ -39,7 +39,7 @@ class Consensus:
         self._places = dict(_buffer_places(model))
         self._accept_buffers()
         self._last: tuple[torch.Tensor, Tensors] | None = None
-        """The descriptions of all replicas at the last exchange, and the average that belongs to them."""
+        """The result of `_describe` for each worker at the last exchange, and the average of that exchange."""
         self.active = False
         """Whether the block of `replaced` is running."""
 

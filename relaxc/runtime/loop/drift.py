@@ -27,9 +27,9 @@ SUMS = 251
 ROWS_AT_A_TIME = 4096
 """Limits the temporary memory on the device."""
 MOST_WORKERS = 8
-"""Of more workers, evenly spaced ranks stand for all. This limits the work of the store."""
+"""At most this many evenly spaced ranks write a sketch. This limits the work of the store."""
 PAUSES = (0.02, 0.1, 0.3, 1.0, 2.0, 4.0, 8.0)
-"""Seconds before each look for the sketches that are still missing."""
+"""Seconds between the attempts to read the sketches that are still missing."""
 IDLE = 3600.0
 """Seconds for which the thread sleeps if no sketch is missing. The next sketch wakes it."""
 
@@ -101,7 +101,7 @@ class SketchExchange:
         sketches, pause = self._read(), next(self._pauses, IDLE)
         if len(sketches) < len(self._keys) and pause != IDLE:
             return pause
-        if len(sketches) > 1:  # in the end the estimate does without the workers that are lost or have stopped training
+        if len(sketches) > 1:  # workers whose sketch is still missing are lost or have stopped training
             self.drift = relative_drift(sketches, self._workers)
         return IDLE
 
@@ -120,7 +120,7 @@ class Drift:
         self._may_differ = connection.groups.workers > 1 and bool(scheduled.weights_with("local", "runs"))
         self.exchange = SketchExchange(connection.groups)
         self._interval: int | None = None
-        """The number of the last interval that needs no sketch any more."""
+        """The number of the interval with the last sketch. The first interval has no sketch."""
 
     @property
     def latest(self) -> float | None:

@@ -1,4 +1,4 @@
-"""An iteration of a run whose workers come and go."""
+"""Handles the events of the training loop in a run whose workers come and go."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The hooks that a plan sets on the model and the optimizers. Each of them calls one method of `Iteration`."""
+"""The hooks that a plan sets on the model and the optimizers. They call `Iteration`, or refuse a misuse."""
 
 from __future__ import annotations
 

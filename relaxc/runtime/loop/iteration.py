@@ -1,7 +1,7 @@
 """The actions of a plan in each iteration of the training loop, in order.
 
-The engine (runtime/engine/gradient_reducer.cpp) exchanges gradients while backward() runs, and calls `backward_done` at
-its end. The hooks on the model and the optimizers (relaxc/runtime/loop/hooks.py) call the other methods of `Iteration`.
+The reducer (runtime/engine/gradient_reducer.cpp) calls `buckets_ready` while backward() runs, and `backward_done` at
+its end. The hooks on the model and the optimizers (hooks.py) call the other events of `Iteration`.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ Closure = Callable[[], Any]
 
 
 class Iteration:
-    """The methods are called in this order:
+    """Passes each event of the training loop to the checks and the programs. The events come in this order:
 
     1. `pre_forward`: before a forward. The weights are completed, and the next iteration starts.
     2. `buckets_ready` during backward(), and `backward_done` at its end, when the exchanged gradients are in `.grad`.
     3. `pre_step`: before optimizer.step().
     4. `post_step`: after optimizer.step().
-    5. `complete_deferred`: when the weights are read otherwise than by a forward, as state_dict() does.
+    5. `complete_deferred`: when something other than a forward reads the weights, such as state_dict().
 
     Each method calls the misuse checks first, then `join`, then the programs.
     """
@@ -50,7 +50,7 @@ class Iteration:
     def __init__(self, training: TrainingObjects, options: AttachOptions) -> None:
         self._training, self._options = training, options
         self.on_iteration_end: Callable[[], None] = lambda: None
-        """Called after the step of the last optimizer, also if a GradScaler has skipped it."""
+        """Called after the step of the last optimizer. With programs or a membership, a skipped step counts too."""
         self._iterations = 0
         """The finished iterations, which other workers read from the liveness socket."""
         self.paused = False
@@ -209,7 +209,7 @@ class Iteration:
         """Set `.grad` to None, which every optimizer of torch skips, for gradients that the optimizer must not use.
 
         While a delayed exchange is in flight, `.grad` is zero, so that code between backward() and the step finds a
-        tensor. Parameters that their program updates are hidden from the optimizer, too.
+        tensor. The gradients of parameters that a program updates are hidden, too.
         """
         pending = [self._sources[p] for p in self._reducer.pending_parameters()]
         if pending:

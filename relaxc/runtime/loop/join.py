@@ -16,7 +16,7 @@ from relaxc.runtime.comm.averaging import broadcast
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 
 DONE, BACKWARD, STEP = 0, 1, 2
-"""Events. STEP + n is a step of optimizer n."""
+"""The events that a worker announces. STEP + n is a step of optimizer n."""
 
 
 class UnevenInputs:

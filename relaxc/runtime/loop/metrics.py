@@ -22,7 +22,7 @@ class Intervals:
     """Remembers the totals at the last call of each reader. A reader's first interval begins with attach."""
 
     def __init__(self, at_attach: Totals) -> None:
-        # The bytes of attach count. Its waits don't, since they are mostly for workers that start later.
+        # The first interval includes the bytes of attach, but not its waits, which are mostly for late workers.
         self._first = {"clock": time.perf_counter(), "exposed_seconds": at_attach["exposed_seconds"]}
         self._last: dict[str, Totals] = {}
 

@@ -16,7 +16,10 @@ from relaxc.runtime.model.training_objects import TrainingObjects
 
 
 class ReplicatedGradients:
-    """`active` is False if the gradients of all parameters are replicated, or of none. Then no step needs a message."""
+    """Makes the workers agree on overflows and on the replicated gradients before a step.
+
+    `active` is False if all gradients are replicated, or none. No step needs a message then.
+    """
 
     def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
         self._groups, self._scaler = connection.groups, training.scaler
@@ -35,8 +38,8 @@ class ReplicatedGradients:
     def backward_done(self, waits_in_step: bool = False) -> None:
         """If a gradient overflowed on one worker, make a GradScaler skip the step on all workers. Collective.
 
-        This also happens if `active` is False but workers wait for each other in the step. One that skipped it alone
-        might wait for them elsewhere, such as in an all-reduce of the loss.
+        This also happens if `active` is False but workers wait for each other in the step. A worker that skipped the
+        step alone might wait for the others elsewhere, such as in an all-reduce of the loss.
         """
         needed = self.active or (waits_in_step and self._groups.workers > 1 and any(self._local))
         if not needed or self._scaler is None or not self._scaler.is_enabled():

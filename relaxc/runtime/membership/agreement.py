@@ -32,8 +32,7 @@ class Agreement:
     """Takes a process from one view to the next view of which it is a member."""
 
     def __init__(self, store: RunStore, member: Member, view: View, limits: Limits, tracker: Tracker) -> None:
-        """`view` is the one that the process leaves. If the process isn't a member, it is the latest one that it
-        knows."""
+        """`view` is the view that the process leaves, or the latest view that it knows if it isn't a member."""
         self._store, self._member, self._tracker = store, member, tracker
         self._min_workers, self._silent, self._timeout = limits
         self._run_iteration = store.read_iteration()
@@ -88,8 +87,8 @@ class Agreement:
         is_member, lost = self._view.rank(self._member.id) is not None or not self._view.number, {}
         for member in self._others(tally):
             history = self._tracker[member.process]
-            # A process that joins may itself be the one without a network. So it gives up only a process that refuses
-            # it while the run stands still, as after a restart of all workers.
+            # A process that joins may itself be the one without a network. So it declares a process lost only
+            # if that process refuses connections while the run stands still, as after a restart of all workers.
             decides = is_member or (history.no_answer is NoAnswer.REFUSED and not self._run_advances())
             if reason := history.verdict(self._silent if decides else inf):
                 lost[member.id] = reason
@@ -126,7 +125,7 @@ class Agreement:
         )  # fmt: skip
 
     def _log_losses(self, tally: Tally) -> None:
-        """Log each lost process on the first process that is left, and on the lost process itself."""
+        """Log each lost process on the first remaining process, and on the lost process itself."""
         first = next((id for id in tally.processes if id not in tally.lost), None)
         for id in tally.lost.keys() - self._logged:
             if self._member.id in (first, id):

@@ -56,7 +56,7 @@ class Membership:
         self._store = RunStore(store, self.timeout.total_seconds())
         name = name or f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '0')}"
         self._member = Member(name, own_socket().process)
-        self._tracker = Tracker()  # for all views, so that the time of a silence does not begin anew with each
+        self._tracker = Tracker()  # shared by all views, so that a silence is not timed anew in each view
         self.detector: FailureDetector | None = None  # of the current view
         self._current = CurrentView(View(0))
         self._view_store: ViewStore | None = None
@@ -298,7 +298,7 @@ def membership(
 
     Args:
         address: `host:port` of the run's store: the address in `torchrun --rdzv-endpoint`, or of `relaxc store`.
-        min_workers: The run begins with so many workers, and waits while it has fewer. The same on all workers.
+        min_workers: The run begins with this many workers, and waits while it has fewer. The same on all workers.
         silent: Seconds without an answer after which a worker is excluded. A slow worker that answers is not excluded.
         timeout: Seconds for any other wait, for example for `min_workers`. Default: 5 minutes.
         run: The name of the run, if the store serves several, one after the other or at the same time.

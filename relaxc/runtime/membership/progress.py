@@ -16,7 +16,7 @@ class Progress:
     largest pair has the newest state. The view is needed because an excluded worker may have applied a result that
     the others never got."""
     asked: dict[int, int] = field(default_factory=dict)
-    """By period, the iteration at which the loop last asked `AttachedPlan.every`."""
+    """By period, the iteration in which `AttachedPlan.every` last returned True."""
 
     def add_results(self, view: int, count: int) -> None:
         """Record that the worker has applied `count` more results of `view`."""

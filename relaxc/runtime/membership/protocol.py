@@ -3,7 +3,7 @@
 Each view has a log, to which all workers append records. They read the records in the same order, and the first records
 that complete the tally determine the next view. So all workers find the same one, without a vote or a leader.
 
-A view ends with the first record that is no `Ready`. Then each member leaves its iteration and reports. The next view
+A view ends with the first record other than `Ready`. Then each member leaves its iteration and reports. The next view
 has the members that have reported and the processes that have joined, except the lost ones.
 """
 
@@ -131,8 +131,9 @@ def next_record(
 ) -> Record | None:  # fmt: skip
     """The record that a process appends to the log. None: it waits for others.
 
-    `lost` has the processes that this one has found dead or silent, with the reason. They come first: once all have
-    reported, the next view begins. `leaves`: this process ends the view, and doesn't want to connect to its members.
+    `lost` has the processes that this process has found ended or silent, with the reason. They come first: once all
+    have reported, the next view begins. `leaves`: this process ends the view, and doesn't want to connect to its
+    members.
     """
     for process, reason in lost.items():
         if process in tally.processes and tally.lost.keys().isdisjoint({process, member.id}):

@@ -29,7 +29,7 @@ class ElasticBatchSampler(Sampler[list[int]]):
         batches_per_iteration: How many batches the loop accumulates for one step of the optimizer.
 
     Raises:
-        ExchangeError: (RX0653) During the iteration, if there are more workers than samples in a batch.
+        ExchangeError: (RX0653) When a batch is drawn, if there are more workers than samples in a batch.
 
     Example:
         >>> sampler = relaxc.ElasticBatchSampler(dataset, 16, membership)

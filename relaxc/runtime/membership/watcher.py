@@ -20,7 +20,7 @@ from relaxc.runtime.membership.store import RunStore
 from relaxc.runtime.membership.view import View
 
 INTERVAL = 0.5
-"""Seconds between two checks of the store and of the next rank."""
+"""Seconds between two checks of the store. Each check also asks the next rank whether it is alive."""
 EXIT_TIMEOUT = 2.0
 """Seconds to wait for a thread before the process ends."""
 
@@ -82,7 +82,7 @@ class Watcher:
     def _check(self, current: CurrentView, detector: FailureDetector) -> None:
         """Write new verdicts, and find out whether the view has ended."""
         view = current.view
-        # Nobody may be waiting: between two rounds of local steps, or while only a GPU waits for NCCL.
+        # Ask even if no worker waits, as between two rounds of local steps, or while only a GPU waits for NCCL.
         detector.ask_soon([(detector.rank + 1) % len(view.members)])
         for verdict in detector.take_verdicts():
             self._store.append(view.number, verdict)

@@ -108,7 +108,7 @@ def _updates_weights(program: ProgramPlan, path: PathPlan) -> bool:
 
 
 def optimizer_settings(optimizers: Sequence[torch.optim.Optimizer]) -> list[str]:
-    """For each parameter group its numbers, such as the learning rate, in one line."""
+    """Return a line for each parameter group, with its numeric settings such as the learning rate."""
     return [
         f"{', '.join(f'{key} = {value}' for key, value in _numbers(group))} (optimizer {number}, group {index})"
         for number, optimizer in enumerate(optimizers)

@@ -23,7 +23,7 @@ def make_engine(
     channel: native.Channel,
     tolerates_failures: bool = False,
 ) -> native.Engine:
-    """Make an Engine of the C++ runtime, which runs kernels, and exchanges over the Channel `channel` in its thread."""
+    """Make an engine of the C++ runtime. It runs kernels, and its thread runs exchanges over `channel`."""
     kernels = checked.kernels
     return native.Engine(
         channel, groups.rank, groups.workers, checked.compiled.seed, kernels.library, failures, tolerates_failures,

@@ -43,8 +43,8 @@ class Comparison(NamedTuple):
 def compare_workers(
     checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups, uses_nccl: bool
 ) -> Comparison:
-    """Raises ExchangeError (RX0601) on every worker if two of them differ, and name the first difference."""
-    is_handed_over = options.membership is not None  # the state then becomes one worker's, so it may differ
+    """Raises ExchangeError (RX0601) on every worker if two workers differ. The error names the first difference."""
+    is_handed_over = options.membership is not None  # the workers then take over the donor's state
     optimizers = (
         {} if is_handed_over else optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
     )
@@ -107,8 +107,10 @@ def _schedule_facts(scheduled: ScheduledPlan, uses_nccl: bool) -> dict[str, Any]
 
 
 def _message_sizes(pieces: Iterable[Piece]) -> dict[str, dict[int, list[tuple[int, int]]]]:
-    """By direction and peer the (tag, bytes) of each message, sorted: two workers may send and receive in different
-    orders."""
+    """Return the (tag, bytes) of each message, by direction and peer.
+
+    The lists are sorted, since two workers may send and receive in different orders.
+    """
     sizes: dict[str, dict[int, list[tuple[int, int]]]] = {"send": {}, "receive": {}}
     for piece in pieces:
         for phase in piece.phases:

@@ -72,7 +72,8 @@ def make_programs(
         for n in range(len(training.optimizers))
     ]
     programs = PlanPrograms(engine, transfers, by_optimizer_number, training.scaler, exchanges.all())
-    # A GradScaler changes the gradients before each step. With several optimizers a backward pass may precede any step.
+    # Allow tentative exchanges, except where they would often be repeated: a GradScaler changes the gradients before
+    # each step, and with several optimizers a backward pass may precede the step of any optimizer.
     if len(programs.per_optimizer) == 1 and workers > 1 and not (training.scaler and training.scaler.is_enabled()):
         programs.per_optimizer[0].overlap.on_any_worker = partial(_on_any_worker, groups, failures)
     programs.waits = find_waits(manifest, training.model, programs.per_optimizer)

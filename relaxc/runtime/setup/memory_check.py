@@ -42,7 +42,7 @@ def no_room(needed: int, free: int, device: torch.device) -> ModelError:
 def bytes_needed(scheduled: ScheduledPlan) -> int:
     """Bytes of buffers, residuals, states and the messages of the first round.
 
-    The messages that say which parameters were used stay in the memory of the host.
+    The flags of used parameters don't count, since they stay in the memory of the host.
     """
     buckets = scheduled.schedule.buckets
     messages = sum(sum(piece.buffers) for b in buckets for transfer in b.first_round for piece in transfer.pieces)

@@ -1,6 +1,6 @@
 """Finds the local size, the number of workers on each node, and writes it into the manifest.
 
-A spec may leave it open: `hierarchy` without `inner`. All later steps read the manifest, where it is written. The ranks
+A spec may leave it open: `hierarchy` without `inner`. All later steps read it from the manifest. The ranks
 of a node follow one another, as torchrun numbers them.
 """
 
@@ -20,7 +20,7 @@ LOCAL_SIZE, LOCAL_RANK = "LOCAL_WORLD_SIZE", "LOCAL_RANK"
 
 
 def resolve_nodes(manifest: Manifest, rank: int, workers: int, group: dist.ProcessGroup | None = None) -> Manifest:
-    """Return `manifest` with the local size written in wherever it is open. `group` has the workers, if not all.
+    """Return `manifest` with the local size written in wherever it is open. `group` is None for all processes.
 
     Raises ExchangeError (RX0630) if `workers` is not a multiple of the local size.
     """

@@ -1,4 +1,4 @@
-"""Schedules a plan for the user's model and optimizers, after it has checked that the programs can serve them."""
+"""Schedules a plan for the user's model and optimizers, and checks that the programs can serve them."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ def refuse_worker_counts(manifest: Manifest, least: int) -> None:
 
 
 def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:
-    """For topologies with which replicas never reach consensus. Raises ExchangeError (RX0370) if they would diverge."""
+    """Warn of topologies whose replicas never reach consensus. Raises ExchangeError (RX0370) if they would diverge."""
     programs = [body.program for body in manifest.bodies if body.program is not None]
     plain = [t.exchange.topology for program in programs for t in program.transfers if t.exchange.topology is not None]
     disconnected = [

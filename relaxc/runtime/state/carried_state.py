@@ -23,7 +23,7 @@ from relaxc.runtime.state.entries import RESIDUAL_KINDS, entries
 IN_FLIGHT = ("saved", "buffer")
 """The kinds of entries that only exchanges in flight need."""
 DELAYED = ("queue/", "captured/")
-"""The host scalars and counters of delayed exchanges."""
+"""The prefixes of the keys of host scalars and counters that belong to delayed exchanges."""
 
 Control = dict[str, dict[str, float]]
 """By lockstep group, its host scalars and counters."""
@@ -35,7 +35,7 @@ class CarriedState:
 
     tensors: dict[str, torch.Tensor] = field(default_factory=dict)
     owned: dict[str, tuple[int, torch.Tensor]] = field(default_factory=dict)
-    """The residuals of the means that this worker encodes, and the first element of the parameter that each has."""
+    """The residuals that this worker keeps as an owner, as (position of the first element, values)."""
     control: Control = field(default_factory=dict)
     backwards: int = 0
     """How many backward passes have exchanged gradients since the run began."""
@@ -49,7 +49,7 @@ class CarriedState:
 
 
 def collect(connection: Connection) -> CarriedState:
-    """Called when the engines have stopped. Tensors may share the memory of the old buffers."""
+    """Return the state of a connection whose engines have stopped. Tensors may share the memory of the old buffers."""
     state = CarriedState(backwards=connection.reducer.iterations)
     for entry in entries(connection):
         if entry.buffer.kind == "owner":
@@ -114,7 +114,7 @@ def restore_state(connection: Connection, state: CarriedState) -> None:
             entry.view.copy_(state.tensors[entry.key])
     for group in connection.programs.lockstep_groups if connection.programs is not None and state.control else ():
         scalars = state.control.get(control_prefix(group))
-        if scalars is None:  # its staggered offset, which depends on the number of workers, has divided a group
+        if scalars is None:  # the group is new, since staggered offsets depend on the number of workers
             group.t = int(next(iter(state.control.values()))["t"])
         else:
             restore_scalars(group, scalars)

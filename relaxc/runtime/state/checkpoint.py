@@ -1,6 +1,6 @@
 """Saves and loads the state of a plan on one worker.
 
-The state is a flat dictionary. It has the entries of entries.py, residuals without the loss scale, and also:
+The state is a flat dictionary. It has the entries of entries.py, whose residuals are saved without the loss scale, and:
 
     relay/T.PEER/NAME       the last value that a neighbour sent in transfer T, if that is a relay
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
@@ -8,10 +8,10 @@ The state is a flat dictionary. It has the entries of entries.py, residuals with
     delayed/B/scale         the loss scale of that exchange
     workers, iterations, delayed, machines, format
 
-Keys end in `/rankR`, except `delayed/B/scale` and the last line.
+Keys end in `/rankR`, except `delayed/B/scale` and the five keys of the last line.
 
 A state can be loaded by another number of workers. They then share replicated values, get the mean of local ones, and
-start relays at zero. The mean of the residuals stays the same, since they would still have added it to a result.
+start relays at zero. The mean of the residuals is preserved, since error feedback has yet to add it to later results.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The tensors that a plan keeps from one iteration to the next, as one list of named entries.
 
-Checkpoints, the handover to new members and the norms of residuals all walk this list. A key ends in `/NAME`, the
+Checkpoints and the handover to new members both walk this list. A key ends in `/NAME`, the
 parameter. T is the number of a transfer in its program, or `grad` for the gradient exchange.
 
     state/STATE        a state of the program
@@ -53,7 +53,7 @@ class Entry:
 
     @property
     def first(self) -> int:
-        """The first element of the parameter that `view` has."""
+        """The position in the parameter of the first element of `view`."""
         return self.buffer.flat.owned_from.get(self.parameter.number, 0)
 
     def unscaled(self) -> torch.Tensor:

@@ -1,6 +1,6 @@
 """How all members of a view come to the same state.
 
-The donor is the worker that has applied the latest result of an exchange. If several have, it is the one with the most
+The donor is the worker that has applied the latest result of an exchange. A tie goes to the worker with the most
 iterations. Workers that lack this result, and processes that join, take over all of the donor's state
 (handover_messages.py). The others don't wait for that: they go on until an exchange needs all workers.
 
@@ -125,7 +125,7 @@ class Handover:
             self._training.set_settings(latest)
 
     def _restart_mixes(self) -> None:
-        """Reset all states of programs that exchange with neighbours, because they may depend on the old ones.
+        """Reset all states of programs that exchange with neighbours, because the neighbours have changed.
 
         The affected weights are averaged first, because the initial states assume equal weights on all workers.
         """

@@ -27,7 +27,7 @@ from relaxc.runtime.state.carried_state import CarriedState
 from relaxc.units import format_bytes
 
 MESSAGE_BYTES = 1 << 24
-"""Bytes of a message. A handover that is given up still completes the message that it has begun."""
+"""The most bytes of one message. A handover that is given up still completes the message that it has begun."""
 
 
 def copy_state(

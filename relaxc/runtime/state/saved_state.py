@@ -93,8 +93,8 @@ class SavedState:
     def worker_residual(self, key: str, parameter: Parameter, shares: Sequence[ResidualShare] | None) -> torch.Tensor:
         """The residual of this worker's messages. `shares`: the elements that it keeps, or None if it keeps all.
 
-        For another number of workers the mean over the workers stays the same, since the residuals would still have
-        added this value to an average.
+        For another number of workers the mean of the residuals is preserved, since error feedback has yet to add it to
+        later results.
         """
         if self.same_workers and (shares is None or self._same_local_sizes):
             return self.own(key, parameter.elements)

@@ -11,7 +11,7 @@ from relaxc.runtime.loop.checks.loop_check import LoopCheck
 
 WATCHED_ITERATIONS = 100
 ITERATIONS_IN_A_ROW = 5
-"""So many successive iterations with a collective call are a habit of the loop, and not an evaluation."""
+"""The warning needs a collective call in this many successive iterations, so that an evaluation causes none."""
 
 
 class BlockingCalls(LoopCheck):

@@ -23,7 +23,7 @@ from relaxc.runtime.remedies import or_plain_delay
 
 
 class ForwardChecks:
-    """Before each forward of the whole model."""
+    """The checks that run before each forward of the whole model."""
 
     def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
         self._warn_of_autocast = training.scaler is None and _keeps_scaled_state(scheduled, connection)
@@ -34,7 +34,7 @@ class ForwardChecks:
 
     def pre_forward(self, module: nn.Module) -> None:
         """Raises ModelError (RX0403) if DistributedDataParallel wraps the model or (RX0413) if a parameter was
-        replaced, ExchangeError (RX0631) if a CUDA graph is captured. Warn once of fp16 autocast without a
+        replaced, ExchangeError (RX0631) if a CUDA graph is captured. Warns once of fp16 autocast without a
         GradScaler."""
         if DistributedDataParallel._active_ddp_module is not None:  # noqa: SLF001 - there is no public name
             refuse_under_ddp()
@@ -115,7 +115,7 @@ def _uses_fp16_autocast(module: nn.Module) -> bool:
 
 
 class StepChecks:
-    """Before each step of one optimizer."""
+    """The checks that run before each step of one optimizer."""
 
     def __init__(
         self,

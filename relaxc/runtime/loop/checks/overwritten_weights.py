@@ -21,9 +21,9 @@ from relaxc.runtime.loop.checks.loop_check import LoopCheck
 from relaxc.runtime.model.sharded_parameter import local_part
 
 WATCHED_STEPS = 20
-"""The first steps may change nothing, since a warm-up begins with a learning rate of 0."""
+"""This many steps are checked, since the first steps of a warm-up may change nothing."""
 STEPS_WITH_COPY = 3
-"""A state that equals the weights after so many steps is a copy. An average of the weights equals them only once."""
+"""A state that equals the weights after this many steps is a copy. An average of the weights equals them only once."""
 SAMPLE = 256
 """The number of elements of a weight that are compared with the optimizer's states."""
 
@@ -31,7 +31,7 @@ SAMPLE = 256
 class GatheredWeights(LoopCheck):
     """Finds an optimizer that communicates, and turns gradients that differ between workers into equal weights.
 
-    `sources` has by name the parameters of optimizer `number` whose gradients are each worker's own.
+    `sources` are the parameters of optimizer `number` whose gradients differ between workers, by name.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class GatheredWeights(LoopCheck):
 class MasterWeights(LoopCheck):
     """Finds an optimizer whose state has a copy of the weights, from which each step would undo the plan's changes.
 
-    `source` is the parameter that is watched: one of optimizer `number` whose weights the plan changes.
+    It watches `source`, a parameter of optimizer `number` whose weights the plan changes.
     """
 
     def __init__(self, number: int, optimizer: torch.optim.Optimizer, source: native.GradientSource) -> None:

@@ -7,7 +7,7 @@ import warnings
 from relaxc.runtime.loop.checks.loop_check import LoopCheck
 
 STEPS_IN_A_ROW = 3
-"""A single step may follow several exchanges because a GradScaler has skipped the steps before it."""
+"""The warning needs this many steps in a row, since a single step may follow steps that a GradScaler has skipped."""
 
 
 class RepeatedExchanges(LoopCheck):
