@@ -45,7 +45,7 @@ def prepare(
     run = TrainingRun("accelerate", plan, arguments)
     prepared = wrap_model(accelerator, model, run)
     relaxed = run.attach([optimizer], accelerator.scaler)
-    _AcceleratorHooks(accelerator, run, relaxed)
+    _AcceleratorHooks(accelerator, run)
     return prepared, accelerator.prepare(optimizer), relaxed
 
 
@@ -55,7 +55,11 @@ def wrap_model(accelerator: Accelerator, model: nn.Module, run: TrainingRun) -> 
         refuse_sharding("accelerate or Trainer")
     # In evaluation mode accelerate applies mixed precision, but doesn't wrap the model in DistributedDataParallel.
     prepared = accelerator.prepare_model(model, evaluation_mode=True)
-    return run.wrap(prepared, **({} if accelerator.ddp_handler is None else accelerator.ddp_handler.to_kwargs()))
+    if accelerator.ddp_handler is None:
+        return run.wrap(prepared)
+    wrapped = run.wrap(prepared, **accelerator.ddp_handler.to_kwargs())
+    accelerator.ddp_handler.register_comm_hook(wrapped)  # the wrapper warns that the spec replaces the hook
+    return wrapped
 
 
 class _AcceleratorHooks:
@@ -65,8 +69,8 @@ class _AcceleratorHooks:
     The state must be loaded at the end of `load_state`, where accelerate has no hook, so this method is wrapped.
     """
 
-    def __init__(self, accelerator: Accelerator, run: TrainingRun, relaxed: relaxc.AttachedPlan) -> None:
-        self._run, self._relaxed, self._folder = run, relaxed, ""
+    def __init__(self, accelerator: Accelerator, run: TrainingRun) -> None:
+        self._run, self._folder = run, ""
         self._load_state, self._log = accelerator.load_state, accelerator.log
         self._position = len(accelerator._models) - 1  # noqa: SLF001 - the place of the model in a checkpoint
         self._name = f"relaxc{self._position or ''}"
@@ -80,9 +84,9 @@ class _AcceleratorHooks:
         No average is computed, since a script may save on the main process alone.
         """
         self._run.save(Path(folder, self._name))
-        has_anchor = self._run.is_training and self._relaxed.has_common_weights
-        if has_anchor and not self._run.plan.manifest.keeps_replicas_equal:
-            with self._relaxed.consensus(exchange=False):
+        relaxed = self._run.relaxed if self._run.is_training else None
+        if relaxed is not None and relaxed.has_common_weights and not self._run.plan.manifest.keeps_replicas_equal:
+            with relaxed.consensus(exchange=False):
                 weights[self._position] = deepcopy(weights[self._position])
 
     def _note_folder(self, _models: Any, folder: str) -> None:

@@ -106,10 +106,12 @@ class TrainingRun:
         with relaxed.swap():
             for optimizer in switched:
                 optimizer.eval()
-            with relaxed.consensus():
-                yield
-            for optimizer in switched:
-                optimizer.train()
+            try:
+                with relaxed.consensus():
+                    yield
+            finally:
+                for optimizer in switched:
+                    optimizer.train()
 
     def finish(self) -> None:
         """Detach the plan, and leave the average of all workers in the model. Collective."""

@@ -163,7 +163,7 @@ def test_a_driver_older_than_the_cubin(monkeypatch: pytest.MonkeyPatch, runtime:
     with_driver(monkeypatch, driver, REFUSES="cuModuleLoadData", ERROR=209, VERSION=12040, CAPABILITY=80)
     found = runtime.Driver(driver)
     assert found.capability(0) == (8, 0)
-    error = refused(lambda: devices._load(runtime, found, CUDA0, [], plan.folder, plan.manifest))
+    error = refused(lambda: devices._load(found, CUDA0, [], plan.folder, plan.manifest))
     assert error.code == "RX0536"
     assert error.message == (
         "the driver, which is of CUDA 12.4, does not load the plan's kernels: the plan's kernels can't be loaded: no kernel "
@@ -171,7 +171,7 @@ def test_a_driver_older_than_the_cubin(monkeypatch: pytest.MonkeyPatch, runtime:
     )
     assert error.help == "update the driver, or install the NVRTC that matches it: pip install nvidia-cuda-nvrtc-cu12"
     monkeypatch.setattr(nvrtc, "_candidates", lambda: iter(()))
-    without = refused(lambda: devices._load(runtime, found, CUDA0, [], plan.folder, plan.manifest))
+    without = refused(lambda: devices._load(found, CUDA0, [], plan.folder, plan.manifest))
     assert (without.code, without.message) == (error.code, error.message), "the driver's error must be reported"
 
 
@@ -180,7 +180,7 @@ def test_no_memory_for_the_kernels(monkeypatch: pytest.MonkeyPatch, runtime: Any
     assert plan.folder is not None
     with_driver(monkeypatch, driver, REFUSES="cuModuleLoadData", ERROR=2, CAPABILITY=80)
     with pytest.raises(ModelError, match=r"RX0425: no room for the plan's kernels on the GPU.*OUT_OF_MEMORY"):
-        devices._load(runtime, runtime.Driver(driver), CUDA0, [], plan.folder, plan.manifest)
+        devices._load(runtime.Driver(driver), CUDA0, [], plan.folder, plan.manifest)
 
 
 def test_a_library_that_is_not_a_driver(runtime: Any) -> None:
@@ -260,16 +260,16 @@ def test_memory_for_a_plan_of_gradients() -> None:
 
 
 def test_scratch_memory_of_kernels() -> None:
-    """topk takes a tensor as one block. Each of its three kernels needs 12 bytes for each element of the largest
-    tensor, at most 64 MB for all that run together or the memory of one. A codec with blocks of 512 needs none."""
+    """topk takes a tensor as one block. The kernel that measures its error needs 16 bytes for each element of the
+    largest tensor, at most 64 MB for all that run together or the memory of one. Blocks of 512 need none."""
     model = nn.Sequential(nn.Linear(1000, 10, bias=False), nn.Linear(10, 7))
     read = read_parameters(model)
     topk = relaxc.compile("relax gradients { compress = topk(1%) }", model=model)
-    assert memory_check.scratch_needed(topk.manifest, read) == 3 * 12 * 10_000
+    assert memory_check.scratch_needed(topk.manifest, read) == 3 * 16 * 10_000
     many = read_parameters(nn.ParameterList(torch.empty(50_000) for _ in range(200)))
     assert memory_check.scratch_needed(topk.manifest, many) == 64 << 20
     large = read_parameters(nn.ParameterList([torch.empty(16 * 10**6), torch.empty(1)]))
-    assert memory_check.scratch_needed(topk.manifest, large) == 12 * 16 * 10**6
+    assert memory_check.scratch_needed(topk.manifest, large) == 16 * 16 * 10**6
     assert (
         memory_check.scratch_needed(relaxc.compile("relax gradients { compress = 8bit }", model=model).manifest, read)
         == 0
