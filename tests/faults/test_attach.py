@@ -90,6 +90,9 @@ def other_torch(model: Any) -> Any:
     from relaxc.build.runtime_library import load_runtime
 
     load_runtime()  # else attach would build a runtime for the pretended version
+    from relaxc.build.runtime_library import load_runtime
+
+    load_runtime()  # or attach would build one for the pretended version
     torch.__version__ = torch.torch_version.TorchVersion("2.9.1+cu128")
     return model, SPEC, {}
 
