@@ -183,7 +183,7 @@ class PyGradientReducer {
     reducer->add_bucket(Bucket{parameters, encoded, delay, flat}, views);
   }
 
-  // `callbacks` has the methods that failure_callbacks() needs, raise_error(code, message, help), which raises, and
+  // `callbacks` has the methods of failure_callbacks(), and also raise_error(code, message, help) and
   // on_backward_exception(iteration).
   void start(const py::object& callbacks) {
     py::function raise_error = callbacks.attr("raise_error"), on_exception = callbacks.attr("on_backward_exception");

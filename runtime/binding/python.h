@@ -9,7 +9,7 @@
 
 namespace relaxc {
 
-// Runs `call` with the GIL. An exception of Python's is thrown as torch's python_error, which autograd can pass on without the
+// Runs `call` with the GIL. A Python exception is thrown as torch's python_error, which autograd can pass on without the
 // GIL.
 template <typename Call>
 void with_gil(Call call) {

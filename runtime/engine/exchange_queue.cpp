@@ -124,7 +124,7 @@ bool ExchangeQueue::cancel(const std::shared_ptr<Work>& work) {
   if (current_ != work || current_sent_) return false;
   work->cancelled = true;
   work_available_.notify_all();
-  completed_.wait(lock, [&] { return current_ != work; });  // short, as the thread waits for a bucket and not for a worker
+  completed_.wait(lock, [&] { return current_ != work; });  // short: the thread waits for a bucket, not for a worker
   return true;
 }
 

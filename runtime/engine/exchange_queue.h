@@ -46,7 +46,7 @@ class ExchangeQueue {
   bool wait_complete(const Work& work, int bucket, int ms) const;
   bool is_finished(const Work& work) const;
   bool wait_finished(const Work& work, int ms) const;
-  bool wait_idle(int ms) const;  // until nothing is in flight, on a device either
+  bool wait_idle(int ms) const;  // until nothing is in flight, on the host or on a device
 
   // These make the current stream of a device wait as well. Call them after the condition holds on the host.
   void stream_wait_complete(const Work& work, int bucket) const;

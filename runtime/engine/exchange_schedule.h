@@ -1,4 +1,4 @@
-// The actions of one worker in an exchange, as plain data. relaxc/schedule makes it, and the exchange thread runs it.
+// The actions of one worker in an exchange, as plain data. relaxc/schedule makes the actions, and the exchange thread runs them.
 #pragma once
 #include <ATen/core/Tensor.h>
 

@@ -48,7 +48,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   std::function<double()> loss_scale;
   // Called at the end of each backward outside of no_sync(), after the results were written to .grad. May be empty.
   std::function<void()> on_backward;
-  // Called during backward with the number of leading program buckets whose gradients are ready, whenever that number grows.
+  // Called during backward with n, as soon as the first n buckets of programs have all their gradients.
   // Returns whether it has sent a bucket. May be empty.
   std::function<bool(size_t)> on_program_buckets;
   FailureCallbacks callbacks;

@@ -13,7 +13,8 @@ GradientWork::GradientWork(std::shared_ptr<const ExchangeSchedule> schedule, uin
       unused(residuals->size()),
       residuals_(std::move(residuals)),
       rank_(rank) {
-  // All workers take part in each backward, so tags need no iteration. With it, a sum of 16 MB at 100 Mbit/s was 3 % slower.
+  // All workers take part in each backward, so tags need no iteration. With the iteration in the tag, a sum of 16 MB at
+  // 100 Mbit/s was 3 % slower.
   tag = 0;
   used_parameters = at::zeros({static_cast<int64_t>(gradient_ready.size())}, at::kByte);
 }

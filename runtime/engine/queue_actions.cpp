@@ -86,8 +86,8 @@ void ExchangeQueue::run_kernel(WorkState& state, const Call& call, std::vector<d
   run_timed([&] { call.run({state.work.iteration, {}, std::move(weights), &state.work, std::move(references)}); });
 }
 
-// With the iteration in the tag, a worker that is an iteration ahead waits until the timeout and reports it. Without, it would
-// take the message of another iteration.
+// With the iteration in the tag, a worker that is an iteration ahead waits until the timeout and reports it. Without the
+// iteration, the worker would take the message of another iteration.
 int ExchangeQueue::tag_of(const WorkState& state, const Action& action) const {
   return static_cast<int>((state.work.tag & 1023) << 20) | action.tag;
 }

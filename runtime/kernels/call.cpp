@@ -107,7 +107,7 @@ void Call::view_weights() const {
   message.set_(weight.storage(), (weight.storage_offset() + segment.first) * element_bytes, {segment.elements * element_bytes}, {1});
 }
 
-// No iteration has passed for the later calls of the same iteration, and a negative number after a checkpoint was loaded.
+// The iterations since the last measurement are 0 for later calls of the same iteration, and negative after a load.
 void Measurement::run_if_due(const Arguments& arguments) const {
   int64_t& last = *last_iteration.mutable_data_ptr<int64_t>();
   const auto iteration = static_cast<int64_t>(arguments.iteration);

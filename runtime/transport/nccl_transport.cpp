@@ -1,7 +1,7 @@
 // Messages over NCCL, or over any backend that has no tags and sends messages in groups (ncclGroupStart, ncclGroupEnd).
 //
-// NCCL requires that all workers start their groups in the same order, with matching messages. The exchange thread sees to the
-// order, and the schedule to the messages.
+// NCCL requires that all workers start their groups in the same order, with matching messages. The exchange thread keeps the
+// order, and the schedule makes the messages match.
 #include "transport/nccl_transport.h"
 
 #include <torch/csrc/distributed/c10d/Backend.hpp>

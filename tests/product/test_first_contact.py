@@ -218,7 +218,7 @@ def _bad(rank: int, workers: int, what: str) -> str:
     return "accepted"
 
 
-@pytest.mark.parametrize("what", ["check_every", "parameters", "iterations", "late"])
+@pytest.mark.parametrize("what", ["check_every", "parameters", "iterations", "workers"])
 def test_bad_arguments_and_states_are_relax_errors(pool: Pool, what: str) -> None:
     assert set(pool.run(_bad, 2, what)) == {"RelaxError"}
 

@@ -308,8 +308,9 @@ def with_lightning(spec: str, folder: str) -> dict[str, Any]:
     dtypes = sorted(first.dtypes)
     with torch.no_grad():
         after = float(first.model(**next(iter(DataLoader(texts(4), 4)))).loss)
-    logged = Path(folder, "lightning_logs/version_0/metrics.csv").read_text().splitlines()[0].split(",")
+    logged = []
     if dist.get_rank() == 0:
+        logged = Path(folder, "lightning_logs/version_0/metrics.csv").read_text().splitlines()[0].split(",")
         Path(folder, "link.ckpt").symlink_to(f"step={SAVED}.ckpt")  # as `save_last="link"` does
     dist.barrier()
     resumed = fit(f"{folder}/link.ckpt")

@@ -16,7 +16,9 @@ def matrix_on(device: str, rows: int = 30, columns: int = 20, rank: int = 3, sca
     buffer, residual, last_q = (torch.randn(n).mul_(scale).to(device) for n in (size, size, columns * rank))
     p, q = (torch.zeros(n, rank, device=device) for n in (rows, columns))
     shape = torch.Size((rows, columns))
-    return _Matrix(factors_of(shape, rank), shape, (columns, 1), buffer, residual, last_q, p, q)
+    return _Matrix(
+        factors_of(shape, rank), shape, (columns, 1), buffer, residual, last_q, p, q, torch.zeros(2, device=device)
+    )
 
 
 def exchanged(matrix: Any) -> list[Any]:

@@ -236,10 +236,12 @@ class Attachment:
 
     def detach(self) -> None:
         """See AttachedPlan.detach."""
-        if not self._finalizer.alive:
+        if self._keep_alive.plan is None:  # an earlier call has removed the hooks
             return
         membership = self.options.membership
         try:
+            if self.is_detached:  # a change of the members has stopped the engines, and then failed
+                return
             if not self._failures.view_ended:
                 with self._failures.suppress_lost_worker():
                     self._drain()

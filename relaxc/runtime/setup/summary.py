@@ -17,7 +17,8 @@ def summary(scheduled: ScheduledPlan, uses_nccl: bool) -> str:
         return f"attached {spec} on 1 worker, which sends nothing"
     sent, is_limit = mean_bytes(scheduled.schedule)
     of_ddp = ddp_bytes(scheduled.parameters.parameters, workers)
+    size = format_bytes(sent) if sent >= 10_000 else f"{sent:,.0f} bytes"  # not "0.00 MB"
     return (
         f"attached {spec} on {workers} workers over {'NCCL' if uses_nccl else 'Gloo'}; this worker sends "
-        f"{'at most ' * is_limit}{format_bytes(sent)} per iteration, {100 * sent / max(of_ddp, 1):.3g} % of DDP's bytes"
+        f"{'at most ' * is_limit}{size} per iteration, {100 * sent / max(of_ddp, 1):.3g} % of DDP's bytes"
     )

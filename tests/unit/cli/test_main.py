@@ -224,8 +224,8 @@ def test_imports(command: str, text: str, good: Path) -> None:
     assert done.stderr == b"\n"
 
 
-LIBRARIES = {"lark", "regex", "unicodedata2"}
-"""All that a check may import beside relaxc and the standard library. lark uses the other two if they are installed."""
+LIBRARIES = {"lark", "msgspec", "typing_extensions", "regex", "unicodedata2"}
+"""All that a check may import beside relaxc and the standard library. The last three are optional for the first two."""
 MAX_MODULES = 90
 
 

@@ -45,7 +45,7 @@ def test_identical_replicas_pass(pool: Pool, spec: str) -> None:
 @pytest.mark.parametrize("spec", ["relax gradients", TRACKED])
 def test_a_replica_that_was_changed_is_named(pool: Pool, spec: str) -> None:
     with pytest.raises(
-        WorkerError, match=r"RX0605: replicas differ after iteration \d+: parameter weight of rank 1 is not equal"
+        WorkerError, match=r"RX0605: replicas differ after iteration \d+: parameter weight of rank 1 differs"
     ):
         pool.run(train, 3, spec, True)
 

@@ -83,7 +83,8 @@ def left_alone(rank: int, workers: int) -> None:
         relaxed.state_dict()
         relaxed.detach()
     assert (generators(), torch.get_num_threads(), torch.is_grad_enabled(), torch.get_default_dtype()) == before
-    assert [s.getvalue() for s in streams] == ["", ""]
+    assert not streams[0].getvalue()
+    assert [line.startswith("relaxc: attached") for line in streams[1].getvalue().splitlines()] == [True] * (rank == 0)
 
 
 def test_random_generators_and_streams_are_left_alone(pool: Pool) -> None:

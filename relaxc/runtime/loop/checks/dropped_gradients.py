@@ -38,7 +38,8 @@ class DroppedGradients:
         if self.source is None or not self._exchanged:
             return
         gradient = self.source.grad
-        dropped = gradient is None or not bool(gradient.any())
+        is_late = self._number in self._reducer.pending_parameters()  # the plan itself has set the gradient to zero
+        dropped = gradient is None or not (is_late or bool(gradient.any()))
         # A lower scale means that the scaler has skipped the step.
         if dropped and (self._scaler is None or self._scaler.get_scale() >= self._scale):
             warnings.warn(
@@ -51,8 +52,7 @@ class DroppedGradients:
 
     def backward_done(self) -> None:
         if self.source is not None:
-            is_late = self._number in self._reducer.pending_parameters()  # the plan itself has set it to zero
-            self._exchanged, self._scale = self.source.grad is not None and not is_late, self._reducer.scale
+            self._exchanged, self._scale = self.source.grad is not None, self._reducer.scale
 
     def forget(self) -> None:
         """Called before and after a step, which uses the exchanged gradients."""
