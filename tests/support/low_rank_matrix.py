@@ -24,5 +24,5 @@ def matrix_on(device: str, rows: int = 30, columns: int = 20, rank: int = 3, sca
 def exchanged(matrix: Any) -> list[Any]:
     matrix.first_pass()
     matrix.second_pass(1)
-    matrix.complete(1, True)
+    matrix.complete(1, True, True)
     return [matrix.buffer, matrix.residual, matrix.last_q]
