@@ -52,10 +52,10 @@ def with_leading_mean(statements: tuple[Statement, ...]) -> tuple[Statement, ...
     statement needs the worker's own gradient.
     """
     flat = tuple(inner for s in statements for inner in (s.body if _always_runs(s) else (s,)))
-    position = next((n for n, s in enumerate(flat) if _updates(s)), None)
+    position = next((n for n, s in enumerate(flat) if _updates(s) and not _keeps_gradient(s, flat[:n])), None)
     if position is None:
         return statements
-    before, update, after = flat[:position], flat[position], flat[position + 1 :]
+    before, update, after = [s for s in flat[:position] if not _updates(s)], flat[position], flat[position + 1 :]
     lets = _simplified_lets(before, {})
     mean = _assigned_value(update, lets)
     if mean is None or not is_mean_of_gradient(mean):
@@ -66,8 +66,10 @@ def with_leading_mean(statements: tuple[Statement, ...]) -> tuple[Statement, ...
     if "grad" in _names_read(others) or (copies and isinstance(update, After)):
         return statements
     if isinstance(update, After):
-        assignment = Assign("grad", Read(names[0], update.span), update.body[-1].span)
-        return (Let(names[0], mean, mean.span), replace(update, body=(assignment,)), *others, *after)
+        # The let may be a sum, which becomes the mean only within the block.
+        name = next(n for n, value in lets.items() if value in (mean, replace(mean, kind=ExchangeKind.SUM)))
+        assignment = Assign("grad", Read(name, update.span), update.body[-1].span)
+        return (Let(name, mean, mean.span), replace(update, body=(assignment,)), *others, *after)
     # The loop may clip `.grad` after the last assignment to it. A let must keep the unclipped mean, so `grad = grad`
     # follows the lets, and marks where backward() returns.
     if copies and not any(_assigns(s, "grad") for s in flattened(after)):
@@ -127,6 +129,11 @@ def _assigned_value(statement: Statement, lets: Lets) -> Expression | None:
             only_copies = all(isinstance(s, Let) for s in inner) and not any(exchanges(statement.body))
             return simplified(value, _simplified_lets(inner, lets)) if only_copies else None
     return None
+
+
+def _keeps_gradient(statement: Statement, earlier: Sequence[Statement]) -> bool:
+    """Whether a statement assigns `grad` to itself, as `grad *= scale` does with a scale of 1."""
+    return isinstance(statement, Assign) and _assigned_value(statement, _simplified_lets(earlier, {})) == GRAD
 
 
 def _always_runs(statement: Statement) -> TypeGuard[PhaseBlock]:

@@ -28,6 +28,7 @@ def printed(statements: str) -> str:
         "let raw = grad  let y = raw  grad = mean(y)",
         "let unused = 2 * grad  grad = mean(grad)",
         "grad = scale * mean(grad / scale) - 0",
+        "grad *= scale  grad = mean(grad)",
         "let one = 3 - 2  grad = mean(grad * one)",
         "grad = where(plain, mean(grad), grad)",
         "let a = mean(grad)  let b = mean(grad, compress = 4bit)  grad = where(plain < 1, b, a)",
@@ -44,6 +45,11 @@ def test_each_spelling_of_the_mean_is_the_gradient_exchange(spelling: str) -> No
 def test_each_spelling_of_the_delayed_mean_is_the_gradient_exchange() -> None:
     spelled = "let raw = grad  let a = mean(raw)  s += 1  let b = a  after 2 { let c = b  grad = c }  step"
     assert printed(spelled) == printed("let a = mean(grad)  after 2 { grad = a }  s += 1  step")
+
+
+def test_a_sum_that_is_divided_after_the_delay_is_the_delayed_mean() -> None:
+    spelled = "let a = sum(grad)  after 1 { grad = a * (1 / workers) }  step"
+    assert printed(spelled) == printed("let a = mean(grad)  after 1 { grad = a }  step")
 
 
 def test_statements_that_need_no_gradient_move_behind_the_mean() -> None:
