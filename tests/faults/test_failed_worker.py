@@ -42,6 +42,7 @@ def scenarios(processes: WorkerProcesses) -> Scenarios:
     }
     for name, job in OTHERS.items():
         lost[name] = processes.start("train", **{"timeout": TIMEOUT, "steps": 400, "spec": "all", "brisk": True, **job})
+    lost["finishes early"] = processes.start("finish_early", 2, brisk=True)
     return lost
 
 
@@ -148,6 +149,13 @@ def test_a_synchronous_run_waits_for_a_silent_worker_until_its_timeout(
     os.kill(workers[1].pid, signal.SIGCONT)
     processes.wait(workers, 30)
     assert [worker.status for worker in workers] == [0, 0], [worker.stderr for worker in workers]
+
+
+def test_a_worker_whose_last_message_outlives_it_is_not_lost(processes: WorkerProcesses, scenarios: Scenarios) -> None:
+    workers = scenarios["finishes early"]
+    processes.wait(workers, 30)
+    assert [worker.status for worker in workers] == [0, 0], workers[0].stderr
+    assert "is lost" not in workers[0].stderr
 
 
 LEFT = {"own fault": "; missing: rank 1 (", "own fault inside": "an exception interrupted backward() on rank 1"}

@@ -7,6 +7,7 @@ first one. A rank without a report is missing.
 
 from __future__ import annotations
 
+import sys
 import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -31,6 +32,8 @@ READ_TIMEOUT = 0.5
 """Seconds to wait until the others have read all reports, too. The store may end with this process."""
 IDLE_AFTER = 0.5
 """Seconds without a call of `raise_if_failed` after which a worker counts as idle. A waiting worker calls it often."""
+DELIVERY_TIMEOUT = 60.0
+"""Seconds for which the last messages of a worker that has finished may still be on a slow link."""
 
 OTHER_FAILED = "another worker's exchange failed"
 INTERRUPTED = "an exception interrupted backward()"
@@ -55,6 +58,15 @@ class FailureReport(msgspec.Struct, frozen=True, tag=True):
     """The collective function that the worker's user had called, such as consensus()."""
 
 
+class Finished(msgspec.Struct, frozen=True, tag=True):
+    """A worker has stopped its plan without an error. Its process may end before its last messages have arrived."""
+
+    rank: int
+
+
+LogRecord = FailureReport | Lost | Finished
+
+
 class FailureLog:
     """The verdicts and reports of all workers. A thread writes and reads them, so that a worker reports while it
     computes, and a store that does not answer delays nobody."""
@@ -62,6 +74,8 @@ class FailureLog:
     def __init__(self, store: Any, detector: FailureDetector) -> None:
         self.reports: dict[int, FailureReport] = {}
         """By rank, the newest report that this worker has read."""
+        self._finished: dict[int, float] = {}
+        """By rank, when this worker first read that the rank has finished."""
         self.last_wait = 0.0
         """When this worker last waited for an exchange, in seconds of the monotonic clock."""
         self.poller = Poller("relaxc failure log", self._poll)
@@ -69,13 +83,19 @@ class FailureLog:
         self._complete = self._all_complete = False
         """`_complete` is True once this worker knows that every rank has reported or is lost. `_all_complete` is True
         once all reporting workers know it."""
-        self._unwritten: list[FailureReport | Lost] = []
+        self._unwritten: list[LogRecord] = []
         self._logged: set[int] = set()
 
     def stop(self) -> None:
         """Write the last records, since this process may end now, and end the thread."""
-        self._wait_until(lambda: not self._unwritten, 1.0)
+        if not hasattr(sys, "last_value"):  # Python sets it if an exception ends the process
+            self._unwritten.append(Finished(self._rank))
+        self._wait_until(lambda: not self._unwritten, 1.0, pause=0.001)
         self.poller.stop()
+
+    def is_delivering(self, rank: int) -> bool:
+        """Whether `rank` has finished so recently that its last messages may still arrive."""
+        return rank in self._finished and time.monotonic() - self._finished[rank] < DELIVERY_TIMEOUT
 
     def publish(self, report: FailureReport) -> None:
         self._unwritten.append(msgspec.structs.replace(report, call=self._detector.call))
@@ -97,11 +117,11 @@ class FailureLog:
         self._wait_until(lambda: self._all_complete, READ_TIMEOUT)
         return reports
 
-    def _wait_until(self, condition: Callable[[], bool], seconds: float) -> None:
+    def _wait_until(self, condition: Callable[[], bool], seconds: float, pause: float = 0.05) -> None:
         end = time.monotonic() + seconds
         while time.monotonic() < end and self.poller.is_alive() and not condition():
             self.poller.wake()
-            time.sleep(0.05)
+            time.sleep(pause)
 
     def _poll(self) -> float:
         self._unwritten += self._detector.take_verdicts()
@@ -109,7 +129,7 @@ class FailureLog:
         if written:
             self._store.append("log", msgspec.json.Encoder().encode_lines(written).decode())
         if self._store.check(["log"]):
-            self._read(msgspec.json.Decoder(FailureReport | Lost).decode_lines(self._store.get("log")))
+            self._read(msgspec.json.Decoder(LogRecord).decode_lines(self._store.get("log")))
         del self._unwritten[: len(written)]  # only now, since `append` does not wait for the store's answer
         if not self.reports:
             return POLL_INTERVAL
@@ -123,13 +143,15 @@ class FailureLog:
         self._all_complete = self._complete and self._store.add("complete", 0) >= len(self.reports)
         return 0.1
 
-    def _read(self, records: Sequence[FailureReport | Lost]) -> None:
+    def _read(self, records: Sequence[LogRecord]) -> None:
         """Take over the reports and verdicts. The lowest remaining rank and the lost rank itself log each verdict."""
         ranks = {process.name: rank for rank, process in enumerate(self._detector.processes)}
         lost: dict[int, str] = {}
         for record in records:
             if isinstance(record, Lost) and ranks[record.by] not in lost:
                 lost.setdefault(ranks[record.member], record.reason)
+            elif isinstance(record, Finished):
+                self._finished.setdefault(record.rank, time.monotonic())
         self.reports = {record.rank: record for record in records if isinstance(record, FailureReport)}
         self._detector.lost = lost
         for rank in lost.keys() - self._logged:
@@ -193,6 +215,7 @@ class FailureMonitor:
         Raises an error as soon as an awaited rank is lost, or another worker has failed.
         """
         ranks = [peer] if peer >= 0 else [rank for rank in range(self._workers) if rank != self._rank]
+        ranks = [rank for rank in ranks if not self._log.is_delivering(rank)]
         self._wait_seen = time.monotonic()
         self._wait = Wait("an exchange", ranks, self._wait_seen - seconds)
         self.raise_if_failed()

@@ -10,6 +10,7 @@ import json
 import multiprocessing
 import os
 import signal
+import socket
 import sys
 import time
 import traceback
@@ -163,6 +164,25 @@ def train(job, log):
                 pass
     if job.get("linger"):
         time.sleep(job["linger"])
+
+
+def finish_early(job, log):
+    """Rank 1 has a slow uplink in the last iteration, and ends while its kernel still sends the last message."""
+    join(job)
+    model = nn.Linear(50, 1000)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    PLANS["none"].attach(model, optimizer, timeout=30)
+    for number in range(8):
+        if (job["rank"], number) == (1, 7):
+            limit_uplink(25_000)
+        time.sleep(0.2 * job["rank"])  # rank 0 is ready to receive
+        step(model, optimizer, job["rank"])
+
+
+def limit_uplink(bytes_per_second):
+    for descriptor in [int(path.name) for path in Path("/proc/self/fd").iterdir()]:
+        with contextlib.suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as copy:
+            copy.setsockopt(socket.SOL_SOCKET, 47, bytes_per_second)  # SO_MAX_PACING_RATE
 
 
 def arrange(job, log, model, relaxed):
