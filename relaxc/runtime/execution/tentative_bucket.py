@@ -35,6 +35,10 @@ def _checksums(bucket: BoundBucket) -> torch.Tensor:
 
 
 def _as_integers(tensor: torch.Tensor) -> torch.Tensor:
-    """The bits of a tensor, as 64-bit integers if possible, which are added without a conversion."""
+    """The bits of a tensor, as 64-bit integers if possible, which are added without a conversion.
+
+    Elements of 64 bits are split, since an even number of changed signs would cancel in their sum.
+    """
     raw = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
-    return raw.view(torch.int64 if raw.numel() % 8 == raw.storage_offset() % 8 == 0 else torch.int16)
+    is_wide = tensor.element_size() < 8 and raw.numel() % 8 == raw.storage_offset() % 8 == 0
+    return raw.view(torch.int64 if is_wide else torch.int16)

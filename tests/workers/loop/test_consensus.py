@@ -150,7 +150,7 @@ def failed(rank: int, _workers: int) -> None:
     """The exchange fails halfway, as when a worker fails. The next one succeeds."""
     model, _, relaxed = trained(CHOCO, rank, 1)
     own = everything(model)
-    broken = patch.object(ProcessGroups, "all_to_all", side_effect=CollectiveError("connection closed by peer"))
+    broken = patch("relaxc.runtime.comm.averaging._mean", side_effect=CollectiveError("connection closed by peer"))
     with broken, pytest.raises(ExchangeError, match="RX0603"), relaxed.consensus():
         pytest.fail("it was entered")
     loops.same(everything(model), own)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -172,6 +173,39 @@ def clips(rank: int, _workers: int) -> None:
 
 def test_a_loop_that_clips_repeats_one_exchange_and_is_told(pool: Pool) -> None:
     pool.run(clips, 2)
+
+
+def ascends(rank: int, _workers: int) -> None:
+    model = nn.Linear(6, 4).double()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    relaxed = loops.plan(TENTATIVE_WITH_STEP).attach(model, optimizer, timeout=30)
+    before = model.bias.detach().clone()
+    model(loops.batch(rank, 0)[0].double()).sum().backward()
+    for parameter in model.parameters():
+        parameter.grad.neg_()
+    optimizer.step()
+    assert (model.bias > before).all()
+    relaxed.detach()
+
+
+def test_changed_signs_of_float64_gradients_repeat_the_exchange(pool: Pool) -> None:
+    pool.run(ascends, 2)
+
+
+def lone_consensus(rank: int, _workers: int) -> None:
+    model = nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3))
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan(TENTATIVE_WITH_STEP).attach(model, optimizer, timeout=30)
+    loops.step(model, optimizer, rank, 0)
+    if rank == 0:
+        threading.Timer(1, relaxed._attachment.connection.groups.abort).start()  # in place of the timeout
+    call = relaxed.consensus().__enter__ if rank == 0 else lambda: loops.step(model, optimizer, rank, 1)
+    assert "rank 0 called consensus()" in loops.refused("RX0603", call)
+    relaxed._attachment._finalizer()
+
+
+def test_consensus_on_one_worker_is_not_paired_with_the_check_of_a_tentative_exchange(pool: Pool) -> None:
+    pool.run(lone_consensus, 2)
 
 
 def fail(_gradient: torch.Tensor) -> None:
