@@ -157,7 +157,8 @@ class FailureLog:
         for rank in lost.keys() - self._logged:
             if self._rank in (rank, min(set(ranks.values()) - lost.keys(), default=rank)):
                 self._logged.add(rank)
-                logger.warning("rank %d is lost: %s", rank, lost[rank])
+                state = "has finished" if rank in self._finished else "is lost"
+                logger.warning("rank %d %s: %s", rank, state, lost[rank])
 
 
 class FailureMonitor:
