@@ -82,7 +82,7 @@ def _check_version(version: str) -> None:
 
 def _folders(package: Path) -> list[Path]:
     """The folders with torch's `include` and `lib`: its package and, with conda, the root of the environment."""
-    # The compiler searches /usr itself. Naming it again would hide the headers of the C library from those of C++.
+    # The compiler searches /usr itself. Naming it again would hide the headers of the C library from the C++ headers.
     candidates = [folder for folder in (package, *package.parents) if folder != Path("/usr")]
     found = (next((f for f in candidates if (f / header).is_file()), package) for header in HEADERS)
     return list(dict.fromkeys([package, *found]))
