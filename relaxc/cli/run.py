@@ -23,6 +23,8 @@ STARTUP = PACKAGE / "ddp" / "startup"
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """The signals by which users and job schedulers end a run, or ask it for a checkpoint."""
 
+COMMAND_HELP = "Write the whole command without quotes, such as: -- torchrun --nproc-per-node 4 train.py"
+
 NOTHING_WRAPPED = (
     "relaxc: the spec had no effect: no process on this machine wrapped a model in DistributedDataParallel with it\n"
     "  = help: start several workers, for example with torchrun, and let the command keep PYTHONPATH. `relaxc run` "
@@ -78,7 +80,8 @@ def _run(command: list[str], environment: Mapping[str, str]) -> int:
             process.send_signal(number)
         status = process.wait()
     except OSError as error:
-        raise UsageError(f"can't start {command[0]!r}: {(error.strerror or str(error)).lower()}") from error
+        reason = (error.strerror or str(error)).lower()
+        raise UsageError(f"can't start {command[0]!r}: {reason}. {COMMAND_HELP}") from error
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)

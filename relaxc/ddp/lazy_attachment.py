@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import warnings
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,6 +20,7 @@ from relaxc.ddp.advice import advice_for
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.runtime.comm.averaging import digest
+from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import weak_call
 from relaxc.runtime.loop.step_watchers import watch_steps
 from relaxc.runtime.model.registry import KeepAlive
@@ -66,8 +68,10 @@ class LazyAttachment:
         group = process_group(self._arguments.get("group"))
         if group is None and not dist.is_initialized():
             raise ExchangeError(
-                "RX0600", "torch.distributed is not initialized", "call init_process_group before you wrap the model"
-            )
+                "RX0600", "torch.distributed is not initialized",
+                "start the script with torchrun, and call init_process_group before you wrap the model, unless "
+                "Trainer, accelerate or Lightning does so",
+            )  # fmt: skip
         return group if group is not None else dist.distributed_c10d._get_default_group()  # noqa: SLF001
 
     @property
@@ -131,8 +135,16 @@ class LazyAttachment:
     def broadcast_buffers(self) -> None:
         """Broadcast the buffers, if the plan keeps the weights equal. With other plans the workers must not wait."""
         within_join = self.relaxed is not None and self.relaxed._attachment.iteration.join.active  # noqa: SLF001
-        if self._plan.manifest.keeps_replicas_equal and not self._has_membership and not within_join:
-            plain_exchanges.broadcast_buffers(self._module, self.group)
+        if not self._plan.manifest.keeps_replicas_equal or self._has_membership or within_join:
+            return
+        if not dist.is_initialized():  # A script may evaluate its model after destroy_process_group().
+            return
+        start = time.perf_counter()
+        size = plain_exchanges.broadcast_buffers(self._module, self.group)
+        if size and self.relaxed is not None:
+            groups = self.relaxed._attachment.connection.groups  # noqa: SLF001
+            groups.traffic.bytes_sent += size * groups.copies_in_broadcast(0)
+            groups.traffic.exposed_seconds += time.perf_counter() - start
 
     # --- finding out when to attach
 
@@ -188,7 +200,8 @@ class LazyAttachment:
         kept = [] if self._has_membership else list(self._module.buffers())
         if previous is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
             previous.complete()
-            state = previous.state_dict()
+            # The checksums would report the state of the new optimizer as a wrong checkpoint.
+            state = {key: value for key, value in previous.state_dict().items() if not key.startswith(CHECKSUM)}
             kept += [] if self._plan.manifest.keeps_replicas_equal else map(local_part, trained)
         elif previous is not None and self.group.rank() == 0:
             warnings.warn("other parameters train now, so the plan starts anew from rank 0's weights", stacklevel=1)
@@ -196,7 +209,8 @@ class LazyAttachment:
         self.detach()
         self._detach_others()
         arguments = {**self._arguments, "optimizer": optimizers, "scaler": scaler}
-        with _unfrozen(trained):
+        # An evaluation before the first step may attach. Training can't write to tensors of inference mode.
+        with _unfrozen(trained), torch.inference_mode(False):
             self._relaxed = self._plan.attach(self._module, **arguments)
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
         self._module.__dict__["_relaxc_wrapper_plan"] = KeepAlive(self._relaxed)  # for a later wrapper to detach

@@ -51,8 +51,9 @@ def find_optimizers(parameters: Sequence[nn.Parameter]) -> list[Optimizer]:
 
 def find_scalers() -> list[GradScaler]:
     """Return the enabled GradScalers, with the newest one last."""
-    if len(_scalers()) > 1:
-        gc.collect()
+    for _ in range(2):  # The plan of a dropped model releases its scaler only when the plan itself is collected.
+        if len(_scalers()) > 1:
+            gc.collect()
     return sorted(_scalers(), key=_numbers.__getitem__)
 
 

@@ -28,8 +28,11 @@ def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers:
         _sync_module_states(module, group, BROADCAST_BUCKET_BYTES, 0, ignored_names(module), with_buffers)
 
 
-def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> None:
-    """Give all workers the persistent buffers of rank 0. Other buffers are constants or caches, such as masks."""
+def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> int:
+    """Give all workers the persistent buffers of rank 0, and return their size in bytes.
+
+    Other buffers are constants or caches, such as masks.
+    """
     ignored, buffers = ignored_names(module), []
     for name, buffer in module.named_buffers():
         path, _, key = name.rpartition(".")
@@ -37,6 +40,7 @@ def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> None:
             buffers.append(buffer.data)  # Autograd must not see a write: an earlier forward may have saved the buffer.
     if buffers:
         dist._broadcast_coalesced(group, buffers, BROADCAST_BUCKET_BYTES, 0)  # type: ignore[attr-defined]  # noqa: SLF001
+    return sum(buffer.numel() * buffer.element_size() for buffer in buffers)
 
 
 class PlainAverage:

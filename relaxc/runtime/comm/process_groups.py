@@ -153,10 +153,13 @@ class ProcessGroups:
 
     def broadcast(self, tensor: torch.Tensor, rank: int) -> None:
         """Replace `tensor` by the tensor of worker `rank`."""
+        self.collective(self.control.broadcast, tensor, rank, sent=self.copies_in_broadcast(rank) * tensor.nbytes)
+
+    def copies_in_broadcast(self, rank: int) -> int:
+        """Return how many copies of a tensor this worker sends in a broadcast from worker `rank`."""
         # Gloo sends along a binomial tree: each worker that has the tensor passes it on, at doubling distances.
         place = (self.rank - rank) % self.workers
-        children = sum(place < 2**level < self.workers - place for level in range(self.workers.bit_length()))
-        self.collective(self.control.broadcast, tensor, rank, sent=children * tensor.nbytes)
+        return sum(place < 2**level < self.workers - place for level in range(self.workers.bit_length()))
 
     def collective(self, call: Callable[..., dist.Work], *args: Any, sent: int, peer: int | None = None) -> None:
         """Wait for `call(*args)`, in which `sent` bytes leave this worker. All messages of `control` are counted here.

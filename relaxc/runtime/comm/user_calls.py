@@ -13,6 +13,8 @@ def count_user_calls(workers: dist.ProcessGroup | None) -> int:
     The plan's own groups are unknown to torch.distributed, and the groups of FSDP stay within one worker, so their
     calls don't count.
     """
+    if not dist.is_initialized():  # A script may call its model after destroy_process_group().
+        return 0
     others = set(dist.get_process_group_ranks(workers or dist.group.WORLD)) - {dist.get_rank()}
     count = 0
     for group, ranks in list(dist.distributed_c10d._world.pg_group_ranks.items()):  # noqa: SLF001 - no public list

@@ -42,6 +42,8 @@ class PlanPrograms:
         self.lockstep_groups = [group for programs in self.per_optimizer for group in programs.lockstep_groups]
         self._scaler = scaler
         self._trained_since_load = True
+        self.loop_has_other_optimizer = False
+        """Whether the optimizer of another model has stepped since attach."""
         self.shadowing = False
         """Whether this worker has run out of batches within join(). It then exchanges even without gradients."""
         self.waits: ModuleWaits | None = None
@@ -185,10 +187,10 @@ class PlanPrograms:
     def _refuse_dropped_gradients(self, programs: OptimizerPrograms) -> None:
         """Raises ExchangeError (RX0621) if the gradients were set to None after backward() without a step.
 
-        The check is off with a GradScaler or if several optimizers have programs, where this is normal. It is also
+        The check is off with a GradScaler or with several optimizers, as in a GAN, where this is normal. It is also
         off if the programs exchange nothing, since no worker waits for the step then.
         """
-        alone = len(self.per_optimizer) == 1 and self._scaler is None
+        alone = len(self.per_optimizer) == 1 and not self.loop_has_other_optimizer and self._scaler is None
         exchanges = any(group.program.transfers for group in programs.lockstep_groups)
         if alone and exchanges and programs.backwards and all(source.grad is None for source in programs.sources):
             raise ExchangeError(

@@ -120,7 +120,8 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms | None, iterati
     if training.scaler is not None and follows_all_steps:
         handles += ScalerHooks(training.scaler, training.optimizers, weak_call(iteration.skipped_step)).handles
     has_delay = any(body.gradient is not None and body.gradient.delay for body in checked.compiled.bodies)
-    handles.append(_refuse_other_optimizers(checked, step_hooks, needs_step_hooks=programs is not None or has_delay))
+    needs_step_hooks, note = programs is not None or has_delay, weak_call(iteration.other_model_steps)
+    handles.append(_refuse_other_optimizers(checked, step_hooks, needs_step_hooks, note))
     return handles + [_refuse_unfrozen(name, p) for name, p in checked.parameters.frozen if p.is_floating_point()]
 
 
@@ -133,7 +134,12 @@ def register_gradient_hooks(iteration: Iteration) -> list[Any]:
     ]
 
 
-def _refuse_other_optimizers(checked: CheckedModel, step_hooks: Sequence[StepHooks], needs_step_hooks: bool) -> Any:
+def _refuse_other_optimizers(
+    checked: CheckedModel,
+    step_hooks: Sequence[StepHooks],
+    needs_step_hooks: bool,
+    other_model_steps: Callable[[], None],
+) -> Any:
     """Watch all steps, and raise RX0432 if an optimizer that was not passed to attach updates the model.
 
     The plan's step hooks would not run for such an optimizer. A plan that needs no step hooks only refuses a step
@@ -149,6 +155,7 @@ def _refuse_other_optimizers(checked: CheckedModel, step_hooks: Sequence[StepHoo
             return  # a wrapper's step calls the step of the optimizer within it
         trained = {id(p) for p in checked.parameters.tensors}
         if not any(id(p) in trained for p in parameters_of(optimizer)):
+            other_model_steps()
             return
         refuse_step_in_backward(optimizer)
         if needs_step_hooks:

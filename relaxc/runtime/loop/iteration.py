@@ -201,6 +201,11 @@ class Iteration:
         if number == len(self._step_checks) - 1:
             self.on_iteration_end()
 
+    def other_model_steps(self) -> None:
+        """Called before the step of an optimizer that has no parameter of this model."""
+        if self._programs is not None:
+            self._programs.loop_has_other_optimizer = True
+
     def undo_pre_step(self, number: int) -> None:
         """The step has raised an exception. It may be tried again with the same gradients."""
         self._restore_gradients(number)

@@ -52,7 +52,10 @@ def check_optimizers(
                 "create the optimizer after the last change of the model, from model.parameters()",
             )  # fmt: skip
         if any(p.requires_grad and id(p) not in known for p in parameters):
-            messages.append(f"{name} also has parameters of another model, whose gradients this plan doesn't exchange")
+            messages.append(
+                f"{name} also has parameters of another model, whose gradients this plan doesn't exchange. "
+                "Ignore this warning if that model is wrapped or has a plan, too"
+            )
     return messages + momentum_warnings(_groups_with_prediction(manifest, model, optimizers))
 
 

@@ -63,6 +63,8 @@ class ForwardChecks:
             current = members.get(name)
             if current is original or (current is not None and not isinstance(current, nn.Module | nn.Parameter)):
                 continue
+            if current is None and any(member is original for member in members.values()):
+                continue  # torch.nn.utils.prune keeps the parameter under another name
             if _mesh_dimensions(current) > _mesh_dimensions(original):
                 raise ModelError(
                     "RX0409", "the model was sharded after attach, so its gradients are not exchanged",

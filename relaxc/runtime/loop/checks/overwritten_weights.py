@@ -24,6 +24,8 @@ WATCHED_STEPS = 20
 """This many steps are checked, since the first steps of a warm-up may change nothing."""
 STEPS_WITH_COPY = 3
 """A state that equals the weights after this many steps is a copy. An average of the weights equals them only once."""
+AVERAGES = {"ax"}
+"""States that equal the weights until their averaging begins, and that no step reads. ASGD has one."""
 SAMPLE = 256
 """The number of elements of a weight that are compared with the optimizer's states."""
 
@@ -101,7 +103,7 @@ class MasterWeights(LoopCheck):
         if torch.equal(weights, self._before):
             return
         state = self._optimizer.state.get(self._source.parameter, {})
-        copies = [key for key, value in state.items() if self._is_copy(value, weights)]
+        copies = [key for key, value in state.items() if key not in AVERAGES and self._is_copy(value, weights)]
         self._steps_with_copy = {key: self._steps_with_copy.get(key, 0) + 1 for key in copies}
         for key in copies:
             if self._steps_with_copy[key] == STEPS_WITH_COPY:

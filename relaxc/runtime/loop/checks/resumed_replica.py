@@ -44,7 +44,11 @@ class ResumedReplica(LoopCheck):
     def expect(self, state: Mapping[str, Any]) -> None:
         """Note the checksums of a loaded state."""
         keys = {kind: f"{CHECKSUM}{kind}{self._key_end}" for kind in ("weights", "optimizers")}
-        self._expected = {kind: state[key] for kind, key in keys.items() if key in state}
+        # Values that are right already may still change before the iteration, as schedule-free optimizers do.
+        current = self._current()
+        self._expected = {
+            kind: state[key] for kind, key in keys.items() if key in state and state[key] != current.get(kind)
+        }
 
     def pre_iteration(self) -> None:
         expected, self._expected = self._expected, {}

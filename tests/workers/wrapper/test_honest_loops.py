@@ -1,0 +1,131 @@
+"""Loops that are right under DDP get no error and no false warning from the wrapper."""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from collections.abc import Callable
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from pool import Pool
+from torch import nn
+from torch.nn.utils import prune
+
+import relaxc
+
+LOCAL = "relax with local_sgd { period = 3 }"
+
+
+def wrap(module: nn.Module, spec: str) -> relaxc.DistributedDataParallel:
+    return relaxc.DistributedDataParallel(module, spec=loops.plan(spec), advise=False, timeout=30)
+
+
+def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: int = 6) -> None:
+    for t in range(steps):
+        loops.step(model, optimizer, rank, t)
+
+
+def averaging_optimizer(model: relaxc.DistributedDataParallel, rank: int) -> None:
+    train(model, torch.optim.ASGD(model.parameters()), rank)
+
+
+def second_optimizer_with_a_state(model: relaxc.DistributedDataParallel, rank: int) -> None:
+    train(model, loops.sgd(model), rank, 2)
+    train(model, torch.optim.Adagrad(model.parameters()), rank, 4)
+
+
+def pruning(model: relaxc.DistributedDataParallel, rank: int) -> None:
+    train(model, optimizer := loops.sgd(model), rank, 2)
+    prune.identity(model.module[0], "weight")
+    train(model, optimizer, rank, 4)
+
+
+def evaluation_before_the_first_step(model: relaxc.DistributedDataParallel, rank: int) -> None:
+    optimizer = loops.sgd(model)
+    with torch.inference_mode(), model.relaxed.consensus():
+        model(loops.batch(rank, 0)[0])
+    train(model, optimizer, rank)
+
+
+def weights_switched_after_a_resume(model: relaxc.DistributedDataParallel, rank: int) -> None:
+    """A schedule-free optimizer is saved in evaluation mode, and its train() changes the weights."""
+    train(model, optimizer := loops.sgd(model), rank, 2)
+    model.relaxed.load_state_dict(copy.deepcopy(model.relaxed.state_dict()))
+    model.module[0].weight.data.mul_(0.5)
+    train(model, optimizer, rank, 4)
+
+
+def run_loop(rank: int, workers: int, loop: Callable[..., None], spec: str) -> None:
+    model = wrap(loops.mlp(), spec)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", UserWarning)
+        loop(model, rank)
+    model.detach()
+    loops.same(*loops.everywhere(loops.weights(model), workers))
+
+
+@pytest.mark.parametrize("spec", ["quickstart", LOCAL])
+@pytest.mark.parametrize(
+    "loop",
+    [
+        averaging_optimizer, second_optimizer_with_a_state, pruning, evaluation_before_the_first_step,
+        weights_switched_after_a_resume,
+    ],
+)  # fmt: skip
+def test_a_loop_ends_with_equal_weights(pool: Pool, loop: Callable[..., None], spec: str) -> None:
+    pool.run(run_loop, 2, loop, spec)
+
+
+def gan(rank: int, _workers: int, spec: str, freezes: bool) -> list[torch.Tensor]:
+    generator, critic = wrap(loops.mlp(), spec), wrap(nn.Linear(3, 1), spec)
+    generator_optimizer, critic_optimizer = loops.sgd(generator), loops.sgd(critic)
+    for t in range(6):
+        noise, real = loops.batch(rank, t)
+        fake = generator(noise)
+        critic_optimizer.zero_grad()
+        critic.requires_grad_(True)
+        (critic(real) - critic(fake.detach())).mean().backward()
+        critic_optimizer.step()
+        generator_optimizer.zero_grad()
+        critic.requires_grad_(not freezes)
+        critic(fake).mean().backward()
+        generator_optimizer.step()
+    generator.detach()
+    critic.detach()
+    return [*loops.weights(generator), *loops.weights(critic)]
+
+
+@pytest.mark.parametrize("spec", [LOCAL, "dpsgd"])
+def test_the_gradients_that_a_gan_drops_have_no_effect(pool: Pool, spec: str) -> None:
+    loops.same(pool.run(gan, 2, spec, False)[0], pool.run(gan, 2, spec, True)[0])
+
+
+def call_after_the_end(rank: int, _workers: int, spec: str) -> None:
+    model = wrap(loops.mlp(), spec)
+    train(model, loops.sgd(model), rank, 2)
+    with pytest.MonkeyPatch.context() as patch:  # as after destroy_process_group(); the pool still needs its group
+        patch.setattr(dist.distributed_c10d._world, "default_pg", None)
+        assert not dist.is_initialized()
+        model(loops.batch(rank, 0)[0])
+    model.detach()
+
+
+@pytest.mark.parametrize("spec", ["quickstart", LOCAL])
+def test_the_model_can_be_called_without_a_process_group(pool: Pool, spec: str) -> None:
+    pool.run(call_after_the_end, 2, spec)
+
+
+def bytes_with_a_mask(rank: int, _workers: int) -> float:
+    module = loops.mlp()
+    module.register_buffer("mask", torch.ones(100_000, dtype=torch.uint8))
+    train(model := wrap(module, "quickstart"), loops.sgd(model), rank, 4)
+    sent = model.relaxed.stats()["bytes_sent"]
+    model.detach()
+    return sent // 100_000
+
+
+def test_the_broadcasts_of_buffers_are_counted(pool: Pool) -> None:
+    assert pool.run(bytes_with_a_mask, 2) == [3, 0]
