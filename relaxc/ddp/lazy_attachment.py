@@ -29,6 +29,9 @@ from relaxc.runtime.plan import Plan
 from relaxc.runtime.session import AttachedPlan
 from relaxc.runtime.setup.sharding import process_group
 
+PLAN_KEY = "_relaxc_wrapper_plan"
+"""The attribute in which a wrapped module holds its attached plan."""
+
 _trained_ids_by_plan: weakref.WeakKeyDictionary[AttachedPlan, list[int]] = weakref.WeakKeyDictionary()
 """The plans that wrappers have attached, with the ids of their parameters. A plan may outlive its wrapper."""
 
@@ -99,7 +102,7 @@ class LazyAttachment:
         optimizers = self._find_optimizers()
         if not optimizers and self.relaxed is None and self._allows_plain_exchanges:
             if self._plain_average is None:
-                with _unfrozen(self._trainable()):
+                with _unfrozen(self.trainable()):
                     self._plain_average = plain_exchanges.PlainAverage(self._module, self.group)
             return
         scaler = self._find_scaler()
@@ -120,6 +123,7 @@ class LazyAttachment:
     def detach(self) -> None:
         if (relaxed := self.relaxed) is not None:
             del _trained_ids_by_plan[relaxed]
+            self._module.__dict__.pop(PLAN_KEY, None)
             relaxed.detach()
         if self._plain_average is not None:
             self._plain_average.detach()
@@ -171,10 +175,10 @@ class LazyAttachment:
     def _find_optimizers(self) -> list[Optimizer]:
         given = self._arguments.get("optimizer")
         if given is None:
-            return find_optimizers(self._trainable())
+            return find_optimizers(self.trainable())
         return [given] if isinstance(given, Optimizer) else list(given)
 
-    def _trainable(self) -> list[nn.Parameter]:
+    def trainable(self) -> list[nn.Parameter]:
         return [p for p in self._module.parameters() if p.requires_grad or id(p) in self._trainable_at_wrap]
 
     def _find_scaler(self) -> Any:
@@ -195,7 +199,7 @@ class LazyAttachment:
         """Attach, and continue from the state of the plan that was attached until now."""
         self._refuse_attach(optimizers)
         optimized = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
-        trained = [p for p in self._trainable() if p.requires_grad or id(p) in optimized]
+        trained = [p for p in self.trainable() if p.requires_grad or id(p) in optimized]
         previous, state = self.relaxed, None
         kept = [] if self._has_membership else list(self._module.buffers())
         if previous is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
@@ -213,7 +217,7 @@ class LazyAttachment:
         with _unfrozen(trained), torch.inference_mode(False):
             self._relaxed = self._plan.attach(self._module, **arguments)
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
-        self._module.__dict__["_relaxc_wrapper_plan"] = KeepAlive(self._relaxed)  # for a later wrapper to detach
+        self._module.__dict__[PLAN_KEY] = KeepAlive(self._relaxed)  # for a later wrapper to detach
         self._optimizers, self._scaler, self._group_sizes = optimizers, scaler, _group_sizes(optimizers)
         if kept:
             _restore(self._relaxed, kept, values)

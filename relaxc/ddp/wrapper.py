@@ -119,6 +119,18 @@ class DistributedDataParallel(TorchDDP):
         """
         return self._attachment.relaxed is not None
 
+    def trained_parameters(self) -> list[nn.Parameter]:
+        """Return the parameters that training may have changed.
+
+        Returns:
+            The parameters that require gradients now, or required them at the wrap.
+
+        Example:
+            >>> len(relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="quickstart").trained_parameters())
+            2
+        """
+        return self._attachment.trainable()
+
     def attach(self, optimizer: Any = None, **arguments: Any) -> relaxc.AttachedPlan:
         """Attach the plan now, and not in the next training pass. All workers must call it.
 

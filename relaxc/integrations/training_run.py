@@ -117,7 +117,7 @@ class TrainingRun:
         """Detach the plan, and leave the average of all workers in the model. Collective."""
         if self.model is None or (relaxed := self._attached) is None:
             return
-        tensors = changing_tensors(self.model.module, with_weights=not self.plan.manifest.keeps_replicas_equal)
+        tensors = changing_tensors(self.model, with_weights=not self.plan.manifest.keeps_replicas_equal)
         with relaxed.consensus():
             average = {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}
         self.model.detach()

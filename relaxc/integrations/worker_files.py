@@ -14,21 +14,16 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import nn
 
 import relaxc
 from relaxc.errors import ExchangeError
 
 
-def changing_tensors(module: nn.Module, with_weights: bool = True) -> dict[str, torch.Tensor]:
-    """Return by name the tensors that training may change: persistent buffers, and weights that aren't frozen."""
-    saved = module.state_dict(keep_vars=True)
-    buffers = {id(buffer) for buffer in module.buffers()}
-    return {
-        name: tensor.detach()
-        for name, tensor in saved.items()
-        if id(tensor) in buffers or (with_weights and isinstance(tensor, nn.Parameter) and tensor.requires_grad)
-    }
+def changing_tensors(model: relaxc.DistributedDataParallel, with_weights: bool = True) -> dict[str, torch.Tensor]:
+    """Return by name the tensors that training may change: persistent buffers, and the trained weights."""
+    wanted = {*map(id, model.module.buffers()), *map(id, model.trained_parameters() if with_weights else ())}
+    saved = model.module.state_dict(keep_vars=True)
+    return {name: tensor.detach() for name, tensor in saved.items() if id(tensor) in wanted}
 
 
 def save_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: Sequence[Any]) -> None:
@@ -39,7 +34,7 @@ def save_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: S
     saved: dict[str, Any] = {"plan": model.relaxed.state_dict()}
     if not model.plan.manifest.keeps_replicas_equal:
         saved |= {
-            "model": changing_tensors(model.module),
+            "model": changing_tensors(model),
             "optimizers": {n: o.state_dict() for n, o in enumerate(optimizers)},
         }
     path.parent.mkdir(parents=True, exist_ok=True)  # rank 0 may create it later, or on another machine

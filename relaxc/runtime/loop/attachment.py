@@ -157,7 +157,7 @@ class Attachment:
         self._start()
 
     def _remove_hooks(self) -> None:
-        unregister(self._keep_alive, self.checked.parameters.tensors)
+        unregister(self._keep_alive, self.checked.training.model, self.checked.parameters.tensors)
         for handle in (*self._handles, *self._gradient_handles):
             handle.remove()
 

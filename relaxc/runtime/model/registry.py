@@ -42,8 +42,12 @@ def register(plan: Any, model: nn.Module, parameters: Sequence[nn.Parameter]) ->
     return keep_alive
 
 
-def unregister(keep_alive: KeepAlive, parameters: Sequence[nn.Parameter]) -> None:
+def unregister(keep_alive: KeepAlive, model: nn.Module, parameters: Sequence[nn.Parameter]) -> None:
+    """Undo `register`. A pickle of the model can then be loaded without relaxc."""
     keep_alive.plan = None
+    for module in model.modules():
+        if module.__dict__.get(KEY) is keep_alive:
+            del module.__dict__[KEY]
     for parameter in parameters:
         if parameter in _attached:
             del _attached[parameter]

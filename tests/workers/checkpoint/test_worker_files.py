@@ -8,6 +8,7 @@ import torch
 from pool import Pool
 
 import relaxc
+from relaxc.integrations.training_run import TrainingRun
 from relaxc.integrations.worker_files import load_worker, save_worker
 
 FROZEN_BYTES = 1 << 20
@@ -60,3 +61,17 @@ def test_another_number_of_workers_shares_the_newest_files(pool: Pool, tmp_path:
 
 def test_a_checkpoint_without_files_starts_the_plan_anew(pool: Pool, tmp_path: Path) -> None:
     assert [iterations for iterations, _ in pool.run(load, 2, "quickstart", tmp_path / "relaxc")] == [0, 0]
+
+
+def freeze_and_finish(rank: int, _workers: int) -> torch.Tensor:
+    run, layer = TrainingRun("a library", "local_sgd", {}), torch.nn.Linear(8, 1)
+    model, optimizer = run.wrap(layer), torch.optim.SGD(layer.parameters(), lr=0.1)
+    model(torch.full((8,), float(rank))).backward()
+    optimizer.step()
+    layer.weight.requires_grad_(False)
+    run.finish()
+    return layer.weight
+
+
+def test_a_weight_that_is_frozen_during_training_ends_as_the_average(pool: Pool) -> None:
+    assert torch.equal(*pool.run(freeze_and_finish, 2))

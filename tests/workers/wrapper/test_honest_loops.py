@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import pickle
 import warnings
 from collections.abc import Callable
 
@@ -64,6 +65,7 @@ def run_loop(rank: int, workers: int, loop: Callable[..., None], spec: str) -> N
         warnings.simplefilter("error", UserWarning)
         loop(model, rank)
     model.detach()
+    assert b"relaxc" not in pickle.dumps(model.module)
     loops.same(*loops.everywhere(loops.weights(model), workers))
 
 
