@@ -11,7 +11,9 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from relaxc import plan_builder
+from relaxc.build import cache
 from relaxc.build.plan_directory import is_plan, read_plan
+from relaxc.build.progress import on_stderr
 from relaxc.cli import spec_commands
 from relaxc.errors import UsageError
 from relaxc.resources import PACKAGE
@@ -58,7 +60,16 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
     source = spec_commands.read_spec(spec)
     program = spec_commands.check_spec(source, settings)
     spec_commands.show(program.warnings)
-    return plan_builder.build(program.spec, settings, spec_commands.name_of(source), None).resolve()
+    built = plan_builder.build(program.spec, settings, spec_commands.name_of(source), None)
+    # `built` is not a plan that `relaxc.load` takes: the workers would compile its spec a second time.
+    entry = cache.get_or_build(
+        "runs",
+        built.name,
+        lambda folder: plan_builder.deliver(built, folder / "plan"),
+        what="the plan",
+        report=on_stderr,
+    )
+    return (entry / "plan").resolve()
 
 
 def _run(command: list[str], environment: Mapping[str, str]) -> int:

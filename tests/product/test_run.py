@@ -15,6 +15,7 @@ import pytest
 from ports import free_port
 from torchrun import output_of, start, torchrun
 
+from relaxc.build.plan_directory import read_plan
 from relaxc.cli.main import status
 
 SCRIPTS = Path(__file__).with_name("ddp_scripts")
@@ -116,6 +117,12 @@ def test_a_process_keeps_its_sitecustomize_and_imports_no_torch(
     assert status(["run", "--spec", "allreduce", "--", sys.executable, "-c", program]) == 0
     output = capfd.readouterr()
     assert output.out == "own set()\n" and NO_EFFECT in output.err
+
+
+def test_the_workers_get_a_compiled_plan(capfd: pytest.CaptureFixture[str]) -> None:
+    for _ in range(2):  # the second run finds the plan in the cache
+        assert status(["run", "--spec", "quickstart", "--", "printenv", "RELAXC_SPEC"]) == 0
+        assert read_plan(Path(capfd.readouterr().out.strip())).spec == "quickstart"
 
 
 def test_signals_reach_the_command_and_its_status_is_returned() -> None:
