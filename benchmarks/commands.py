@@ -19,7 +19,7 @@ from relaxc.resources import folder
 ROUNDS = 15
 COLD_ROUNDS = 3
 SPEC = folder("specs") / "quickstart.relax"
-IMPORTS = ["-c", "import typer, rich, lark"]
+IMPORTS = ["-c", "import lark, msgspec, rich"]
 CHECK = ["-m", "relaxc", "check", str(SPEC)]
 
 
@@ -85,7 +85,7 @@ def main() -> int:
         overhead = cold_overhead(folder_, environment)
         return show(
             [
-                Figure("time of check / import typer, rich, lark", 1.5, check, at_most=True),
+                Figure("time of check / import lark, msgspec, rich", 1.5, check, at_most=True),
                 Figure("time of compile with a full cache / check", 2.0, compiled, at_most=True),
                 Figure(
                     "seconds of compile without a cache beyond the C++ compiler",

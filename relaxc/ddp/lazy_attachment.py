@@ -52,6 +52,8 @@ class LazyAttachment:
         self._scaler: Any = None
         self._group_sizes: list[int] = []
         self._newest_number = 0
+        self._uncounted_broadcasts = 0
+        """The bytes of the broadcasts before attach, which the plan counts when it is attached."""
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._watcher = watch_steps(weak_call(self._before_step))
 
@@ -92,7 +94,7 @@ class LazyAttachment:
         """Detach the plan of an earlier wrapper, and give all workers the weights of rank 0."""
         self._detach_others()
         if sync_weights and self._allows_plain_exchanges:
-            plain_exchanges.broadcast_weights(self._module, self.group, sync_buffers)
+            self._uncounted_broadcasts += plain_exchanges.broadcast_weights(self._module, self.group, sync_buffers)
 
     def update(self) -> None:
         """Attach if the model has an optimizer that the plan doesn't know. Called before each training pass."""
@@ -145,7 +147,9 @@ class LazyAttachment:
             return
         start = time.perf_counter()
         size = plain_exchanges.broadcast_buffers(self._module, self.group)
-        if size and self.relaxed is not None:
+        if self.relaxed is None:
+            self._uncounted_broadcasts += size
+        elif size:
             groups = self.relaxed._attachment.connection.groups  # noqa: SLF001
             groups.traffic.bytes_sent += size * groups.copies_in_broadcast(0)
             groups.traffic.exposed_seconds += time.perf_counter() - start
@@ -210,6 +214,7 @@ class LazyAttachment:
         elif previous is not None and self.group.rank() == 0:
             warnings.warn("other parameters train now, so the plan starts anew from rank 0's weights", stacklevel=1)
         values = [tensor.detach().to("cpu", copy=True) for tensor in kept]  # attach overwrites them with rank 0's
+        averaged = 0 if self._plain_average is None else self._plain_average.bytes_sent
         self.detach()
         self._detach_others()
         arguments = {**self._arguments, "optimizer": optimizers, "scaler": scaler}
@@ -219,6 +224,9 @@ class LazyAttachment:
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
         self._module.__dict__[PLAN_KEY] = KeepAlive(self._relaxed)  # for a later wrapper to detach
         self._optimizers, self._scaler, self._group_sizes = optimizers, scaler, _group_sizes(optimizers)
+        groups = self._relaxed._attachment.connection.groups  # noqa: SLF001
+        groups.traffic.bytes_sent += averaged + self._uncounted_broadcasts * groups.copies_in_broadcast(0)
+        self._uncounted_broadcasts = 0
         if kept:
             _restore(self._relaxed, kept, values)
         if state is not None:

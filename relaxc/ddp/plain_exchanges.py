@@ -16,16 +16,22 @@ BROADCAST_BUCKET_BYTES = 250 << 20
 """The size of the buckets in which DDP broadcasts tensors."""
 
 
-def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers: bool) -> None:
-    """Give all workers the weights of rank 0. Equal weights are not sent, to save minutes on a slow link."""
+def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers: bool) -> int:
+    """Give all workers the weights of rank 0, and return the size of the broadcast in bytes.
+
+    Equal weights are not sent, to save minutes on a slow link.
+    """
     parameters: list[torch.Tensor] = list(module.parameters())
-    values = digest([*parameters, *(module.buffers() if with_buffers else ())])
+    tensors = [*parameters, *(module.buffers() if with_buffers else ())]
+    values = digest(tensors)
     own = torch.tensor(list(bytes.fromhex(values)), dtype=torch.uint8, device=parameters[0].device)
     digests = [torch.empty_like(own) for _ in range(group.size())]
     dist.all_gather(digests, own, group)
-    if not all(torch.equal(own, other) for other in digests):
-        _verify_param_shape_across_processes(group, parameters)
-        _sync_module_states(module, group, BROADCAST_BUCKET_BYTES, 0, ignored_names(module), with_buffers)
+    if all(torch.equal(own, other) for other in digests):
+        return 0
+    _verify_param_shape_across_processes(group, parameters)
+    _sync_module_states(module, group, BROADCAST_BUCKET_BYTES, 0, ignored_names(module), with_buffers)
+    return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
 
 
 def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> int:
@@ -48,6 +54,7 @@ class PlainAverage:
 
     def __init__(self, module: nn.Module, group: dist.ProcessGroup) -> None:
         self.require_backward_grad_sync = True
+        self.bytes_sent = 0
         self._group, self._is_queued = group, False
         self._parameters = [p for p in module.parameters() if p.requires_grad]
         self._handles = [p.register_post_accumulate_grad_hook(self._queue) for p in self._parameters]  # type: ignore[no-untyped-call]
@@ -74,6 +81,7 @@ class PlainAverage:
         used = torch.tensor([p.grad is not None for p in self._parameters], device=gradients[0].device)
         flat = torch.cat([*(gradient.reshape(-1) for gradient in gradients), used]) / self._group.size()
         dist.all_reduce(flat, group=self._group)
+        self.bytes_sent += 2 * flat.nbytes * (self._group.size() - 1) // self._group.size()
         *means, shares = torch.split(flat, [*(gradient.numel() for gradient in gradients), len(used)])
         for parameter, gradient, mean, share in zip(self._parameters, gradients, means, shares.tolist(), strict=True):
             if share:

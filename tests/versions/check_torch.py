@@ -66,7 +66,7 @@ def trained(*names: str) -> dict[str, str]:
 def test_each_build_trains_to_the_same_bits(name: str) -> None:
     digests = trained(name, name)
     assert digests["exact"] == digests["wrapper"] == digests["DDP"] != digests["compressed"]
-    assert digests == trained("development", "development")
+    assert digests.items() <= trained("development", "development").items()
 
 
 @pytest.mark.parametrize("names", [("oldest", "newest"), ("clang", "newest")], ids="-with-".join)

@@ -146,7 +146,9 @@ def main() -> None:
     versions = [None, None]
     dist.all_gather_object(versions, str(torch.__version__))
     if versions[0] == versions[1]:  # torch's own init_device_mesh hangs between 2.7 and 2.13
-        results |= {"two replicas": with_shards(2), "two shards": with_shards(1)}
+        results["two replicas"], two_shards = with_shards(2), with_shards(1)
+        if torch.__version__ >= "2.9":  # Over Gloo, the FSDP of older versions sums the gradients of its ranks.
+            results["two shards"] = two_shards
     # The bits of these depend on timing, or on torch's own arithmetic. They only have to converge.
     with_spec("swarm")
     with_spec("relax gradients { compress = lowrank(2) }")

@@ -230,7 +230,7 @@ MAX_MODULES = 90
 
 
 def test_a_check_imports_little(good: Path) -> None:
-    """It then takes at most 1.5 times as long as importing its libraries. Count with `python -X importtime`."""
+    """Editors run a check on each save, and imports take most of its time. Count with `python -X importtime`."""
     program = (
         f"import sys; old = set(sys.modules); from relaxc.cli import main; assert main.status(['check', {str(good)!r}]) == 0;"
         "print(*sorted(set(sys.modules) - old), file=sys.stderr)"

@@ -6,6 +6,7 @@ import copy
 import pickle
 import warnings
 from collections.abc import Callable
+from contextlib import nullcontext
 
 import loops
 import pytest
@@ -131,3 +132,18 @@ def bytes_with_a_mask(rank: int, _workers: int) -> float:
 
 def test_the_broadcasts_of_buffers_are_counted(pool: Pool) -> None:
     assert pool.run(bytes_with_a_mask, 2) == [3, 0]
+
+
+def bytes_before_attach(rank: int, workers: int) -> int:
+    """Return the bytes that were sent before attach, in units of the model's size."""
+    torch.manual_seed(rank)
+    model = relaxc.DistributedDataParallel(nn.Linear(500, 500, bias=False), spec="quickstart")
+    with pytest.warns(UserWarning, match="full precision") if rank == 0 else nullcontext():
+        model(torch.ones(500)).sum().backward()
+    sent = model.attach(loops.sgd(model)).stats()["bytes_sent"]
+    model.detach()
+    return round(sent / (4 * 500 * 500))
+
+
+def test_the_broadcast_at_the_wrap_and_an_average_without_an_optimizer_are_counted(pool: Pool) -> None:
+    assert pool.run(bytes_before_attach, 2) == [2, 1]
