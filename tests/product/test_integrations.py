@@ -52,7 +52,8 @@ def test_a_loop_trains_evaluates_logs_saves_and_resumes(results: Results, librar
         assert worker["dtypes"] == ["torch.bfloat16"]
         assert worker["iterations"] == 6
         assert worker.get("same_at_end", True), "the library's loop ends with the average of the workers"
-        assert not worker["warnings"]
+        # LoRA trains no biases or norms, for which `quickstart` has a statement.
+        assert not [text for text in worker["warnings"] if library != "peft" or "governs no parameter" not in text]
         if family in {"exact", "compressed", "delayed"}:
             assert worker["exchanges"] == 6, "each iteration has one exchange for both of its micro-batches"
     assert workers[0]["after"] == workers[1]["after"], "the evaluation uses the average of the workers"
