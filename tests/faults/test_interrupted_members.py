@@ -50,6 +50,10 @@ class Run:
             assert in_order, "\n".join(f"{w.status} {w.events('step')[-1:]} {w.stderr}" for w in self.workers)
             self._processes.look(0.1)
 
+    def has_published_progress(self) -> bool:
+        """Whether the store knows of an iteration. Rank 0 writes the number there about once a second."""
+        return any(key.endswith("/iteration") and int(self._store.get(key)) for key in self._store.list_keys())
+
     def until_members(self, *workers: Worker) -> None:
         """Wait until these workers, and no others, make steps together."""
         now = time.monotonic()
@@ -115,6 +119,7 @@ def test_a_member_that_holds_the_gil_for_longer_than_silent_is_not_lost(run: Run
 def test_a_run_whose_workers_were_all_killed_waits_for_its_weights(run: Run, processes: WorkerProcesses) -> None:
     """The new processes have never had an answer from the old members, so a refusal alone does not convince them."""
     healthy, third = run.begin("none", signal=SIGSTOP)
+    run.until(run.has_published_progress)  # until then, the run would rightly begin anew
     processes.kill([*healthy, third])
     processes.wait([*healthy, third], 15)
     new = [run.start(long_wait=1), run.start(long_wait=1)]
