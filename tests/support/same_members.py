@@ -7,11 +7,13 @@ from types import SimpleNamespace
 
 import torch.distributed as dist
 
+from relaxc.runtime.comm.process_groups import rendezvous_of
+
 
 class SameMembers:
     """A membership whose every view has the workers of the default process group."""
 
-    detector = None
+    detector, backend = None, "gloo"
 
     def __init__(self, workers: int) -> None:
         self.min_workers, self.iteration, self.change_requested = workers, 0, False
@@ -26,6 +28,7 @@ class SameMembers:
 
     def change(self, _iteration: int | None = None) -> None:
         self.changes, self.change_requested = self.changes + 1, False
+        self.rendezvous = rendezvous_of(None)
 
     def set_abort_callback(self, _abort: object) -> None: ...
 

@@ -13,6 +13,8 @@ from typing import Any
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 
+from relaxc.runtime.comm.process_groups import Rendezvous
+
 LIMIT = timedelta(seconds=60)
 
 
@@ -37,7 +39,7 @@ class Views:
 class ScriptedMembership:
     """The worker's side: the part of relaxc.Membership that the runtime uses."""
 
-    detector = None
+    detector, backend = None, "gloo"
 
     def __init__(self, port: int, name: str) -> None:
         self.store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False, timeout=LIMIT)
@@ -77,6 +79,7 @@ class ScriptedMembership:
             time.sleep(0.01)
         self.number, self.change_requested = newest, False
         store = PrefixStore(f"of_view/{newest}", self.store)
+        self.rendezvous = Rendezvous(PrefixStore("plan", store), self.rank, self.workers)
         dist.init_process_group("gloo", store=store, rank=self.rank, world_size=self.workers, timeout=LIMIT)
 
     @property

@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 import msgspec
@@ -87,7 +87,7 @@ class ProcessGroups:
     programs: dist.ProcessGroup | None
     control: dist.ProcessGroup
     store: Store
-    """The keys of this attach in the TCPStore of the user's group."""
+    """The keys of this attach in the TCPStore of the user's group, or of the membership."""
     rank: int
     workers: int
     timeout: timedelta
@@ -187,18 +187,19 @@ def _abort(group: dist.ProcessGroup) -> None:
             group.recv([torch.empty(1, device="cpu")], peer, UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
-def make_groups(
-    group: dist.ProcessGroup | None, timeout: timedelta | float | None, programs: bool = False, connections: int = 1,
-    detector: FailureDetector | None = None,
-) -> ProcessGroups:  # fmt: skip
-    """Make the process groups of a plan. All members of `group` (default: all processes) call this.
+class Rendezvous(NamedTuple):
+    """Where the workers of one attach or view find each other, and this worker's place among them."""
 
-    `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `programs` tells whether the
-    plan has programs, and `connections` over how many TCP connections it spreads a message. `detector` is the
-    failure detector of a membership's view; other runs get a new one.
+    store: Store
+    """No earlier attach has used its keys."""
+    rank: int
+    workers: int
 
-    Raises ExchangeError: RX0600 if torch.distributed is not initialized or this process is not a member of `group`,
-    RX0602 if a worker does not call this within the timeout.
+
+def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
+    """Return a new rendezvous of the members of `group` (default: all processes), which must all call this.
+
+    Raises ExchangeError RX0600 if torch.distributed is not initialized or this process is not a member of `group`.
     """
     if not dist.is_available() or not dist.is_initialized():
         raise ExchangeError(
@@ -206,7 +207,6 @@ def make_groups(
             "start the script with torchrun, and call torch.distributed.init_process_group() before attach, unless "
             "Trainer, accelerate or Lightning does so",
         )  # fmt: skip
-    limit = to_timedelta(timeout)
     users_group = group if group is not None else dist.group.WORLD
     rank, workers = dist.get_rank(group), dist.get_world_size(group)
     if users_group is None or rank < 0:
@@ -215,6 +215,22 @@ def make_groups(
     counts = _attach_counts.setdefault(default_store, Counter())
     counts[users_group.group_name] += 1
     store = PrefixStore(f"relaxc/{users_group.group_name}/{counts[users_group.group_name]}", default_store)
+    return Rendezvous(store, rank, workers)
+
+
+def make_groups(
+    rendezvous: Rendezvous, timeout: timedelta | float | None, programs: bool = False, connections: int = 1,
+    detector: FailureDetector | None = None,
+) -> ProcessGroups:  # fmt: skip
+    """Make the process groups of a plan. All workers of `rendezvous` call this.
+
+    `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `programs` tells whether the
+    plan has programs, and `connections` over how many TCP connections it spreads a message. `detector` is the
+    failure detector of a membership's view; other runs get a new one.
+
+    Raises ExchangeError RX0602 if a worker does not call this within the timeout.
+    """
+    (store, rank, workers), limit = rendezvous, to_timedelta(timeout)
     make, wait_for_all = partial(_make_group, rank, workers, limit), partial(_wait_for_all, store, rank, limit)
     count = 1 + connections * (2 if programs else 1)
     try:

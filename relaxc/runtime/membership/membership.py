@@ -19,7 +19,7 @@ from torch._C._distributed_c10d import PrefixStore, TCPStore  # not exported to 
 
 from relaxc.errors import ExchangeError
 from relaxc.runtime.comm.failure import first_line
-from relaxc.runtime.comm.process_groups import to_timedelta
+from relaxc.runtime.comm.process_groups import Rendezvous, to_timedelta
 from relaxc.runtime.detection.detector import SILENT, FailureDetector, Lost
 from relaxc.runtime.detection.liveness import own_socket
 from relaxc.runtime.detection.tracker import Tracker
@@ -52,12 +52,13 @@ class Membership:
         self.left_out_count = 0
         """How many iterations this worker has left out, because the members changed."""
         self.min_workers, self.timeout = min_workers, to_timedelta(timeout)
-        self._silent, self._backend = silent, backend
+        self._silent, self.backend = silent, backend
         self._store = RunStore(store, self.timeout.total_seconds())
         name = name or f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '0')}"
         self._member = Member(name, own_socket().process)
         self._tracker = Tracker()  # shared by all views, so that a silence is not timed anew in each view
         self.detector: FailureDetector | None = None  # of the current view
+        self.rendezvous: Rendezvous | None = None  # of the current view
         self._current = CurrentView(View(0))
         self._view_store: ViewStore | None = None
         """Keeps the Python store alive. torch holds only its C++ base object, which calls the Python methods."""
@@ -221,10 +222,11 @@ class Membership:
         # torch names process groups by their number, and also counts the groups that could not connect.
         dist.distributed_c10d._world.group_count = 0  # noqa: SLF001 - destroy_process_group does the same
         self._view_store = ViewStore(PrefixStore(f"view/{current.view.number}", self.store), seconds, current.check)
+        self.rendezvous = Rendezvous(PrefixStore("plan", self._view_store), self.rank, self.workers)
         hook = sys.excepthook
         with _lazy_gloo():
             dist.init_process_group(
-                self._backend, store=self._view_store, rank=self.rank, world_size=self.workers, timeout=self.timeout
+                self.backend, store=self._view_store, rank=self.rank, world_size=self.workers, timeout=self.timeout
             )  # fmt: skip
         sys.excepthook = hook  # torch would add "[rank0]: " to each line of a traceback, once for each view
 

@@ -13,24 +13,38 @@ from relaxc.kinds import ExchangeKind
 from relaxc.manifest import Manifest
 from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import from_plain
-from relaxc.runtime.comm.process_groups import ProcessGroups, make_groups
-from relaxc.runtime.detection.detector import FailureDetector
+from relaxc.runtime.comm.process_groups import ProcessGroups, make_groups, rendezvous_of
+from relaxc.runtime.membership.membership import Membership
 
 
 def join_workers(
-    manifest: Manifest, group: dist.ProcessGroup | None, timeout: timedelta | float | None,
-    detector: FailureDetector | None = None,
-) -> ProcessGroups:  # fmt: skip
-    """Make the plan's own process groups. `detector` is the failure detector of a membership's view.
+    manifest: Manifest, group: dist.ProcessGroup | None, timeout: timedelta | float | None
+) -> ProcessGroups:
+    """Make the plan's own process groups with the members of the user's group.
 
     Raises ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive, RX0625 if
     the backend can't serve the plan.
     """
-    has_programs = any(body.program is not None for body in manifest.bodies)
-    if dist.is_available() and dist.is_initialized() and dist.get_rank(group) >= 0:
-        refuse_backend(manifest, dist.get_backend(group))
-        timeout = timeout if timeout is not None else _timeout_of(group)
-    return make_groups(group, timeout, has_programs, manifest.connections, detector)
+    rendezvous = rendezvous_of(group)
+    refuse_backend(manifest, dist.get_backend(group))
+    timeout = timeout if timeout is not None else _timeout_of(group)
+    return make_groups(rendezvous, timeout, _has_programs(manifest), manifest.connections)
+
+
+def join_members(manifest: Manifest, membership: Membership, timeout: timedelta | float | None) -> ProcessGroups:
+    """Make the plan's own process groups with the members of the current view. The default group is not used.
+
+    Raises ExchangeError: RX0602 if a member doesn't arrive, RX0625 if the backend can't serve the plan.
+    """
+    refuse_backend(manifest, membership.backend)
+    timeout = timeout if timeout is not None else membership.timeout
+    rendezvous, detector = membership.rendezvous, membership.detector
+    assert rendezvous is not None
+    return make_groups(rendezvous, timeout, _has_programs(manifest), manifest.connections, detector)
+
+
+def _has_programs(manifest: Manifest) -> bool:
+    return any(body.program is not None for body in manifest.bodies)
 
 
 def _timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:

@@ -15,7 +15,7 @@ from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.membership.view_monitor import LOST_WORKER_CODES
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.consistency import compare_with_run, model_facts, record_run
-from relaxc.runtime.setup.groups import join_workers
+from relaxc.runtime.setup.groups import join_members
 from relaxc.runtime.setup.steps import connect, prepare
 from relaxc.runtime.setup.worker_counts import refuse_worker_counts
 from relaxc.runtime.state.carried_state import CarriedState
@@ -60,7 +60,7 @@ def join_next_view(
         failures = failures + 1 if membership.view.members == members else 0
         members = membership.view.members
         try:
-            groups = join_workers(checked.compiled, None, options.timeout, membership.detector)
+            groups = join_members(checked.compiled, membership, options.timeout)
             membership.set_abort_callback(groups.abort)
             scheduled = prepare(checked, groups.rank, groups.workers)
             start_handover = partial(Handover, checked.training, scheduled, groups, membership, progress, carried)

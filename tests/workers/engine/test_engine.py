@@ -13,7 +13,7 @@ from pool import Pool
 from relaxc.build.runtime_library import load_runtime
 from relaxc.manifest import Manifest
 from relaxc.runtime.attach_results import CheckedModel, LoadedKernels
-from relaxc.runtime.comm.process_groups import make_groups
+from relaxc.runtime.comm.process_groups import make_groups, rendezvous_of
 from relaxc.runtime.exchange.reducer import make_reducer
 from relaxc.runtime.model.parameters import read_parameters
 from relaxc.runtime.setup.binding import bind_bucket, make_engine
@@ -52,7 +52,7 @@ def train(model: torch.nn.Module, rank: int, iteration: int) -> None:
 
 def engine_for(manifest: Manifest, model: torch.nn.Module) -> tuple[Any, Any, Schedule]:
     """Return the reducer, its engine, and the schedule."""
-    groups, read = make_groups(None, 60), read_parameters(model)
+    groups, read = make_groups(rendezvous_of(None), 60), read_parameters(model)
     torch.distributed.barrier()  # no worker may leave the group while another still connects
     schedule = schedule_plan(manifest, read.parameters, groups.workers, groups.rank)
     runtime = load_runtime()

@@ -19,7 +19,7 @@ from relaxc.build.runtime_library import load_runtime
 from relaxc.manifest import ExchangePlan, TransferPlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.random_numbers import ALL_RANKS, message_key
-from relaxc.runtime.comm.process_groups import make_groups
+from relaxc.runtime.comm.process_groups import make_groups, rendezvous_of
 from relaxc.runtime.exchange.transfers import runtime_piece
 from relaxc.schedule.actions import Action
 from relaxc.schedule.transfers import TransferSchedule, schedule_transfer
@@ -53,7 +53,7 @@ class Watch:
 
 
 def operations(timeout: float = 60, watch: Watch | None = None) -> Any:
-    groups = make_groups(None, timeout)
+    groups = make_groups(rendezvous_of(None), timeout)
     torch.distributed.barrier()  # no worker may leave the group while another still connects
     runtime = load_runtime()
     made = runtime.Engine(
