@@ -71,7 +71,8 @@ class Plan:
             model: The bare model, on a CPU or a GPU. `fully_shard` may have sharded it.
             optimizer: The optimizer or optimizers that update the model's parameters, in the order of their steps.
             group: The process group of the workers, or a DeviceMesh of one dimension. For a sharded model a worker is
-                a replica, and `group` connects the ranks that have the same part: `mesh["replicate"]`.
+                a replica, and `group` connects the ranks that have the same part: `mesh["replicate"]`. Leave it out
+                with a membership.
             scaler: The GradScaler, if the loop uses one.
             timeout: Seconds after which a wait for another worker fails. Default: the timeout of the process group.
             check_every: Iterations between two comparisons of the weights that must be equal on all workers. 0: never.
@@ -99,7 +100,8 @@ class Plan:
         """
         optimizers = check_arguments(model, optimizer, scaler, check_every)
         training = TrainingObjects(model, optimizers, scaler, tuple(state))
-        options = AttachOptions(process_group(group), timeout, check_every, membership, gradient_as_bucket_view)
+        workers = process_group(group) if membership is None else membership.replica.own_group
+        options = AttachOptions(workers, timeout, check_every, membership, gradient_as_bucket_view)
         if group is not None and membership is not None:
             raise ExchangeError(
                 "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"

@@ -222,6 +222,7 @@ class AttachedPlan:
         # If a worker has left the view, the all-gather fails, and all workers try again after the next iteration.
         with self._failures.suppress_lost_worker(), self._attachment.report_failed_worker():
             self._attachment.connection.groups.gather_tensors(torch.zeros(1, device="cpu"))
+        self._failures.share_end_of_view()
         if self._failures.view_ended:
             return False
         progress.asked[period] = progress.iterations

@@ -8,12 +8,13 @@ from types import SimpleNamespace
 import torch.distributed as dist
 
 from relaxc.runtime.comm.process_groups import rendezvous_of
+from relaxc.runtime.membership.replica import Replica
 
 
 class SameMembers:
     """A membership whose every view has the workers of the default process group."""
 
-    detector, backend = None, "gloo"
+    detector, backend, replica = None, "gloo", Replica()
 
     def __init__(self, workers: int) -> None:
         self.min_workers, self.iteration, self.change_requested = workers, 0, False

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 
 from relaxc.runtime.comm.process_groups import Rendezvous
+from relaxc.runtime.membership.replica import Replica
 
 LIMIT = timedelta(seconds=60)
 
@@ -39,7 +40,7 @@ class Views:
 class ScriptedMembership:
     """The worker's side: the part of relaxc.Membership that the runtime uses."""
 
-    detector, backend = None, "gloo"
+    detector, backend, replica = None, "gloo", Replica()
 
     def __init__(self, port: int, name: str) -> None:
         self.store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False, timeout=LIMIT)

@@ -210,6 +210,9 @@ class FailureMonitor:
         """With a membership, suppress the errors that a lost worker causes, and set `view_ended`. Else do nothing."""
         yield
 
+    def share_end_of_view(self) -> None:
+        """With a membership, set `view_ended` on all shards of this replica if one has it. All shards call this."""
+
     def on_wait(self, seconds: float, peer: int) -> None:
         """Called many times while this worker waits in the C++ runtime for `peer`, or for all ranks if `peer` is -1.
 

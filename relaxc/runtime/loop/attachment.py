@@ -23,6 +23,7 @@ from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.hooks import ModuleHook, register_gradient_hooks, register_hooks, weak_call
 from relaxc.runtime.loop.iteration import Iteration
 from relaxc.runtime.loop.metrics import LOG_INTERVAL, LOG_READER, Intervals, Metrics, log_line, metrics_of
+from relaxc.runtime.loop.sharded_iteration import ShardedIteration
 from relaxc.runtime.loop.stats import COUNTERS, stats_of
 from relaxc.runtime.membership.end_of_run import finish
 from relaxc.runtime.membership.progress import Progress
@@ -58,7 +59,8 @@ class Attachment:
         if options.membership is None:
             self.iteration = Iteration(training, options)
         else:
-            self.iteration = ElasticIteration(training, options, progress, self._change_view)
+            kind = ShardedIteration if options.membership.replica.is_sharded else ElasticIteration
+            self.iteration = kind(training, options, progress, self._change_view)
         self.iteration.connect(scheduled, connection)
         self.iteration.on_iteration_end = weak_call(self._end_iteration)
         self._intervals = Intervals(self.stats())
@@ -185,13 +187,16 @@ class Attachment:
                 "RX0617", "consensus() within join(): workers that have run out of batches can't take part",
                 "evaluate after the loop, or before join()",
             )  # fmt: skip
-        programs, groups = self._programs, self.connection.groups
+        programs, groups, means = self._programs, self.connection.groups, None
         if not self._failures.view_ended:
             with self._failures.suppress_lost_worker(), self.report_failed_worker():
                 if programs is not None and programs.async_exchanges is not None:
                     programs.quiesce()
                     groups = programs.async_exchanges.groups
-                return self.iteration.consensus.average(groups)
+                means = self.iteration.consensus.average(groups)
+        self._failures.share_end_of_view()
+        if means is not None and not self._failures.view_ended:
+            return means
         # A second attempt could wait in vain: other workers may have got the average and gone on.
         warnings.warn(
             "consensus() could not average, since the members change: it uses this worker's weights", stacklevel=6

@@ -84,12 +84,15 @@ class ElasticIteration(Iteration):
             self._check_steps()
         if self._earlier_settings is not None:
             self._training.set_settings(self._earlier_settings)
-        if self.left_out or self._membership.change_requested:
+        if self._must_change_view():
             self._change_view()
         if self._pre_iteration_hook is not None:
             self._pre_iteration_hook()
         self._between_iterations, self._stepped, self._earlier_settings = False, [], None
         self._iterations = self._progress.iterations
+
+    def _must_change_view(self) -> bool:
+        return self.left_out or self._membership.change_requested
 
     def _check_steps(self) -> None:
         """Raises ExchangeError (RX0617) if an optimizer has made no step in this iteration.

@@ -18,6 +18,7 @@ from relaxc.runtime.loop.checks.misuse import refuse_step_in_backward
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.iteration import Iteration
 from relaxc.runtime.loop.scaler_hooks import ScalerHooks
+from relaxc.runtime.loop.sharded_iteration import ShardedIteration
 from relaxc.runtime.loop.step_watchers import watch_steps
 from relaxc.runtime.model.optimizer_groups import parameters_of
 
@@ -113,6 +114,9 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms | None, iterati
     if follows_all_steps:
         handles += register_module_hooks(model, iteration)
     handles.append(model.register_forward_pre_hook(ModuleHook(iteration.pre_forward), prepend=True))
+    if isinstance(iteration, ShardedIteration):
+        ready = weak_call(iteration.gradient_ready)
+        handles += [p.register_post_accumulate_grad_hook(ready) for p in checked.parameters.tensors]  # type: ignore[no-untyped-call]
     step_hooks = [StepHooks(iteration, number) for number in range(len(training.optimizers))]
     for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
         handles.append(optimizer.register_step_pre_hook(hooks.before))

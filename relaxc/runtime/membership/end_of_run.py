@@ -29,6 +29,20 @@ def announce(membership: Membership, event: str) -> None:
 
 def finish(membership: Membership, change_view: Callable[[], None]) -> None:
     """Wait until no other member needs this worker, at most for the timeout. `change_view` joins the next view."""
+    replica = membership.replica
+    replica.any(False)  # all shards have finished
+
+    def change_on_all_shards() -> None:
+        replica.any(True)
+        change_view()
+
+    if replica.shard == 0:
+        _wait_for_members(membership, change_on_all_shards)
+    while replica.any(False):  # only shard 0 passes True, and only the other shards are here then
+        change_view()
+
+
+def _wait_for_members(membership: Membership, change_view: Callable[[], None]) -> None:
     seconds, awaited = membership.timeout.total_seconds(), FINISHED
     started, log = time.monotonic(), WaitLog(f"rank {membership.rank}")
     announce(membership, FINISHED)

@@ -26,8 +26,9 @@ from relaxc.runtime.detection.tracker import Tracker
 from relaxc.runtime.membership.agreement import Agreement, Limits
 from relaxc.runtime.membership.back_off import Start, count_start, seconds_to_wait
 from relaxc.runtime.membership.protocol import Tally
+from relaxc.runtime.membership.replica import Replica, ShardedReplica
 from relaxc.runtime.membership.store import RunStore, ViewStore
-from relaxc.runtime.membership.view import Member, View
+from relaxc.runtime.membership.view import View
 from relaxc.runtime.membership.watcher import EXIT_TIMEOUT, CurrentView, Watcher
 
 LAZY_GLOO = "TORCH_GLOO_LAZY_INIT"
@@ -43,7 +44,7 @@ class Membership:
 
     def __init__(
         self, store: Any, *, min_workers: int = 1, silent: float = SILENT, timeout: timedelta | float | None = None,
-        backend: str = "gloo", name: str | None = None,
+        backend: str = "gloo", name: str | None = None, replica: Replica | None = None,
     ) -> None:  # fmt: skip
         """`store` has the keys of this run only. The other arguments are the arguments of `membership`."""
         self.iteration = 0
@@ -55,7 +56,8 @@ class Membership:
         self._silent, self.backend = silent, backend
         self._store = RunStore(store, self.timeout.total_seconds())
         name = name or f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '0')}"
-        self._member = Member(name, own_socket().process)
+        self.replica = replica or Replica()
+        self._member = self.replica.member(name)
         self._tracker = Tracker()  # shared by all views, so that a silence is not timed anew in each view
         self.detector: FailureDetector | None = None  # of the current view
         self.rendezvous: Rendezvous | None = None  # of the current view
@@ -63,6 +65,7 @@ class Membership:
         self._view_store: ViewStore | None = None
         """Keeps the Python store alive. torch holds only its C++ base object, which calls the Python methods."""
         self._check_min_workers()
+        self._check_shards()
         of_thread = RunStore(store.clone(), self.timeout.total_seconds())  # Calls on one connection block each other.
         self._watcher = Watcher(of_thread, lambda: self.iteration)
 
@@ -75,6 +78,15 @@ class Membership:
             raise ExchangeError(
                 "RX0653", f"min_workers is {self.min_workers} here and {common} in the run",
                 "give all workers the same number",
+            )  # fmt: skip
+
+    def _check_shards(self) -> None:
+        """Each shard exchanges its part with the same shard of the other members."""
+        own = f"a replica of {self.replica.shards} shards" if self.replica.is_sharded else "one process"
+        if (common := self._store.set_default("member", own)) != own:
+            raise ExchangeError(
+                "RX0740", f"this member is {own}, and each member of the run is {common}",
+                "start all members with the same `sharded=` and `--nproc-per-node`, or give this one another `run=`",
             )  # fmt: skip
 
     @property
@@ -180,25 +192,29 @@ class Membership:
             1
             >>> membership.close()
         """
-        if dist.is_initialized() and not self._current.view.number:
+        if dist.is_initialized() and not self._current.view.number and not self.replica.is_sharded:
             raise ExchangeError(
                 "RX0600", "a membership makes the process groups itself", "remove the call of init_process_group"
             )
         own_socket().start()
         self._current.abort()
-        _close_default_group()
+        if not self.replica.is_sharded:
+            _close_default_group()
+        view = self.replica.on_first(lambda: self._agree(iteration), View)
+        self._current = CurrentView(view)
+        self.detector = self.replica.make_detector(view, self.rank, self._silent, self._tracker)
+        self.detector.call = "the change of members"
+        self._watcher.watch(self._current, self.detector)
+        self._make_default_group()
+        return self.view
+
+    def _agree(self, iteration: int | None) -> View:
         view = self._current.view
         if not view.number:
             view = self._store.last_view()
             self._wait_before_joining(view)
         limits = Limits(self.min_workers, self._silent, self.timeout.total_seconds())
-        view = Agreement(self._store, self._member, view, limits, self._tracker).reach(iteration)
-        self._current = CurrentView(view)
-        self.detector = FailureDetector([m.process for m in view.members], self.rank, self._silent, self._tracker)
-        self.detector.call = "the change of members"
-        self._watcher.watch(self._current, self.detector)
-        self._make_default_group()
-        return self.view
+        return Agreement(self._store, self._member, view, limits, self._tracker).reach(iteration)
 
     def _wait_before_joining(self, view: View) -> None:
         """Wait if the processes before this one have joined the run and failed again and again."""
@@ -217,12 +233,15 @@ class Membership:
         self._store.set(key, msgspec.json.encode(msgspec.structs.replace(start, time=time.time())).decode())
 
     def _make_default_group(self) -> None:
-        """Make the default process group of the current view."""
+        """Make the rendezvous and the default process group of the current view."""
         current, seconds = self._current, self.timeout.total_seconds()
+        self._view_store = ViewStore(PrefixStore(f"view/{current.view.number}", self.store), seconds, current.check)
+        of_shard = PrefixStore(f"shard/{self.replica.shard}", self._view_store)
+        self.rendezvous = Rendezvous(of_shard, self.rank, self.workers)
+        if self.replica.is_sharded:  # the default group is the replica's
+            return
         # torch names process groups by their number, and also counts the groups that could not connect.
         dist.distributed_c10d._world.group_count = 0  # noqa: SLF001 - destroy_process_group does the same
-        self._view_store = ViewStore(PrefixStore(f"view/{current.view.number}", self.store), seconds, current.check)
-        self.rendezvous = Rendezvous(PrefixStore("plan", self._view_store), self.rank, self.workers)
         hook = sys.excepthook
         with _lazy_gloo():
             dist.init_process_group(
@@ -263,9 +282,11 @@ class Membership:
             >>> membership.close()
         """
         self._watcher.stop()
-        if self._current.view.number:
+        self.replica.close()
+        if self._current.view.number and self.replica.shard == 0:
             self._store.append(self._current.view.number, Lost(self._member.id, self._member.id, "it has left the run"))
-        _close_default_group().join(EXIT_TIMEOUT)
+        if not self.replica.is_sharded:
+            _close_default_group().join(EXIT_TIMEOUT)
 
 
 @contextmanager
@@ -292,7 +313,7 @@ def _close_default_group() -> threading.Thread:
 
 def membership(
     address: str, *, min_workers: int = 1, silent: float = SILENT, timeout: timedelta | float | None = None,
-    run: str = "", backend: str = "gloo",
+    run: str = "", backend: str = "gloo", sharded: bool = False,
 ) -> Membership:  # fmt: skip
     """Take part in a run whose workers may fail and join. Call it instead of `init_process_group`.
 
@@ -305,13 +326,15 @@ def membership(
         timeout: Seconds for any other wait, for example for `min_workers`. Default: 5 minutes.
         run: The name of the run, if the store serves several, one after the other or at the same time.
         backend: The backend of the process groups, as for `init_process_group`.
+        sharded: Whether this member is a replica that FSDP2 shards over all processes of its torchrun. The call then
+            makes the default process group of these processes, which stays while the members change.
 
     Returns:
         The membership to pass to `attach`.
 
     Raises:
         ExchangeError: RX0604 if the store can't be reached within `timeout`, RX0653 for wrong arguments, RX0669 with
-            torch 2.7.
+            torch 2.7, RX0740 if the members of the run have another number of shards.
 
     Example:
         >>> membership = relaxc.membership(address)  # such as "host0:29400"
@@ -334,5 +357,6 @@ def membership(
             "start torchrun on that host first, or `relaxc store`",
         ) from error  # fmt: skip
     return Membership(
-        PrefixStore(f"relaxc/{run}", store), min_workers=min_workers, silent=silent, timeout=limit, backend=backend
-    )
+        PrefixStore(f"relaxc/{run}", store), min_workers=min_workers, silent=silent, timeout=limit, backend=backend,
+        replica=ShardedReplica(backend, limit) if sharded else None,
+    )  # fmt: skip

@@ -16,7 +16,7 @@ class ElasticBatchSampler(Sampler[list[int]]):
 
     The workers divide each batch among themselves. So the batch, and the learning rate that suits it, stay the same
     when the number of workers changes. The iteration of the run determines the next samples: a worker that joins goes
-    on where the others are.
+    on where the others are. Each rank of a sharded replica gets samples of its own.
 
     The sampler never ends. Create the iterator after `attach`, and end the loop by `relaxed.iterations`. All workers
     pass the same arguments.
@@ -59,7 +59,9 @@ class ElasticBatchSampler(Sampler[list[int]]):
 
     def __iter__(self) -> Iterator[list[int]]:
         for number in self._batch_numbers():
-            rank, workers = self._membership.rank, self._membership.workers
+            replica = self._membership.replica
+            rank = self._membership.rank * replica.shards + replica.shard
+            workers = self._membership.workers * replica.shards
             if workers > self._batch_size:
                 raise ExchangeError(
                     "RX0653", f"a batch of {self._batch_size} samples for {workers} workers",

@@ -14,6 +14,8 @@ class Member(msgspec.Struct, frozen=True):
     """The place that the process was started for, such as `host2/0`. A restarted process has the same name."""
     process: Process
     """Its liveness socket."""
+    shards: tuple[Process, ...] = ()
+    """If the member is a sharded replica, the liveness sockets of all its ranks. `process` is the first one."""
 
     @property
     def id(self) -> str:

@@ -38,6 +38,9 @@ class ViewMonitor(FailureMonitor):
                 raise
             self.view_ended = True
 
+    def share_end_of_view(self) -> None:
+        self.view_ended = self._membership.replica.any(self.view_ended)
+
     def raise_if_failed(self) -> None:
         super().raise_if_failed()
         if not self._membership.change_requested:

@@ -18,8 +18,9 @@ from relaxc.runtime.setup.consistency import compare_with_run, model_facts, reco
 from relaxc.runtime.setup.groups import join_members
 from relaxc.runtime.setup.steps import connect, prepare
 from relaxc.runtime.setup.worker_counts import refuse_worker_counts
-from relaxc.runtime.state.carried_state import CarriedState
+from relaxc.runtime.state.carried_state import CarriedState, collect
 from relaxc.runtime.state.handover import Handover
+from relaxc.runtime.state.sharded_handover import align_shards
 
 MAX_FAILURES = 5
 """How often attach may fail again with the same members. A lost worker isn't the cause then."""
@@ -30,15 +31,18 @@ def join_run(checked: CheckedModel, options: AttachOptions, progress: Progress) 
 
     All steps that need no other worker come first, because the members wait while a process joins.
     """
-    assert options.membership is not None
-    least, facts = options.membership.min_workers, model_facts(checked, options.check_every)
-    refuse_worker_counts(checked.compiled, least)
-    prepare(checked, 0, least)  # a mistake ends this process alone
-    encode(checked.training.copy_settings())  # refuses values that can't be sent to another worker
-    compare_with_run(facts, options.membership.store)
+    membership = options.membership
+    assert membership is not None
+    replica, facts = membership.replica, model_facts(checked, options.check_every)
+    with replica.together():
+        refuse_worker_counts(checked.compiled, membership.min_workers)
+        prepare(checked, 0, membership.min_workers)  # a mistake ends this process alone
+        encode(checked.training.copy_settings())  # refuses values that can't be sent to another worker
+        if replica.shard == 0:
+            compare_with_run(facts, membership.store)
     scheduled, connection = join_next_view(checked, options, progress, None)
-    if connection.groups.rank == 0:
-        record_run(facts, options.membership.store)
+    if connection.groups.rank == 0 and replica.shard == 0:
+        record_run(facts, membership.store)
     return scheduled, connection
 
 
@@ -59,18 +63,23 @@ def join_next_view(
         membership.change((membership.iteration or None) if carried is None else progress.iterations)
         failures = failures + 1 if membership.view.members == members else 0
         members = membership.view.members
+        connection = None
         try:
-            groups = join_members(checked.compiled, membership, options.timeout)
-            membership.set_abort_callback(groups.abort)
-            scheduled = prepare(checked, groups.rank, groups.workers)
-            start_handover = partial(Handover, checked.training, scheduled, groups, membership, progress, carried)
-            connection = connect(checked, scheduled, options, groups, start_handover)
+            with membership.replica.together():
+                groups = join_members(checked.compiled, membership, options.timeout)
+                membership.set_abort_callback(groups.abort)
+                scheduled = prepare(checked, groups.rank, groups.workers)
+                start_handover = partial(Handover, checked.training, scheduled, groups, membership, progress, carried)
+                connection = connect(checked, scheduled, options, groups, start_handover)
         except (CollectiveError, ExchangeError) as error:
             if isinstance(error, ExchangeError) and error.code not in LOST_WORKER_CODES:
                 raise
             if failures == MAX_FAILURES:
                 raise _not_connected(membership, error) from error
+            if connection is not None and carried is not None:  # only another shard has failed
+                carried = collect(connection)
         else:
+            align_shards(membership.replica, checked.training, progress, connection)
             membership.iteration = progress.iterations
             announce(membership, CONNECTED)
             return scheduled, connection

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch.distributed as dist
@@ -12,6 +13,7 @@ from relaxc.kinds import ExchangeKind
 from relaxc.manifest import Manifest, ProgramPlan
 from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import from_plain
+from relaxc.runtime.membership.replica import Replica
 from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.model.sharded_parameter import is_sharded, part_of, uses_fsdp
 from relaxc.runtime.setup.arguments import AttachOptions
@@ -38,18 +40,14 @@ def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParame
     """Raises ModelError if the model is sharded in a way that the plan or the run can't serve.
 
     RX0403: the ranks of a replica are several workers, or FSDP doesn't average all gradients over them. RX0426: the
-    plan uses norms. RX0427: it is asynchronous. RX0428: the run has a membership.
+    plan uses norms. RX0427: it is asynchronous. RX0428: the model is not sharded over the ranks of the member.
     """
     named = [(p.name, t) for p, t in zip(parameters.parameters, parameters.tensors, strict=True)]
     sharded = [(name, tensor) for name, tensor in named if is_sharded(tensor)]
+    if options.membership is not None:
+        _check_member(options.membership.replica, model, [tensor for _, tensor in sharded])
     if not sharded:
         return
-    if options.membership is not None:
-        raise ModelError(
-            "RX0428", "in a run with a membership, a new worker gets the whole model from one other worker, which has "
-            "only a part of this sharded model",
-            "leave out `membership`, and restart the run from a checkpoint if a worker fails",
-        )  # fmt: skip
     other_workers = set(dist.get_process_group_ranks(options.group)) - {dist.get_rank()}
     for name, tensor in sharded:
         _check_ranks(name, tensor, other_workers)
@@ -62,6 +60,21 @@ def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParame
         )  # fmt: skip
     for program in (body.program for body in manifest.bodies if body.program is not None):
         _check_program(program, sharded[0][0])
+
+
+def _check_member(replica: Replica, model: nn.Module, sharded: Sequence[Any]) -> None:
+    """Raises ModelError (RX0428) unless FSDP averages the gradients over exactly the processes of this member."""
+    if sharded and not replica.is_sharded:
+        raise ModelError(
+            "RX0428", "the model is sharded, and the membership takes each process for a whole worker",
+            "call relaxc.membership(..., sharded=True), and start each replica with a torchrun of its own",
+        )  # fmt: skip
+    meshes = {tuple(tensor.device_mesh.shape) for tensor in sharded}
+    if (sharded or replica.shards > 1) and not (uses_fsdp(model) and meshes == {(replica.shards,)}):
+        raise ModelError(
+            "RX0428", f"this member has {replica.shards} ranks, and the model is not sharded over them by FSDP2 alone",
+            "call fully_shard with a mesh of one dimension that has all ranks, without tensor parallelism",
+        )  # fmt: skip
 
 
 def _check_program(program: ProgramPlan, name: str) -> None:
@@ -103,7 +116,6 @@ def _check_ranks(name: str, tensor: Any, other_workers: set[int]) -> None:
 def part_facts(parameters: ModelParameters) -> list[str]:
     """The part of each sharded parameter that this worker has, in words. All workers of a group must have the same
     parts."""
-    parts = [
-        (p.name, *part_of(t)) for p, t in zip(parameters.parameters, parameters.tensors, strict=True) if is_sharded(t)
-    ]
+    named = zip(parameters.parameters, parameters.tensors, strict=True)
+    parts = [(f"{p.name} {list(t.shape)}", *part_of(t)) for p, t in named if is_sharded(t)]
     return [f"part {number + 1} of {count} of {name}" for name, number, count in parts]

@@ -36,6 +36,7 @@ from relaxc.runtime.setup.scheduling import schedule_model
 from relaxc.runtime.setup.sharding import check_sharding
 from relaxc.runtime.setup.worker_counts import mixing_warnings, world_size_warnings
 from relaxc.runtime.state.handover import Handover
+from relaxc.schedule.nodes import manifest_with_local_size
 from relaxc.schedule.pieces import pipeline_depth
 from relaxc.schedule.plan_schedule import unused_bodies
 
@@ -54,6 +55,8 @@ def check_model(
     parameters = read_parameters(training.model)
     refuse_attached(parameters.tensors)
     check_sharding(compiled, training.model, parameters, options)
+    if options.membership is not None and options.membership.replica.is_sharded:
+        compiled = manifest_with_local_size(compiled, 1)  # the processes of a node are the shards of one worker
     refuse_other_model(compiled, parameters)
     warnings = (*compiled.cautions, *check_optimizers(compiled, parameters, training.optimizers))
     return CheckedModel(compiled, training, parameters, load_kernels(parameters.device), warnings)

@@ -131,7 +131,7 @@ class Handover:
         """
         scheduled = self._scheduled
         bodies = [scheduled.manifest.bodies[body] for body in scheduled.schedule.bodies]
-        parameters = zip(scheduled.parameters.parameters, scheduled.parameters.tensors, bodies, strict=True)
+        parameters = zip(scheduled.parameters.parameters, scheduled.parameters.local, bodies, strict=True)
         restarted = {
             parameter.name: tensor.data for parameter, tensor, body in parameters if _depends_on_neighbours(body)
         }

@@ -6,12 +6,13 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from operator import methodcaller
 from typing import Any
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
+from torch.utils._pytree import tree_flatten, tree_map, tree_map_only, tree_unflatten
 
 from relaxc.log import logger
 from relaxc.runtime.comm.averaging import bytes_of, digest
@@ -24,6 +25,7 @@ from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.model.plain_tensors import is_plain, plain_parts
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.state.carried_state import CarriedState
+from relaxc.runtime.state.sharded_handover import is_unwrapped, unwrap, wrap
 from relaxc.units import format_bytes
 
 MESSAGE_BYTES = 1 << 24
@@ -37,7 +39,7 @@ def copy_state(
     state = {
         "frozen": [t.detach() for t in _frozen(training.model, parameters)],
         "trained": [t.detach().to("cpu", copy=True) for t in _trained(parameters)],
-        "optimizers": [_copy(optimizer.state_dict()["state"]) for optimizer in training.optimizers],
+        "optimizers": [_copy(tree_map(unwrap, optimizer.state_dict()["state"])) for optimizer in training.optimizers],
         "plan": carried.without_residuals(),  # the old engine's memory, which nothing else uses
     }
     encode(_without_data(state))  # an error in the thread would only make the receiver wait
@@ -126,8 +128,10 @@ def _load_exactly(optimizer: torch.optim.Optimizer, states: Mapping[int, Any]) -
     `load_state_dict` casts each state to the dtype of its parameter. This worker alone would then train with rounded
     states, and its weights would drift away from the weights of the others.
     """
+    parameters = list(parameters_of(optimizer))
+    states = {n: tree_map(partial(wrap, parameters[n]), state, is_leaf=is_unwrapped) for n, state in states.items()}
     optimizer.load_state_dict({**optimizer.state_dict(), "state": states})
-    for position, parameter in enumerate(parameters_of(optimizer)):
+    for position, parameter in enumerate(parameters):
         for key, sent in states.get(position, {}).items():
             if _dtypes(sent) != _dtypes(optimizer.state[parameter].get(key, sent)):
                 optimizer.state[parameter][key] = tree_map_only(
@@ -136,7 +140,7 @@ def _load_exactly(optimizer: torch.optim.Optimizer, states: Mapping[int, Any]) -
 
 
 def _dtypes(value: Any) -> list[torch.dtype]:
-    return [tensor.dtype for tensor in _tensors(value)]
+    return [tensor.dtype for tensor in _tensors(tree_map(unwrap, value))]
 
 
 def _frozen(model: nn.Module, parameters: ModelParameters) -> list[torch.Tensor]:
@@ -145,7 +149,7 @@ def _frozen(model: nn.Module, parameters: ModelParameters) -> list[torch.Tensor]
 
 
 def _trained(parameters: ModelParameters) -> list[torch.Tensor]:
-    return [p.data for p in parameters.tensors]
+    return [p.data for p in parameters.local]
 
 
 def _without_data(value: Any) -> Any:

@@ -28,6 +28,7 @@ import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
 from interrupted import interrupted  # noqa: E402
 from scripted_membership import ScriptedMembership  # noqa: E402
+from sharded_member import train_shard  # noqa: E402
 from torch import nn  # noqa: E402
 
 import relaxc  # noqa: E402
@@ -497,6 +498,10 @@ def wait_for(pid, seconds):
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
     return "hangs"
+
+
+def shard(job, log):
+    train_shard(make_plan(job), job, log)
 
 
 def again(job, log):

@@ -10,6 +10,7 @@ import sharded
 import torch
 import torch.distributed as dist
 from pool import Pool
+from same_members import SameMembers
 from sharded import Net, Setting
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
@@ -69,7 +70,7 @@ relax with follow_signs
 
 def with_membership(mesh: DeviceMesh) -> None:
     model, optimizer = sharded.make(Setting(), mesh["shard"])
-    loops.plan("relax gradients").attach(model, optimizer, membership=object())  # type: ignore[arg-type]
+    loops.plan("relax gradients").attach(model, optimizer, membership=SameMembers(1))  # type: ignore[arg-type]
 
 
 CASES: dict[str, tuple[str, Callable[[DeviceMesh], None], str]] = {
@@ -82,7 +83,7 @@ CASES: dict[str, tuple[str, Callable[[DeviceMesh], None], str]] = {
     "different parts": ("RX0601", lambda m: attach(sharded_net(m), crossed(m)), "part 1 of 2 of first.weight"),
     "layers alone": ("RX0403", lambda m: attach(only_the_layers(m), m["replicate"]), "fully_shard(model"),
     "sharded after attach": ("RX0409", shard_after_attach, "call fully_shard first"),
-    "a membership": ("RX0428", with_membership, "leave out `membership`"),
+    "a membership": ("RX0428", with_membership, "sharded=True"),
     "measured after fully_shard": ("RX0422", compile_with_sample, "before fully_shard"),
     "an optimizer made after an evaluation": ("RX0429", optimizer_of_gathered_weights, "call model.reshard()"),
     "a norm": ("RX0426", lambda m: attach(sharded_net(m), m["replicate"], "dgc"), "clip_grad_norm_"),

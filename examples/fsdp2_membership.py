@@ -1,0 +1,49 @@
+"""Replicas that FSDP2 has sharded, in a run that goes on when a rank fails. Start the store once:
+
+    relaxc store --port 29400
+
+Start each replica with a torchrun of its own. If one rank fails, torchrun restarts the replica, which joins again:
+
+    STORE=127.0.0.1:29400 torchrun --standalone --nproc-per-node 2 --max-restarts 1000 examples/fsdp2_membership.py
+"""
+
+from __future__ import annotations
+
+import os
+
+import torch
+import torch.distributed as dist
+from task import classifier, parse_arguments, report, split
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn import functional
+from torch.utils.data import DataLoader
+
+import relaxc
+
+
+def main() -> None:
+    arguments = parse_arguments()
+    membership = relaxc.membership(os.environ["STORE"], sharded=True)  # instead of init_process_group
+    training, held_out = split()
+
+    model = fully_shard(classifier(), mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    relaxed = relaxc.compile(arguments.spec).attach(model, optimizer, membership=membership)
+    print(f"process {os.getpid()} is shard {dist.get_rank()}, from iteration {relaxed.iterations}", flush=True)
+
+    for x, y in DataLoader(training, batch_sampler=relaxc.ElasticBatchSampler(training, 128, membership)):
+        functional.cross_entropy(model(x), y).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if relaxed.iterations >= arguments.steps:
+            break
+
+    with relaxed.consensus():
+        report(model, held_out)
+    relaxed.detach()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

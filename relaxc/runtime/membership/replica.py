@@ -1,0 +1,169 @@
+"""The processes that form one member of a run: one process, or the ranks over which FSDP2 has sharded a replica.
+
+Shard 0 takes part in the protocol, and tells the other shards each view. Each shard then connects to the same shard of
+the other members. The default process group belongs to the replica, and stays while the views change.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any, TypeVar
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
+
+from relaxc.errors import ExchangeError, ModelError, RelaxError
+from relaxc.runtime.comm.failure import first_line
+from relaxc.runtime.comm.process_groups import BACKEND_TIMEOUT_FACTOR, CollectiveError, make_groups, rendezvous_of
+from relaxc.runtime.detection.detector import FailureDetector, Lost
+from relaxc.runtime.detection.liveness import own_socket
+from relaxc.runtime.detection.poller import Poller
+from relaxc.runtime.detection.tracker import Tracker
+from relaxc.runtime.membership.back_off import MAX_WAIT
+from relaxc.runtime.membership.view import Member, View
+
+ASK_INTERVAL = 0.5
+"""Seconds between two questions to the next shard."""
+
+T = TypeVar("T")
+
+
+class Replica:
+    """A member that is one process. It has nobody to agree with. All shards call the methods of a subclass together."""
+
+    shard, shards = 0, 1
+    own_group: dist.ProcessGroup | None = None
+    """For a sharded replica, a process group of this process alone: torch.distributed knows no other worker."""
+
+    @property
+    def is_sharded(self) -> bool:
+        return self.own_group is not None
+
+    def member(self, name: str) -> Member:
+        """The member that this replica is in each view."""
+        return Member(name, own_socket().process)
+
+    def any(self, flag: bool) -> bool:
+        """Return whether `flag` is set on any shard."""
+        return flag
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return the `value` of each shard. Values must be plain data, in which tuples may become lists."""
+        return [value]
+
+    @contextmanager
+    def together(self) -> Iterator[None]:
+        """If the block raises an error on one shard, raise one on all shards."""
+        yield
+
+    def on_first(self, call: Callable[[], T], result_type: type[T]) -> T:
+        """Call `call` on shard 0 only. All shards return its result, or raise its error."""
+        with self.together():
+            result = call() if self.shard == 0 else None
+        return msgspec.convert(self.gather(result)[0], result_type)
+
+    def make_detector(self, view: View, rank: int, silent: float, tracker: Tracker) -> FailureDetector:
+        """Start the failure detector of a view in which this replica has `rank`."""
+        return FailureDetector([member.process for member in view.members], rank, silent, tracker)
+
+    def close(self) -> None:
+        """Stop the threads of the replica."""
+
+
+class ShardedReplica(Replica):
+    """A member that consists of all processes of the default process group."""
+
+    def __init__(self, backend: str | None, timeout: timedelta) -> None:
+        """Make the default process group, unless it exists. `timeout` is the timeout of the membership."""
+        # A shard may wait in a collective call of FSDP while another shard waits for a lost worker.
+        limit = BACKEND_TIMEOUT_FACTOR * timeout
+        if not dist.is_initialized():
+            _init_default_group(backend, limit)
+        self.shard, self.shards = dist.get_rank(), dist.get_world_size()
+        self.own_group = dist.new_subgroups(1, backend="gloo")[0]  # type: ignore[no-untyped-call]
+        self._groups = make_groups(rendezvous_of(None), limit + timedelta(seconds=MAX_WAIT))
+        self._groups.detector.call = "a call among the shards of its replica"
+        self._detector: FailureDetector | None = None
+        self._poller = Poller("relaxc shards", self._ask_next_shard)
+
+    def member(self, name: str) -> Member:
+        processes = tuple(self._groups.detector.processes)
+        return Member(self.gather(name)[0], processes[0], processes)
+
+    def any(self, flag: bool) -> bool:
+        return any(map(bool, self._gather(self._groups.gather_tensors, torch.tensor([int(flag)], device="cpu"))))
+
+    def gather(self, value: Any) -> list[Any]:
+        return self._gather(self._groups.gather, value)
+
+    @contextmanager
+    def together(self) -> Iterator[None]:
+        try:
+            yield
+        except (RelaxError, CollectiveError) as error:
+            own = error if isinstance(error, RelaxError) else ExchangeError("RX0603", first_line(str(error)))
+            self.gather([own.code, own.message, own.help])
+            raise
+        for code, message, help in filter(None, self.gather(None)):
+            raise (ModelError if code.startswith("RX04") else ExchangeError)(code, message, help)
+
+    def _gather(self, gather: Callable[[Any], list[Any]], value: Any) -> list[Any]:
+        try:
+            return gather(value)
+        except CollectiveError as error:
+            raise ExchangeError(
+                "RX0741", f"shard {self.shard}: another shard of this replica has ended or hangs "
+                f"({first_line(str(error))})",
+                "start all ranks of the replica again, as `torchrun --standalone --max-restarts 1000` does",
+            ) from error  # fmt: skip
+
+    def make_detector(self, view: View, rank: int, silent: float, tracker: Tracker) -> FailureDetector:
+        self._detector = ShardDetector(view.members, self.shard, rank, silent, tracker)
+        if not self._poller.is_alive():
+            self._poller.start()
+        return self._detector
+
+    def _ask_next_shard(self) -> float:
+        """Declare this replica lost if its next shard is. The other members may wait only for a healthy shard."""
+        assert self._detector is not None
+        shard, tracker = (self.shard + 1) % self.shards, self._detector.tracker
+        process = self._groups.detector.processes[shard]
+        tracker.ask([process], 0)
+        if reason := tracker[process].verdict(self._detector.silent):
+            self._detector.declare_lost(self._detector.rank, f"its shard {shard} is lost, since {reason}")
+        return ASK_INTERVAL
+
+    def close(self) -> None:
+        self._poller.stop()
+        self._groups.detector.stop()
+
+
+class ShardDetector(FailureDetector):
+    """Asks the same shard of the other members. Its verdicts name the members."""
+
+    def __init__(self, members: Sequence[Member], shard: int, rank: int, silent: float, tracker: Tracker) -> None:
+        self._ids = {member.shards[shard].name: member.id for member in members}
+        super().__init__([member.shards[shard] for member in members], rank, silent, tracker)
+
+    def take_verdicts(self) -> list[Lost]:
+        verdicts = super().take_verdicts()
+        return [msgspec.structs.replace(v, member=self._ids[v.member], by=self._ids[v.by]) for v in verdicts]
+
+
+def _init_default_group(backend: str | None, timeout: timedelta) -> None:
+    """Like `init_process_group` under torchrun, but with new keys after each restart. torchrun keeps its store, in
+    which Gloo would find the addresses of the processes that have ended."""
+    try:
+        store, rank, shards = next(dist.rendezvous("env://", timeout=timeout))
+    except ValueError as error:
+        raise ExchangeError(
+            "RX0600", f"a membership with sharded=True finds no ranks of its replica ({first_line(str(error))})",
+            "start each replica with `torchrun --standalone --nproc-per-node SHARDS`",
+        ) from error  # fmt: skip
+    attempt = PrefixStore(f"attempt/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}", store)
+    dist.init_process_group(backend, store=attempt, rank=rank, world_size=shards, timeout=timeout)

@@ -1,0 +1,93 @@
+"""A worker of test_sharded_members.py: one shard of a replica, in an ordinary loop with a real membership."""
+
+import hashlib
+import os
+import signal
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+import relaxc
+
+
+class Net(nn.Module):
+    """The shards have parts of different sizes. Only some replicas use the layer `extra`."""
+
+    def __init__(self, uses_extra):
+        super().__init__()
+        self.first, self.extra, self.last = nn.Linear(6, 15), nn.Linear(15, 15), nn.Linear(15, 3)
+        self.uses_extra = uses_extra
+
+    def forward(self, x):
+        x = self.first(x).tanh()
+        return self.last(self.extra(x) if self.uses_extra else x)
+
+
+def digest(tensors):
+    return hashlib.sha256(b"".join(t.detach().to_local().numpy().tobytes() for t in tensors)).hexdigest()[:12]
+
+
+def lose_the_round(connection):
+    """Deliver this shard's messages of the next round, and fail before their result is applied."""
+
+    def wait(*_):
+        connection.programs.drain()
+        time.sleep(0.3)
+        connection.failures.on_failure(-1, -1, -1, "a broken link")
+
+    connection.programs.transfers.wait = wait
+
+
+FAULTS = {
+    "is killed": lambda _: os.kill(os.getpid(), signal.SIGKILL),
+    "is stopped": lambda _: os.kill(os.getpid(), signal.SIGSTOP),
+    "loses its links": lambda connection: connection.groups.abort(),
+    "loses the round": lose_the_round,
+}
+
+
+def train_shard(plan, job, log):
+    """Train until the run has as many iterations as the file `job["end"]` says."""
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=job["store"].rpartition(":")[2], LOCAL_RANK=job["name"])
+    os.environ.update(RANK=str(job["rank"]), WORLD_SIZE=str(job["workers"]), LOCAL_WORLD_SIZE=str(job["workers"]))
+    membership = relaxc.membership(job["address"], silent=job["silent"], timeout=1000, sharded=True)
+    torch.manual_seed(int(job["name"]))
+    model, mesh = Net(job["uses_extra"]), init_device_mesh("cpu", (dist.get_world_size(),))
+    for module in (model.first, model.extra, model):
+        fully_shard(module, mesh=mesh)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
+    relaxed = plan.attach(model, optimizer, membership=membership, state=[scheduler])
+    log("attached", iteration=relaxed.iterations)
+    data = torch.randn(600, 6, generator=torch.Generator().manual_seed(0))
+    fault = job.get("fault")
+    for samples in relaxc.ElasticBatchSampler(data, 12, membership):
+        loss = (model(data[samples]) - data[samples, :3].sin()).square().mean()
+        if fault and Path(job["armed"]).exists() and relaxed.iterations >= int(Path(job["armed"]).read_text()):
+            FAULTS[fault](relaxed._attachment.connection)
+            fault = None
+        loss.backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        optimizer.step(job.get("closure") and (lambda: None))
+        scheduler.step()
+        optimizer.zero_grad()
+        moments = [state["exp_avg"] for p in model.parameters() if (state := optimizer.state.get(p))]
+        log(
+            "step", iteration=relaxed.iterations, view=membership.view.number, workers=membership.workers,
+            left_out=membership.left_out_count, rate=scheduler.get_last_lr(), samples=samples,
+            weights=digest(model.parameters()), moments=digest(moments),
+        )  # fmt: skip
+        if relaxed.every(5):
+            with relaxed.consensus(), torch.no_grad():
+                model(data[:2])  # FSDP keeps the gathered weights of the outermost module
+        if relaxed.iterations >= int(Path(job["end"]).read_text()):
+            break
+        time.sleep(0.02)
+    with relaxed.consensus():
+        log("result", weights=digest(model.parameters()))
+    relaxed.detach()
