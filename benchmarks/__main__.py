@@ -20,6 +20,7 @@ SCRIPTS = (
     "sharded",
     "sparse",
     "slow_worker",
+    "uneven",
     "chaos",
     "transports",
     "commands",

@@ -30,7 +30,15 @@ USE_OWN_LOOP = "write the loop yourself, and call plan.attach"
 
 
 def take_attach_arguments(options: dict[str, Any]) -> dict[str, Any]:
-    """Remove the keyword arguments of `Plan.attach` from `options`, and return them."""
+    """Remove the keyword arguments of `Plan.attach` from `options`, and return them.
+
+    Raises ModelError (RX0484) for `paced`.
+    """
+    if "paced" in options:
+        raise ModelError(
+            "RX0484", "Trainer and Lightning can't be paced: their loops compute each batch, and make collective calls",
+            f"{USE_OWN_LOOP} or relaxc.integrations.accelerate.prepare, and then relaxed.paced()",
+        )  # fmt: skip
     parameters = inspect.signature(relaxc.Plan.attach).parameters.values()
     return {p.name: options.pop(p.name) for p in parameters if p.kind is p.KEYWORD_ONLY and p.name in options}
 

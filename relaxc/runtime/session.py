@@ -18,6 +18,8 @@ from relaxc.runtime.loop.attachment import Attachment
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import register_module_hooks
 from relaxc.runtime.loop.profiler import profiled
+from relaxc.runtime.loop.uneven.paced_loop import PacedLoop
+from relaxc.runtime.loop.uneven.share import share_of
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 from relaxc.runtime.state.checkpoint import INCOMPLETE, LOAD_BEFORE_ATTACH, Checkpoint
 from relaxc.runtime.state.distributed_checkpoint import read_checkpoint
@@ -171,33 +173,75 @@ class AttachedPlan:
             for handle in handles:
                 handle.remove()
 
-    @property
-    def iterations(self) -> int:
-        """The progress of a run with a membership.
+    def paced(self, iterations: int, *schedulers: Any) -> Iterator[int]:
+        """Count the iterations of a loop in which slow workers don't hold up fast workers.
+
+        A worker that is behind the fastest worker skips iterations: the loop's body doesn't run, and the worker only
+        takes part in the plan's exchanges and steps the schedulers. The plan must have local steps, as DiLoCo has.
+        Put collective calls, such as `consensus()`, under `if relaxed.every(period):`, which no worker skips.
+
+        Args:
+            iterations: The loop ends when the run has finished this many iterations.
+            *schedulers: The learning-rate schedulers, which the body steps once after `optimizer.step()`.
 
         Returns:
-            How many iterations the run has finished, including the iterations before this worker joined. An iteration
-            counts even if a GradScaler has skipped its step.
+            The numbers of the iterations that this worker computes. They continue from `relaxed.iterations`.
 
         Raises:
-            ExchangeError: (RX0617) The run has no membership.
+            ExchangeError: (RX0750) The plan uses gradients or exchanges in each iteration. (RX0751) The body does
+                something that a worker which skips it would miss.
 
         Example:
-            >>> while relaxed.iterations < 3:  # attached with a membership
+            >>> relaxed = relaxc.compile("relax updates { every = 10 }").attach(model, optimizer)
+            >>> for t in relaxed.paced(20):
+            ...     train_step()
+            >>> relaxed.iterations
+            20
+        """
+        return PacedLoop(self._attachment, schedulers).iterations(iterations)
+
+    def share(self, samples: float | torch.Tensor) -> float:
+        """Return the factor of this worker's loss with which all samples count equally, if batches differ in size.
+
+        All workers must call it once in each iteration, before backward(). It sends one small message and waits for
+        the others. The loss must be a mean over the samples.
+
+        Args:
+            samples: The number of samples or tokens in this worker's batch, or in all its micro-batches. It may be 0.
+
+        Returns:
+            `samples` divided by its mean over all processes, or 0 if no process has a sample.
+
+        Raises:
+            ExchangeError: (RX0752) `samples` is negative, the plan has local steps, or the call is within `join()`.
+
+        Example:
+            >>> x, y = dataset[: 24 if dist.get_rank() == 0 else 8]
+            >>> (loss_fn(model(x), y) * relaxed.share(len(x))).backward()
+            >>> optimizer.step()
+        """
+        return share_of(float(samples), self._attachment)
+
+    @property
+    def iterations(self) -> int:
+        """The progress of the run.
+
+        Returns:
+            How many iterations the run has finished, including the iterations before this worker joined, and the
+            iterations that it has skipped in `paced()`. With a membership or a program, an iteration counts even if a
+            GradScaler has skipped its step.
+
+        Example:
+            >>> while relaxed.iterations < 3:
             ...     train_step()
         """
-        if self._attachment.options.membership is None:
-            raise ExchangeError(
-                "RX0617", "relaxed.iterations and relaxed.every() need a membership",
-                "count the iterations in your loop, or pass `membership` to attach",
-            )  # fmt: skip
         return self._attachment.progress.iterations
 
     def every(self, period: int) -> bool:
-        """Tell all workers of a run with a membership when to do periodic work, such as an evaluation.
+        """Tell all workers when to do periodic work, such as an evaluation.
 
-        All workers must call it after each step. They get the same answer, even if a worker has just joined or has
-        left out an iteration. So they can call consensus() together.
+        All workers must call it after each step. They get the same answer, even if a worker has just joined, has left
+        out an iteration, or skips iterations in `paced()`. So they can call consensus() together.
 
         Args:
             period: A number of iterations.
@@ -206,26 +250,31 @@ class AttachedPlan:
             Whether the run has passed a multiple of `period` since the last call with this period.
 
         Raises:
-            ExchangeError: (RX0617) The run has no membership.
+            ExchangeError: (RX0751) In a paced loop, the call precedes the step or was not made in the first iteration.
 
         Example:
-            >>> while relaxed.iterations < 4:  # attached with a membership
+            >>> while relaxed.iterations < 4:
             ...     train_step()
             ...     if relaxed.every(2):
             ...         print(relaxed.iterations)
             2
             4
         """
-        progress = self._attachment.progress
+        progress, paced = self._attachment.progress, self._attachment.iteration.paced
+        if paced is not None:
+            paced.note_period(period, self._failures.view_ended)
         if self.iterations // period == progress.asked.get(period, 0) // period:
             return False
-        # If a worker has left the view, the all-gather fails, and all workers try again after the next iteration.
-        with self._failures.suppress_lost_worker(), self._attachment.report_failed_worker():
-            self._attachment.connection.groups.gather_tensors(torch.zeros(1, device="cpu"))
-        self._failures.share_end_of_view()
-        if self._failures.view_ended:
-            return False
+        if self._attachment.options.membership is not None:
+            # If a worker has left the view, the all-gather fails, and all workers try again after the next iteration.
+            with self._failures.suppress_lost_worker(), self._attachment.report_failed_worker():
+                self._attachment.connection.groups.gather_tensors(torch.zeros(1, device="cpu"))
+            self._failures.share_end_of_view()
+            if self._failures.view_ended:
+                return False
         progress.asked[period] = progress.iterations
+        if paced is not None:
+            paced.is_common = True
         return True
 
     def complete(self) -> None:
@@ -336,6 +385,7 @@ class AttachedPlan:
             - `drift`: the distance of the replicas from their average, relative to the norm of the weights.
             - `staleness`: the iterations between the start of an exchange and the use of its result.
             - `members`: the number of workers that take part now.
+            - `skipped_share`: the share of the iterations that this worker has skipped in `paced()`, if any.
 
             The compression error and the drift are measured now and then, and have their latest values.
 
@@ -352,6 +402,7 @@ class AttachedPlan:
 
         - `iterations`, `workers`, `buckets`.
         - `steps`: steps of the last optimizer. `ddp_bytes`: the bytes that DDP would have sent for these steps.
+        - `skipped`: how many of these steps this worker has skipped in `paced()`.
         - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
         - `bytes_sent`: all messages to other workers. `control_bytes` of them are not exchanges of the plan: they
           belong to attach, `consensus()`, checks, `join()` and handovers of state.

@@ -54,6 +54,8 @@ class Attachment:
         """The counters of the views that have ended."""
         self._steps = 0
         """The iterations that this worker has completed with the current members."""
+        self.skipped_iterations = 0
+        """The iterations that this worker has skipped in paced loops."""
         self._exchanges = self._requires_sync = True
         self.iteration: Iteration
         if options.membership is None:
@@ -173,6 +175,7 @@ class Attachment:
             with consensus.replaced(consensus.common_weights(self._programs)):
                 yield
         else:
+            self.iteration.refuse_if_skippable(call)
             try:
                 with self._failures.collective_call(call), consensus.replaced(self._average_replicas()):
                     yield
@@ -218,7 +221,7 @@ class Attachment:
         """The counters of all views so far."""
         stats, control = stats_of(self.scheduled, self.connection), self.connection.groups.traffic
         stats["control_bytes"], stats["control_seconds"] = control.bytes_sent, control.exposed_seconds
-        stats["steps"] = self._steps
+        stats["steps"], stats["skipped"] = self._steps, self.skipped_iterations
         stats["ddp_bytes"] = self._steps * ddp_bytes(self.checked.parameters.parameters, self.connection.groups.workers)
         stats["bytes_sent"] += control.bytes_sent
         stats["exposed_seconds"] += control.exposed_seconds
@@ -232,8 +235,11 @@ class Attachment:
 
     def _end_iteration(self) -> None:
         self._steps += 1
-        # A membership counts the iterations of the run, after this call.
-        iteration = self._steps if self.options.membership is None else self.progress.iterations + 1
+        if self.iteration.paced is not None:
+            self.iteration.paced.steps += 1
+        iteration = self.progress.iterations + 1
+        if self.options.membership is None:  # a membership counts the iterations of the run, after this call
+            self.progress.iterations = iteration
         if iteration % LOG_INTERVAL == 0:
             metrics = self.metrics(LOG_READER)  # on all workers, since another one may become rank 0
             if self.connection.groups.rank == 0:

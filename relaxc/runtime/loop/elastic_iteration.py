@@ -69,15 +69,15 @@ class ElasticIteration(Iteration):
 
     @_disable_dynamo
     def pre_forward(self, module: nn.Module) -> None:
-        self._start_iteration()
+        self.enter_view()
         self._run(super().pre_forward, module)
 
     def pre_module_forward(self, module: nn.Module) -> None:
         if not torch.compiler.is_compiling():
-            self._start_iteration()
+            self.enter_view()
             self._run(super().pre_module_forward, module)
 
-    def _start_iteration(self) -> None:
+    def enter_view(self) -> None:
         if not self._between_iterations or self.paused or not torch.is_grad_enabled():
             return
         if self._stepped:

@@ -25,6 +25,7 @@ from relaxc.runtime.loop.checks.selection import loop_checks
 from relaxc.runtime.loop.consensus import Consensus
 from relaxc.runtime.loop.drift import Drift
 from relaxc.runtime.loop.join import UnevenInputs
+from relaxc.runtime.loop.paced_iteration import PacedIteration, collective_call_error
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
@@ -55,6 +56,8 @@ class Iteration:
         """The finished iterations, which other workers read from the liveness socket."""
         self.paused = False
         """Whether consensus() or swap() has replaced the weights. No iteration of a program starts then."""
+        self.paced: PacedIteration | None = None
+        """The current iteration, within a paced loop."""
 
     def connect(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         """Use the engines and the workers of `connection`. Called first, and after each change of the members."""
@@ -118,6 +121,20 @@ class Iteration:
                 with torch.no_grad():
                     self._programs.pre_forward(training, whole)
 
+    def start(self) -> None:
+        """Complete the weights and start the next iteration now, since a paced loop may skip its forward."""
+        drop_gathered_weights(self._model)
+        with torch.enable_grad():
+            self.pre_module_forward(self._model)
+
+    def enter_view(self) -> None:
+        """With a membership, change the view now if the next forward would change it."""
+
+    def refuse_if_skippable(self, call: str) -> None:
+        """Raises ExchangeError (RX0751) if the collective `call` is made in an iteration that workers may skip."""
+        if self.paced is not None and not self.paced.is_common:
+            raise collective_call_error(call)
+
     def begin(self) -> None:
         """Run the checks that precede an iteration, once for each iteration."""
         if not self._has_begun:
@@ -140,7 +157,7 @@ class Iteration:
         if self._programs is not None:
             self._programs.backward_done(self._reducer.used_parameters(), self._reducer.scale)
         waits = self._programs is not None and self._programs.waits_in_step and not self.join.active
-        self._replicated_gradients.backward_done(waits)
+        self._replicated_gradients.backward_done(waits and self.paced is None)
         for dropped in self.dropped_gradients:
             dropped.backward_done()
 

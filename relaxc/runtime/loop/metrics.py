@@ -48,6 +48,7 @@ def metrics_of(
         "drift": drift,
         "staleness": _staleness(grown, scheduled),
         "members": members,
+        "skipped_share": _ratio(grown["skipped"], grown["steps"]) if grown["skipped"] else None,
     }
     return {name: value for name, value in metrics.items() if value is not None}
 
@@ -82,6 +83,7 @@ PHRASES = {
     "drift": "drift {drift:.2g}",
     "staleness": "staleness {staleness:.3g}",
     "members": "members {members}",
+    "skipped_share": "skipped {skipped_share:.0%} of the iterations",
 }
 
 

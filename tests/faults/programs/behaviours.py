@@ -27,6 +27,7 @@ import quick_kernels  # noqa: E402
 import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
 from interrupted import interrupted  # noqa: E402
+from paced import paced  # noqa: E402, F401 - a behaviour
 from scripted_membership import ScriptedMembership  # noqa: E402
 from sharded_member import train_shard  # noqa: E402
 from torch import nn  # noqa: E402

@@ -128,13 +128,16 @@ def test_time_in_kernels_is_counted_on_all_threads(pool: Pool, spec: str) -> Non
     pool.run(kernels_counted, 2, spec)
 
 
-def ask_for_iterations(rank: int, workers: int) -> None:
-    relaxed = loops.attach(loops.EXACT, loops.mlp())
-    assert "need a membership" in loops.refused("RX0617", lambda: relaxed.iterations)
-    assert "need a membership" in loops.refused("RX0617", lambda: relaxed.every(3))
+def count_iterations(rank: int, workers: int) -> None:
+    model = loops.mlp()
+    optimizer = loops.sgd(model)
+    relaxed, due = loops.plan(loops.EXACT).attach(model, optimizer), []
+    for iteration in range(4):
+        loops.step(model, optimizer, rank, iteration)
+        due.append(relaxed.every(2))
+    assert (relaxed.iterations, due) == (4, [False, True, False, True])
     relaxed.detach()
 
 
-def test_the_iterations_of_the_run_need_a_membership(pool: Pool) -> None:
-    """Otherwise `while relaxed.iterations < n` would never end."""
-    pool.run(ask_for_iterations, 1)
+def test_iterations_are_counted_without_a_membership(pool: Pool) -> None:
+    pool.run(count_iterations, 1)

@@ -1,0 +1,72 @@
+"""Decides which iterations a worker computes, so that it stays level with the fastest worker.
+
+The pace of a run is the time of a step of its fastest worker. A slower worker gains a lead over the run when it skips
+an iteration, and computes the next iteration when its lead is long enough to end the step in time. Only durations are
+compared, so the workers need no common clock.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import deque
+
+MEASURED_STEPS = 32
+"""The time of a step is the median of this many steps, so a compilation or a pause doesn't count."""
+FEWEST_STEPS = 3
+TOLERANCE = 1.03
+"""A worker that is slower than the pace by at most this factor skips nothing."""
+ERROR_BOUND = 3.0
+"""A worker counts as slower only by this many standard errors, so that equal workers with uneven steps skip nothing."""
+
+
+class Pace:
+    """The times of this worker's steps, and its lead over the run. All times are in seconds."""
+
+    def __init__(self) -> None:
+        self.fastest = math.inf
+        """The shortest time of a step among the other workers. The caller sets it."""
+        self._steps: deque[float] = deque(maxlen=MEASURED_STEPS)
+        self._lead = 0.0
+        """How far this worker is ahead of the fastest worker. It is negative if this worker is behind."""
+        self._skipped_with_lead = 0
+        """The iterations since the last step that this worker has skipped although it was not behind."""
+
+    @property
+    def step(self) -> float | None:
+        """The time of a step of this worker, or None before enough steps were measured."""
+        return statistics.median(self._steps) if len(self._steps) >= FEWEST_STEPS else None
+
+    @property
+    def _slowness(self) -> float:
+        """The time of a step as a multiple of the pace. It is 1 unless this worker is clearly slower."""
+        if len(self._steps) < FEWEST_STEPS:
+            return 1.0
+        low, median, high = statistics.quantiles(self._steps, method="inclusive")
+        error = (high - low) / math.sqrt(len(self._steps))  # about the standard error of a median
+        return median / self.fastest if median - ERROR_BOUND * error > TOLERANCE * self.fastest else 1.0
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether waits for other workers keep using up the lead, so that no step fits between two waits."""
+        return self._slowness > 1 and self._skipped_with_lead >= 2 * self._slowness
+
+    def should_compute(self) -> bool:
+        """Whether to compute the next iteration: it would end at most half an iteration after the fastest worker's."""
+        slowness = self._slowness
+        return slowness == 1 or self._lead / self.fastest + 1.5 >= slowness or self.is_starved
+
+    def measure(self, seconds: float) -> None:
+        """Record the time of an ordinary step."""
+        self._steps.append(seconds)
+
+    def advance(self, computed: bool, busy: float, waited: float) -> None:
+        """End an iteration in which this worker was `busy` itself, and has `waited` for other workers."""
+        self._skipped_with_lead = 0 if computed else self._skipped_with_lead + (self._lead >= 0)
+        self._lead = self._lead + self.fastest - busy if self._slowness > 1 else 0.0
+        if self._lead > 0:
+            self._lead = max(self._lead - waited, 0.0)
+
+    def restart(self) -> None:
+        """Forget the lead or the lag, since the workers have waited for each other."""
+        self._lead = 0.0
