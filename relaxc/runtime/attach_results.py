@@ -11,6 +11,7 @@ from relaxc.build import native
 from relaxc.manifest import Manifest
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.process_groups import ProcessGroups
+from relaxc.runtime.comm.transport_choice import TransportChoice
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.model.optimizer_groups import OptimizerGroup
@@ -75,7 +76,7 @@ class Connection:
     """Triggers the gradient exchange and reports the end of each backward()."""
     programs: PlanPrograms | None
     """None if no parameter has a program."""
-    uses_nccl: bool
+    transport: TransportChoice
     pipeline_depth: int
     """How many pieces a worker sends ahead over Gloo. The number is the same on all workers."""
     pre_iteration_hook: Callable[[], None] | None = None

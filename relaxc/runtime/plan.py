@@ -20,6 +20,7 @@ from relaxc.errors import BuildError, ExchangeError, RelaxError
 from relaxc.log import logger
 from relaxc.manifest import Manifest, decode
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
+from relaxc.runtime.comm.transport_choice import check_transport
 from relaxc.runtime.detection.liveness import own_socket
 from relaxc.runtime.loop.attachment import Attachment
 from relaxc.runtime.membership.membership import Membership
@@ -56,7 +57,7 @@ class Plan:
         self, model: nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], *,
         group: dist.ProcessGroup | DeviceMesh | None = None, scaler: Any = None,
         timeout: timedelta | float | None = None, check_every: int = 0, membership: Membership | None = None,
-        state: Sequence[Any] = (), gradient_as_bucket_view: bool = False,
+        state: Sequence[Any] = (), gradient_as_bucket_view: bool = False, transport: str = "auto",
     ) -> AttachedPlan:  # fmt: skip
         """Exchange gradients and weights of `model` as the plan says, from the next iteration on.
 
@@ -82,6 +83,8 @@ class Plan:
             gradient_as_bucket_view: Let `.grad` be a view of its bucket, as in DistributedDataParallel. This saves
                 memory and avoids a copy. It applies to gradients without a codec or a delay, and requires
                 `zero_grad(set_to_none=True)`. Hooks must not read `.grad` during backward().
+            transport: How exchanges travel. "nccl" sends from GPU to GPU, and "gloo" through the memory of the host.
+                "auto" takes NCCL if the process group has it, the plan can use it, and the link has a short delay.
 
         Returns:
             The attached plan, for checkpoints, evaluation and statistics.
@@ -101,7 +104,8 @@ class Plan:
         optimizers = check_arguments(model, optimizer, scaler, check_every)
         training = TrainingObjects(model, optimizers, scaler, tuple(state))
         workers = process_group(group) if membership is None else membership.replica.own_group
-        options = AttachOptions(workers, timeout, check_every, membership, gradient_as_bucket_view)
+        options = AttachOptions(workers, timeout, check_every, membership, gradient_as_bucket_view, transport)
+        check_transport(transport, membership is not None)
         if group is not None and membership is not None:
             raise ExchangeError(
                 "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
@@ -115,7 +119,7 @@ class Plan:
         for message in (*checked.warnings, *scheduled.warnings) if connection.groups.rank == 0 else ():
             warnings.warn(message, stacklevel=2)
         if connection.groups.rank == 0:
-            logger.info(summary(scheduled, connection.uses_nccl))
+            logger.info(summary(scheduled, connection.transport))
         return AttachedPlan(Attachment(checked, scheduled, connection, options, progress))
 
     def _load_runtime(self) -> BuildError | None:

@@ -378,7 +378,7 @@ class AttachedPlan:
             All values are numbers, except `worst_parameter`.
 
             - `iterations`, `seconds`, `bytes_sent`: the totals of the interval.
-            - `wait_share`: the share of the time in which the loop waited for exchanges. Not known over NCCL.
+            - `wait_share`: the share of the time in which the loop waited for exchanges.
             - `bytes_share`: `bytes_sent` as a share of the bytes that DDP would have sent.
             - `compression_error`: the norm of the error of an encoding, relative to the norm of the encoded values.
               `worst_compression_error` is the largest value of one parameter, which `worst_parameter` names.
@@ -397,10 +397,11 @@ class AttachedPlan:
         """
         return self._attachment.metrics(reader)
 
-    def stats(self) -> dict[str, float | int]:
+    def stats(self) -> dict[str, Any]:
         """Return counters since attach. Bytes and seconds are this worker's.
 
         - `iterations`, `workers`, `buckets`.
+        - `transport`: "nccl" or "gloo". It is the only value that is no number.
         - `steps`: steps of the last optimizer. `ddp_bytes`: the bytes that DDP would have sent for these steps.
         - `skipped`: how many of these steps this worker has skipped in `paced()`.
         - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
@@ -409,7 +410,8 @@ class AttachedPlan:
         - `predicted_bytes`: the plan's prediction for its exchanges. `predicted_bytes_per_iteration` is the
           prediction for one gradient exchange.
         - `exchange_seconds`: an exchange was in flight. `kernel_seconds`: kernels ran. `exposed_seconds`: the training
-          loop waited, of which `control_seconds` for the messages of `control_bytes`.
+          loop waited, of which `control_seconds` for the messages of `control_bytes`. These are times of the host: on a
+          GPU `kernel_seconds` counts only launches, and over NCCL so does `exchange_seconds`.
         - `resent_blocks`: blocks that failed their decode check and were sent to this worker again, uncompressed.
         - `staleness`: the largest number of iterations between the start of an exchange and its result.
 
@@ -425,7 +427,7 @@ class AttachedPlan:
             >>> relaxed.stats()["iterations"]
             1
         """
-        return self._attachment.stats()
+        return {**self._attachment.stats(), "transport": self._attachment.connection.transport.name}
 
     @contextmanager
     def record(self, path: str | Path) -> Iterator[None]:

@@ -24,8 +24,17 @@ void with_gil(Call call) {
   }
 }
 
+// Returns a function that reads the attribute `name` of `object`. An attribute that is missing is false.
+inline std::function<bool()> flag_of(const pybind11::object& object, const char* name) {
+  return [object, name] {
+    bool value = false;
+    with_gil([&] { value = pybind11::getattr(object, name, pybind11::bool_(false)).cast<bool>(); });
+    return value;
+  };
+}
+
 // `callbacks` has the methods on_wait(seconds, peer), which may raise, and on_failure(iteration, bucket, peer, what), which raises,
-// and may have an attribute view_ended.
+// and may have the attributes view_ended and has_failed.
 inline FailureCallbacks failure_callbacks(const pybind11::object& callbacks) {
   pybind11::function on_wait = callbacks.attr("on_wait"), on_failure = callbacks.attr("on_failure");
   return {[on_wait](double seconds, int peer) {
@@ -37,11 +46,7 @@ inline FailureCallbacks failure_callbacks(const pybind11::object& callbacks) {
           [on_failure](const Failure& failure) {
             with_gil([&] { on_failure(failure.iteration, failure.bucket, failure.peer, failure.what); });
           },
-          [callbacks] {
-            bool ended = false;
-            with_gil([&] { ended = pybind11::getattr(callbacks, "view_ended", pybind11::bool_(false)).cast<bool>(); });
-            return ended;
-          }};
+          flag_of(callbacks, "view_ended"), flag_of(callbacks, "has_failed")};
 }
 
 }  // namespace relaxc

@@ -41,16 +41,22 @@ void Engine::start(PersistentExchange& exchange, uint64_t iteration, std::vector
     std::fill(work->ready_events.begin(), work->ready_events.end(), record_event(queue_->device()));
   queue_->push(work);
   exchange.last_work = std::move(work);
+  wait_launched();
 }
 
 void Engine::mark_ready(PersistentExchange& exchange, int bucket) {
   if (!exchange.last_work || bucket < 0) throw std::invalid_argument("the exchange was not started, or the bucket is negative");
   if (static_cast<size_t>(bucket) < exchange.schedule->buckets) queue_->mark_ready(*exchange.last_work, bucket);
+  wait_launched();
 }
 
 template <typename Condition>
 void Engine::wait_until(Condition condition) {
   queue_->counters.exposed_ns += static_cast<uint64_t>(1e9 * callbacks.wait(*queue_, condition));
+}
+
+void Engine::wait_launched() {
+  wait_until([&](int ms) { return queue_->wait_launched(ms); });
 }
 
 void Engine::wait(const PersistentExchange& exchange, int bucket) {

@@ -52,6 +52,7 @@ class Engine {
  private:
   template <typename Condition>
   void wait_until(Condition condition);
+  void wait_launched();
 
   std::shared_ptr<ExchangeQueue> queue_;
   std::mutex mutex_;

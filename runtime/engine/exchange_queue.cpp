@@ -28,6 +28,10 @@ struct NextPhase {
 // An all-reduce needs no help from the exchange thread, so the thread waits for it last.
 constexpr size_t last_slot = std::numeric_limits<size_t>::max();
 
+// The stream of the exchange follows the stream of the training loop, where a collective call of the user may wait for the failed
+// worker. The error must be raised all the same.
+constexpr std::chrono::seconds give_up_limit{5};
+
 uint64_t nanoseconds_since(Clock::time_point start) {
   return std::chrono::duration_cast<std::chrono::nanoseconds>(Clock::now() - start).count();
 }
@@ -43,7 +47,7 @@ void set_num_threads([[maybe_unused]] int threads) {
 }  // namespace
 
 ExchangeQueue::ExchangeQueue(std::unique_ptr<Transport> transport, c10::Device device)
-    : transport_(std::move(transport)), pid_(getpid()), device_(device) {
+    : transport_(std::move(transport)), is_ordered_(transport_->matches_by_order()), pid_(getpid()), device_(device) {
   transport_->on_failure = [this](uint64_t iteration, int bucket, const std::string& what) { fail_all(iteration, bucket, what); };
 }
 
@@ -60,25 +64,38 @@ void ExchangeQueue::stop() {
     if (thread_.joinable()) thread_.detach();  // a fork has the object but not the thread, so join() would never return
     return;
   }
-  if (thread_.joinable()) join_thread();
+  if (thread_.joinable()) {
+    interrupt();
+    thread_.join();
+  }
   if (!transport_) return;
   transport_.reset();  // closes the connections, if no one else uses them. It may still call on_failure
   orphaned_requests_.clear();
 }
 
-void ExchangeQueue::join_thread() {
+// Tells the thread to end, and aborts whatever is in flight.
+void ExchangeQueue::interrupt() {
+  const bool is_confirmed = transport_->wait_confirmed(transport_->launches(), 0);
   bool in_flight;
   {
     std::lock_guard<std::mutex> lock(mutex_);
     stopping_ = true;
-    in_flight = failure_ || current_ || !queued_.empty();
-    if (!queued_.empty() && !failure_) failure_ = Failure{queued_.front()->iteration, -1, -1, "stopped"};
+    if (!failure_ && (!queued_.empty() || !is_confirmed))
+      failure_ = Failure{queued_.empty() ? 0 : queued_.front()->iteration, -1, -1, "stopped"};
+    in_flight = failure_ || current_;
     if (awaited_request_ != nullptr) awaited_request_->abort();
   }
   if (in_flight) transport_->abort();
   work_available_.notify_all();
   completed_.notify_all();
-  thread_.join();
+}
+
+void ExchangeQueue::give_up() {
+  if (tolerates_failures || !transport_) return;
+  fail_all(0, -1, "given up");
+  interrupt();
+  std::unique_lock<std::mutex> lock(mutex_);
+  completed_.wait_for(lock, give_up_limit, [&] { return thread_ended_; });
 }
 
 void ExchangeQueue::fail_all(uint64_t iteration, int bucket, const std::string& what) {
@@ -165,22 +182,35 @@ bool ExchangeQueue::wait_until(int ms, Condition condition) const {
   return condition();
 }
 
+// `launches` is guarded by the mutex.
+bool ExchangeQueue::wait_confirmed(const uint64_t& launches, int ms) const {
+  if (!is_ordered_) return true;
+  std::unique_lock<std::mutex> lock(mutex_);
+  if (!transport_) return !failure_;
+  const uint64_t count = launches;
+  lock.unlock();
+  return transport_->wait_confirmed(count, ms);
+}
+
 bool ExchangeQueue::wait_complete(const Work& work, int bucket, int ms) const {
-  return wait_until(ms, [&] { return work.complete[bucket] != 0; });
+  return wait_until(ms, [&] { return work.complete[bucket] != 0; }) && wait_confirmed(work.complete_launches[bucket], ms);
 }
 
 bool ExchangeQueue::wait_finished(const Work& work, int ms) const {
-  return wait_until(ms, [&] { return work.finished || work.failure; });
+  return wait_until(ms, [&] { return work.finished || work.failure; }) && wait_confirmed(work.finished_launches, ms);
 }
 
 bool ExchangeQueue::wait_idle(int ms) const {
-  const auto end = Clock::now() + std::chrono::milliseconds(ms);
-  if (!wait_until(ms, [&] { return queued_.empty() && !current_; })) return false;
-  while (transport_ && !transport_->is_idle()) {  // polled, since a device does not notify the host
-    if (Clock::now() > end || failure()) return false;
-    std::this_thread::sleep_for(std::chrono::milliseconds(1));
-  }
-  return !(transport_ && transport_->matches_by_order() && failure());
+  return wait_until(ms, [&] { return queued_.empty() && !current_; }) && wait_confirmed(last_launches_, ms);
+}
+
+bool ExchangeQueue::wait_launched(int ms) const {
+  if (!is_ordered_) return true;
+  return wait_until(ms, [&] {
+    if (stopping_ || failure_) return true;
+    if (awaited_bucket_ >= 0) return current_->ready[awaited_bucket_] == 0;
+    return queued_.empty() && (!current_ || current_launched_);
+  });
 }
 
 void ExchangeQueue::stream_wait_complete(const Work& work, int bucket) const {
@@ -213,8 +243,24 @@ void ExchangeQueue::run_thread() {
   try {
     HighPriorityStreamGuard stream(device_);
     run_queue();
+    wait_for_stream();
   } catch (const std::exception& error) {
     fail_all(0, -1, error.what());
+  }
+  {
+    std::lock_guard<std::mutex> lock(mutex_);
+    thread_ended_ = true;
+  }
+  completed_.notify_all();
+}
+
+// Nobody waits for the events of an exchange that has failed or was stopped, and torch's allocator gives freed memory to the
+// training loop at once. So the thread keeps the memory of such an exchange until its stream is idle.
+void ExchangeQueue::wait_for_stream() noexcept {
+  try {
+    host_wait(record_event(device_));
+  } catch (const std::exception&) {
+    // A device that has failed runs nothing more.
   }
 }
 
@@ -228,7 +274,7 @@ void ExchangeQueue::run_queue() {
       work = queued_.front();
       queued_.pop_front();
       current_ = work;
-      current_sent_ = false;
+      current_sent_ = current_launched_ = false;
     }
     try {
       at::ThreadLocalStateGuard guard(work->thread_state);
@@ -249,9 +295,11 @@ void ExchangeQueue::finish(const std::shared_ptr<Work>& work) {
   } catch (const std::exception& error) {
     record_failure(*work, {work->iteration, -1, -1, error.what()});
   }
+  const uint64_t launches = transport_->launches();
   {
     std::lock_guard<std::mutex> lock(mutex_);
     current_.reset();
+    work->finished_launches = last_launches_ = launches;
     work->finished_event = last_event_ = std::move(event);
     if (failure_)
       stopping_ = true;
@@ -273,6 +321,7 @@ void ExchangeQueue::finish(const std::shared_ptr<Work>& work) {
 // which comes after phase 1 of piece 1 there, which waits for phase 0 of piece 1 here.
 //
 // If the transport matches messages by their order, no slot runs ahead: the order would depend on when buckets become ready.
+// Messages of the host are then awaited last, so that no launch waits for another worker.
 void ExchangeQueue::run_work(Work& work) {
   WorkState state(work);
   const std::vector<Piece>& pieces = state.pieces();
@@ -282,8 +331,7 @@ void ExchangeQueue::run_work(Work& work) {
     ++unfinished[piece.bucket];
     zero_copy[piece.bucket] |= piece.zero_copy;
   }
-  const bool is_ordered = transport_->matches_by_order();
-  const size_t depth = is_ordered ? 1 : pipeline_depth;
+  const size_t depth = is_ordered_ ? 1 : pipeline_depth;
   std::set<NextPhase> in_flight;
   std::optional<Clock::time_point> start_time;
   auto finish_piece = [&](size_t piece) {
@@ -296,13 +344,14 @@ void ExchangeQueue::run_work(Work& work) {
     run_phase(state, piece);
     const size_t phase = state.next_phase[piece];
     if (phase >= pieces[piece].steps()) return finish_piece(piece);
-    in_flight.insert({pieces[piece].is_all_reduce() ? last_slot : piece + phase * depth, phase, piece});
+    const bool only_waits = pieces[piece].is_all_reduce() || (is_ordered_ && pieces[piece].is_on_host());
+    in_flight.insert({only_waits ? last_slot : piece + phase * depth, phase, piece});
   };
   size_t started = 0;  // the number of started pieces, and so the slot in which the next piece starts
   auto starts_next = [&] {
     const size_t slot = in_flight.empty() ? last_slot : in_flight.begin()->slot;
     if (started == pieces.size() || slot < started) return false;
-    return is_ordered || slot >= started + 2 * depth || is_ready(work, pieces[started].bucket);
+    return is_ordered_ || slot >= started + 2 * depth || is_ready(work, pieces[started].bucket);
   };
   try {
     while (started < pieces.size() || !in_flight.empty()) {
@@ -314,6 +363,7 @@ void ExchangeQueue::run_work(Work& work) {
         }
         advance(started++);
       } else {
+        if (is_ordered_ && in_flight.begin()->slot == last_slot) mark_launched();
         advance(in_flight.extract(in_flight.begin()).value().piece);
       }
     }
@@ -335,6 +385,7 @@ bool ExchangeQueue::is_ready(const Work& work, int bucket) const {
 bool ExchangeQueue::wait_ready(Work& work, int bucket) {
   std::unique_lock<std::mutex> lock(mutex_);
   awaited_bucket_ = bucket;
+  if (is_ordered_ && !work.ready[bucket]) completed_.notify_all();  // for wait_launched()
   work_available_.wait(lock, [&] { return stopping_ || work.cancelled || work.ready[bucket]; });
   awaited_bucket_ = -1;
   if (stopping_) throw std::runtime_error("stopped");
@@ -355,32 +406,48 @@ void ExchangeQueue::run_phase(WorkState& state, size_t index) {
     all_reduce(state, index, phase == 0);
   } else {
     if (phase == 0) {
-      if (transport_->matches_by_order())
+      if (is_ordered_)
         allocate_receives(state, index);
       else
         post_receives_ahead(state, index);
       state.work.on_start(piece);
     }
     for (const Action& action : piece.phases[phase]) run_action(state, index, action);
-    if (transport_->matches_by_order() && phase + 1 < piece.phases.size()) post_receives(state, index, piece.phases[phase + 1]);
+    if (is_ordered_ && phase + 1 < piece.phases.size()) post_receives(state, index, piece.phases[phase + 1]);
   }
   transport_->end_group();
 }
 
-void ExchangeQueue::mark_complete(Work& work, int bucket) {
-  StreamEvent event = record_event(device_);
+void ExchangeQueue::mark_launched() {
   {
     std::lock_guard<std::mutex> lock(mutex_);
-    if (!work.complete[bucket]) work.complete_events[bucket] = std::move(event);
+    current_launched_ = true;
+  }
+  completed_.notify_all();
+}
+
+void ExchangeQueue::mark_complete(Work& work, int bucket) {
+  StreamEvent event = record_event(device_);
+  const uint64_t launches = transport_->launches();
+  {
+    std::lock_guard<std::mutex> lock(mutex_);
+    if (work.complete[bucket]) return;
+    work.complete_events[bucket] = std::move(event);
+    work.complete_launches[bucket] = launches;
     work.complete[bucket] = 1;
   }
   completed_.notify_all();
 }
 
 void ExchangeQueue::fail(WorkState& state, const std::string& what) {
+  // The caller of a queue that tolerates failures writes the buffers as soon as it sees the failure. Other callers give up first.
+  if (tolerates_failures) wait_for_stream();
   record_failure(state.work, {state.work.iteration, state.bucket, state.peer, what});
   completed_.notify_all();
-  if (!tolerates_failures) return;
+  if (!tolerates_failures) {
+    transport_->abort();
+    return wait_for_stream();
+  }
   for (auto& receives : state.receives)
     for (auto& request : receives)
       if (request) orphaned_requests_.push_back(std::move(request));

@@ -33,6 +33,9 @@ class ExchangeQueue {
   ~ExchangeQueue();
   void start();
   void stop();  // aborts the exchanges in flight, joins the thread, and closes the connections
+  // Makes all exchanges fail, and waits a few seconds at most until the device has ended their work. The training loop may then
+  // write and free its gradients. Does nothing if the queue tolerates failures.
+  void give_up();
 
   void push(std::shared_ptr<Work> work);    // throws std::runtime_error after stop() or a failure
   void mark_ready(Work& work, int bucket);  // the bucket can be sent
@@ -47,6 +50,10 @@ class ExchangeQueue {
   bool is_finished(const Work& work) const;
   bool wait_finished(const Work& work, int ms) const;
   bool wait_idle(int ms) const;  // until nothing is in flight, on the host or on a device
+  // NCCL may deadlock unless all workers launch in the same order, over all communicators of a device, including the user's. So
+  // the training loop calls this after push() and mark_ready(), and the launches take their place in the order of its own calls.
+  // Waits until the thread has launched all that is ready, or has failed. Other transports need no wait.
+  bool wait_launched(int ms) const;
 
   // These make the current stream of a device wait as well. Call them after the condition holds on the host.
   void stream_wait_complete(const Work& work, int bucket) const;
@@ -81,13 +88,15 @@ class ExchangeQueue {
   struct WorkState;
 
   // The thread, from the outer loop to the inner one (exchange_queue.cpp).
-  void join_thread();
+  void interrupt();
   void run_thread();
   void run_queue();
   void run_work(Work& work);
   void run_phase(WorkState& state, size_t piece);
   bool wait_ready(Work& work, int bucket);
+  void mark_launched();
   void mark_complete(Work& work, int bucket);
+  void wait_for_stream() noexcept;
   void finish(const std::shared_ptr<Work>& work);
   void fail(WorkState& state, const std::string& what);
   void record_failure(Work& work, Failure failure);
@@ -114,8 +123,10 @@ class ExchangeQueue {
 
   template <typename Condition>
   bool wait_until(int ms, Condition condition) const;
+  bool wait_confirmed(const uint64_t& launches, int ms) const;
 
   std::unique_ptr<Transport> transport_;  // null after stop()
+  const bool is_ordered_;                 // the transport matches messages by their order
   std::atomic<int> awaited_peer_{-1};
   const int pid_;
   const c10::Device device_;
@@ -126,13 +137,16 @@ class ExchangeQueue {
   std::deque<std::shared_ptr<Work>> queued_;
   std::shared_ptr<Work> current_;
   bool current_sent_ = false;            // a bucket of `current_` has been sent
+  bool current_launched_ = false;        // `current_` has no more messages to start on the device
   int awaited_bucket_ = -1;              // the thread waits until this bucket is ready
   Request* awaited_request_ = nullptr;
   StreamEvent last_event_;               // of the last work that finished
+  uint64_t last_launches_ = 0;           // Transport::launches() at that time
   std::optional<Failure> failure_;
   // Receives of failed exchanges. Their buffers are kept, because a late message may still be written to them.
   std::vector<std::unique_ptr<Request>> orphaned_requests_;
   bool stopping_ = false;
+  bool thread_ended_ = false;  // and its stream is idle
   std::thread thread_;
 };
 

@@ -40,6 +40,7 @@ struct Piece {
   bool zero_copy = false;           // a message is the memory of a weight: sends must end before the bucket is complete
 
   bool is_all_reduce() const { return phases.empty(); }
+  bool is_on_host() const { return !buffers.empty() && buffers.front().is_cpu(); }
   size_t steps() const { return is_all_reduce() ? 2 : phases.size(); }  // an all-reduce is started, then waited for
 };
 

@@ -18,6 +18,8 @@ struct FailureCallbacks {
   // Returns whether the view has ended. Called after on_wait or on_failure has thrown. If it returns true, the
   // exception is suppressed and the iteration is left out.
   std::function<bool()> view_ended;
+  // Returns whether an exchange has failed or the view has ended. If not, an exception of on_wait came from a signal.
+  std::function<bool()> has_failed;
 
   [[noreturn]] void raise(const Failure& failure) const {
     on_failure(failure);
@@ -25,16 +27,22 @@ struct FailureCallbacks {
   }
 
   // Waits until `condition(ms)` returns true. The condition itself waits, at most `ms`. Returns the seconds that it took.
+  // After a failure the queue is given up, before the exception lets the training loop go on.
   template <typename Condition>
-  double wait(const ExchangeQueue& queue, Condition condition) const {
+  double wait(ExchangeQueue& queue, Condition condition) const {
     if (condition(0)) return 0;
     constexpr int slice_ms = 50;
     RECORD_FUNCTION("relaxc::wait", c10::ArrayRef<const c10::IValue>{});
     auto start = std::chrono::steady_clock::now();
     auto seconds = [&] { return std::chrono::duration<double>(std::chrono::steady_clock::now() - start).count(); };
-    while (!condition(slice_ms)) {
-      if (auto failure = queue.failure()) raise(*failure);
-      on_wait(seconds(), queue.awaited_peer());
+    try {
+      while (!condition(slice_ms)) {
+        if (auto failure = queue.failure()) raise(*failure);
+        on_wait(seconds(), queue.awaited_peer());
+      }
+    } catch (...) {
+      if (has_failed()) queue.give_up();
+      throw;
     }
     return seconds();
   }

@@ -108,7 +108,9 @@ void GradientReducer::autograd_hook(int index) {
   if (work.gradient_ready[index]) raise_second_gradient(parameter);
   work.gradient_ready[index] = 1;
   copy_to_bucket(index);
-  if (--work.pending[parameter.bucket] == 0) queue_->mark_ready(work, parameter.bucket);
+  if (--work.pending[parameter.bucket] > 0) return;
+  queue_->mark_ready(work, parameter.bucket);
+  wait_launched();
 }
 
 // Counts a gradient of a program's bucket. Buckets are reported in their order, which is the same on all workers.
@@ -296,6 +298,7 @@ void GradientReducer::finalize_backward() {
   ++iterations_;
   pending_parameters_.clear();
   const bool complete = run_in_view([&] {
+    wait_launched();
     for (int b = 0; b < current_->usage_bucket(); ++b) {
       const size_t delay = buckets_[b].delay;
       if (delay < in_flight_.size())
@@ -359,6 +362,10 @@ void GradientReducer::wait_complete(const Work& work, int bucket) {
   const double seconds = callbacks.wait(*queue_, [&](int ms) { return queue_->wait_complete(work, bucket, ms); });
   queue_->counters.exposed_ns += static_cast<uint64_t>(1e9 * seconds);
   queue_->stream_wait_complete(work, bucket);
+}
+
+void GradientReducer::wait_launched() {
+  callbacks.wait(*queue_, [&](int ms) { return queue_->wait_launched(ms); });
 }
 
 void GradientReducer::drain() {

@@ -120,6 +120,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   void finalize_delayed(int parameter, const ScaledWork& due);
   void hide_gradients(const Bucket& bucket);
   void wait_complete(const Work& work, int bucket);
+  void wait_launched();
 
   void raise_second_gradient(const Parameter& parameter) const;
   void raise_unfinished_backward() const;

@@ -65,7 +65,7 @@ void ExchangeQueue::wait_request(WorkState& state, Request& request, int bucket,
   constexpr int slice_ms = 100;
   state.bucket = bucket;
   state.peer = peer;
-  awaited_peer_ = transport_->matches_by_order() ? -1 : peer;  // on a device, the messages of a group complete together
+  awaited_peer_ = is_ordered_ ? -1 : peer;  // on a device, the messages of a group complete together
   struct Reset {
     ExchangeQueue& queue;
     ~Reset() {

@@ -32,7 +32,8 @@ class Work : public OperandResolver {
         ready(this->schedule->buckets),
         complete(this->schedule->buckets),
         ready_events(this->schedule->buckets),
-        complete_events(this->schedule->buckets) {}
+        complete_events(this->schedule->buckets),
+        complete_launches(this->schedule->buckets) {}
 
   const std::shared_ptr<const ExchangeSchedule> schedule;
   const uint64_t iteration;
@@ -48,6 +49,8 @@ class Work : public OperandResolver {
   bool finished = false;       // all messages were sent, too, so that their buffers can be written again
   std::vector<StreamEvent> ready_events, complete_events;
   StreamEvent finished_event;
+  std::vector<uint64_t> complete_launches;  // by bucket: Transport::launches() when it became complete
+  uint64_t finished_launches = 0;
   bool cancelled = false;           // before anything was sent
   bool aborted = false;             // at any time
   std::optional<Failure> failure;   // if the queue tolerates failures

@@ -1,14 +1,16 @@
-// Messages over NCCL, or over any backend that has no tags and sends messages in groups (ncclGroupStart, ncclGroupEnd).
+// Messages over NCCL, which has no tags and sends messages in groups (ncclGroupStart, ncclGroupEnd).
 //
 // NCCL requires that all workers start their groups in the same order, with matching messages. The exchange thread keeps the
 // order, and the schedule makes the messages match.
 #include "transport/nccl_transport.h"
 
+#include <c10/core/DeviceGuard.h>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
 #include <torch/csrc/distributed/c10d/Work.hpp>
 
 #include <atomic>
+#include <future>
 #include <stdexcept>
 #include <utility>
 #include <vector>
@@ -18,36 +20,57 @@
 namespace relaxc {
 namespace {
 
-using C10dWork = c10::intrusive_ptr<c10d::Work>;
+// The shutdown of a communicator waits for the other workers of the machine, which may have failed or may detach much later.
+constexpr std::chrono::seconds shutdown_limit{10};
+// An abort frees the communicator, so it lets a running launch return first. A launch that takes longer waits for a failed
+// worker, and only the abort ends that wait.
+constexpr std::chrono::seconds launch_limit{1};
 
-// A message of a group. All messages of a group complete together. wait() makes the current stream wait, not the host.
-class GroupedRequest final : public Request {
+// A group of messages, or an all-reduce.
+struct Launch {
+  c10::intrusive_ptr<c10d::Work> work;
+  std::atomic<bool> has_work{false};
+
+  // Throws if the launch has failed on the device.
+  bool is_done() const {
+    if (!has_work || !work->isCompleted()) return false;
+    if (work->exception()) std::rethrow_exception(work->exception());
+    return true;
+  }
+};
+
+// All messages of a group complete together. wait() makes the current stream wait, not the host.
+class NcclRequest final : public Request {
  public:
-  explicit GroupedRequest(std::shared_ptr<C10dWork> work) : work_(std::move(work)) {}
+  explicit NcclRequest(std::shared_ptr<Launch> launch) : launch_(std::move(launch)) {}
   bool wait(int) override {
-    if (!*work_) throw std::logic_error("wait() for a message whose group has not been started");
-    if (!(*work_)->wait()) throw std::runtime_error("aborted");
+    if (!launch_->has_work) throw std::logic_error("wait() for a message whose group has not been started");
+    if (!launch_->work->wait()) throw std::runtime_error("aborted");
     return true;
   }
   void abort() override {}  // a single message can't be aborted, only the transport
 
  private:
-  std::shared_ptr<C10dWork> work_;  // set when the group is started
+  std::shared_ptr<Launch> launch_;
 };
 
-class GroupedTransport final : public Transport {
+class NcclTransport final : public Transport {
  public:
-  GroupedTransport(c10::intrusive_ptr<c10d::ProcessGroup> group, c10::Device device, std::chrono::milliseconds timeout,
-                   std::unique_ptr<Transport> inner)
+  NcclTransport(c10::intrusive_ptr<c10d::ProcessGroup> group, c10::Device device, std::chrono::milliseconds timeout,
+                std::unique_ptr<Transport> inner)
       : group_(std::move(group)),
         backend_(group_->getBackend(device.type())),
         device_(device),
         inner_(std::move(inner)),
         watchdog_(timeout, [this](const Watchdog::Entry& entry, const std::string& what) {
-          const bool first = !aborted_.exchange(true);
           if (on_failure) on_failure(entry.iteration, entry.bucket, what);
-          if (first) backend_->abort();
+          abort();
         }) {}
+
+  ~NcclTransport() override {
+    watchdog_.join();
+    if (!aborted_) shut_down();
+  }
 
   bool matches_by_order() const override { return true; }
 
@@ -55,22 +78,23 @@ class GroupedTransport final : public Transport {
     iteration_ = iteration;
     bucket_ = bucket;
     messages_.clear();
-    group_work_ = std::make_shared<C10dWork>();
+    launch_ = std::make_shared<Launch>();
   }
 
   void end_group() override {
     if (messages_.empty()) return;
-    backend_->startCoalescing();
-    for (auto& [bytes, peer, is_send] : messages_) {
-      std::vector<at::Tensor> tensors{bytes};
-      if (is_send)
-        backend_->send(tensors, peer, 0);
-      else
-        backend_->recv(tensors, peer, 0);
-    }
-    *group_work_ = backend_->endCoalescing();
+    start([&] {
+      backend_->startCoalescing();
+      for (auto& [bytes, peer, is_send] : messages_) {
+        std::vector<at::Tensor> tensors{bytes};
+        if (is_send)
+          backend_->send(tensors, peer, 0);
+        else
+          backend_->recv(tensors, peer, 0);
+      }
+      return backend_->endCoalescing();
+    });
     messages_.clear();
-    watch(*group_work_);
   }
 
   std::unique_ptr<Request> send(const at::Tensor& bytes, int peer, int tag) override {
@@ -84,17 +108,23 @@ class GroupedTransport final : public Transport {
   std::unique_ptr<Request> all_reduce(const at::Tensor& values) override {
     if (!is_on_device(values)) return inner_->all_reduce(values);
     std::vector<at::Tensor> tensors{values};
-    C10dWork work = backend_->allreduce(tensors);
-    watch(work);
-    return std::make_unique<GroupedRequest>(std::make_shared<C10dWork>(std::move(work)));
+    start([&] { return backend_->allreduce(tensors); });
+    return std::make_unique<NcclRequest>(launch_);
   }
 
-  bool is_idle() const override { return watchdog_.empty(); }
+  uint64_t launches() const override { return watchdog_.added(); }
+  bool wait_confirmed(uint64_t launches, int ms) override { return watchdog_.wait_confirmed(launches, ms); }
 
   void abort() override {
-    inner_->abort();
-    watchdog_.stop();
-    if (!aborted_.exchange(true)) backend_->abort();
+    watchdog_.stop();  // first, because the abort ends NCCL's kernels as if they had succeeded
+    if (aborted_.exchange(true)) return;
+    std::unique_lock<std::timed_mutex> lock(launch_mutex_, launch_limit);
+    try {
+      c10::DeviceGuard guard(device_);
+      backend_->abort();
+    } catch (const std::exception&) {
+      // The device itself has failed. The failure that has caused the abort is reported.
+    }
   }
 
  private:
@@ -108,15 +138,34 @@ class GroupedTransport final : public Transport {
 
   std::unique_ptr<Request> add_message(const at::Tensor& bytes, int peer, bool is_send) {
     messages_.push_back({bytes, peer, is_send});
-    return std::make_unique<GroupedRequest>(group_work_);
+    return std::make_unique<NcclRequest>(launch_);
   }
 
-  void watch(const C10dWork& work) {
-    watchdog_.add({iteration_, bucket_, [work] {
-                     if (!work->isCompleted()) return false;
-                     if (work->exception()) std::rethrow_exception(work->exception());
-                     return true;
+  // The timeout includes `call`, which blocks while NCCL connects to a peer for the first message.
+  template <typename Call>
+  void start(Call call) {
+    watchdog_.add({iteration_, bucket_, [launch = launch_, device = device_] {
+                     c10::DeviceGuard guard(device);  // or the watchdog's thread would get a context on the first GPU
+                     return launch->is_done();
                    }});
+    std::lock_guard<std::timed_mutex> lock(launch_mutex_);
+    if (aborted_) throw std::runtime_error("aborted");
+    launch_->work = call();
+    launch_->has_work = true;
+  }
+
+  // A shutdown that takes too long goes on in its thread, which keeps the group.
+  void shut_down() {
+    std::packaged_task<void()> task([group = group_, backend = backend_, device = device_] {
+      c10::DeviceGuard guard(device);
+      backend->shutdown();
+    });
+    const std::future<void> done = task.get_future();
+    std::thread thread(std::move(task));
+    if (done.wait_for(shutdown_limit) == std::future_status::ready)
+      thread.join();
+    else
+      thread.detach();
   }
 
   const c10::intrusive_ptr<c10d::ProcessGroup> group_;
@@ -126,16 +175,17 @@ class GroupedTransport final : public Transport {
   uint64_t iteration_ = 0;
   int bucket_ = -1;
   std::vector<Message> messages_;  // of the group that has begun
-  std::shared_ptr<C10dWork> group_work_;
+  std::shared_ptr<Launch> launch_;
+  std::timed_mutex launch_mutex_;
   std::atomic<bool> aborted_{false};
-  Watchdog watchdog_;  // the last member, so that its thread ends before the others are destroyed
+  Watchdog watchdog_;  // the last member, since its thread uses the others
 };
 
 }  // namespace
 
 std::unique_ptr<Transport> nccl_transport(c10::intrusive_ptr<c10d::ProcessGroup> group, c10::Device device,
                                           std::chrono::milliseconds timeout, std::unique_ptr<Transport> inner) {
-  return std::make_unique<GroupedTransport>(std::move(group), device, timeout, std::move(inner));
+  return std::make_unique<NcclTransport>(std::move(group), device, timeout, std::move(inner));
 }
 
 }  // namespace relaxc

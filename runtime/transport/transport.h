@@ -27,15 +27,19 @@ class Transport {
   virtual std::unique_ptr<Request> receive(const at::Tensor& bytes, int peer, int tag) = 0;
   virtual std::unique_ptr<Request> all_reduce(const at::Tensor& values) = 0;
 
-  // Whether messages are matched by their order and not by tags, as in NCCL. Then all messages between begin_group() and
-  // end_group() are one group. All workers must start their groups in the same order, with matching messages.
-  virtual bool matches_by_order() const { return false; }
+  // The messages of one phase are a group. A transport may start them as late as end_group().
   virtual void begin_group(uint64_t /*iteration*/, int /*bucket*/) {}
   virtual void end_group() {}
+  // Whether messages are matched by their order and not by tags, as in NCCL. Then all workers must start their groups in the
+  // same order, with matching messages.
+  virtual bool matches_by_order() const { return false; }
 
-  // A transport on a device does not make the host wait for a request. If the request fails or does not end within the
-  // timeout, the transport calls `on_failure`, from any thread, and aborts. is_idle() is true when no request is left.
-  virtual bool is_idle() const { return true; }
+  // A transport on a device does not make the host wait for a request, so a result may be used only when the launches before it
+  // are confirmed. launches() counts the groups and sums so far. wait_confirmed() returns true as soon as so many have succeeded,
+  // and false after `ms`. If one fails or does not end within the timeout, the transport calls `on_failure`, from any thread,
+  // and aborts.
+  virtual uint64_t launches() const { return 0; }
+  virtual bool wait_confirmed(uint64_t /*launches*/, int /*ms*/) { return true; }
   std::function<void(uint64_t iteration, int bucket, const std::string& what)> on_failure;
 
   // Aborts everything in flight, if the transport can do that for all requests at once.

@@ -1,4 +1,4 @@
-// A thread that checks whether work on a device ends within a timeout, like the watchdog of ProcessGroupNCCL.
+// A thread that confirms work on a device, or reports that the work has failed or has not ended within a timeout.
 #pragma once
 #include <chrono>
 #include <condition_variable>
@@ -28,60 +28,67 @@ class Watchdog {
   Watchdog(std::chrono::milliseconds timeout, OnFailure on_failure) : timeout_(timeout), on_failure_(std::move(on_failure)) {
     thread_ = std::thread([this] { run(); });
   }
-  // Waits for all entries, unless stop() was called.
-  ~Watchdog() {
-    {
-      std::lock_guard<std::mutex> lock(mutex_);
-      ending_ = true;
-    }
-    changed_.notify_all();
-    thread_.join();
-  }
+  ~Watchdog() { join(); }
 
+  // Confirms nothing more. Any thread may call it.
   void stop() {
     {
       std::lock_guard<std::mutex> lock(mutex_);
       stopping_ = true;
     }
-    changed_.notify_all();
+    wake_.notify_all();
+    progress_.notify_all();
   }
 
-  bool empty() const {
-    std::lock_guard<std::mutex> lock(mutex_);
-    return entries_.empty();
+  void join() {
+    stop();
+    if (thread_.joinable()) thread_.join();
   }
 
   void add(Entry entry) {
-    {
-      std::lock_guard<std::mutex> lock(mutex_);
-      entries_.push_back(std::move(entry));
-    }
-    changed_.notify_all();
+    std::lock_guard<std::mutex> lock(mutex_);
+    entries_.push_back(std::move(entry));
+    if (entries_.size() == 1) wake_.notify_all();
+  }
+
+  uint64_t added() const {
+    std::lock_guard<std::mutex> lock(mutex_);
+    return confirmed_ + entries_.size();
+  }
+
+  // Returns true as soon as the first `count` entries have succeeded, and false after `ms` or stop().
+  bool wait_confirmed(uint64_t count, int ms) {
+    std::unique_lock<std::mutex> lock(mutex_);
+    if (confirmed_ >= count) return true;
+    ++waiters_;
+    wake_.notify_all();
+    progress_.wait_for(lock, std::chrono::milliseconds(ms), [&] { return stopping_ || confirmed_ >= count; });
+    --waiters_;
+    return confirmed_ >= count;
   }
 
  private:
   using Clock = std::chrono::steady_clock;
-  static constexpr std::chrono::milliseconds poll_interval{20};
+  // A device does not notify the host, so the thread polls: often while the training loop waits, and seldom otherwise.
+  static constexpr std::chrono::microseconds short_pause{50}, long_pause{5000};
 
   void run() {
     std::unique_lock<std::mutex> lock(mutex_);
     for (;;) {
-      changed_.wait(lock, [&] { return stopping_ || ending_ || !entries_.empty(); });
-      if (stopping_ || entries_.empty()) return;
+      wake_.wait(lock, [&] { return stopping_ || !entries_.empty(); });
       const Clock::time_point end = Clock::now() + timeout_;
       std::optional<std::string> error;
       while (!stopping_ && !(error = outcome(entries_.front(), Clock::now() > end)))
-        changed_.wait_for(lock, poll_interval, [&] { return stopping_; });
+        wake_.wait_for(lock, waiters_ > 0 ? short_pause : long_pause);
       if (stopping_) return;
-      if (error->empty()) {
-        entries_.pop_front();
-        continue;
+      if (!error->empty()) {
+        const Entry first = entries_.front();
+        lock.unlock();
+        return on_failure_(first, *error);
       }
-      // A failed entry stays. Otherwise empty() would be true before the failure is recorded, and a wait would end without it.
-      const Entry first = entries_.front();
-      lock.unlock();
-      on_failure_(first, *error);
-      return;
+      entries_.pop_front();
+      ++confirmed_;
+      progress_.notify_all();
     }
   }
 
@@ -98,9 +105,12 @@ class Watchdog {
   const std::chrono::milliseconds timeout_;
   const OnFailure on_failure_;
   mutable std::mutex mutex_;
-  std::condition_variable changed_;
-  std::deque<Entry> entries_;
-  bool stopping_ = false, ending_ = false;
+  std::condition_variable wake_;      // the thread waits here
+  std::condition_variable progress_;  // other threads wait here
+  std::deque<Entry> entries_;         // not yet confirmed
+  uint64_t confirmed_ = 0;
+  int waiters_ = 0;
+  bool stopping_ = false;
   std::thread thread_;
 };
 

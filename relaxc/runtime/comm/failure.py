@@ -179,6 +179,11 @@ class FailureMonitor:
         self._wait_seen = 0.0
         self._detector.wait_sources.append(self._current_wait)
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether no more exchanges can succeed. The C++ runtime then gives up the exchanges that it waits for."""
+        return self.view_ended or self._raised is not None
+
     def start(self) -> None:
         self._detector.call = ""
         if self._workers > 1:

@@ -1,131 +1,131 @@
-"""Chooses how exchanges travel: over NCCL from GPU to GPU, or over Gloo.
+"""Makes the NCCL groups of a plan. The C++ runtime sends over them, and shuts them down (nccl_transport.cpp).
 
-NCCL is used if the user's own process group uses it and no exchange has a decode check. NCCL requires that all workers
-issue the same messages in the same order. Asynchronous exchanges therefore always use Gloo, and so do the small
-messages about which parameters had a gradient, which the CPU reads.
+The small messages about which parameters had a gradient go over Gloo all the same, since the CPU reads them.
 """
 
 from __future__ import annotations
 
+import os
+import threading
 import time
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
 from relaxc.build import native
-from relaxc.manifest import ExchangePlan, Manifest
-from relaxc.runtime.comm.process_groups import BACKEND_TIMEOUT_FACTOR, ProcessGroups, connection_lost
+from relaxc.errors import ExchangeError
+from relaxc.runtime.comm.channels import Channels
+from relaxc.runtime.comm.failure import first_line
+from relaxc.runtime.comm.process_groups import BACKEND_TIMEOUT_FACTOR, ProcessGroups
+from relaxc.schedule.plan_schedule import Schedule
 
 POLL_INTERVAL = 0.002
 """Seconds."""
+TORCH_SETTINGS = {
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "2",  # After an error, abort the communicator and not the process.
+    "TORCH_NCCL_ENABLE_MONITORING": "0",  # The monitor of torch's watchdog would end the process, too.
+    "TORCH_NCCL_BLOCKING_WAIT": "0",  # A wait must block the stream and not the exchange thread.
+}
+"""torch reads these variables when it makes a group, and has no options for them."""
 
 
-@dataclass(frozen=True)
-class Channels:
-    """The C++ runtime's channels: one for the gradient exchange, and one for the synchronous exchanges of programs."""
-
-    gradients: native.Channel
-    programs: native.Channel
-
-
-def gloo_channels(groups: ProcessGroups, pipeline_depth: int) -> Channels:
-    return Channels(
-        native.Channel(groups.gradients, more_groups=groups.more_gradients, pipeline_depth=pipeline_depth),
-        native.Channel(groups.programs, more_groups=groups.more_programs, pipeline_depth=pipeline_depth),
-    )
-
-
-def uses_nccl(manifest: Manifest, users_group: dist.ProcessGroup | None, device: torch.device) -> bool:
-    """Whether the plan's exchanges go over NCCL. `users_group` is the group that the user has passed to attach."""
-    exchanges = [*_gradient_exchanges(manifest), *_program_exchanges(manifest)]
-    if not exchanges or any(map(_has_decode_check, exchanges)):
-        return False
-    return _has_nccl(users_group, device)
-
-
-def _has_nccl(users_group: dist.ProcessGroup | None, device: torch.device) -> bool:
-    return device.type == "cuda" and dist.is_nccl_available() and _backend_name(users_group, device) == "nccl"
-
-
-def _gradient_exchanges(manifest: Manifest) -> list[ExchangePlan]:
-    return [body.gradient.exchange for body in manifest.bodies if body.gradient is not None]
-
-
-def _program_exchanges(manifest: Manifest) -> list[ExchangePlan]:
-    """The synchronous exchanges of all programs."""
-    programs = [body.program for body in manifest.bodies if body.program is not None]
-    return [t.exchange for p in programs for t in p.transfers if not t.asynchronous]
-
-
-def _has_decode_check(exchange: ExchangePlan) -> bool:
-    """Blocks that fail the check are sent again. The CPU would have to read the result before it issues messages."""
-    return exchange.codec is not None and exchange.codec.has_decode_check
-
-
-def _backend_name(group: dist.ProcessGroup | None, device: torch.device) -> str:
-    group = group if group is not None else dist.group.WORLD
-    assert group is not None
-    try:
-        return str(group._get_backend(device).name()).lower()  # noqa: SLF001 - get_backend ignores the device
-    except RuntimeError:
-        return ""
-
-
-def nccl_channels(manifest: Manifest, groups: ProcessGroups, device: torch.device) -> Channels:
+def nccl_channels(schedule: Schedule, groups: ProcessGroups, device: torch.device) -> Channels:
     """Connect all workers over NCCL, and return the channels. Collective.
 
-    Raises ExchangeError RX0602 if a worker fails meanwhile.
+    Raises ExchangeError (RX0691) if NCCL fails, a worker is lost, or the timeout passes.
     """
-    gradients, programs = _gradient_exchanges(manifest), _program_exchanges(manifest)
+
+    def channel(name: str, gloo: dist.ProcessGroup | None, is_used: bool) -> native.Channel:
+        if not is_used:
+            return native.Channel(gloo)
+        return native.Channel(gloo, _connect(name, groups, device), groups.timeout.total_seconds())
+
+    programs_send = any(bucket.program.transfers for bucket in schedule.program_buckets)
     try:
-        return Channels(
-            _channel("exchange", groups.gradients, bool(gradients), groups, device),
-            _channel("programs", groups.programs, bool(programs), groups, device),
-        )
+        with groups.detector.waiting():
+            return Channels(
+                channel("gradients", groups.gradients, bool(schedule.gradient_buckets)),
+                channel("programs", groups.programs, programs_send),
+            )
     except RuntimeError as error:
-        raise connection_lost(groups.rank, error) from error
+        raise ExchangeError(
+            "RX0691", f"rank {groups.rank}: NCCL can't connect the workers ({first_line(str(error))})",
+            'set NCCL_DEBUG=WARN to see the reason, or pass transport="gloo"',
+        ) from error  # fmt: skip
 
 
-def _channel(
-    name: str, gloo: dist.ProcessGroup | None, is_used: bool, groups: ProcessGroups,
-    device: torch.device,
-) -> native.Channel:  # fmt: skip
-    """A channel over the Gloo group `gloo` and, if it has synchronous exchanges, over a new NCCL group."""
-    if gloo is None:
-        return native.Channel()
-    if not is_used:
-        return native.Channel(gloo)
+def _connect(name: str, groups: ProcessGroups, device: torch.device) -> dist.ProcessGroup:
+    """Return a group over which a sum has succeeded. Raises RuntimeError otherwise.
+
+    NCCL connects in the first collective call, which blocks and can't be aborted. So a thread makes that call, and the
+    thread is left behind if the other workers don't come.
+    """
     store, limit = PrefixStore(f"nccl/{name}", groups.store), BACKEND_TIMEOUT_FACTOR * groups.timeout
-    nccl = _make_nccl_group(store, groups.rank, groups.workers, limit)
-    ones = torch.ones(1, device=device)  # NCCL connects in the first collective call
-    with groups.detector.waiting():
-        _wait(nccl.allreduce([ones]), groups)
+    group, ones = _make_group(store, groups.rank, groups.workers, limit), torch.ones(1, device=device)
+    stream, launched = torch.cuda.current_stream(device), Future[dist.Work]()
+
+    def launch() -> None:
+        try:
+            with torch.cuda.device(device), torch.cuda.stream(stream):
+                launched.set_result(group.allreduce([ones]))
+        except RuntimeError as error:
+            launched.set_exception(error)
+
+    threading.Thread(target=launch, name="relaxc nccl", daemon=True).start()
+    try:
+        _wait_until(lambda: launched.done() and launched.result().is_completed(), groups)
+        launched.result().wait()
+    except BaseException:
+        launched.add_done_callback(lambda _: _abort(group))
+        raise
     if ones.item() != groups.workers:
+        _abort(group)
         raise RuntimeError(f"a sum of ones over {groups.workers} workers is {ones.item():g}")
-    return native.Channel(gloo, nccl, groups.timeout.total_seconds())
+    return group
 
 
-def _wait(work: Any, groups: ProcessGroups) -> None:
-    """Wait for a collective call on the CPU. `work.wait()` alone would only end with the watchdog's timeout."""
-    limit = groups.timeout
-    end = time.monotonic() + limit.total_seconds()
-    while not work.is_completed():
+def _wait_until(condition: Callable[[], bool], groups: ProcessGroups) -> None:
+    """Raises RuntimeError if a worker is lost, or the timeout passes first."""
+    seconds = groups.timeout.total_seconds()
+    end = time.monotonic() + seconds
+    while not condition():
+        for lost in groups.detector.take_verdicts():
+            rank = [process.name for process in groups.detector.processes].index(lost.member)
+            raise RuntimeError(f"rank {rank} is lost: {lost.reason}")
         if time.monotonic() > end:
-            raise RuntimeError(f"no sum over all workers within {limit.total_seconds():g} s")
-        groups.store.check(["nccl"])  # the store of a view raises an exception when the view has ended
+            raise RuntimeError(f"no sum over all workers within {seconds:g} s")
         time.sleep(POLL_INTERVAL)
-    work.wait()
 
 
-def _make_nccl_group(store: Store, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:
-    """An NCCL group. After `limit` NCCL's watchdog ends the process."""
+def _abort(group: dist.ProcessGroup) -> None:
+    with suppress(RuntimeError):  # the error of connecting is reported
+        group.abort()
+
+
+def _make_group(store: Store, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:
+    """Make an NCCL group that is not yet connected. torch's watchdog aborts a call that takes longer than `limit`."""
     options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
     options._timeout = limit  # noqa: SLF001 - as new_group does
     group = dist.ProcessGroup(store, rank, workers)
-    backend = dist.ProcessGroupNCCL(store, rank, workers, options)
+    with _environment(TORCH_SETTINGS):
+        backend = dist.ProcessGroupNCCL(store, rank, workers, options)
     group._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.NCCL, backend)  # noqa: SLF001 - as new_group
     return group
+
+
+@contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables within the block. The user's own groups keep the user's values."""
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables.keys() - before.keys():
+            del os.environ[name]
+        os.environ.update(before)

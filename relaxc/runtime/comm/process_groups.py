@@ -43,7 +43,7 @@ UNUSED_TAG = 2**31 - 1
 """No worker sends a message with this tag."""
 BACKEND_TIMEOUT_FACTOR = 4
 """The timeout of a backend is this many times relaxc's own. At its timeout Gloo closes the connections to all workers,
-and NCCL's watchdog ends the process; relaxc should have named the failed worker before."""
+and torch aborts an NCCL group; relaxc should have named the failed worker before."""
 
 
 class CollectiveError(RuntimeError):

@@ -40,8 +40,7 @@ def metrics_of(
     metrics = {
         "iterations": grown["steps"],
         "seconds": grown["clock"],
-        # Over NCCL the device waits, and the host doesn't know for how long.
-        "wait_share": None if connection.uses_nccl else _ratio(grown["exposed_seconds"], grown["clock"]),
+        "wait_share": _ratio(grown["exposed_seconds"], grown["clock"]),
         "bytes_sent": grown["bytes_sent"],
         "bytes_share": _ratio(grown["bytes_sent"], grown["ddp_bytes"]),
         **_compression_errors(connection.buckets),

@@ -27,6 +27,8 @@ class AttachOptions:
     membership: Membership | None
     """None if the run ends when a worker fails."""
     gradient_as_bucket_view: bool
+    transport: str
+    """One of "auto", "nccl" or "gloo"."""
 
 
 def check_arguments(model: Any, optimizer: Any, scaler: Any, check_every: Any) -> tuple[torch.optim.Optimizer, ...]:

@@ -18,6 +18,7 @@ from relaxc.kinds import ActionKind
 from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
 from relaxc.runtime.comm.averaging import digest, tensors_of
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
+from relaxc.runtime.comm.transport_choice import TransportChoice, Vote, choose_transport
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.optimizer_checks import optimizer_facts
 from relaxc.runtime.setup.sharding import PASS_REPLICAS, part_facts
@@ -38,25 +39,27 @@ class Comparison(NamedTuple):
     """Whether parameters and buffers are equal on all workers. Always true with a membership, which skips the check."""
     max_latency: float
     """The longest one-way delay between a worker and the store, in seconds."""
+    transport: TransportChoice
 
 
 def compare_workers(
-    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups, uses_nccl: bool
+    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups, vote: Vote
 ) -> Comparison:
     """Raises ExchangeError (RX0601) on every worker if two workers differ. The error names the first difference."""
     is_handed_over = options.membership is not None  # the workers then take over the donor's state
     optimizers = (
         {} if is_handed_over else optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
     )
-    facts = model_facts(checked, options.check_every) | _schedule_facts(scheduled, uses_nccl) | optimizers
+    facts = model_facts(checked, options.check_every) | _schedule_facts(scheduled) | optimizers
     messages = _message_sizes(scheduled.schedule.pieces)
     values = "" if is_handed_over else digest(tensors_of(checked.training.model))
     answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
-    answers = _gather(groups, answer | messages)
+    answers = _gather(groups, answer | messages | {"vote": vote})
     _raise_refusals(answers)
     _compare_facts([answer["facts"] for answer in answers], [answer["spec"] for answer in answers])
     _compare_messages(answers)
-    return Comparison(all(a["values"] == values for a in answers), max(a["latency"] for a in answers))
+    transport = choose_transport([Vote(*a["vote"]) for a in answers])
+    return Comparison(all(a["values"] == values for a in answers), max(a["latency"] for a in answers), transport)
 
 
 def report_refusal(groups: ProcessGroups, error: RelaxError) -> None:
@@ -88,13 +91,11 @@ def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
     }
 
 
-def _schedule_facts(scheduled: ScheduledPlan, uses_nccl: bool) -> dict[str, Any]:
+def _schedule_facts(scheduled: ScheduledPlan) -> dict[str, Any]:
     parameters, schedule = scheduled.parameters, scheduled.schedule
     settings = []
     if sizes := local_sizes_of(scheduled.manifest):
         settings.append(f"workers of a machine = {', '.join(map(str, sizes))}")
-    if uses_nccl:
-        settings.append("messages = over NCCL")
     return {
         "setting": settings,
         "group of the optimizers": [

@@ -8,11 +8,7 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-from relaxc.errors import ExchangeError
-from relaxc.kinds import ExchangeKind
 from relaxc.manifest import Manifest
-from relaxc.protocol.topology.registry import has_dynamic_pairs
-from relaxc.protocol.topology.topology import from_plain
 from relaxc.runtime.comm.process_groups import ProcessGroups, make_groups, rendezvous_of
 from relaxc.runtime.membership.membership import Membership
 
@@ -22,11 +18,9 @@ def join_workers(
 ) -> ProcessGroups:
     """Make the plan's own process groups with the members of the user's group.
 
-    Raises ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive, RX0625 if
-    the backend can't serve the plan.
+    Raises ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive.
     """
     rendezvous = rendezvous_of(group)
-    refuse_backend(manifest, dist.get_backend(group))
     timeout = timeout if timeout is not None else _timeout_of(group)
     return make_groups(rendezvous, timeout, _has_programs(manifest), manifest.connections)
 
@@ -34,9 +28,8 @@ def join_workers(
 def join_members(manifest: Manifest, membership: Membership, timeout: timedelta | float | None) -> ProcessGroups:
     """Make the plan's own process groups with the members of the current view. The default group is not used.
 
-    Raises ExchangeError: RX0602 if a member doesn't arrive, RX0625 if the backend can't serve the plan.
+    Raises ExchangeError: RX0602 if a member doesn't arrive.
     """
-    refuse_backend(manifest, membership.backend)
     timeout = timeout if timeout is not None else membership.timeout
     rendezvous, detector = membership.rendezvous, membership.detector
     assert rendezvous is not None
@@ -56,15 +49,3 @@ def _timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:
             if isinstance(timeout := getattr(options, "_timeout", None), timedelta):
                 return timeout
     return None
-
-
-def refuse_backend(manifest: Manifest, backend: str) -> None:
-    """Raises ExchangeError (RX0625) for `ready_pairs` over NCCL, where both ends must know the order of messages."""
-    programs = [body.program for body in manifest.bodies if body.program is not None]
-    mixes = [t.exchange for program in programs for t in program.transfers if t.exchange.kind == ExchangeKind.MIX]
-    if "nccl" in backend and any(has_dynamic_pairs(from_plain(exchange.topology)) for exchange in mixes):
-        raise ExchangeError(
-            "RX0625", "ready_pairs on an NCCL group: NCCL needs both workers of a pair to know the order of their "
-            "messages before, and pairs are found while training",
-            "give attach a Gloo group, or take random_pairs()",
-        )  # fmt: skip

@@ -16,8 +16,9 @@ from relaxc.build import native
 from relaxc.manifest import Manifest
 from relaxc.runtime.attach_results import CheckedModel, Connection, LoadedKernels, ScheduledPlan
 from relaxc.runtime.comm.averaging import broadcast_model
+from relaxc.runtime.comm.channels import gloo_channels
 from relaxc.runtime.comm.failure import FailureMonitor
-from relaxc.runtime.comm.nccl import gloo_channels, nccl_channels, uses_nccl
+from relaxc.runtime.comm.nccl import nccl_channels
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
 from relaxc.runtime.exchange.reducer import make_reducer
 from relaxc.runtime.membership.view_monitor import ViewMonitor
@@ -34,6 +35,7 @@ from relaxc.runtime.setup.nodes import local_size_warnings, resolve_nodes
 from relaxc.runtime.setup.optimizer_checks import check_optimizers
 from relaxc.runtime.setup.scheduling import schedule_model
 from relaxc.runtime.setup.sharding import check_sharding
+from relaxc.runtime.setup.transport_vote import transport_vote
 from relaxc.runtime.setup.worker_counts import mixing_warnings, world_size_warnings
 from relaxc.runtime.state.handover import Handover
 from relaxc.schedule.nodes import manifest_with_local_size
@@ -95,9 +97,8 @@ def connect(
     the weights of rank 0.
     """
     parameters, membership = checked.parameters, options.membership
-    # FSDP uses NCCL itself, and two NCCL groups whose messages start in different orders may wait for each other.
-    nccl = not parameters.sharded and uses_nccl(scheduled.manifest, options.group, parameters.device)
-    models_are_equal, max_latency = compare_workers(checked, scheduled, options, groups, nccl)
+    vote = transport_vote(checked, scheduled.manifest, options, groups)
+    models_are_equal, max_latency, transport = compare_workers(checked, scheduled, options, groups, vote)
     depth = pipeline_depth(max_latency)
     handover = None if start_handover is None else start_handover()
     if not models_are_equal:
@@ -105,7 +106,10 @@ def connect(
             broadcast_model(checked.training.model, groups)
         except CollectiveError as error:
             raise connection_lost(groups.rank, error) from error
-    channels = nccl_channels(scheduled.manifest, groups, parameters.device) if nccl else gloo_channels(groups, depth)
+    if transport.name == "nccl":
+        channels = nccl_channels(scheduled.schedule, groups, parameters.device)
+    else:
+        channels = gloo_channels(groups, depth)
     failures = FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership)
     sources = _sources(checked.training.model, parameters.tensors, options.gradient_as_bucket_view)
     schedule, engine = scheduled.schedule, make_engine(checked, groups, failures, channels.gradients)
@@ -113,7 +117,7 @@ def connect(
     reducer = make_reducer(engine, buckets, schedule.used_parameters, parameters.parameters, sources)
     programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, depth, membership)
     buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets] if programs else []
-    connection = Connection(groups, failures, sources, tuple(buckets), engine, reducer, programs, nccl, depth)
+    connection = Connection(groups, failures, sources, tuple(buckets), engine, reducer, programs, transport, depth)
     return connection if handover is None else handover.restore(connection)
 
 

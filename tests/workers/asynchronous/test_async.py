@@ -408,13 +408,3 @@ def followed(rank: int, workers: int) -> tuple[int, set[str]]:
 def test_the_training_stream_waits_for_the_messages(pool: Pool) -> None:
     """On a GPU the matchmaker's thread, which sees the messages arrive, has another stream."""
     assert all(asked == {"trainer", "matchmaker"} for _, asked in pool.run(followed, 2))
-
-
-def test_ready_pairs_are_refused_on_nccl() -> None:
-    from relaxc.errors import ExchangeError
-    from relaxc.runtime.setup.groups import refuse_backend
-
-    refuse_backend(plan(READY).manifest, "gloo")
-    refuse_backend(plan(PAIRS).manifest, "nccl")
-    with pytest.raises(ExchangeError, match=r"RX0625.*NCCL group"):
-        refuse_backend(plan(READY).manifest, "nccl")

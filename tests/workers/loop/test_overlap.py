@@ -6,12 +6,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import loops
-import ordered_groups
 import pytest
 import sharded
 import torch
@@ -120,11 +118,10 @@ def trained(rank: int, name: str, way: str) -> list[torch.Tensor]:
     return loops.weights(model)
 
 
-def same_bits(rank: int, _workers: int, name: str, way: str, library: str = "") -> None:
+def same_bits(rank: int, _workers: int, name: str, way: str) -> None:
     with without_overlap():
         wanted = trained(rank, name, way)
-    with ordered_groups.fake_nccl(Path(library)) if library else nullcontext():
-        loops.same(trained(rank, name, way), wanted)
+    loops.same(trained(rank, name, way), wanted)
 
 
 WAYS = ["", "unused", "first bucket last", "checkpoint", "no_sync", "clip", "data", "state_dict", "scaler", "join"]
@@ -138,11 +135,6 @@ def test_tentative_exchanges_change_no_bit(pool: Pool, way: str) -> None:
 @pytest.mark.parametrize(("name", "way"), one_in(3, [(n, w) for n in SPECS if n != "one_bit_adam" for w in WAYS]))
 def test_the_overlap_changes_no_bit(pool: Pool, name: str, way: str) -> None:
     pool.run(same_bits, 2, name, way)
-
-
-@pytest.mark.parametrize("name", ["powersgd", "one_bit_adam"])
-def test_workers_whose_gradients_come_in_other_orders_launch_in_one_order(pool: Pool, name: str) -> None:
-    pool.run(same_bits, 2, name, "first bucket last", str(ordered_groups.built()))
 
 
 def same_bits_with_shards(_rank: int, _workers: int) -> None:

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-import ordered_groups
 import pytest
 import torch
 import torch.distributed as dist
@@ -50,33 +49,30 @@ def test_many_changes_leak_no_threads_or_files(pool: Pool) -> None:
         assert min(files for _, files in after) <= max(files for _, files in before)
 
 
-def train_in_three_views(rank: int, workers: int, port: int, library: str) -> tuple[list[float], int]:
-    """Return the weights, and how many groups that stand in for NCCL the plan has made."""
+def train_in_three_views(rank: int, workers: int, port: int) -> list[float]:
+    """Return the weights."""
     membership = join(rank, port, min_workers=workers)
     torch.manual_seed(rank)
     model = torch.nn.Linear(20, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with ordered_groups.fake_nccl(Path(library)) as made:
-        relaxed = relaxc.compile("relax gradients").attach(model, optimizer, membership=membership)
-        for iteration in range(6):
-            if iteration in {2, 4}:
-                membership._current.has_ended = True
-            model(torch.randn(4, 20)).square().mean().backward()
-            optimizer.step()
-            optimizer.zero_grad()
-        assert (membership.view.number, relaxed.iterations) == (3, 6)
-        metrics = relaxed.metrics()  # the interval spans all views
-        assert (metrics["iterations"], metrics["members"]) == (6, 2) and "wait_share" not in metrics
-        assert metrics["bytes_sent"] > 2 * 8192, "the messages of the earlier views count"
-        relaxed.detach()
-    return torch.cat([p.detach().flatten() for p in model.parameters()]).tolist(), len(made)
+    relaxed = relaxc.compile("relax gradients").attach(model, optimizer, membership=membership)
+    for iteration in range(6):
+        if iteration in {2, 4}:
+            membership._current.has_ended = True
+        model(torch.randn(4, 20)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert (membership.view.number, relaxed.iterations) == (3, 6)
+    metrics = relaxed.metrics()  # the interval spans all views
+    assert (metrics["iterations"], metrics["members"]) == (6, 2)
+    assert metrics["bytes_sent"] > 2 * 8192, "the messages of the earlier views count"
+    relaxed.detach()
+    return torch.cat([p.detach().flatten() for p in model.parameters()]).tolist()
 
 
-def test_each_view_has_new_nccl_groups(pool: Pool) -> None:
-    """The test uses groups on the CPU that follow the rules of NCCL."""
-    first, second = pool.run(train_in_three_views, 2, free_port(), str(ordered_groups.built()))
+def test_training_and_its_metrics_go_on_over_three_views(pool: Pool) -> None:
+    first, second = pool.run(train_in_three_views, 2, free_port())
     assert first == second
-    assert first[1] == 3
 
 
 def wait_alone(rank: int, _workers: int, port: int) -> None:

@@ -56,7 +56,8 @@ def attach_and_train(rank: int, _workers: int, spec: str) -> tuple[list[str], fl
 def test_attach_logs_the_spec_the_workers_the_transport_and_the_bytes(pool, spec: str) -> None:
     ([line], measured), (others, _) = pool.run(attach_and_train, 2, spec)
     assert not others
-    assert line.startswith(f"attached `{' '.join(spec.split()[:2])}") and " on 2 workers over Gloo; " in line
+    assert line.startswith(f"attached `{' '.join(spec.split()[:2])}")
+    assert " on 2 workers over Gloo, since the model is not on a CUDA device; " in line
     share = float(re.search(r"([\d.]+) % of DDP's bytes$", line)[1]) / 100
     assert ("at most" in line) == (spec == ASYNCHRONOUS)
     assert measured <= 1.01 * share and (spec == ASYNCHRONOUS or measured >= 0.99 * share)

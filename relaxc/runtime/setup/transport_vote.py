@@ -1,0 +1,79 @@
+"""Finds this worker's reasons against NCCL. comm/transport_choice.py combines the reasons of all workers."""
+
+from __future__ import annotations
+
+import timeit
+from functools import partial
+
+import torch
+import torch.distributed as dist
+
+from relaxc.manifest import Manifest
+from relaxc.runtime.attach_results import CheckedModel
+from relaxc.runtime.comm.process_groups import ProcessGroups, connection_lost
+from relaxc.runtime.comm.transport_choice import MEMBERSHIP, Vote
+from relaxc.runtime.setup.arguments import AttachOptions
+from relaxc.schedule.pieces import PIECE_SECONDS
+
+LONG_DELAY = PIECE_SECONDS
+"""Seconds, one way. NCCL sends one group of messages after the other, so it waits for the link once for each phase of
+each piece. From this delay on, the waits take longer than the bytes."""
+MEASUREMENTS = 10
+"""A delay counts as long only if it was long so many more times, since a busy machine answers late now and then."""
+
+
+def transport_vote(checked: CheckedModel, manifest: Manifest, options: AttachOptions, groups: ProcessGroups) -> Vote:
+    """Return this worker's vote. It needs no other worker."""
+    obstacle = _worker_obstacle(checked, options) or plan_obstacle(manifest)
+    if obstacle or options.transport != "auto":
+        return Vote(options.transport, obstacle)
+    if not _has_nccl(options.group, checked.parameters.device):
+        return Vote("auto", drawback="the process group has no NCCL")
+    delay = _shortest_delay(groups)
+    return Vote("auto", drawback=f"the link has a delay of {1e3 * delay:.0f} ms" if delay > LONG_DELAY else "")
+
+
+def _worker_obstacle(checked: CheckedModel, options: AttachOptions) -> str:
+    if checked.parameters.device.type != "cuda":
+        return "the model is not on a CUDA device"
+    if options.membership is not None:  # NCCL can't abort safely while it connects, which each change of members needs
+        return MEMBERSHIP
+    if checked.kernels.device_library is None:
+        return "the plan is offloaded to the host"
+    if checked.parameters.sharded:  # FSDP's own collectives run in other groups of workers, in an order of its choice
+        return "the model is sharded"
+    return "" if dist.is_nccl_available() else "torch was built without NCCL"
+
+
+def plan_obstacle(manifest: Manifest) -> str:
+    """Return why the workers can't launch the messages of this plan in one order, or "" if they can."""
+    programs = [body.program for body in manifest.bodies if body.program is not None]
+    exchanges = [exchange for body in manifest.bodies for exchange in body.exchanges]
+    if not exchanges:
+        return "the plan exchanges nothing"
+    if any(transfer.asynchronous for program in programs for transfer in program.transfers):
+        return "the plan has asynchronous exchanges"
+    if any(exchange.codec is not None and exchange.codec.has_decode_check for exchange in exchanges):
+        return "the codec has a guard"  # the messages depend on the result of the decode check
+    if manifest.exchanges_gradients and any(path.overlap for program in programs for path in program.paths):
+        # The order of the two would follow the order of the gradients, which may differ between workers.
+        return "the gradient exchange and a program both send during backward()"
+    return ""
+
+
+def _has_nccl(group: dist.ProcessGroup | None, device: torch.device) -> bool:
+    """Whether the user's group has one of torch's backends for NCCL, whose names differ: `nccl`, `nccl2` and more."""
+    backends = dist.get_backend_config(group).split(",")  # such as "cpu:gloo,cuda:nccl"
+    return any(backend.startswith(f"{device.type}:nccl") for backend in backends)
+
+
+def _shortest_delay(groups: ProcessGroups) -> float:
+    """Return the one-way delay to the store in seconds. One of the workers usually hosts the store."""
+    delay = groups.latency
+    try:
+        for _ in range(MEASUREMENTS):
+            if delay > LONG_DELAY:
+                delay = min(delay, timeit.timeit(partial(groups.store.check, ["delay"]), number=1) / 2)
+    except RuntimeError as error:
+        raise connection_lost(groups.rank, error) from error
+    return delay
