@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 import re
+import signal
+import subprocess
 
 import pytest
 from cases import one_in
 from ports import free_port
 from torchrun import ROOT, output_of, start, torchrun
+
+from relaxc.runtime.membership.store import serve
 
 EXAMPLES = ROOT / "examples"
 
@@ -46,6 +51,46 @@ def test_lightning() -> None:
 @pytest.mark.slow
 def test_a_sharded_model() -> None:
     assert_trained(torchrun(EXAMPLES / "fsdp2.py", "--steps", "40", workers=4))
+
+
+def attached_shards(agent: subprocess.Popen[str]) -> dict[int, tuple[int, int]]:
+    """Read the output of a replica until both ranks have attached. Return their process ids and first iterations."""
+    assert agent.stdout is not None
+    shards, text = {}, ""
+    while len(shards) < 2:
+        text += (line := agent.stdout.readline())
+        assert line, text
+        for pid, shard, iteration in re.findall(r"process (\d+) is shard (\d), from iteration (\d+)", line):
+            shards[int(shard)] = int(pid), int(iteration)
+    return shards
+
+
+@pytest.mark.slow
+def test_torchrun_brings_back_a_sharded_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = serve(0)
+    monkeypatch.setenv("STORE", f"127.0.0.1:{store.port}")
+    command = [
+        "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "--max-restarts", "1",
+        str(EXAMPLES / "fsdp2_membership.py"), "--steps", "1000000",
+    ]  # fmt: skip
+    with start(*command) as healthy, start(*command) as faulty:
+        try:
+            attached_shards(healthy)
+            pid, before = attached_shards(faulty)[1]
+            os.kill(pid, signal.SIGKILL)
+            again = attached_shards(faulty)
+            assert again[0][1] == again[1][1] > before
+            assert healthy.poll() is None
+        finally:
+            healthy.terminate()
+            faulty.terminate()
+
+
+@pytest.mark.slow
+def test_a_sharded_replica_finishes_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = serve(0)
+    monkeypatch.setenv("STORE", f"127.0.0.1:{store.port}")
+    assert_trained(torchrun(EXAMPLES / "fsdp2_membership.py", "--steps", "40"))
 
 
 @pytest.mark.slow

@@ -358,5 +358,5 @@ def membership(
         ) from error  # fmt: skip
     return Membership(
         PrefixStore(f"relaxc/{run}", store), min_workers=min_workers, silent=silent, timeout=limit, backend=backend,
-        replica=ShardedReplica(backend, limit) if sharded else None,
+        replica=ShardedReplica(limit) if sharded else None,
     )  # fmt: skip

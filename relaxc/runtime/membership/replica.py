@@ -78,12 +78,12 @@ class Replica:
 class ShardedReplica(Replica):
     """A member that consists of all processes of the default process group."""
 
-    def __init__(self, backend: str | None, timeout: timedelta) -> None:
+    def __init__(self, timeout: timedelta) -> None:
         """Make the default process group, unless it exists. `timeout` is the timeout of the membership."""
         # A shard may wait in a collective call of FSDP while another shard waits for a lost worker.
         limit = BACKEND_TIMEOUT_FACTOR * timeout
         if not dist.is_initialized():
-            _init_default_group(backend, limit)
+            _init_default_group(limit)
         self.shard, self.shards = dist.get_rank(), dist.get_world_size()
         self.own_group = dist.new_subgroups(1, backend="gloo")[0]  # type: ignore[no-untyped-call]
         self._groups = make_groups(rendezvous_of(None), limit + timedelta(seconds=MAX_WAIT))
@@ -155,7 +155,7 @@ class ShardDetector(FailureDetector):
         return [msgspec.structs.replace(v, member=self._ids[v.member], by=self._ids[v.by]) for v in verdicts]
 
 
-def _init_default_group(backend: str | None, timeout: timedelta) -> None:
+def _init_default_group(timeout: timedelta) -> None:
     """Like `init_process_group` under torchrun, but with new keys after each restart. torchrun keeps its store, in
     which Gloo would find the addresses of the processes that have ended."""
     try:
@@ -166,4 +166,5 @@ def _init_default_group(backend: str | None, timeout: timedelta) -> None:
             "start each replica with `torchrun --standalone --nproc-per-node SHARDS`",
         ) from error  # fmt: skip
     attempt = PrefixStore(f"attempt/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}", store)
+    backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() and dist.is_nccl_available() else "gloo"
     dist.init_process_group(backend, store=attempt, rank=rank, world_size=shards, timeout=timeout)

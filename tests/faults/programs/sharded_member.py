@@ -13,6 +13,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import relaxc
+from relaxc.runtime.comm.process_groups import CollectiveError
+from relaxc.runtime.setup import next_view
 
 
 class Net(nn.Module):
@@ -43,10 +45,23 @@ def lose_the_round(connection):
     connection.programs.transfers.wait = wait
 
 
+def lose_links(connection):
+    """Break this shard's connections, and fail once more in the next view, in which the other shard connects."""
+    connect = next_view.connect
+
+    def fail(*arguments):
+        next_view.connect = connect
+        connect(*arguments)
+        raise CollectiveError("a broken link")
+
+    next_view.connect = fail
+    connection.groups.abort()
+
+
 FAULTS = {
     "is killed": lambda _: os.kill(os.getpid(), signal.SIGKILL),
     "is stopped": lambda _: os.kill(os.getpid(), signal.SIGSTOP),
-    "loses its links": lambda connection: connection.groups.abort(),
+    "loses its links": lose_links,
     "loses the round": lose_the_round,
 }
 
@@ -60,7 +75,7 @@ def train_shard(plan, job, log):
     model, mesh = Net(job["uses_extra"]), init_device_mesh("cpu", (dist.get_world_size(),))
     for module in (model.first, model.extra, model):
         fully_shard(module, mesh=mesh)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
     relaxed = plan.attach(model, optimizer, membership=membership, state=[scheduler])
     log("attached", iteration=relaxed.iterations)
