@@ -38,8 +38,8 @@ def compile(
         network: The bandwidth and the latency, such as "1Gbps, 200us". Default: the spec's `cluster`.
         workers: The number of workers to optimize for. Default: the number in the spec's `cluster`.
         shards: The number of ranks that share one replica, if you will call `fully_shard` on the model later.
-        target: The devices to compile kernels for: "cpu", "cuda" or "cpu,cuda". Default: the device of the model.
-            `attach` compiles any missing kernels.
+        target: The devices to compile kernels for: "cpu", "cuda" or "cpu,cuda". Default: "cpu". `attach` compiles any
+            missing kernels, and knows the GPU and its driver then.
 
     Returns:
         The plan. Call `plan.attach(model, optimizer)` to train with it.
@@ -66,12 +66,11 @@ def compile(
     from relaxc.planner.profile.profile import with_shards
     from relaxc.runtime.model.parameters import read_parameters
     from relaxc.runtime.plan import open_plan
-    from relaxc.runtime.setup.device_kernels import targets_for
 
     source = pipeline.read_spec(spec)
     texts = {name: str(value) for name, value in (settings or {}).items()}
     read = None if model is None else read_parameters(model)
-    targets = targets_of(target.replace(" ", "").split(",")) if target is not None else targets_for(read)
+    targets = targets_of(target.replace(" ", "").split(",")) if target is not None else None
     parameters = None if read is None else read.parameters
     profile = None if sample is None else with_shards(_measure(model, sample), shards)
     name = Path(source.name).name

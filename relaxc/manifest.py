@@ -81,6 +81,10 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     scratch_per_element: int
     real_bytes: int
     fields: tuple[Field, ...]
+    inputs: str = "none"
+    """The number of messages that the kernel reads: "none", "one" or "many"."""
+    encodes: bool = False
+    """Whether the kernel writes a message."""
 
     def scratch_bytes(self, largest: int) -> int:
         """The global memory of one thread block in bytes, if no segment has more than `largest` elements."""

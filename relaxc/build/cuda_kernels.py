@@ -34,13 +34,12 @@ FLAGS = (
 def build_cubin(source: str, architecture: str, report: Report | None = None, major: int | None = None) -> Path:
     """Compile generated kernels for one architecture, such as sm_80, in about 0.1 s. The result is cached.
 
-    `source` may include headers of relaxrt/ only. If several NVRTCs are installed, the one of CUDA version `major` is
-    used. Returns the path of the cubin in the cache; the compiler's LOG is in the same folder. Raises BuildError:
-    RX0530 if there is no NVRTC, RX0531 if it does not know the architecture, RX0532 if it rejects the source, RX0504
-    and RX0505 from the cache.
+    `source` may include headers of relaxrt/ only. `major` is the CUDA version of the driver, which guides the choice
+    of NVRTC. Returns the path of the cubin in the cache; the compiler's LOG is in the same folder. Raises
+    BuildError: RX0530 if there is no NVRTC, RX0531 if none knows the architecture, RX0532 if it rejects the source,
+    RX0504 and RX0505 from the cache.
     """
-    compiler = nvrtc.find(major)
-    nvrtc.check_architecture(compiler, architecture)
+    compiler = nvrtc.find(major, architecture)
     key = cache.key_of([source, *headers(resources.folder("runtime")), *FLAGS, architecture, str(compiler)])
 
     def build(folder: Path) -> None:
@@ -93,7 +92,9 @@ Capability = tuple[int, int]
 """The compute capability of a GPU: (8, 0) for sm_80."""
 
 
-def usable_cubin(folder: Path, plan: Manifest, capability: Capability, report: Report | None = None) -> Path:
+def usable_cubin(
+    folder: Path, plan: Manifest, capability: Capability, report: Report | None = None, major: int | None = None
+) -> Path:
     """A cubin for a GPU of this capability: one in the plan's `folder`, or one that is built from the plan's source.
 
     Raises BuildError as `rebuilt_cubin`.
@@ -101,13 +102,13 @@ def usable_cubin(folder: Path, plan: Manifest, capability: Capability, report: R
     architecture = newest_compatible(plan.architectures, capability)
     if architecture is not None:
         return folder / cubin_name(architecture)
-    return rebuilt_cubin(folder, plan, capability, report)
+    return rebuilt_cubin(folder, plan, capability, report, major)
 
 
 def rebuilt_cubin(
     folder: Path, plan: Manifest, capability: Capability, report: Report | None = None, major: int | None = None
 ) -> Path:
-    """A cubin that is built from the source in the plan's `folder`, if possible by the NVRTC of CUDA version `major`.
+    """A cubin that is built from the source in the plan's `folder`, if possible for a driver of CUDA version `major`.
 
     Raises BuildError RX0534 if there is no NVRTC, and as `build_cubin`.
     """

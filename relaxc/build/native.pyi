@@ -51,6 +51,9 @@ class AutogradSource(GradientSource):
 class ShardedSource(GradientSource):
     def __init__(self, sharded_parameter: object, /) -> None: ...
 
+class OffloadedSource(GradientSource):
+    def __init__(self, on_device: GradientSource, local: Tensor, host_gradient: object, /) -> None: ...
+
 class Operand:
     @overload
     def __init__(

@@ -19,6 +19,8 @@ from relaxc.errors import BuildError
 
 INSTALL = "pip install 'relaxc[cuda]', or install a CUDA build of torch, which brings it"
 FOLDERS = ("/usr/local/cuda/lib64", "/usr/local/cuda/lib")
+DROPPED_BY_13 = ("sm_50", "sm_52", "sm_53", "sm_60", "sm_61", "sm_62", "sm_70", "sm_72")
+"""The architectures that need the NVRTC of CUDA 12, among them the P100 (sm_60) and the V100 (sm_70)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,16 +48,30 @@ class CompileError(Exception):
     """NVRTC rejected the source. The text is its log."""
 
 
-def find(major: int | None = None) -> Nvrtc:
-    """The installed NVRTC of CUDA version `major`, or else the newest.
+def find(major: int | None = None, architecture: str | None = None) -> Nvrtc:
+    """Choose among the installed NVRTCs that compile for `architecture`, such as sm_80.
 
-    Raises BuildError RX0530 if there is none.
+    The result is the newest one whose kernels a driver of CUDA version `major` loads, or else the newest.
+
+    Raises BuildError: RX0530 if there is no NVRTC, RX0531 if none compiles for the architecture.
     """
     installed = _installed(tuple(_candidates()))
     if not installed:
         raise BuildError("RX0530", "NVRTC, which compiles kernels for GPUs, was not found", INSTALL)
-    preferred = [nvrtc for nvrtc in installed if nvrtc.version[0] == major]
-    return max(preferred or installed, key=lambda nvrtc: nvrtc.version)
+    able = [n for n in installed if architecture is None or architecture in (f"sm_{a}" for a in n.architectures)]
+    if not able:
+        raise _unknown_architecture(installed, architecture)
+    loadable = [nvrtc for nvrtc in able if major is not None and nvrtc.version[0] <= major]
+    return max(loadable or able, key=lambda nvrtc: nvrtc.version)
+
+
+def _unknown_architecture(installed: Sequence[Nvrtc], architecture: str | None) -> BuildError:
+    known = sorted({number for nvrtc in installed for number in nvrtc.architectures})
+    help = f"it compiles for {', '.join(f'sm_{number}' for number in known)}"
+    if architecture in DROPPED_BY_13:
+        help = f"pip install nvidia-cuda-nvrtc-cu12, the last version that does; {help}"
+    names = " or ".join(dict.fromkeys(map(str, installed)))
+    return BuildError("RX0531", f"{names} does not compile for {architecture}", help)
 
 
 @cache
@@ -85,14 +101,6 @@ def _open(path: str) -> Nvrtc | None:
     except (OSError, AttributeError):  # not a library, or one older than these functions
         return None
     return Nvrtc(path, (major.value, minor.value), tuple(architectures))
-
-
-def check_architecture(nvrtc: Nvrtc, architecture: str) -> None:
-    """Raises BuildError RX0531 if this NVRTC does not compile for `architecture`, such as sm_80."""
-    supported = [f"sm_{number}" for number in nvrtc.architectures]
-    if architecture not in supported:
-        message = f"{nvrtc} does not compile for {architecture}"
-        raise BuildError("RX0531", message, f"it compiles for {', '.join(supported)}")
 
 
 def compile_source(nvrtc: Nvrtc, source: str, name: str, options: Sequence[str]) -> Compiled:

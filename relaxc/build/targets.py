@@ -24,7 +24,7 @@ def targets_of(names: Iterable[str], architectures: Iterable[str] | None = None)
     """The targets for names from KNOWN. `architectures` belong to `cuda`; the default is ARCHITECTURES.
 
     Raises BuildError: RX0533 if a name is unknown or missing, or if architectures are given without `cuda`; RX0530 if
-    there is no NVRTC; RX0531 if NVRTC does not know an architecture.
+    there is no NVRTC; RX0531 if no NVRTC knows an architecture.
     """
     targets, requested = dict.fromkeys(filter(None, names)), tuple(dict.fromkeys(architectures or ()))
     help = f"the targets are {' and '.join(KNOWN)}"
@@ -40,6 +40,6 @@ def targets_of(names: Iterable[str], architectures: Iterable[str] | None = None)
         return Targets()
     compiler = nvrtc.find()
     for architecture in requested:
-        nvrtc.check_architecture(compiler, architecture)
+        nvrtc.find(architecture=architecture)
     default = tuple(a for a in ARCHITECTURES if int(a.removeprefix("sm_")) in compiler.architectures)
     return Targets("cpu" in targets, requested or default)

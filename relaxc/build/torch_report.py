@@ -22,7 +22,7 @@ def torch_report() -> dict[str, str | bool | None]:
         "c10d": usable,
         "gloo": usable and distributed.is_gloo_available(),
         "nccl": usable and distributed.is_nccl_available(),
-        "gpu": torch.cuda.get_device_name() if torch.cuda.is_available() else None,
+        "gpu": torch.accelerator.is_available(),
         "runtime": str(runtime) if runtime else None,
     }
 

@@ -38,6 +38,8 @@ TUN = "/dev/net/tun"
 """The device through which emulated hosts reach each other."""
 TORCH_SECONDS = 120
 """The time limit for importing torch, which takes long when the disk has not cached it."""
+SELF_TEST_SECONDS = 900
+"""The time limit for the self-test on a GPU, which may have to build the runtime first."""
 
 
 class Level(StrEnum):
@@ -60,7 +62,7 @@ class Finding:
 
 
 def examine(network: Network | None = None) -> list[Finding]:
-    """All findings, in the order in which a user would fix them. This takes as long as importing torch.
+    """All findings, in the order in which a user would fix them. With a GPU they include the self-test of its kernels.
 
     With a `network`, they also say if other settings of TCP would make it faster.
     """
@@ -72,6 +74,7 @@ def examine(network: Network | None = None) -> list[Finding]:
         _cpu(),
         _headers(),
         *_torch(torch),
+        *_gpu(torch),
         *_caches(),
         *_runtime(torch),
         _package("lark", "pip install lark"),
@@ -125,23 +128,28 @@ def _headers() -> Finding:
 
 def _ask_torch() -> Mapping[str, Any] | str:
     """Ask another process about torch: the facts of build/torch_report.py, or a line with the error."""
+    output, error = _run_module("relaxc.build.torch_report", TORCH_SECONDS)
+    return error or dict(json.loads(output[-1]))
+
+
+def _run_module(name: str, seconds: float) -> tuple[list[str], str]:
+    """Run a module in another process. Return the lines of its output, and a line with the error if it has failed."""
     root = str(Path(relaxc.__file__).parent.parent)
     paths = os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH", "")]))
     try:
         done = subprocess.run(
-            [sys.executable, "-m", "relaxc.build.torch_report"],
+            [sys.executable, "-m", name],
             capture_output=True,
             text=True,
-            timeout=TORCH_SECONDS,
+            timeout=seconds,
             check=False,
             env={**os.environ, "PYTHONPATH": paths},
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        return f"asking torch failed: {error}"
-    if done.returncode == 0:
-        return dict(json.loads(done.stdout.splitlines()[-1]))
+        return [], f"asking torch failed: {error}"
     errors = [line for line in done.stderr.splitlines() if "BuildError: " in line] or done.stderr.splitlines()[-1:]
-    return errors[-1].split("BuildError: ")[-1] if errors else f"python ended with status {done.returncode}"
+    last = errors[-1].split("BuildError: ")[-1] if errors else f"python ended with status {done.returncode}"
+    return done.stdout.splitlines(), last if done.returncode else ""
 
 
 def _torch(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
@@ -155,8 +163,17 @@ def _torch(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
     else:
         help = "install a torch that was built with distributed and gloo"
         yield Finding("torch.distributed", Level.MISSING, "no gloo in this torch", help)
-    if torch["gpu"]:
-        yield Finding("GPU", Level.WARN, torch["gpu"], "relaxc's kernels for GPUs have not been run on a card yet")
+
+
+def _gpu(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
+    """The findings of cli/gpu_report.py, if torch has an accelerator."""
+    if isinstance(torch, str) or not torch["gpu"]:
+        return
+    output, error = _run_module("relaxc.cli.gpu_report", SELF_TEST_SECONDS)
+    for found in (json.loads(line) for line in output if line.startswith("{")):
+        yield Finding(**found | {"level": Level(found["level"])})
+    if error:
+        yield Finding("self-test", Level.WARN, error, "attach with offload=True, which runs no kernel on the GPU")
 
 
 def _runtime(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
@@ -244,6 +261,7 @@ def doctor(network: str | None = None) -> int:
     for finding in findings:
         if finding.help:
             console.print(f"{finding.name}: {finding.help}", highlight=False, markup=False, soft_wrap=True)
+    console.print("To report a problem, paste this output into the issue.", highlight=False, soft_wrap=True)
     return 0
 
 

@@ -22,12 +22,16 @@ from relaxc.schedule.plan_schedule import Schedule
 
 @dataclass(frozen=True)
 class LoadedKernels:
-    """The plan's kernels for the device of the model."""
+    """The plan's kernels for the device of the model, or for the CPU if this worker offloads."""
 
     library: str | None
-    """The path of the kernels for a CPU. None if there are none, or if the model is on another device."""
+    """The path of the kernels for a CPU. None if there are none, or if they run on another device."""
     device_library: native.DeviceLibrary | None
     """The kernels for a GPU. None for a CPU."""
+    copy_stream: torch.Stream | None = None
+    """The stream that copies gradients to the host. None unless this worker offloads."""
+    warning: str = ""
+    """Why this worker offloads, if the user has not asked for it."""
 
 
 @dataclass(frozen=True)
@@ -40,6 +44,16 @@ class CheckedModel:
     parameters: ModelParameters
     kernels: LoadedKernels
     warnings: tuple[str, ...]
+
+    @property
+    def offloads(self) -> bool:
+        """Whether the model is on an accelerator, and the plan's kernels and memory are on the host."""
+        return self.kernels.copy_stream is not None
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the plan's kernels, states and messages."""
+        return torch.device("cpu") if self.offloads else self.parameters.device
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,6 @@ import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,8 +28,8 @@ from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.session import AttachedPlan
 from relaxc.runtime.setup.arguments import AttachOptions, check_arguments
 from relaxc.runtime.setup.consistency import report_refusal
-from relaxc.runtime.setup.device_kernels import has_kernels, load_kernels
 from relaxc.runtime.setup.groups import join_workers
+from relaxc.runtime.setup.kernel_choice import KernelFiles, has_kernels
 from relaxc.runtime.setup.next_view import join_run
 from relaxc.runtime.setup.sharding import process_group
 from relaxc.runtime.setup.steps import check_model, connect, prepare
@@ -58,6 +57,7 @@ class Plan:
         group: dist.ProcessGroup | DeviceMesh | None = None, scaler: Any = None,
         timeout: timedelta | float | None = None, check_every: int = 0, membership: Membership | None = None,
         state: Sequence[Any] = (), gradient_as_bucket_view: bool = False, transport: str = "auto",
+        offload: bool = False,
     ) -> AttachedPlan:  # fmt: skip
         """Exchange gradients and weights of `model` as the plan says, from the next iteration on.
 
@@ -69,7 +69,7 @@ class Plan:
         state of the run here.
 
         Args:
-            model: The bare model, on a CPU or a GPU. `fully_shard` may have sharded it.
+            model: The bare model, on a CPU or an accelerator. `fully_shard` may have sharded it.
             optimizer: The optimizer or optimizers that update the model's parameters, in the order of their steps.
             group: The process group of the workers, or a DeviceMesh of one dimension. For a sharded model a worker is
                 a replica, and `group` connects the ranks that have the same part: `mesh["replicate"]`. Leave it out
@@ -85,6 +85,9 @@ class Plan:
                 `zero_grad(set_to_none=True)`. Hooks must not read `.grad` during backward().
             transport: How exchanges travel. "nccl" sends from GPU to GPU, and "gloo" through the memory of the host.
                 "auto" takes NCCL if the process group has it, the plan can use it, and the link has a short delay.
+            offload: Keep the plan's states, residuals and buffers in host memory, and run its kernels on the CPU. The
+                result has the same bits, so only some workers may offload. It has no effect for a model on the CPU.
+                A worker whose device can't run the kernels, or fails their self-test, warns and offloads by itself.
 
         Returns:
             The attached plan, for checkpoints, evaluation and statistics.
@@ -104,7 +107,7 @@ class Plan:
         optimizers = check_arguments(model, optimizer, scaler, check_every)
         training = TrainingObjects(model, optimizers, scaler, tuple(state))
         workers = process_group(group) if membership is None else membership.replica.own_group
-        options = AttachOptions(workers, timeout, check_every, membership, gradient_as_bucket_view, transport)
+        options = AttachOptions(workers, timeout, check_every, membership, gradient_as_bucket_view, transport, offload)
         check_transport(transport, membership is not None)
         if group is not None and membership is not None:
             raise ExchangeError(
@@ -118,6 +121,8 @@ class Plan:
             scheduled, connection = join_run(checked, options, progress)
         for message in (*checked.warnings, *scheduled.warnings) if connection.groups.rank == 0 else ():
             warnings.warn(message, stacklevel=2)
+        if checked.kernels.warning:
+            warnings.warn(f"rank {connection.groups.rank}: {checked.kernels.warning}", stacklevel=2)
         if connection.groups.rank == 0:
             logger.info(summary(scheduled, connection.transport))
         return AttachedPlan(Attachment(checked, scheduled, connection, options, progress))
@@ -135,8 +140,7 @@ class Plan:
     ) -> CheckedModel:
         if build_error is not None:
             raise build_error
-        load = partial(load_kernels, self.manifest, self.folder, self.library)
-        return check_model(self.manifest, training, options, load)
+        return check_model(KernelFiles(self.manifest, self.folder, self.library), training, options)
 
     def _join_group(
         self, build_error: BuildError | None, training: TrainingObjects, options: AttachOptions

@@ -64,6 +64,11 @@ def early_parts(groups: Sequence[G], exchange_key: Callable[[G, int], Hashable])
     return _by_exchange(early, exchange_key)
 
 
+def early_operations(group: LockstepParameters) -> Sequence[OperationPlan]:
+    """Return the operations of a group that may run during the backward pass."""
+    return _next_part(group, group.stage(group.path.overlap)).operations if group.path.overlap else ()
+
+
 def _by_exchange(starting: Sequence[StagePart[G]], key_of: Callable[[G, int], Hashable]) -> list[list[StagePart[G]]]:
     by_exchange: dict[Hashable, list[StagePart[G]]] = {}
     for part in starting:

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "binding/binding.h"
+#include "binding/offloaded_source.h"
 #include "binding/python.h"
 #include "binding/sharded_source.h"
 #include "engine/autograd_source.h"
@@ -250,6 +251,8 @@ void define_sources(py::module_& module) {
   py::class_<AutogradSource, GradientSource, std::shared_ptr<AutogradSource>>(module, "AutogradSource")
       .def(py::init<at::Tensor, bool>(), py::arg("parameter"), py::arg("grad_as_bucket_view") = false);
   py::class_<ShardedSource, GradientSource, std::shared_ptr<ShardedSource>>(module, "ShardedSource").def(py::init<py::object>());
+  py::class_<OffloadedSource, GradientSource, std::shared_ptr<OffloadedSource>>(module, "OffloadedSource")
+      .def(py::init<std::shared_ptr<GradientSource>, at::Tensor, py::object>());
 }
 
 void define_schedule(py::module_& module) {

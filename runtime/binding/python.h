@@ -33,6 +33,16 @@ inline std::function<bool()> flag_of(const pybind11::object& object, const char*
   };
 }
 
+// Drops the reference of `object`. The last owner of a C++ object may be a thread without the GIL, also at the end of the process.
+inline void drop_reference(pybind11::object& object) {
+  if (!Py_IsInitialized()) {
+    object.release();
+    return;
+  }
+  pybind11::gil_scoped_acquire gil;
+  object = pybind11::object();
+}
+
 // `callbacks` has the methods on_wait(seconds, peer), which may raise, and on_failure(iteration, bucket, peer, what), which raises,
 // and may have the attributes view_ended and has_failed.
 inline FailureCallbacks failure_callbacks(const pybind11::object& callbacks) {

@@ -15,15 +15,7 @@ ShardedSource::ShardedSource(py::object part)
       local_(part_.attr("local").cast<at::Tensor>()),
       offset_(part_.attr("offset").cast<int64_t>()) {}
 
-// The last reference may be dropped by a thread without the GIL, also at the end of the process.
-ShardedSource::~ShardedSource() {
-  if (!Py_IsInitialized()) {
-    part_.release();
-    return;
-  }
-  py::gil_scoped_acquire gil;
-  part_ = py::object();
-}
+ShardedSource::~ShardedSource() { drop_reference(part_); }
 
 at::Tensor ShardedSource::grad() const {
   at::Tensor grad;

@@ -107,10 +107,22 @@ void GradientReducer::autograd_hook(int index) {
   }
   if (work.gradient_ready[index]) raise_second_gradient(parameter);
   work.gradient_ready[index] = 1;
-  copy_to_bucket(index);
-  if (--work.pending[parameter.bucket] > 0) return;
-  queue_->mark_ready(work, parameter.bucket);
-  wait_launched();
+  parameter.source->fetch_grad();
+  uncollected_.push_back(index);
+  collect_gradients(/*wait=*/false);
+}
+
+// Adds the gradients that have arrived to their buckets. Without offload a gradient is there at once. With offload no hook
+// waits for a copy: a later hook collects it, or the end of backward does, while the device still computes other gradients.
+void GradientReducer::collect_gradients(bool wait) {
+  while (!uncollected_.empty() && parameters_[uncollected_.front()].source->grad_has_arrived(wait)) {
+    const int index = uncollected_.front(), bucket = parameters_[index].bucket;
+    uncollected_.pop_front();
+    copy_to_bucket(index);
+    if (--current_->pending[bucket] > 0) continue;
+    queue_->mark_ready(*current_, bucket);
+    wait_launched();
+  }
 }
 
 // Counts a gradient of a program's bucket. Buckets are reported in their order, which is the same on all workers.
@@ -145,6 +157,7 @@ void GradientReducer::start_backward(int first) {
   current_ = std::make_shared<GradientWork>(schedule_, iterations_, residuals_, worker_.rank);
   for (size_t b = 0; b < buckets_.size(); ++b) current_->pending[b] = static_cast<int>(buckets_[b].parameters.size());
   programs_ = {program_bucket_sizes_};
+  uncollected_.clear();
   auto backward = std::make_shared<Backward>(weak_from_this());
   backward_ = backward;
   if (has_buckets()) queue_->push(current_);
@@ -265,10 +278,15 @@ void GradientReducer::backward_failed() {
 // parameter counts as unused, even if zero_grad(set_to_none=False) has left zeros in .grad, so that its residual stays.
 void GradientReducer::add_remaining_gradients() {
   at::NoGradGuard no_grad;
+  collect_gradients(/*wait=*/true);
   GradientWork& work = *current_;
   auto* used = work.used_parameters.mutable_data_ptr<uint8_t>();
   for (size_t i = 0; i < parameters_.size(); ++i) {
-    const GradientSource& source = *parameters_[i].source;
+    GradientSource& source = *parameters_[i].source;
+    if (!work.gradient_ready[i]) {
+      source.fetch_grad();
+      source.grad_has_arrived(/*wait=*/true);
+    }
     used[i] = work.gradient_ready[i] || (source.parameter().requires_grad() && source.grad().defined());
     if (work.gradient_ready[i] || parameters_[i].bucket < 0) continue;
     if (used[i])
@@ -327,6 +345,7 @@ void GradientReducer::finalize_bucket(int bucket, const ScaledWork& due) {
       finalize_delayed(p, due);
     else if (!due.work->unused[p] || due.work->used_parameters.const_data_ptr<uint8_t>()[p])
       copy_to_grad(*parameters_[p].source, due.work->gradients[p]);
+    parameters_[p].source->store_grad();
   }
 }
 
@@ -353,7 +372,10 @@ void GradientReducer::finalize_delayed(int index, const ScaledWork& due) {
 // In the first iterations a delayed bucket has no result yet, and an iteration that is left out never has one.
 void GradientReducer::hide_gradients(const Bucket& bucket) {
   for (int p : bucket.parameters) {
-    if (at::Tensor grad = parameters_[p].source->grad(); grad.defined()) grad.zero_();
+    GradientSource& source = *parameters_[p].source;
+    source.grad_has_arrived(/*wait=*/true);  // a result may be on its way to the device
+    if (at::Tensor grad = source.grad(); grad.defined()) grad.zero_();
+    source.store_grad();
     pending_parameters_.push_back(p);
   }
 }

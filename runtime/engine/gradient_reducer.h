@@ -99,6 +99,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
 
   // During backward.
   void autograd_hook(int parameter);
+  void collect_gradients(bool wait);
   void report_to_programs(int bucket);
   bool run_in_view(const std::function<void()>& part);
   void start_backward(int first);
@@ -138,6 +139,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   double scale_ = 1;
   std::shared_ptr<GradientWork> current_;  // of the backward that runs
   std::weak_ptr<Backward> backward_;
+  std::deque<int> uncollected_;  // parameters whose hook has run, and whose gradient is still on its way to the host
   bool shares_buckets_ = false;  // whether `.grad` may become a view of its bucket in this backward
   std::deque<ScaledWork> in_flight_;       // the last exchanges, as many as the longest delay; newest last
   size_t longest_delay_ = 0;

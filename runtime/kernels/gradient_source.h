@@ -8,7 +8,8 @@
 namespace relaxc {
 
 // The reducer, the kernels and the Python code that prepares them reach parameters only through this class. AutogradSource is
-// for ordinary parameters, ShardedSource for parameters of which a worker holds a part.
+// for ordinary parameters, ShardedSource for parameters of which a worker holds a part, and OffloadedSource for copies of
+// either kind in host memory.
 class GradientSource {
  public:
   virtual ~GradientSource() = default;
@@ -25,6 +26,12 @@ class GradientSource {
   virtual int64_t offset() const = 0;
   // Whether `.grad` may be replaced by a view of its bucket, which saves memory and a copy.
   virtual bool grad_as_bucket_view() const = 0;
+
+  // For a source whose grad() is a copy of the user's gradient. fetch_grad() starts to copy, and the values may be used when
+  // they have arrived. store_grad() copies them back.
+  virtual void fetch_grad() {}
+  virtual bool grad_has_arrived(bool /*wait*/) { return true; }
+  virtual void store_grad() {}
 
   // Calls `on_ready` in each backward pass as soon as the gradient is complete. Compiled autograd can't run it, and calls
   // `on_compiled` instead, which throws.

@@ -16,7 +16,6 @@ from unittest.mock import patch
 
 from relaxc.build import native
 from relaxc.build.cuda_kernels import CUDA_SOURCE
-from relaxc.manifest import Manifest
 from relaxc.resources import folder
 from relaxc.runtime.attach_results import LoadedKernels
 from relaxc.runtime.plan import Plan
@@ -64,10 +63,11 @@ def _compile(arguments: list[str], library: Path) -> None:
 def fake_nccl(driver: str, image: bytes) -> Iterator[None]:
     """Plans that are attached in this context use the fake device."""
 
-    def load_kernels(manifest: Manifest, _folder: Any, _library: Any, device: Any) -> LoadedKernels:
+    def load_kernels(files: Any, parameters: Any, _offload: bool) -> LoadedKernels:
+        manifest, device = files.manifest, parameters.device
         launches = [native.LaunchPlan(**device_kernels._launch(launch)) for launch in manifest.launches]
         loaded = (native.Driver(driver), device, 0, image) if launches else (None, device, 0, b"")
         return LoadedKernels(None, native.DeviceLibrary(*loaded, launches))
 
-    with patch("relaxc.runtime.plan.load_kernels", load_kernels):
+    with patch("relaxc.runtime.setup.steps.load_kernels", load_kernels):
         yield

@@ -165,7 +165,7 @@ class _KernelView(KernelView):
         arrays = self.arrays_in_global_memory + max((len(called.scratch) for called in self.called), default=0)
         self.launch = LaunchPlan(
             self.symbol, self.threads, self.block, self.stores_scalar, arrays * self.real_bytes, self.real_bytes,
-            tuple(map(plain_field, kernel.fields)),
+            tuple(map(plain_field, kernel.fields)), kernel.inputs, bool(self.main.sent),
         )  # fmt: skip
 
     def _scratch(self) -> list[tuple[str, str]]:

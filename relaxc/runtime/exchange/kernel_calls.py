@@ -11,14 +11,13 @@ from dataclasses import dataclass, field
 import torch
 
 from relaxc.build import native
-from relaxc.errors import ModelError
 from relaxc.kinds import OperandKind
 from relaxc.manifest import GRAD, RESIDUAL, SQUARES, WEIGHT, FusedKernelPlan, KernelPlan, Operand, ProgramPlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange.buffers import BucketMemory, FlatBuffer, real_type
 from relaxc.runtime.exchange.compression_error import SquaredErrors
-from relaxc.runtime.model.plain_tensors import is_plain
-from relaxc.runtime.model.sharded_parameter import local_part
+from relaxc.runtime.exchange.offload import OffloadedBucket
+from relaxc.runtime.model.optimizer_groups import optimizer_state
 from relaxc.schedule.pieces import Range
 from relaxc.schedule.plan_schedule import ScheduledBucket
 
@@ -35,6 +34,8 @@ class BoundBucket:
     memory: BucketMemory
     optimizer: torch.optim.Optimizer | None
     engine: native.Engine
+    offloaded: OffloadedBucket | None = None
+    """The copies in host memory that the kernels work on, if this worker offloads."""
     cache: dict[Hashable, list[native.Call]] = field(default_factory=dict)
     """The calls that `plain_calls` has bound, for reuse."""
     errors: dict[int, SquaredErrors] = field(default_factory=dict)
@@ -61,8 +62,14 @@ class BoundBucket:
         return self.bucket.dtype
 
     @property
+    def kernel_sources(self) -> Mapping[int, native.GradientSource]:
+        """The weights and gradients as the kernels see them."""
+        return self.sources if self.offloaded is None else self.offloaded.sources
+
+    @property
     def device(self) -> torch.device:
-        return next(iter(self.sources.values())).local.device
+        """The device of the kernels, of `memory` and of the messages."""
+        return next(iter(self.kernel_sources.values())).local.device
 
     def kernel(self, kernels: Iterable[KernelPlan], name: str) -> KernelPlan:
         return next(k for k in kernels if k.kernel == name and k.dtype == self.dtype)
@@ -126,11 +133,11 @@ class BoundBucket:
         self, operand: Operand, range: Range, versions: BufferVersions, written: Sequence[Operand], encoded: int | None
     ) -> native.Operand:
         """Bind an operand of a fused kernel. `encoded` is the transfer whose messages the kernel encodes, if any."""
-        source = self.sources[range.parameter]
+        source = self.kernel_sources[range.parameter]
         if operand in (WEIGHT, GRAD):
             return native.Operand("weight" if operand == WEIGHT else "gradient", source, written=operand in written)
         if operand.kind == OperandKind.OPTIMIZER:
-            return native.Operand("buffer", optimizer_state(self.optimizer, source, operand.name), range.first)
+            return native.Operand("buffer", self._optimizer_state(operand, range.parameter), range.first)
         if operand == RESIDUAL:
             assert encoded is not None
             return self.buffer_operand(self.memory.residuals[encoded].worker, range.parameter, range.first)
@@ -140,6 +147,20 @@ class BoundBucket:
         flat = self.memory.of(operand, versions.get(operand, 0))
         return self.buffer_operand(flat, range.parameter, 0 if flat.is_scalar else range.first)
 
+    def _optimizer_state(self, operand: Operand, parameter: int) -> torch.Tensor:
+        """A state of the optimizer, flat, in the parameter's memory order and dtype; zeros before its first step."""
+        source = self.sources[parameter]
+        weight = source.local
+        if self.offloaded is not None:
+            value = self.offloaded.copies[operand][parameter].tensor
+        elif (state := optimizer_state(self.optimizer, source.parameter, operand.name)) is None:
+            value = torch.zeros_like(weight)
+        elif (state.shape, state.dtype, state.stride()) != (weight.shape, weight.dtype, weight.stride()):
+            value = torch.empty_like(weight).copy_(state.expand_as(weight))
+        else:
+            value = state
+        return value.as_strided((weight.numel(),), (1,))
+
 
 def message_operands(message: torch.Tensor, ranges: Iterable[Range], dtype: str) -> dict[Range, native.Operand]:
     """An operand for each range of a message that is not encoded. The ranges follow one another in the message."""
@@ -148,27 +169,6 @@ def message_operands(message: torch.Tensor, ranges: Iterable[Range], dtype: str)
         operands[r] = native.Operand("buffer", values, position)
         position += r.elements
     return operands
-
-
-def optimizer_state(optimizer: torch.optim.Optimizer | None, source: native.GradientSource, name: str) -> torch.Tensor:
-    """A state of the user's optimizer, flat, in the parameter's memory order and dtype; zeros before its first step.
-
-    Raises ModelError RX0417 if the optimizer has no such state.
-    """
-    states = optimizer.state.get(source.parameter, {}) if optimizer is not None else {}
-    if states and name not in states:
-        message = f"the optimizer keeps no {name}, which the program reads as optimizer.{name}"
-        raise ModelError("RX0417", message, f"it keeps {', '.join(sorted(map(str, states)))}")
-    state, tensor = states.get(name), source.local
-    if state is None:
-        return torch.zeros(tensor.numel(), dtype=tensor.dtype, device=tensor.device)
-    value = local_part(torch.as_tensor(state)).detach()
-    if not is_plain(value):  # a quantized state, as torchao's optimizers keep
-        value = value.dequantize()
-    if value.shape != tensor.shape or value.dtype != tensor.dtype or value.stride() != tensor.stride():
-        converted = torch.empty_like(tensor).detach()
-        value = converted.copy_(value.expand_as(tensor))
-    return value.as_strided((tensor.numel(),), (1,))
 
 
 def reads_optimizer(bucket: BoundBucket, number: int) -> bool:

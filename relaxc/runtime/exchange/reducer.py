@@ -29,8 +29,9 @@ def make_reducer(
         flags = [torch.zeros(size, dtype=torch.uint8, device=HOST) for size in used_parameters.buffers]
         pieces.append(runtime_piece(used_parameters, flags, lambda _action: None))
     reducer = native.GradientReducer(engine, engine.make_exchange(pieces))
+    exchanged = {p: source for bucket in buckets for p, source in bucket.kernel_sources.items()}
     for parameter, source in zip(parameters, sources, strict=True):
-        reducer.add_parameter(source, parameter.name)
+        reducer.add_parameter(exchanged.get(parameter.number, source), parameter.name)
     for bucket in buckets:
         (transfer,), (buffers,), (kept,) = (
             bucket.program.transfers,

@@ -12,6 +12,7 @@ is likely to change gradients again, so from then on these exchanges wait for th
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import torch
@@ -19,10 +20,10 @@ import torch
 from relaxc.build import native
 from relaxc.kinds import Stage
 from relaxc.log import logger
-from relaxc.runtime.exchange.kernel_calls import BoundBucket
-from relaxc.runtime.execution.executor import Executor
+from relaxc.runtime.execution.executor import Executor, GroupBucket
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.tentative_bucket import TentativeBucket
+from relaxc.schedule.copies import early_operands
 
 
 class BackwardOverlap:
@@ -38,8 +39,11 @@ class BackwardOverlap:
         starts tentatively."""
         self.groups: list[LockstepGroup] = []
         """The groups whose first exchange starts early in this iteration, until the stage of that exchange runs."""
-        self._unsent: Iterator[tuple[LockstepGroup, BoundBucket]] = iter(())
-        self._next: tuple[LockstepGroup, BoundBucket] | None = None
+        self._unread: deque[GroupBucket] = deque()
+        """The buckets whose gradients have not been taken yet, in the order in which they are sent."""
+        self._unsent: deque[GroupBucket] = deque()
+        """The buckets before them that have not been sent. With offload their gradients are on the way to the host."""
+        self._sends: Iterator[None] = iter(())
         self._tentative: dict[int, TentativeBucket] = {}
         """The buckets that were sent tentatively, by number."""
 
@@ -47,23 +51,37 @@ class BackwardOverlap:
         """Select the groups that start early. Called when all groups have chosen their paths."""
         stages = tuple(Stage) if self.on_any_worker is not None else (Stage.BACKWARD,)
         self.groups = [group for group in self._lockstep_groups if group.path.overlap in stages]
-        self._unsent, self._tentative = self._executor.start_early(self.groups), {}
-        self._next = next(self._unsent, None)
+        order, self._sends = self._executor.start_early(self.groups)
+        self._unread, self._unsent, self._tentative = deque(order), deque(), {}
 
     def send(self, last: float = math.inf, scale: float = 1.0) -> bool:
         """Send the buckets up to number `last`, and return whether there were any.
 
-        Gradients that the backward stage reads are first divided by the loss scale `scale`.
+        Gradients that the backward stage reads are first divided by the loss scale `scale`. With offload, a bucket
+        that has not reached the host is left to a later call, and only the call without `last` waits for the device.
         """
         sent = False
-        while self._next is not None and self._next[1].number <= last:
-            group, bucket = self._next
+        while self._unread and self._unread[0][1].number <= last:
+            group, bucket = self._unread.popleft()
             if group.path.overlap == Stage.BACKWARD:
                 multiply_gradients(bucket.sources.values(), 1 / scale)
             else:
                 self._tentative[bucket.number] = TentativeBucket(bucket)
-            self._next, sent = next(self._unsent, None), True
+            if bucket.offloaded is not None:
+                bucket.offloaded.fetch(early_operands(group), in_backward=True)
+            self._unsent.append((group, bucket))
+            self._send_arrived(wait=False)
+            sent = True
+        self._send_arrived(wait=last == math.inf)
         return sent
+
+    def _send_arrived(self, wait: bool) -> None:
+        while self._unsent:
+            group, bucket = self._unsent[0]
+            if bucket.offloaded is not None and not bucket.offloaded.has_arrived(early_operands(group), wait):
+                return
+            self._unsent.popleft()
+            next(self._sends, None)
 
     def confirm(self, stage: Stage) -> list[LockstepGroup]:
         """Return the groups whose first exchange of `stage` has started early, and need not be repeated.

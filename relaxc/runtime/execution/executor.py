@@ -13,9 +13,13 @@ from relaxc.build import native
 from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import FusedKernelPlan, Operand, OperationPlan
 from relaxc.runtime.exchange.kernel_calls import BoundBucket, plain_calls
+from relaxc.runtime.exchange.offload import OffloadedBucket
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
+from relaxc.schedule.copies import kernel_operands, stage_operands
 from relaxc.schedule.stages import StagePart, early_parts, stage_parts
+
+GroupBucket = tuple[LockstepGroup, BoundBucket]
 
 
 class Executor:
@@ -31,12 +35,17 @@ class Executor:
         """Compute the initial values of all states that are tensors."""
         for group in groups:
             group.before_first_iteration()
+            for offloaded in _offloaded(group.buckets):
+                offloaded.fetch(kernel_operands(group.program, group.program.start))
             for number in group.program.start:
                 for bucket in group.buckets:
                     self._compute(group, bucket, number)
 
     def run_stage(self, groups: Sequence[LockstepGroup], stage: Stage, started: Collection[LockstepGroup] = ()) -> None:
         """Run a stage. The groups in `started` have run its first part in `start_early`."""
+        for group in groups:  # all copies start now, so later buckets arrive while the kernels of earlier ones run
+            for offloaded in _offloaded(group.buckets):
+                offloaded.fetch(stage_operands(group, stage, group in started))
         for starting in stage_parts(groups, stage, _exchange_key, started):
             for _ in self._run_parts(starting):
                 pass
@@ -46,29 +55,35 @@ class Executor:
 
     def run_bucket(self, group: LockstepGroup, bucket: BoundBucket, stage: Stage) -> None:
         """Run a stage that starts no exchange, for one bucket."""
+        if bucket.offloaded is not None:
+            bucket.offloaded.fetch(stage_operands(group, stage))
         for operation in group.stage(stage):
             self._run_operation(group, bucket, operation)
 
-    def start_early(self, groups: Sequence[LockstepGroup]) -> Iterator[tuple[LockstepGroup, BoundBucket]]:
-        """Start the first exchange of each group. Yield each bucket before its gradients are read."""
-        for starting in early_parts(groups, _exchange_key):
-            yield from self._run_parts(starting)
+    def start_early(self, groups: Sequence[LockstepGroup]) -> tuple[list[GroupBucket], Iterator[None]]:
+        """Prepare the first exchange of each group.
+
+        Return the buckets in the order in which they are sent, and an iterator whose every step sends the next bucket.
+        """
+        parts = early_parts(groups, _exchange_key)
+        order = [(part.group, bucket) for starting in parts for part, bucket in _by_bucket(starting)]
+        return order, (step for starting in parts for step in self._run_parts(starting))
 
     def drain(self) -> None:
         """Wait until no synchronous exchange is in flight."""
         self._engine.drain()
 
-    def _run_parts(self, starting: Sequence[StagePart[LockstepGroup]]) -> Iterator[tuple[LockstepGroup, BoundBucket]]:
-        """Run parts that start the same exchange, or none. Yield each bucket before its operations run."""
+    def _run_parts(self, starting: Sequence[StagePart[LockstepGroup]]) -> Iterator[None]:
+        """Run parts that start the same exchange, or none. Yield after each bucket."""
         send = None
-        for part, bucket in sorted(((s, b) for s in starting for b in s.group.buckets), key=lambda sb: sb[1].number):
-            yield part.group, bucket
+        for part, bucket in _by_bucket(starting):
             if send is None and part.transfer is not None:
                 send = self._start_exchange(starting, part.transfer)
             for operation in part.operations:
                 self._run_operation(part.group, bucket, operation)
             if send is not None:
                 send(bucket)
+            yield
 
     def _start_exchange(
         self, starting: Sequence[StagePart[LockstepGroup]], number: int
@@ -95,7 +110,11 @@ class Executor:
     def _compute(self, group: LockstepGroup, bucket: BoundBucket, number: int) -> None:
         fused_kernel = bucket.program.fused_kernels[number]
         calls, weights = self._calls(group, bucket, number, fused_kernel)
+        if bucket.offloaded is not None:
+            bucket.offloaded.has_arrived(bucket.typed_kernel(fused_kernel).operands, wait=True)
         self._engine.run(calls, _random_key(group, fused_kernel), group.scalars_of(fused_kernel), weights)
+        if bucket.offloaded is not None:
+            bucket.offloaded.store(fused_kernel.writes)
 
     def _calls(
         self, group: LockstepGroup, bucket: BoundBucket, number: int, fused_kernel: FusedKernelPlan
@@ -109,6 +128,14 @@ class Executor:
         if fused_kernel.encodes is not None:
             return self._transfers.encodes(bucket, number, transfer, versions), None
         return self._transfers.decodes(bucket, number, transfer, versions), list(transfer.peers.weights) or None
+
+
+def _by_bucket(starting: Sequence[StagePart[LockstepGroup]]) -> list[tuple[StagePart[LockstepGroup], BoundBucket]]:
+    return sorted(((part, bucket) for part in starting for bucket in part.group.buckets), key=lambda p: p[1].number)
+
+
+def _offloaded(buckets: Sequence[BoundBucket]) -> Iterator[OffloadedBucket]:
+    return (bucket.offloaded for bucket in buckets if bucket.offloaded is not None)
 
 
 def _random_key(group: LockstepGroup, fused_kernel: FusedKernelPlan) -> int:
@@ -133,7 +160,7 @@ class DeferredWork:
 
     def __init__(self, groups: Sequence[LockstepGroup], executor: Executor) -> None:
         self._executor = executor
-        self.pending: dict[int, tuple[LockstepGroup, BoundBucket]] = {
+        self.pending: dict[int, GroupBucket] = {
             bucket.number: (group, bucket) for group in groups for bucket in group.buckets
         }
 

@@ -29,7 +29,7 @@ class TentativeBucket:
 
 def _checksums(bucket: BoundBucket) -> torch.Tensor:
     """The sum of the bits of each gradient, on its device. Version counters would miss changes through `.data`."""
-    missing = torch.zeros((), dtype=torch.int64, device=bucket.device)
+    missing = next(iter(bucket.sources.values())).local.new_zeros((), dtype=torch.int64)
     gradients = (source.grad for source in bucket.sources.values())
     return torch.stack([missing if gradient is None else _as_integers(gradient).sum() for gradient in gradients])
 

@@ -14,6 +14,8 @@ from relaxc.manifest import BodyPlan, Manifest, PathPlan, ProgramPlan
 from relaxc.protocol.parameters import elements_before
 from relaxc.protocol.scalar_expressions import names
 from relaxc.runtime.model.parameters import ModelParameters
+from relaxc.runtime.model.plain_tensors import is_plain
+from relaxc.runtime.model.sharded_parameter import local_part
 from relaxc.runtime.remedies import or_plain_delay
 from relaxc.schedule.buckets import stagger_offsets
 
@@ -121,3 +123,18 @@ def _numbers(group: dict[str, Any]) -> Iterator[tuple[str, Any]]:
         plain = value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value
         if key != "params" and isinstance(plain, bool | int | float | tuple):
             yield key, plain
+
+
+def optimizer_state(optimizer: torch.optim.Optimizer | None, parameter: torch.Tensor, name: str) -> torch.Tensor | None:
+    """Return this rank's part of a state of the optimizer as a plain tensor, or None before the first step.
+
+    Raises ModelError RX0417 if the optimizer has no such state.
+    """
+    states = optimizer.state.get(parameter, {}) if optimizer is not None else {}
+    if states and name not in states:
+        message = f"the optimizer keeps no {name}, which the program reads as optimizer.{name}"
+        raise ModelError("RX0417", message, f"it keeps {', '.join(sorted(map(str, states)))}")
+    if states.get(name) is None:
+        return None
+    value = local_part(torch.as_tensor(states[name])).detach()
+    return value if is_plain(value) else value.dequantize()  # torchao's optimizers keep quantized states

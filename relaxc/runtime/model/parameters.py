@@ -91,9 +91,6 @@ def refuse_other_model(manifest: Manifest, model: ModelParameters) -> None:
             )  # fmt: skip
 
 
-DEVICES = ("cpu", "cuda")
-
-
 def _refuse_wrapped(model: nn.Module) -> None:
     for name, module in model.named_modules():
         wrapper = _wrapper(module)
@@ -129,10 +126,10 @@ def _refuse_storage(name: str, tensor: torch.Tensor) -> None:
         raise ModelError(
             "RX0404", f"parameter {name} has no data yet", 'give it some before attach: model.to_empty(device="cpu")'
         )
-    if tensor.device.type not in DEVICES:
+    if not tensor.is_cpu and tensor.device.type != getattr(torch.accelerator.current_accelerator(), "type", None):
         raise ModelError(
-            "RX0405", f"parameter {name} is on {tensor.device}, for which there are no kernels",
-            "train on a CPU or on NVIDIA's GPUs",
+            "RX0405", f"parameter {name} is on {tensor.device}, which has no streams for relaxc's copies",
+            "train on a CPU, or on the device that torch.accelerator.current_accelerator() names",
         )  # fmt: skip
 
 

@@ -29,6 +29,8 @@ class AttachOptions:
     gradient_as_bucket_view: bool
     transport: str
     """One of "auto", "nccl" or "gloo"."""
+    offload: bool
+    """Whether the user has asked for offload. `CheckedModel.offloads` says whether this worker offloads."""
 
 
 def check_arguments(model: Any, optimizer: Any, scaler: Any, check_every: Any) -> tuple[torch.optim.Optimizer, ...]:

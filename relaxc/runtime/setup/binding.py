@@ -13,6 +13,7 @@ from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.exchange.buffers import make_memory
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.low_rank import start_factors
+from relaxc.runtime.exchange.offload import OffloadedBucket
 from relaxc.schedule.plan_schedule import ScheduledBucket
 
 
@@ -36,7 +37,9 @@ def bind_bucket(
     optimizer: torch.optim.Optimizer | None = None,
 ) -> BoundBucket:  # fmt: skip
     """Allocate the memory of a bucket. `sources` are by parameter, and a program may read the states of `optimizer`."""
-    memory = make_memory(bucket, checked.parameters.device)
+    memory = make_memory(bucket, checked.device)
     start_factors(bucket.program, memory, bucket.members, checked.compiled.seed)
     own = {p: sources[p] for p in bucket.parameters}
-    return BoundBucket(bucket, own, memory, optimizer, engine)
+    stream = checked.kernels.copy_stream
+    offloaded = None if stream is None else OffloadedBucket(bucket, own, optimizer, stream)
+    return BoundBucket(bucket, own, memory, optimizer, engine, offloaded)

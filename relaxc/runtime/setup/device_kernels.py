@@ -1,4 +1,4 @@
-"""Loads the plan's kernels for the device of the model."""
+"""Loads the plan's kernels on an NVIDIA GPU."""
 
 from __future__ import annotations
 
@@ -9,39 +9,11 @@ import torch
 
 from relaxc.build import native
 from relaxc.build.cuda_kernels import Capability, rebuilt_cubin, usable_cubin
-from relaxc.build.plan_directory import usable_library
-from relaxc.build.targets import Targets
 from relaxc.errors import BuildError, ModelError
 from relaxc.manifest import LaunchPlan, Manifest
 from relaxc.protocol.message_layout import FLOAT_BYTES, Field
-from relaxc.runtime.attach_results import LoadedKernels
-from relaxc.runtime.model.parameters import ModelParameters
 
-UPDATE = "install NVIDIA's driver for this GPU, or train on the CPU with model.cpu()"
-
-
-def load_kernels(manifest: Manifest, folder: Path | None, library: Path | None, device: torch.device) -> LoadedKernels:
-    """Load the kernels of the plan in `folder`. `library` is the file with its kernels for a CPU, if that is known.
-
-    Raises BuildError (RX05) if there are no kernels for the device, and they can't be built.
-    """
-    if device.type != "cpu":
-        return LoadedKernels(None, device_library(folder, manifest, device))
-    if library is None and folder is not None and has_kernels(manifest):
-        library = usable_library(folder, manifest)
-    return LoadedKernels(None if library is None else str(library), None)
-
-
-def has_kernels(manifest: Manifest) -> bool:
-    encoded = any(exchange.codec for body in manifest.bodies for exchange in body.exchanges)
-    return encoded or any(body.program.fused_kernels for body in manifest.bodies if body.program is not None)
-
-
-def targets_for(read: ModelParameters | None) -> Targets:
-    """The device of the model, or the CPU without a model."""
-    if read is None or read.device.type == "cpu":
-        return Targets()
-    return Targets(cpu=False, architectures=("sm_{}{}".format(*torch.cuda.get_device_capability(read.device)),))
+UPDATE = "install NVIDIA's driver for this GPU"
 
 
 def device_library(folder: Path | None, plan: Manifest, device: torch.device) -> native.DeviceLibrary:
@@ -68,14 +40,14 @@ def _driver() -> native.Driver:
 def _load(
     driver: native.Driver, device: torch.device, launches: list[native.LaunchPlan], folder: Path, plan: Manifest
 ) -> native.DeviceLibrary:
-    """Load the plan's own cubin. An older driver gets one that the NVRTC of its CUDA version has built."""
+    """Load the plan's own cubin. If it has none for this GPU, or the driver refuses it, build one for the driver."""
     capability: Capability = driver.capability(device.index)
 
     def load(image: Path) -> native.DeviceLibrary:
         return native.DeviceLibrary(driver, device, device.index, image.read_bytes(), launches)
 
     try:
-        return load(usable_cubin(folder, plan, capability))
+        return load(usable_cubin(folder, plan, capability, None, driver.version // 1000))
     except native.DriverError as error:
         refused = error
     try:

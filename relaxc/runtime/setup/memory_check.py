@@ -16,10 +16,10 @@ from relaxc.units import format_bytes
 META = torch.device("meta")
 
 
-def check_memory(scheduled: ScheduledPlan) -> None:
+def check_memory(scheduled: ScheduledPlan, device: torch.device) -> None:
     """Raises ModelError (RX0425) if a GPU has too little free memory for the plan."""
     needed = bytes_needed(scheduled) + scratch_needed(scheduled.manifest, scheduled.parameters)
-    refuse_full(needed + _residual_copies(scheduled), scheduled.parameters.device)
+    refuse_full(needed + _residual_copies(scheduled), device)
 
 
 def refuse_full(needed: int, device: torch.device) -> None:

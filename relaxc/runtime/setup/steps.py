@@ -8,13 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-import torch
 import torch.distributed as dist
 from torch import nn
 
 from relaxc.build import native
-from relaxc.manifest import Manifest
-from relaxc.runtime.attach_results import CheckedModel, Connection, LoadedKernels, ScheduledPlan
+from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import broadcast_model
 from relaxc.runtime.comm.channels import gloo_channels
 from relaxc.runtime.comm.failure import FailureMonitor
@@ -29,6 +27,7 @@ from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.binding import bind_bucket, make_engine
 from relaxc.runtime.setup.consistency import compare_workers
+from relaxc.runtime.setup.kernel_choice import KernelFiles, load_kernels
 from relaxc.runtime.setup.make_programs import make_programs
 from relaxc.runtime.setup.memory_check import check_memory
 from relaxc.runtime.setup.nodes import local_size_warnings, resolve_nodes
@@ -43,16 +42,12 @@ from relaxc.schedule.pieces import pipeline_depth
 from relaxc.schedule.plan_schedule import unused_bodies
 
 
-def check_model(
-    compiled: Manifest,
-    training: TrainingObjects,
-    options: AttachOptions,
-    load_kernels: Callable[[torch.device], LoadedKernels],
-) -> CheckedModel:
+def check_model(files: KernelFiles, training: TrainingObjects, options: AttachOptions) -> CheckedModel:
     """Read the parameters of the model, and load the kernels for its device.
 
     Raises ModelError or BuildError if the plan can't serve the model.
     """
+    compiled = files.manifest
     drop_gathered_weights(training.model)  # else an evaluation before attach hides the sharded parameters
     parameters = read_parameters(training.model)
     refuse_attached(parameters.tensors)
@@ -61,7 +56,7 @@ def check_model(
         compiled = manifest_with_local_size(compiled, 1)  # the processes of a node are the shards of one worker
     refuse_other_model(compiled, parameters)
     warnings = (*compiled.cautions, *check_optimizers(compiled, parameters, training.optimizers))
-    return CheckedModel(compiled, training, parameters, load_kernels(parameters.device), warnings)
+    return CheckedModel(compiled, training, parameters, load_kernels(files, parameters, options.offload), warnings)
 
 
 def prepare(checked: CheckedModel, rank: int, workers: int, group: dist.ProcessGroup | None = None) -> ScheduledPlan:
@@ -80,7 +75,7 @@ def prepare(checked: CheckedModel, rank: int, workers: int, group: dist.ProcessG
         *world_size_warnings(manifest, workers),
     )
     scheduled = ScheduledPlan(manifest, parameters, schedule, optimizer_groups, warnings)
-    check_memory(scheduled)
+    check_memory(scheduled, checked.device)
     return scheduled
 
 

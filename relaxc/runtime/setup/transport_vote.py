@@ -38,7 +38,7 @@ def _worker_obstacle(checked: CheckedModel, options: AttachOptions) -> str:
         return "the model is not on a CUDA device"
     if options.membership is not None:  # NCCL can't abort safely while it connects, which each change of members needs
         return MEMBERSHIP
-    if checked.kernels.device_library is None:
+    if checked.offloads:
         return "the plan is offloaded to the host"
     if checked.parameters.sharded:  # FSDP's own collectives run in other groups of workers, in an order of its choice
         return "the model is sharded"

@@ -176,6 +176,16 @@ def test_the_nvrtc_of_the_drivers_cuda_is_chosen(monkeypatch: pytest.MonkeyPatch
     assert [nvrtc.find(major).path for major in (None, 12, 13, 11)] == ["b", "c", "b", "b"]
 
 
+def test_nvrtc_is_chosen_among_those_that_know_the_card(monkeypatch: pytest.MonkeyPatch) -> None:
+    installed = [nvrtc.Nvrtc("new", (13, 5), (80, 120)), nvrtc.Nvrtc("old", (12, 6), (70, 80))]
+    monkeypatch.setattr(nvrtc, "_installed", lambda _paths: tuple(installed))
+    assert [nvrtc.find(major, "sm_70").path for major in (None, 12, 13)] == ["old"] * 3
+    assert [nvrtc.find(12, name).path for name in ("sm_80", "sm_120")] == ["old", "new"]
+    installed.pop()
+    error = refused(lambda: nvrtc.find(13, "sm_70"))
+    assert error.code == "RX0531" and "pip install nvidia-cuda-nvrtc-cu12" in (error.help or "")
+
+
 # --- the command line
 
 SPEC = "relax gradients { compress = 8bit }\n"

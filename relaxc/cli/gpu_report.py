@@ -1,0 +1,66 @@
+"""Prints facts about the first accelerator as JSON, for `relaxc doctor`: `python -m relaxc.cli.gpu_report`.
+
+`relaxc doctor` runs this in a process of its own, since a wrong kernel or driver may crash. Each line has one finding,
+so that the earlier findings survive a crash.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import asdict
+
+import torch
+from torch import nn
+
+import relaxc
+from relaxc.build import native, nvrtc
+from relaxc.build.runtime_library import load_runtime
+from relaxc.cli.doctor import Finding, Level
+from relaxc.errors import RelaxError
+from relaxc.runtime.setup.kernel_choice import KernelFiles
+from relaxc.units import format_bytes
+
+SPECS = ("quickstart", "topk", "diloco")
+"""Their kernels quantize, select the largest elements, and update weights and states."""
+DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
+OFFLOADS = "attach goes on with offload=True"
+
+
+def findings() -> Iterator[Finding]:
+    """Yield the findings about the accelerator, which must exist."""
+    kind = torch.accelerator.current_accelerator()
+    assert kind is not None
+    device, module = torch.device(kind.type, 0), torch.get_device_module(kind)
+    name = module.get_device_name(0) if hasattr(module, "get_device_name") else kind.type
+    cards = f"{torch.accelerator.device_count()} x {name}"
+    if kind.type != "cuda" or torch.version.hip:
+        help = f"relaxc has kernels only for NVIDIA's GPUs, so {OFFLOADS}"
+        yield Finding("GPU", Level.WARN, f"{cards}, ROCm {torch.version.hip}" if torch.version.hip else cards, help)
+        return
+    architecture = "sm_{}{}".format(*torch.cuda.get_device_capability(device))
+    memory = format_bytes(torch.cuda.get_device_properties(device).total_memory)
+    yield Finding("GPU", Level.OK, f"{cards}, {architecture}, {memory}")
+    try:
+        load_runtime()
+        version = native.Driver("").version
+        yield Finding("driver", Level.OK, f"CUDA {version // 1000}.{version % 1000 // 10}")
+        compiler = nvrtc.find(version // 1000, architecture)
+        yield Finding("NVRTC", Level.OK, f"{compiler.version[0]}.{compiler.version[1]} ({compiler.path})")
+        yield Finding("self-test", Level.OK, f"{_self_test(device)} kernels give the results of the CPU")
+    except RelaxError as error:
+        yield Finding("self-test", Level.WARN, f"{error.code}: {error.message}", f"{OFFLOADS}; {error.help}")
+
+
+def _self_test(device: torch.device) -> int:
+    """Run the self-test of attach for SPECS, and return the number of kernels. Raises BuildError if it fails."""
+    model = nn.ParameterList(torch.zeros(1, dtype=dtype) for dtype in DTYPES.values())
+    plans = [relaxc.compile(spec, model=model) for spec in SPECS]
+    for plan in plans:
+        KernelFiles(plan.manifest, plan.folder, plan.library).for_device(device, DTYPES)
+    return sum(len(plan.manifest.launches) for plan in plans)
+
+
+if __name__ == "__main__":
+    for finding in findings():
+        print(json.dumps(asdict(finding)), flush=True)

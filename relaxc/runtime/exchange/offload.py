@@ -1,0 +1,143 @@
+"""Copies between the device and host memory, where the kernels of `attach(..., offload=True)` run.
+
+States, residuals and messages never leave the host. Kernels also read weights, gradients and states of the optimizer:
+these are fetched before the kernels run, and stored if a kernel has written them. No copy makes the host wait when it
+starts. Only torch's device-neutral calls are used, so any accelerator will do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+import torch
+
+from relaxc.build import native
+from relaxc.kinds import OperandKind
+from relaxc.manifest import GRAD, WEIGHT, Operand
+from relaxc.runtime.model.optimizer_groups import optimizer_state
+from relaxc.schedule.copies import bucket_operands
+from relaxc.schedule.plan_schedule import ScheduledBucket
+
+
+class HostCopy:
+    """A tensor in pinned host memory that stands for a tensor on `device`."""
+
+    def __init__(self, tensor: torch.Tensor, device: torch.device) -> None:
+        self.tensor, self._device = tensor, device
+        self._copied = torch.Event(device)
+        """Follows the latest copy in either direction."""
+
+    def fetch(self, value: torch.Tensor, stream: torch.Stream | None = None) -> None:
+        """Start to copy `value` to the host. On a side `stream`, the current stream goes on without the copy."""
+        current, value = torch.accelerator.current_stream(self._device), value.detach()
+        if stream is None:
+            stream = current
+        else:
+            stream.wait_stream(current)
+            value.record_stream(stream)
+        with stream:
+            self.tensor.copy_(value, non_blocking=True)
+        self._copied.record(stream)
+
+    def store(self, target: torch.Tensor) -> None:
+        """Start to copy the tensor to `target`, on the current stream."""
+        target.detach().copy_(self.tensor, non_blocking=True)
+        self._copied.record(torch.accelerator.current_stream(self._device))
+
+    def is_idle(self, wait: bool) -> bool:
+        """Return whether the latest copy has ended, so that the host may use the tensor."""
+        if wait:
+            self._copied.synchronize()
+        return wait or self._copied.query()
+
+
+class HostGradient:
+    """Copies the gradient of `source`. The C++ runtime's OffloadedSource calls these methods, too."""
+
+    def __init__(self, source: native.GradientSource, copy: HostCopy, stream: torch.Stream) -> None:
+        self._source, self._copy, self._stream = source, copy, stream
+
+    def fetch(self, in_backward: bool = True) -> torch.Tensor | None:
+        """Start to copy the gradient, and return the tensor that will have it, or None without a gradient."""
+        gradient = self._source.grad
+        if gradient is None or gradient.layout != torch.strided or gradient.dtype != self._copy.tensor.dtype:
+            return gradient  # the reducer refuses such a gradient
+        self._copy.fetch(gradient, self._stream if in_backward else None)
+        return self._copy.tensor
+
+    def has_arrived(self, wait: bool) -> bool:
+        return self._copy.is_idle(wait)
+
+    def store(self, value: torch.Tensor) -> None:
+        """Start to copy `value`, a tensor on the host, to the gradient."""
+        if value.data_ptr() != self._copy.tensor.data_ptr():
+            self._copy.is_idle(wait=True)
+            self._copy.tensor.copy_(value)
+        gradient = self._source.grad
+        # After backward(create_graph=True) the gradient belongs to the user's graph, and must not change.
+        if gradient is None or gradient.requires_grad:
+            self._source.grad = gradient = torch.empty_like(self._source.local, requires_grad=False)
+        self._copy.store(gradient)
+
+
+class OffloadedBucket:
+    """The copies of the operands that the kernels of one bucket take from the device.
+
+    Kernels get `sources` in place of the sources on the device. Both are keyed by the number of the parameter.
+    """
+
+    def __init__(
+        self, bucket: ScheduledBucket, on_device: Mapping[int, native.GradientSource],
+        optimizer: torch.optim.Optimizer | None, stream: torch.Stream,
+    ) -> None:  # fmt: skip
+        """`stream` copies gradients while the backward pass runs."""
+        self._on_device, self._optimizer = on_device, optimizer
+        weights = [source.local for source in on_device.values()]
+        self.copies = {o: dict(zip(on_device, _pinned_like(weights), strict=True)) for o in bucket_operands(bucket)}
+        """By operand and parameter."""
+        self._gradients = {p: HostGradient(on_device[p], copy, stream) for p, copy in self.copies.get(GRAD, {}).items()}
+        self.sources = {
+            p: native.OffloadedSource(source, self._host_weight(p), self._gradients.get(p))
+            for p, source in on_device.items()
+        }
+
+    def _host_weight(self, parameter: int) -> torch.Tensor:
+        if WEIGHT in self.copies:
+            return self.copies[WEIGHT][parameter].tensor
+        # Only the layout is read. The system gives no memory to pages that are never touched.
+        return torch.empty_like(self._on_device[parameter].local, device="cpu", requires_grad=False)
+
+    def fetch(self, operands: Iterable[Operand], in_backward: bool = False) -> None:
+        """Start to copy these operands to the host."""
+        for operand in operands:
+            for p, copy in self.copies[operand].items():
+                source = self._on_device[p]
+                if operand == GRAD:
+                    self.sources[p].grad = self._gradients[p].fetch(in_backward)
+                elif operand.kind != OperandKind.OPTIMIZER:
+                    copy.fetch(source.local)
+                elif (state := optimizer_state(self._optimizer, source.parameter, operand.name)) is not None:
+                    copy.fetch(state)
+                else:
+                    copy.is_idle(wait=True)
+                    copy.tensor.zero_()
+
+    def has_arrived(self, operands: Iterable[Operand], wait: bool) -> bool:
+        """Return whether kernels may use these operands. Operands that stay on the host are ignored."""
+        return all(copy.is_idle(wait) for operand in operands for copy in self.copies.get(operand, {}).values())
+
+    def store(self, written: Sequence[Operand]) -> None:
+        """Start to copy the weights and gradients among `written` to the device."""
+        for p, source in self.sources.items():
+            if WEIGHT in written:
+                self.copies[WEIGHT][p].store(self._on_device[p].local)
+            if GRAD in written and (gradient := source.grad) is not None:
+                self._gradients[p].store(gradient)
+
+
+def _pinned_like(weights: Sequence[torch.Tensor]) -> list[HostCopy]:
+    """Return copies with the layouts of `weights`. They share one allocation, which torch rounds to a power of two."""
+    sizes = [weight.numel() for weight in weights]
+    flat = torch.empty(sum(sizes), dtype=weights[0].dtype, device="cpu", pin_memory=True)
+    parts = zip(torch.split(flat, sizes), weights, strict=True)
+    return [HostCopy(part.as_strided(w.shape, w.stride()).detach(), w.device) for part, w in parts]

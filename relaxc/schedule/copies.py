@@ -1,0 +1,44 @@
+"""Which operands are copied from the device to the host, and when, if a worker offloads.
+
+The runtime (runtime/exchange/offload.py), its check of the memory and the prediction share these rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from relaxc.kinds import OperandKind, OperationKind, Stage
+from relaxc.manifest import GRAD, Operand, OperationPlan, ProgramPlan
+from relaxc.schedule.plan_schedule import ScheduledBucket
+from relaxc.schedule.stages import LockstepParameters, early_operations
+
+ON_DEVICE = (OperandKind.WEIGHT, OperandKind.GRAD, OperandKind.OPTIMIZER)
+"""The kinds of operands that belong to the user's model or optimizer."""
+
+
+def kernel_operands(program: ProgramPlan, fused_kernels: Iterable[int]) -> list[Operand]:
+    """Return the operands on the device that the fused kernels with these numbers use."""
+    kernels = (program.fused_kernels[number].kernels[0] for number in fused_kernels)
+    return list(dict.fromkeys(o for kernel in kernels for o in kernel.operands if o.kind in ON_DEVICE))
+
+
+def bucket_operands(bucket: ScheduledBucket) -> list[Operand]:
+    """Return the operands of a bucket that need a copy in host memory."""
+    if bucket.holds_gradients:
+        return [GRAD]
+    return kernel_operands(bucket.program, range(len(bucket.program.fused_kernels)))
+
+
+def early_operands(group: LockstepParameters) -> list[Operand]:
+    """Return the operands that are fetched during the backward pass, for the exchange that starts there."""
+    return _operands(group.program, early_operations(group))
+
+
+def stage_operands(group: LockstepParameters, stage: Stage, has_started: bool = False) -> list[Operand]:
+    """Return the operands that are fetched when a stage begins. `has_started`: its first part has run early."""
+    fetched = early_operands(group) if has_started else []
+    return [operand for operand in _operands(group.program, group.stage(stage)) if operand not in fetched]
+
+
+def _operands(program: ProgramPlan, operations: Iterable[OperationPlan]) -> list[Operand]:
+    return kernel_operands(program, (o.number for o in operations if o.kind == OperationKind.COMPUTE))
