@@ -150,6 +150,17 @@ def test_a_replica_with_a_stopped_rank_is_excluded_and_joins_again(run: Run) -> 
     run.end(healthy, faulty)
 
 
+@pytest.mark.slow
+def test_the_shards_of_a_slow_replica_skip_the_same_iterations(run: Run) -> None:
+    run.job |= {"spec": "rarely", "paced": True}
+    fast, slow, faulty = run.start(), run.start(pause=1.0), run.start({0: "is killed"})
+    run.until_members(fast, slow, faulty)
+    run.arm()
+    run.until_members(fast, slow, steps=8)
+    run.end(fast, slow)
+    assert slow[0].event("result")["skipped"] > 0
+
+
 def test_members_that_do_not_suit_the_run_end_alone(run: Run) -> None:
     run.job["spec"] = "none"
     healthy = run.start()

@@ -1,6 +1,7 @@
 """A worker of test_sharded_members.py: one shard of a replica, in an ordinary loop with a real membership."""
 
 import hashlib
+import itertools
 import os
 import signal
 import time
@@ -81,7 +82,9 @@ def train_shard(plan, job, log):
     log("attached", iteration=relaxed.iterations)
     data = torch.randn(600, 6, generator=torch.Generator().manual_seed(0))
     fault = job.get("fault")
-    for samples in relaxc.ElasticBatchSampler(data, 12, membership):
+    sampler = iter(relaxc.ElasticBatchSampler(data, 12, membership))
+    for _ in relaxed.paced(10**9, scheduler) if job.get("paced") else itertools.count():
+        samples = next(sampler)
         loss = (model(data[samples]) - data[samples, :3].sin()).square().mean()
         if fault and Path(job["armed"]).exists() and relaxed.iterations >= int(Path(job["armed"]).read_text()):
             FAULTS[fault](relaxed._attachment.connection)
@@ -100,9 +103,9 @@ def train_shard(plan, job, log):
         if relaxed.every(5):
             with relaxed.consensus(), torch.no_grad():
                 model(data[:2])  # FSDP keeps the gathered weights of the outermost module
-        if relaxed.iterations >= int(Path(job["end"]).read_text()):
-            break
-        time.sleep(0.02)
+            if relaxed.iterations >= int(Path(job["end"]).read_text()):
+                break
+        time.sleep(job.get("pause", 0.02))
     with relaxed.consensus():
-        log("result", weights=digest(model.parameters()))
+        log("result", skipped=relaxed.stats()["skipped"], weights=digest(model.parameters()))
     relaxed.detach()
