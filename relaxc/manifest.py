@@ -350,8 +350,8 @@ class BodyPlan(msgspec.Struct, frozen=True):
     """The program of the parameters that `selector` matches and no earlier selector does.
 
     `replication` describes the weights after an iteration: `replicated` (equal on all workers), `local`, or `runs`
-    (equal after each run of an `every` block). `staleness` is in iterations, -1 without a limit. For `min_eigenvalue`
-    and `anchor` see compiler/analysis/summary.py.
+    (equal after each run of an `every` block). `staleness` is in iterations, -1 without a limit. For the fields after
+    it see compiler/analysis/summary.py.
     """
 
     selector: Any
@@ -362,6 +362,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
     staleness: int
     min_eigenvalue: float = -1.0
     anchor: str | None = None
+    replicated_states: tuple[str, ...] = ()
 
     @property
     def has_replicated_gradient(self) -> bool:

@@ -55,7 +55,7 @@ class Plan:
     def attach(
         self, model: nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], *,
         group: dist.ProcessGroup | DeviceMesh | None = None, scaler: Any = None,
-        timeout: timedelta | float | None = None, check_every: int = 0, membership: Membership | None = None,
+        timeout: timedelta | float | None = None, check_every: int = 100, membership: Membership | None = None,
         state: Sequence[Any] = (), gradient_as_bucket_view: bool = False, transport: str = "auto",
         offload: bool = False,
     ) -> AttachedPlan:  # fmt: skip
@@ -76,7 +76,8 @@ class Plan:
                 with a membership.
             scaler: The GradScaler, if the loop uses one.
             timeout: Seconds after which a wait for another worker fails. Default: the timeout of the process group.
-            check_every: Iterations between two comparisons of the weights that must be equal on all workers. 0: never.
+            check_every: Iterations between two comparisons of the weights and states that must be equal on all workers.
+                0 turns them off, for workers whose devices round differently.
             membership: The result of `relaxc.membership()`, for a run that goes on when workers fail.
             state: With a membership, the objects with `state_dict()` and `load_state_dict()` that are the same on all
                 workers, such as a learning-rate scheduler.

@@ -161,6 +161,7 @@ class AttachedPlan:
             )  # fmt: skip
         join, handles = self._attachment.iteration.join, []
         self._attachment.iteration.begin()  # a worker without a batch runs no forward
+        self._attachment.iteration.equal_replicas.finish()
         join.enter()
         if self._programs is None:  # else the hooks are there
             handles = register_module_hooks(self._attachment.checked.training.model, self._attachment.iteration)

@@ -117,7 +117,7 @@ DIFFERENCES = {
     "other_stride": ["0.weight f32[4, 6] stride [6, 1], rank 2 has 0.weight f32[4, 6] stride [1, 4]"],
     "frozen": ["differ in parameter: rank 0 has 0.bias f32[4]", "rank 2 has 1.weight f32[4]"],
     "other_buffer": ["differ in buffer: rank 0 has 1.running_mean torch.float32[4], rank 2 has mask torch.float32[3]"],
-    "checks": ["differ in argument of attach: rank 0 has check_every = 0, rank 2 has check_every = 2"],
+    "checks": ["differ in argument of attach: rank 0 has check_every = 100, rank 2 has check_every = 2"],
     "scales": ["differ in argument of attach: rank 0 has scaler = False, rank 2 has scaler = True"],
     "other_relaxc": ["differ in version of relaxc: rank 0 has ", ", rank 2 has 0.0.0-other"],
     "smaller_pieces": ["ranks 0 and 2 differ in the sizes of their messages"],

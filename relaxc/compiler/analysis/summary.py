@@ -47,6 +47,8 @@ class BodySummary:
     (stability.min_stable_eigenvalue)."""
     anchor: str | None = None
     """The state that holds the common weights of all workers while their own weights differ, as in DiLoCo."""
+    replicated_states: tuple[str, ...] = ()
+    """The states that are always equal on all workers."""
 
     @property
     def consensus(self) -> bool:
@@ -61,8 +63,9 @@ def summarize(body: Body) -> BodySummary:
     min_eigenvalue = min_stable_eigenvalue(body)
     if min_eigenvalue is None:
         min_eigenvalue = -1.0  # no mixing matrix may have -1: it would swap the values of two workers for ever
+    equal = tuple(name for name, replication in facts.states.items() if replication < LOCAL)
     return BodySummary(
-        facts.summary, by_phase_block, staleness(body), asynchronous, min_eigenvalue, _anchor(body, facts)
+        facts.summary, by_phase_block, staleness(body), asynchronous, min_eigenvalue, _anchor(body, facts), equal
     )
 
 

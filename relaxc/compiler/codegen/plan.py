@@ -117,6 +117,7 @@ def _body(body: PathBody, facts: BodySummary, kernels: Kernels) -> BodyPlan:
         staleness=facts.staleness,
         min_eigenvalue=facts.min_eigenvalue,
         anchor=facts.anchor,
+        replicated_states=facts.replicated_states,
     )
 
 

@@ -1,4 +1,4 @@
-"""Averages and broadcasts tensors over the workers, and checks that replicas are equal."""
+"""Averages and broadcasts tensors over the workers, and computes checksums."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 from torch import nn
 
-from relaxc.errors import ExchangeError
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.model.plain_tensors import plain_parts
 
@@ -127,22 +126,3 @@ def _fingerprint(tensor: torch.Tensor) -> torch.Tensor:
         total += torch.stack([part.sum(dtype=torch.int64), positions.mul_(part).sum()])
         first += part.numel()
     return total
-
-
-def check_replicas(
-    names: Sequence[str], tensors: Sequence[torch.Tensor], groups: ProcessGroups, iteration: int
-) -> None:
-    """Check that `tensors` are equal on all workers. Collective.
-
-    Raises ExchangeError RX0605 on every worker, with the first name in `names` whose tensor differs.
-    """
-    checksums = groups.gather_tensors(fingerprint(tensors))
-    for number, name in enumerate(names):
-        for rank, checksum in enumerate(checksums):
-            if not torch.equal(checksum[number], checksums[0][number]):
-                raise ExchangeError(
-                    "RX0605",
-                    f"replicas differ after iteration {iteration}: "
-                    f"parameter {name} of rank {rank} differs from its value on rank 0",
-                    "look for code that changes weights, gradients or the learning rate on some workers only",
-                )

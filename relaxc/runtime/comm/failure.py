@@ -37,6 +37,7 @@ DELIVERY_TIMEOUT = 60.0
 
 OTHER_FAILED = "another worker's exchange failed"
 INTERRUPTED = "an exception interrupted backward()"
+NOT_FINITE = "the weights aren't finite"
 STORE_HOST = "the process that hosts the TCPStore (rank 0 or torchrun's agent)"
 RESTART = "restart the run from the last checkpoint"
 UNEVEN_LOOPS = "if the workers' loops differ in length, put them into `with relaxed.join():`"
@@ -255,6 +256,10 @@ class FailureMonitor:
         """Called when an exception in the user's code interrupted backward(), so that this exchange can't complete."""
         self._log.publish(FailureReport(self._rank, INTERRUPTED, iteration))
 
+    def report_not_finite(self, iteration: int) -> None:
+        """Tell the other workers that this worker ends because its weights aren't finite."""
+        self._log.publish(FailureReport(self._rank, NOT_FINITE, iteration))
+
     def raise_error(self, code: str, message: str, help: str) -> NoReturn:
         """Raises the error for a mistake of the user that the C++ runtime has noticed."""
         raise (ModelError if code.startswith("RX04") else ExchangeError)(code, message, help)
@@ -267,6 +272,8 @@ class FailureMonitor:
             return ExchangeError(
                 "RX0604", f"{failed}{_connection(own)}, and {STORE_HOST} {state} ({first_line(own.error)})", RESTART
             )
+        if sick := [rank for rank, report in reports.items() if report.error == NOT_FINITE]:
+            return ExchangeError("RX0701", f"rank {self._rank}: {NOT_FINITE} on rank {_list(sick)}", RESTART)
         missing = [r for r in range(self._workers) if r not in reports]
         calls = {rank: report.call for rank, report in reports.items() if report.call}
         if calls and len(calls) < len(reports) and not missing:

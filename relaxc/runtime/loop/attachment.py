@@ -6,6 +6,7 @@ import warnings
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 
 import torch
 from torch import nn
@@ -59,10 +60,10 @@ class Attachment:
         self._exchanges = self._requires_sync = True
         self.iteration: Iteration
         if options.membership is None:
-            self.iteration = Iteration(training, options)
+            self.iteration = Iteration(checked, options)
         else:
             kind = ShardedIteration if options.membership.replica.is_sharded else ElasticIteration
-            self.iteration = kind(training, options, progress, self._change_view)
+            self.iteration = kind(checked, options, progress, self._change_view)
         self.iteration.connect(scheduled, connection)
         self.iteration.on_iteration_end = weak_call(self._end_iteration)
         self._intervals = Intervals(self.stats())
@@ -148,7 +149,10 @@ class Attachment:
         self._finalizer()
         if self.connection.programs is not None:
             self.progress.add_results(membership.view.number, self.connection.programs.results)
-        carried = collect(self.connection)
+        carried = replace(
+            collect(self.scheduled, self.connection), is_finite=self.iteration.finite_values.everywhere(),
+            is_outvoted=self.iteration.equal_replicas.is_outvoted,
+        )  # fmt: skip
         self.connection.groups.close()
         for source in self.connection.sources:  # an exchange that was given up may still write to the gradients
             source.grad = None
@@ -271,6 +275,7 @@ class Attachment:
         if self._programs is not None:
             self._programs.quiesce()
             self._programs.drain()
+        self.iteration.equal_replicas.finish()
 
 
 def _stop(reducer: native.GradientReducer, queues: Sequence[native.Engine], failures: FailureMonitor) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from socket import gethostname
 from typing import Any
 
 import torch
@@ -10,10 +11,10 @@ from torch import nn
 from torch._compile import _disable_dynamo
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
+from relaxc.runtime.loop.checks.finite_values import GradientGuard
 from relaxc.runtime.loop.iteration import Closure, Iteration
 from relaxc.runtime.membership.progress import Progress
-from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.setup.arguments import AttachOptions
 
 MAX_STEPS_PER_ITERATION = 100
@@ -31,14 +32,15 @@ class ElasticIteration(Iteration):
 
     def __init__(
         self,
-        training: TrainingObjects,
+        checked: CheckedModel,
         options: AttachOptions,
         progress: Progress,
         change_view: Callable[[], None],
     ) -> None:
-        super().__init__(training, options)
+        super().__init__(checked, options)
         assert options.membership is not None
         self._membership, self._progress, self._change_view = options.membership, progress, change_view
+        self.guard = GradientGuard(checked.training)
         self._between_iterations = True
         """Whether no training forward has run since the last iteration ended."""
         self._stepped: list[int] = []
@@ -50,6 +52,7 @@ class ElasticIteration(Iteration):
         super().connect(scheduled, connection)
         self._failures, self._pre_iteration_hook = connection.failures, connection.pre_iteration_hook
         self._exchanges_gradients = scheduled.manifest.exchanges_gradients
+        self.guard.connect(self.finite_values, connection, f"rank {connection.groups.rank} on {gethostname()}")
 
     @property
     def left_out(self) -> bool:
@@ -123,6 +126,7 @@ class ElasticIteration(Iteration):
         self._run(super().backward_done)
 
     def pre_step(self, number: int, optimizer: torch.optim.Optimizer, closure: Closure | None) -> Closure | None:
+        self._leave_if_sick(has_stepped=False)
         replaced: Closure | None = self._run(super().pre_step, number, optimizer, closure)
         if not self.left_out:
             return replaced
@@ -130,6 +134,11 @@ class ElasticIteration(Iteration):
             return self._hide_after(number, optimizer, closure)
         self._hide_gradients(number, optimizer)
         return None
+
+    def _leave_if_sick(self, has_stepped: bool) -> None:
+        """End the view before this worker sends values that aren't finite. The next handover heals the worker."""
+        if not self.left_out and not self.guard.is_healthy(has_stepped):
+            self._failures.view_ended = True
 
     def _step_without_program(self, number: int) -> None:
         self._run(super()._step_without_program, number)
@@ -145,6 +154,7 @@ class ElasticIteration(Iteration):
 
     def post_step(self, number: int) -> None:
         self._restore_gradients(number)
+        self._leave_if_sick(has_stepped=True)
         if self._exchanges_gradients and not self.left_out:
             self._progress.add_results(self._membership.view.number, 1)
         self._run(super().post_step, number)
@@ -152,6 +162,7 @@ class ElasticIteration(Iteration):
 
     def skipped_step(self, number: int) -> None:
         """Count a skipped step too, so that all workers have the same number of iterations."""
+        self._leave_if_sick(has_stepped=False)
         self._run(super().skipped_step, number)
         if not self._between_iterations:
             self._finish_step(number)
@@ -167,6 +178,7 @@ class ElasticIteration(Iteration):
 
     def _end_iteration(self) -> None:
         self._between_iterations = True
+        self.guard.end_iteration()
         if self.left_out:
             self._membership.left_out_count += 1
         else:

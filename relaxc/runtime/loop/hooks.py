@@ -111,6 +111,9 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms | None, iterati
             handles += [
                 m.register_forward_pre_hook(ModuleHook(iteration.wait_for_module), prepend=True) for m in readers
             ]
+    if isinstance(iteration, ElasticIteration):
+        guard = weak_call(iteration.guard.check_gradient)
+        handles += [p.register_post_accumulate_grad_hook(guard) for p in checked.parameters.tensors]  # type: ignore[no-untyped-call]
     if follows_all_steps:
         handles += register_module_hooks(model, iteration)
     handles.append(model.register_forward_pre_hook(ModuleHook(iteration.pre_forward), prepend=True))

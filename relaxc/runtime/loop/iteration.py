@@ -16,10 +16,12 @@ from torch._compile import _disable_dynamo
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.manifest import BodyPlan
-from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.detection.liveness import own_socket
 from relaxc.runtime.loop.checks.dropped_gradients import DroppedGradients
-from relaxc.runtime.loop.checks.misuse import ForwardChecks, ReplicaCheck, StepChecks
+from relaxc.runtime.loop.checks.equal_replicas import EqualReplicas
+from relaxc.runtime.loop.checks.finite_values import DroppedRounds, FiniteValues
+from relaxc.runtime.loop.checks.misuse import ForwardChecks, StepChecks
 from relaxc.runtime.loop.checks.resumed_replica import ResumedReplica
 from relaxc.runtime.loop.checks.selection import loop_checks
 from relaxc.runtime.loop.consensus import Consensus
@@ -29,7 +31,6 @@ from relaxc.runtime.loop.paced_iteration import PacedIteration, collective_call_
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
-from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.remedies import or_plain_delay
 from relaxc.runtime.setup.arguments import AttachOptions
 
@@ -48,8 +49,9 @@ class Iteration:
     Each method calls the misuse checks first, then `join`, then the programs.
     """
 
-    def __init__(self, training: TrainingObjects, options: AttachOptions) -> None:
-        self._training, self._options = training, options
+    def __init__(self, checked: CheckedModel, options: AttachOptions) -> None:
+        self._training, self._options = checked.training, options
+        self.finite_values = FiniteValues(checked.training, checked.parameters.local)
         self.on_iteration_end: Callable[[], None] = lambda: None
         """Called after the step of the last optimizer. With programs or a membership, a skipped step counts too."""
         self._iterations = 0
@@ -75,12 +77,15 @@ class Iteration:
         self._step_checks = [
             StepChecks(training, scheduled, connection, n, self.consensus) for n in range(len(training.optimizers))
         ]
-        self._replica_check = ReplicaCheck(training, scheduled, connection, self._options.check_every)
+        self.equal_replicas = EqualReplicas(training.optimizers, self._options, scheduled, connection)
         self.resumed_replica = ResumedReplica(training.optimizers, scheduled)
         self._checks = [
             self.resumed_replica,
+            self.equal_replicas,
             *loop_checks(training.optimizers, self._options.group, scheduled, connection),
         ]
+        if self._programs is not None and self._options.membership is None and DroppedRounds.is_needed(scheduled):
+            self._checks.append(DroppedRounds(self.finite_values, connection))
         self._has_begun = False
         """Whether the checks know that the current iteration has begun."""
         self._hidden: list[list[tuple[native.GradientSource, torch.Tensor | None]]] = [[] for _ in training.optimizers]
@@ -97,6 +102,8 @@ class Iteration:
             self._forward_checks.pre_forward(module)
         if self._programs is not None or self.join.active:
             self._start(whole=True)
+        elif not torch.compiler.is_compiling() and torch.is_grad_enabled() and not self.paused:
+            self.begin()
 
     def pre_module_forward(self, _module: nn.Module) -> None:
         """Before the forward of a module, which a loop may call without the whole model, as Lightning's training_step
@@ -206,17 +213,21 @@ class Iteration:
                 self.drift.after_step(number)
                 self._programs.post_step(number)
         if number == len(self._step_checks) - 1:
-            if not self.join.active:
-                self._replica_check.post_step(self.complete_deferred)
-            self.on_iteration_end()
+            self._last_step_done()
 
     def skipped_step(self, number: int) -> None:
         """Called instead of `pre_step` and `post_step` if a GradScaler skips the step."""
+        for check in self._checks:
+            check.skipped_step(number)
         if self._programs is not None:
             with torch.no_grad():
                 self._programs.skipped_step(number)
         if number == len(self._step_checks) - 1:
-            self.on_iteration_end()
+            self._last_step_done()
+
+    def _last_step_done(self) -> None:
+        self.equal_replicas.end_iteration(self.complete_deferred, self.join.active)
+        self.on_iteration_end()
 
     def other_model_steps(self) -> None:
         """Called before the step of an optimizer that has no parameter of this model."""

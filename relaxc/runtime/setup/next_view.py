@@ -77,7 +77,7 @@ def join_next_view(
             if failures == MAX_FAILURES:
                 raise _not_connected(membership, error) from error
             if connection is not None and carried is not None:  # only another shard has failed
-                carried = collect(connection)
+                carried = collect(scheduled, connection)
         else:
             align_shards(membership.replica, checked.training, progress, connection)
             membership.iteration = progress.iterations

@@ -6,19 +6,21 @@ saved for their results.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
 import torch
 
 from relaxc.kinds import OperationKind
 from relaxc.manifest import Operand, ProgramPlan
-from relaxc.runtime.attach_results import Connection
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
 from relaxc.runtime.state.control_state import control_prefix, restore_scalars
 from relaxc.runtime.state.entries import RESIDUAL_KINDS, entries
+from relaxc.runtime.state.replica_values import checksums, combined, replicated_values
 
 IN_FLIGHT = ("saved", "buffer")
 """The kinds of entries that only exchanges in flight need."""
@@ -27,6 +29,15 @@ DELAYED = ("queue/", "captured/")
 
 Control = dict[str, dict[str, float]]
 """By lockstep group, its host scalars and counters."""
+
+
+class SavedPart(NamedTuple):
+    """The plan's `state` that worker `rank` of `workers` saved in the checkpoint `name`."""
+
+    name: str
+    rank: int
+    workers: int
+    state: Mapping[str, Any]
 
 
 @dataclass(frozen=True)
@@ -42,15 +53,22 @@ class CarriedState:
     has_lost_a_round: bool = False
     """Whether a delayed exchange was dropped after its start had changed some states. These states then differ between
     workers, although the plan needs them to be equal."""
+    checksum: int = 0
+    is_finite: bool = True
+    is_outvoted: bool = False
+    """`MemberStatus` (donor.py) explains these three fields."""
+    saved: SavedPart | None = None
+    """Set if the state comes from a checkpoint."""
 
     def without_residuals(self) -> dict[str, torch.Tensor]:
         """The tensors that another worker can take over. Residuals are compression errors of this worker's messages."""
         return {key: t for key, t in self.tensors.items() if key.partition("/")[0] not in RESIDUAL_KINDS}
 
 
-def collect(connection: Connection) -> CarriedState:
+def collect(scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
     """Return the state of a connection whose engines have stopped. Tensors may share the memory of the old buffers."""
-    state = CarriedState(backwards=connection.reducer.iterations)
+    checksum = combined(checksums(list(replicated_values(scheduled, connection).values())))
+    state = CarriedState(backwards=connection.reducer.iterations, checksum=checksum)
     for entry in entries(connection):
         if entry.buffer.kind == "owner":
             state.owned[entry.key] = entry.first, entry.unscaled()

@@ -1,8 +1,8 @@
 """How all members of a view come to the same state.
 
-The donor is the worker that has applied the latest result of an exchange. A tie goes to the worker with the most
-iterations. Workers that lack this result, and processes that join, take over all of the donor's state
-(handover_messages.py). The others don't wait for that: they go on until an exchange needs all workers.
+donor.py chooses the donor. Workers that lack its latest result or whose values are damaged, and processes that join,
+take over all of the donor's state (handover_messages.py). The others don't wait for that: they go on until an exchange
+needs all workers.
 
 A left-out iteration may also have changed something on some workers only. So all workers take over the donor's
 counters, the settings of its optimizers, and the user's shared objects.
@@ -10,13 +10,15 @@ counters, the settings of its optimizers, and the user's shared objects.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
 from relaxc.kinds import ExchangeKind
+from relaxc.log import logger
 from relaxc.manifest import BodyPlan
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import average, broadcast_model
@@ -27,25 +29,13 @@ from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.state.carried_state import CarriedState, restore_state, skip_iterations
+from relaxc.runtime.state.checkpoint import Checkpoint
+from relaxc.runtime.state.donor import DonorChoice, MemberStatus, choose_donor, member_status
 from relaxc.runtime.state.handover_messages import (
     StateSender,
     copy_state,
     receive_state,
 )
-
-
-class MemberStatus(NamedTuple):
-    """The state that a worker brings to a view. The worker with the largest status is the donor."""
-
-    has_state: bool
-    last_result: list[int]
-    iterations: int
-    has_lost_a_round: bool
-
-    def is_behind(self, donor: MemberStatus) -> bool:
-        if not donor.has_state:  # a run begins, from a checkpoint if its workers have loaded one
-            return self.iterations < donor.iterations
-        return not self.has_state or self.last_result < donor.last_result
 
 
 class Handover:
@@ -62,19 +52,17 @@ class Handover:
     ) -> None:
         """`carried` is this worker's state from the previous view, or None if the worker has just joined."""
         self._training, self._scheduled, self._groups, self._progress = training, scheduled, groups, progress
-        has_lost_a_round = carried is not None and carried.has_lost_a_round
-        status = MemberStatus(carried is not None, list(progress.last_result), membership.iteration, has_lost_a_round)
+        status = member_status(carried, progress, membership.iteration)
         statuses = [MemberStatus(*each) for each in groups.gather(status)]
-        best = max(statuses)
-        if not best.has_state:
-            carried = CarriedState()
-            progress.take_over(Progress(membership.iteration))
+        choice = choose_donor(statuses)
+        self._donor, behind, best = choice.donor, choice.behind, statuses[choice.donor]
+        _log_choice(choice, statuses, groups.rank)
+        if not best.has_state and groups.rank not in behind:
+            carried = carried or CarriedState()
+            # A checkpoint counts as a result, so that no member that returns later replaces it by an older state.
+            progress.take_over(Progress(best.iterations, (membership.view.number if best.iterations else 0, 0)))
             if best.iterations == 0:
                 broadcast_model(training.model, groups)
-        self._donor = statuses.index(best)
-        behind = [rank for rank, each in enumerate(statuses) if each.is_behind(best)]
-        if any(each.has_lost_a_round for each in statuses):
-            behind = [rank for rank in range(groups.workers) if rank != self._donor]
         is_donor = groups.rank == self._donor
         common = broadcast_object(
             self._common_state(carried) if carried is not None and is_donor else None, self._donor, groups
@@ -89,7 +77,10 @@ class Handover:
         self._carried = None if groups.rank in behind else carried
         self._latest: dict[str, Any] | None = None
         """The values that the donor has changed while this worker received its state."""
-        self._restart_mixes()
+        self._saved = carried.saved if carried is not None and choice.is_exact and _is_repeatable(scheduled) else None
+        """The plan's state in a checkpoint, if the run continues exactly as it was saved."""
+        if self._saved is None:
+            self._restart_mixes()
 
     def _common_state(self, carried: CarriedState) -> dict[str, Any]:
         """The donor's counters and settings, which all workers take over."""
@@ -99,6 +90,8 @@ class Handover:
     def restore(self, connection: Connection) -> Connection:
         """Put the state of the run into the new engines of `connection`, and return the connection to train with."""
         restore_state(connection, self._complete())
+        if self._saved is not None:
+            Checkpoint(self._scheduled, connection).load(self._saved.state)
         if connection.programs is None:
             return connection
         self._catch_up(connection.programs)
@@ -141,6 +134,26 @@ class Handover:
                 average(list(restarted.values()), self._groups)
             kept = {key: tensor for key, tensor in carried.tensors.items() if key.split("/", 2)[-1] not in restarted}
             self._carried = replace(carried, tensors=kept)
+
+
+def _log_choice(choice: DonorChoice, statuses: Sequence[MemberStatus], own_rank: int) -> None:
+    """Log each unusual handover, on the donor and on the worker that it concerns."""
+    donor = statuses[choice.donor]
+    for rank in choice.behind:
+        if own_rank not in (rank, choice.donor):
+            continue
+        if not statuses[rank].is_finite:
+            logger.warning("rank %d has values that aren't finite, and takes the state of rank %d", rank, choice.donor)
+        elif rank in choice.differing:
+            logger.warning("replicas differ: rank %d takes the state of rank %d", rank, choice.donor)
+    if own_rank == choice.donor and donor.iterations and not donor.has_state:
+        logger.info("the run continues from iteration %d, the checkpoint of rank %d", donor.iterations, own_rank)
+
+
+def _is_repeatable(scheduled: ScheduledPlan) -> bool:
+    """Whether two runs have the same bits. The results of asynchronous exchanges depend on the timing."""
+    programs = (body.program for body in scheduled.manifest.bodies if body.program is not None)
+    return not any(transfer.asynchronous for program in programs for transfer in program.transfers)
 
 
 def _depends_on_neighbours(body: BodyPlan) -> bool:

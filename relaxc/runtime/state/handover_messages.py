@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from operator import methodcaller
 from typing import Any
+from zlib import crc32
 
 import torch
 from torch import nn
@@ -75,19 +76,25 @@ class StateSender(threading.Thread):
         state, self._state = self._state, {}  # the copy is freed when the thread ends
         with suppress(CollectiveError, AttributeError):  # the view has ended, and its groups are closed
             for rank in self._ranks:
-                _send(state, rank, self._groups)
-                send_object(self._latest, rank, self._groups)
+                checksum = _send(state, rank, self._groups)
+                send_object([checksum, self._latest], rank, self._groups)
 
 
-def _send(state: Mapping[str, Any], rank: int, groups: ProcessGroups) -> None:
-    """Send the state, except the frozen weights and buffers that the receiver has already, as in a fine-tuning run."""
+def _send(state: Mapping[str, Any], rank: int, groups: ProcessGroups) -> int:
+    """Send the state, except the frozen weights and buffers that the receiver has already, as in a fine-tuning run.
+
+    Return the checksum of the tensors.
+    """
     known = receive_object(rank, groups)
     frozen = [None if digest([t]) == other else t for t, other in zip(state["frozen"], known, strict=True)]
     state = {**state, "frozen": frozen}
     send_object(_without_data(state), rank, groups)
+    checksum = 0
     for tensor in _tensors(state):
         for message in _messages(tensor.cpu().contiguous()):
             send(message, rank, groups)
+            checksum = crc32(message.numpy().data, checksum)
+    return checksum
 
 
 def receive_state(
@@ -98,17 +105,21 @@ def receive_state(
     Return the plan's part of it. The second result has the number of `iterations` that the sender has made meanwhile,
     and its new settings.
 
-    Raises CollectiveError if the view ends before. Then nothing has changed.
+    Raises CollectiveError if the view ends before, or the state arrives damaged. Then nothing has changed.
     """
     started = time.monotonic()
     send_object([digest([t]) for t in _frozen(training.model, parameters)], rank, groups)
     leaves, structure = tree_flatten(receive_object(rank, groups))
+    checksum = 0
     for number, leaf in enumerate(leaves):
         if isinstance(leaf, torch.Tensor) and leaf.is_meta:
             leaves[number] = torch.empty(leaf.shape, dtype=leaf.dtype, device="cpu")
             for message in _messages(leaves[number]):
-                receive(message, rank, groups)
-    latest = receive_object(rank, groups)
+                checksum = crc32(receive(message, rank, groups).numpy().data, checksum)
+    expected, latest = receive_object(rank, groups)
+    if checksum != expected:
+        logger.warning("the state that rank %d has received from rank %d is damaged", groups.rank, rank)
+        raise CollectiveError("the checksum of the received state is wrong")
     state = tree_unflatten(leaves, structure)
     with torch.no_grad():
         for tensor, value in zip(

@@ -64,7 +64,8 @@ def align_shards(replica: Replica, training: TrainingObjects, progress: Progress
     }
     chosen = min(replica.gather(own), key=lambda counters: counters["order"])
     progress.iterations, progress.asked = chosen["progress"]
-    connection.reducer.restore(chosen["backwards"], [])
+    if chosen["backwards"] != own["backwards"]:  # else keep the delayed results that a checkpoint has brought
+        connection.reducer.restore(chosen["backwards"], [])
     for group, scalars in zip(groups, chosen["control"], strict=True):
         restore(group, scalars)
     training.set_settings(decode(torch.frombuffer(bytearray(chosen["settings"]), dtype=torch.uint8)))

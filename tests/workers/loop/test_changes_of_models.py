@@ -14,7 +14,6 @@ from torch import nn
 
 import relaxc
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.runtime.loop.checks import misuse
 
 GRADIENTS = "relax gradients"
 LOCAL = "relax with local_sgd { period = 2 }"
@@ -252,7 +251,7 @@ def own_scheduler(rank: int, _workers: int) -> str:
     model = loops.mlp()
     optimizer = loops.sgd(model)
     relaxed = loops.plan(GRADIENTS).attach(model, optimizer)
-    for t in range(misuse.SETTINGS_INTERVAL - 1):
+    for t in range(99):
         if t == 50 and rank == 1:
             optimizer.param_groups[0]["lr"] *= 0.5
         loops.step(model, optimizer, rank, t)

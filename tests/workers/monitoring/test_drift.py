@@ -50,11 +50,6 @@ def test_a_replica_that_was_changed_is_named(pool: Pool, spec: str) -> None:
         pool.run(train, 3, spec, True)
 
 
-def test_check_every_warns_if_all_replicas_may_differ(pool: Pool) -> None:
-    for said in pool.run(train, 2, "dpsgd", False):
-        assert said == ["check_every has no effect: by this plan all replicas may differ"]
-
-
 def attach_in_parts(rank: int, workers: int, folder: str) -> list[str]:
     import warnings
 

@@ -25,7 +25,7 @@ def bytes_sent(rank: int, workers: int, spec: str) -> None:
         loops.backward(model, rank, t)
     relaxed.detach()
     stats = relaxed.stats()
-    assert all(isinstance(v, (int, float)) for v in stats.values())
+    assert all(isinstance(v, (int, float)) for name, v in stats.items() if name != "transport")
     assert stats["exchanges"] == stats["iterations"] == 5
     assert stats["bytes_sent"] - stats["control_bytes"] == 5 * stats["predicted_bytes_per_iteration"]
     assert stats["exchange_seconds"] >= 0 and stats["exposed_seconds"] >= 0

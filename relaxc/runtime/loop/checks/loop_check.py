@@ -18,5 +18,8 @@ class LoopCheck:
     def post_update(self, optimizer: int) -> None:
         """Called after the optimizer's own update, before the plan does its part after the step."""
 
+    def skipped_step(self, optimizer: int) -> None:
+        """Called instead of `pre_update` and `post_update`, before the plan does its part of a step that is skipped."""
+
     def state_loaded(self) -> None:
         """Called when the state of the plan has been loaded from a checkpoint."""

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
-from zlib import crc32
 
 import torch
 from torch import nn
@@ -13,9 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
-from relaxc.runtime.comm.averaging import check_replicas
 from relaxc.runtime.loop.consensus import Consensus
-from relaxc.runtime.model.optimizer_groups import optimizer_settings, parameters_of
+from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.parameters import refuse_under_ddp
 from relaxc.runtime.model.sharded_parameter import is_sharded
 from relaxc.runtime.model.training_objects import TrainingObjects
@@ -218,53 +216,3 @@ def refuse_step_in_backward(optimizer: torch.optim.Optimizer) -> None:
 
 def _group_sizes(optimizer: torch.optim.Optimizer) -> list[int]:
     return [len(group["params"]) for group in optimizer.param_groups]
-
-
-SETTINGS_INTERVAL = 100
-"""Iterations between two comparisons of the optimizers' settings. Each sends one small message."""
-
-
-class ReplicaCheck:
-    """Checks that replicas stay equal: the optimizers' settings now and then, and the weights themselves after every
-    `check_every`-th iteration."""
-
-    def __init__(
-        self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection, check_every: int
-    ) -> None:
-        self._optimizers, self._check_every = training.optimizers, check_every
-        self._groups, self._failures, self._reducer = connection.groups, connection.failures, connection.reducer
-        self._parameters = scheduled.weights_with("replicated")
-        names = {
-            id(t): p.name for p, t in zip(scheduled.parameters.parameters, scheduled.parameters.local, strict=True)
-        }
-        self._names = [names[id(p)] for p in self._parameters]
-        if check_every and not self._parameters:
-            warnings.warn("check_every has no effect: by this plan all replicas may differ", stacklevel=5)
-
-    def post_step(self, complete: Callable[[], None]) -> None:
-        """Raises ExchangeError (RX0605) if a setting or a parameter differs. All workers call this after the same
-        step."""
-        iterations = self._reducer.iterations
-        if not self._parameters or self._groups.workers == 1:
-            return
-        with self._failures.diagnose_failures(iterations - 1):
-            if iterations % SETTINGS_INTERVAL == 0:
-                self._compare_settings(iterations)
-            if self._check_every and iterations % self._check_every == 0:
-                complete()
-                check_replicas(self._names, self._parameters, self._groups, iterations)
-
-    def _compare_settings(self, iterations: int) -> None:
-        """A scheduler that follows each worker's own loss gives the workers different learning rates."""
-        groups, settings = self._groups, optimizer_settings(self._optimizers)
-        hashes = groups.gather_tensors(torch.tensor([crc32("\n".join(settings).encode())], device="cpu"))
-        if len({int(h) for h in hashes}) == 1:
-            return
-        all_settings = groups.gather(settings)
-        rank = next(rank for rank, others in enumerate(all_settings) if others != all_settings[0])
-        first, other = next((a, b) for a, b in zip(all_settings[0], all_settings[rank], strict=True) if a != b)
-        raise ExchangeError(
-            "RX0605",
-            f"the optimizers differ after iteration {iterations}: rank 0 has {first}, rank {rank} has {other}",
-            "step schedulers alike on all workers; give ReduceLROnPlateau a loss that is averaged over them",
-        )

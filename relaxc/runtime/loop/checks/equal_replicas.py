@@ -1,0 +1,187 @@
+"""Checks that the weights, states and settings that a plan keeps equal on all workers are equal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import NoReturn
+
+import torch
+import torch.distributed as dist
+
+from relaxc.errors import ExchangeError
+from relaxc.log import logger
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.comm.process_groups import CollectiveError
+from relaxc.runtime.loop.checks.loop_check import LoopCheck
+from relaxc.runtime.model.optimizer_groups import optimizer_settings
+from relaxc.runtime.setup.arguments import AttachOptions
+from relaxc.runtime.state.replica_values import checksums, combined, majority, replicated_values
+
+CHECKSUM_TAG = 16
+"""No other message of the group `control` has this tag."""
+
+
+@dataclass
+class PendingComparison:
+    """Checksums that are on their way."""
+
+    moment: str
+    """When they were computed, for messages."""
+    facts: dict[str, list[str]]
+    """This worker's values behind the checksum, by their kind."""
+    totals: torch.Tensor
+    """i64[workers, 1]: the checksum of each worker."""
+    messages: list[dist.Work]
+    remaining: int = 0
+    """The iterations until the comparison."""
+
+
+class EqualReplicas(LoopCheck):
+    """Sends each worker one checksum, in the first iteration with an exchange after each `check_every` iterations.
+
+    The checksums are compared when the result of that exchange is due, so the check waits for no worker for whom the
+    plan would not wait. With a membership, a worker in the minority ends the view, and so gets the majority's state.
+    """
+
+    def __init__(
+        self, optimizers: Sequence[torch.optim.Optimizer], options: AttachOptions, scheduled: ScheduledPlan,
+        connection: Connection,
+    ) -> None:  # fmt: skip
+        self._optimizers = optimizers if scheduled.weights_with("replicated") else ()
+        self._groups, self._failures = connection.groups, connection.failures
+        self._reducer, self._programs = connection.reducer, connection.programs
+        self._values = replicated_values(scheduled, connection)
+        self._exchanges_gradients = scheduled.manifest.exchanges_gradients
+        is_synchronous = self._programs is None or self._exchanges_gradients or self._programs.is_synchronous
+        self._period = options.check_every if is_synchronous and self._groups.workers > 1 else 0
+        self._delay = max(0, *(body.staleness for body in scheduled.manifest.bodies))
+        self._heals = options.membership is not None
+        self._interval = None if self._heals else 0
+        """The number of the period with the last checksum. A worker that joins skips iterations, so the members of a
+        view first agree on it in an iteration with an exchange."""
+        self._exchanged_in: int | None = None
+        """The number of the current iteration, if it has started an exchange."""
+        self._pending: PendingComparison | None = None
+        self._was_loaded = False
+        self.is_outvoted = False
+
+    def state_loaded(self) -> None:
+        self._was_loaded = True
+
+    def pre_iteration(self) -> None:
+        """Compare after a load. The comparison waits until now, because a loop may load its objects in any order."""
+        if self._was_loaded:
+            self._was_loaded = False
+            self.compare_now("after a checkpoint was loaded")
+
+    def post_update(self, optimizer: int) -> None:
+        programs = self._programs
+        if self._exchanges_gradients:
+            self._exchanged_in = self._reducer.iterations
+        elif programs is not None and (of_optimizer := programs.by_optimizer_number[optimizer]) is not None:
+            groups = of_optimizer.lockstep_groups
+            if any(group.program.starts_exchange(group.path) for group in groups):
+                self._exchanged_in = groups[0].t + 1
+
+    skipped_step = post_update
+
+    def end_iteration(self, complete: Callable[[], None], is_uneven: bool) -> None:
+        """Send or compare the checksums if they are due. `complete` completes the weights.
+
+        Nothing is sent while the loops are uneven, within join(): a worker without batches makes no steps.
+
+        Raises ExchangeError (RX0605) if the replicas of a run without a membership differ.
+        """
+        iteration, self._exchanged_in = self._exchanged_in, None
+        if self._period and self._values and iteration is not None and not is_uneven:
+            before, self._interval = self._interval, iteration // self._period
+            if before not in (None, self._interval):
+                self.finish()
+                complete()
+                self._send(f"after iteration {iteration}", iteration, self._delay)
+        if self._pending is not None:
+            self._pending.remaining -= 1
+            if self._pending.remaining < 0:
+                self.finish()
+
+    def compare_now(self, moment: str) -> None:
+        """Compare the replicas and the numbers of their iterations, between two iterations. Collective."""
+        if self._period:
+            programs = None if self._exchanges_gradients else self._programs
+            iteration = self._reducer.iterations if programs is None else programs.lockstep_groups[0].t
+            self._interval = iteration // self._period
+            self.finish()
+            self._send(moment, iteration, 0)
+            self.finish()
+
+    def _send(self, moment: str, iteration: int, delay: int) -> None:
+        """Start the messages. They go to each worker directly, so that they take one round trip and block no thread."""
+        groups = self._groups
+        if self._failures.view_ended:
+            return
+        facts = {
+            "iteration": [f"iteration {iteration}"],
+            "settings": optimizer_settings(self._optimizers),
+            "values": list(map(str, checksums(list(self._values.values())))),
+        }
+        totals = torch.full((groups.workers, 1), combined([facts]), dtype=torch.int64, device="cpu")
+        peers = [rank for rank in range(groups.workers) if rank != groups.rank]
+        groups.traffic.bytes_sent += len(peers) * totals[0].nbytes
+        with self._failures.diagnose_failures(iteration - 1):
+            try:
+                messages = [groups.control.recv([totals[peer]], peer, CHECKSUM_TAG) for peer in peers]
+                messages += [groups.control.send([totals[groups.rank]], peer, CHECKSUM_TAG) for peer in peers]
+            except RuntimeError as error:
+                raise CollectiveError(str(error)) from error
+        self._pending = PendingComparison(moment, facts, totals, messages, delay)
+
+    def finish(self) -> None:
+        """Wait for the checksums that are on their way, and compare them."""
+        pending, self._pending = self._pending, None
+        if pending is None:
+            return
+        with self._failures.diagnose_failures(self._reducer.iterations - 1):
+            for message in pending.messages:
+                self._groups.collective(partial(_itself, message), sent=0)
+            totals = pending.totals.flatten().tolist()
+            if len(set(totals)) > 1:
+                self._leave_if_outvoted(totals, pending.moment) if self._heals else self._refuse(totals, pending)
+
+    def _leave_if_outvoted(self, totals: list[int], moment: str) -> None:
+        """Only the minority ends the view, so it knows the verdict even if the others have not got all checksums."""
+        common, rank = majority(totals), self._groups.rank
+        if totals[rank] != common:
+            self.is_outvoted = self._failures.view_ended = True
+        if totals[rank] != common or rank == totals.index(common):
+            minority = ", ".join(str(other) for other, total in enumerate(totals) if total != common)
+            winner = "the majority" if 2 * totals.count(common) > len(totals) else f"rank {totals.index(common)}"
+            logger.warning("replicas differ %s: rank %s takes over the state of %s", moment, minority, winner)
+
+    def _refuse(self, totals: list[int], pending: PendingComparison) -> NoReturn:
+        """Raise RX0605 with the first difference between the majority and another worker. Collective."""
+        all_facts, common = self._groups.gather(pending.facts), majority(totals)
+        good, bad = totals.index(common), next(rank for rank, total in enumerate(totals) if total != common)
+        kind = next(kind for kind in pending.facts if all_facts[good][kind] != all_facts[bad][kind])
+        pairs = enumerate(zip(all_facts[good][kind], all_facts[bad][kind], strict=False))
+        number, (usual, other) = next(((n, pair) for n, pair in pairs if pair[0] != pair[1]), (0, ("fewer", "more")))
+        both = f"{pending.moment}: rank {good} has {usual}, rank {bad} has {other}"
+        if kind == "iteration":
+            raise ExchangeError("RX0605", f"the workers differ {both}", "load the files of one step on all workers")
+        if kind == "settings":
+            raise ExchangeError(
+                "RX0605", f"the optimizers differ {both}",
+                "step schedulers alike on all workers; give ReduceLROnPlateau a loss that is averaged over them",
+            )  # fmt: skip
+        raise ExchangeError(
+            "RX0605",
+            f"replicas differ {pending.moment}: {list(self._values)[number]} of rank {bad} differs from its value on "
+            f"rank {good}",
+            "look for code that changes weights, gradients or the optimizer on some workers only; if the workers' "
+            "devices or builds of torch round differently, use a membership or attach(..., check_every=0)",
+        )  # fmt: skip
+
+
+def _itself(message: dist.Work) -> dist.Work:
+    return message

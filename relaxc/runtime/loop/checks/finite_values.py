@@ -1,0 +1,195 @@
+"""Keeps a worker whose values aren't finite from harming the others.
+
+States of programs never take such a value. That suits a single overflow, but a worker that sends such values again and
+again would stop the progress of all workers, while their losses stay finite.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+
+from relaxc.errors import ExchangeError
+from relaxc.kinds import OperationKind, Shape, Stage
+from relaxc.log import logger
+from relaxc.manifest import ProgramPlan
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.loop.checks.loop_check import LoopCheck
+from relaxc.runtime.model.plain_tensors import is_plain
+from relaxc.runtime.model.sharded_parameter import local_part
+from relaxc.runtime.model.training_objects import TrainingObjects
+
+LARGEST_NORM = 1e18
+"""A larger gradient or weight counts as not finite, since its square would soon overflow in an optimizer."""
+DROPPED_ROUNDS = 3
+"""Without a membership, a worker raises an error if its weights aren't finite in this many rounds in a row."""
+ITERATIONS_BETWEEN_LOOKS = 10
+"""Without a membership, weights that were finite are not read again for this many iterations."""
+MOST_FAULTS, FAULTS_OF_A_HANDOVER = 100, 25
+"""With a membership, a worker ends if its count of faults exceeds the limit. An iteration with a bad gradient adds 1,
+a handover adds more because all members stop for it, and a good iteration subtracts 1."""
+REMEDY = "look at the data and the hardware of this worker, or lower the learning rate"
+
+
+def _is_bounded(tensor: torch.Tensor) -> torch.Tensor:
+    dtype = torch.float32 if tensor.dtype == torch.float16 else None
+    bounded: torch.Tensor = torch.linalg.vector_norm(tensor.detach(), dtype=dtype) < LARGEST_NORM
+    return bounded
+
+
+def _has_finite_sum(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().sum(dtype=torch.float32 if tensor.element_size() < 4 else None).isfinite()
+
+
+def _all(flags: Sequence[torch.Tensor]) -> bool:
+    """Whether all flags are true. The host waits once for a device."""
+    on_device = [flag for flag in flags if not flag.is_cpu]
+    return all(flag for flag in flags if flag.is_cpu) and (not on_device or bool(torch.stack(on_device).all()))
+
+
+class FiniteValues:
+    """Tells whether the weights, buffers and optimizer states of this worker are finite.
+
+    Weights and buffers that aren't finite at attach, such as masks, don't count.
+    """
+
+    def __init__(self, training: TrainingObjects, weights: Sequence[torch.Tensor]) -> None:
+        self._training = training
+        self._weights = [weight for weight in weights if _is_bounded(weight)]
+        self._exempt = {name for name, buffer in self._buffers() if not _has_finite_sum(buffer)}
+
+    def in_weights(self) -> bool:
+        return _all([_is_bounded(weight) for weight in self._weights])
+
+    def everywhere(self) -> bool:
+        states = (state for optimizer in self._training.optimizers for state in optimizer.state.values())
+        values = [value for state in states if isinstance(state, dict) for value in state.values()]
+        tensors = [local_part(value) for value in values if isinstance(value, torch.Tensor)]
+        tensors += [buffer for name, buffer in self._buffers() if name not in self._exempt]
+        return self.in_weights() and _all([_has_finite_sum(tensor) for tensor in tensors if _is_summable(tensor)])
+
+    def _buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
+        buffers = ((name, local_part(buffer)) for name, buffer in self._training.model.named_buffers())
+        return ((name, buffer) for name, buffer in buffers if _is_summable(buffer))
+
+
+def _is_summable(tensor: torch.Tensor) -> bool:
+    return is_plain(tensor) and tensor.is_floating_point() and tensor.element_size() > 1
+
+
+class DroppedRounds(LoopCheck):
+    """Without a membership, ends a worker whose weights make the states of all workers drop round after round."""
+
+    def __init__(self, values: FiniteValues, connection: Connection) -> None:
+        assert connection.programs is not None
+        self._values, self._programs = values, connection.programs
+        self._failures, self._rank = connection.failures, connection.groups.rank
+        self._pause = self._dropped = 0
+
+    @staticmethod
+    def is_needed(scheduled: ScheduledPlan) -> bool:
+        """With other plans the loss of all workers becomes NaN, as with DistributedDataParallel."""
+        programs = (b.program for b in scheduled.manifest.bodies if b.program and b.replication != "replicated")
+        return any(p.transfers and any(state.shape == Shape.TENSOR for state in p.states) for p in programs)
+
+    def post_update(self, optimizer: int) -> None:
+        programs = self._programs.by_optimizer_number[optimizer]
+        self._pause -= 1
+        if self._pause > 0 or programs is None:
+            return
+        if not any(group.path.numbers_of(OperationKind.START) for group in programs.lockstep_groups):
+            return
+        if self._values.in_weights():
+            self._pause, self._dropped = ITERATIONS_BETWEEN_LOOKS, 0
+            return
+        self._dropped += 1
+        if self._dropped == DROPPED_ROUNDS:
+            self._failures.report_not_finite(programs.lockstep_groups[0].t)
+            raise ExchangeError(
+                "RX0701", f"the weights of rank {self._rank} were not finite in {DROPPED_ROUNDS} rounds in a row, so "
+                "the workers have dropped the results of these rounds",
+                f"resume from the last checkpoint; {REMEDY}; with a membership it would take over a healthy state",
+            )  # fmt: skip
+
+    skipped_step = post_update
+
+
+class GradientGuard:
+    """With a membership, replaces each gradient that isn't finite by zeros before the plan or the optimizer reads it.
+
+    The overflows of a GradScaler stay as they are, so that it skips the step and lowers its scale, down to 1.
+    """
+
+    def __init__(self, training: TrainingObjects) -> None:
+        self._scaler = training.scaler
+        self._flags: list[torch.Tensor] = []
+        """For each gradient since the last look, whether it was finite."""
+        self._faults, self._had_fault = 0, False
+
+    def connect(self, values: FiniteValues, connection: Connection, name: str) -> None:
+        """Use the engines of a new view. `name` is this worker's name in the log."""
+        self._values, self._reducer, self._programs, self._name = values, connection.reducer, connection.programs, name
+        groups = self._programs.lockstep_groups if self._programs is not None else ()
+        self._sends_at_start = any(_sends_at_start(group.program) for group in groups)
+        self._flags = []
+
+    @property
+    def _scaler_skips(self) -> bool:
+        return self._scaler is not None and self._scaler.is_enabled() and self._reducer.scale >= 1
+
+    def check_gradient(self, parameter: torch.Tensor) -> None:
+        """The hook that runs when autograd has written `.grad`, before the reducer's hook. It waits for no device."""
+        if parameter.grad is None or not is_plain(gradient := local_part(parameter.grad).detach()):
+            return
+        is_bounded = _is_bounded(gradient)
+        if gradient.is_cpu and is_bounded:
+            return
+        self._flags.append(is_bounded)
+        if not self._scaler_skips:
+            gradient.masked_fill_(~is_bounded, 0)
+
+    def is_healthy(self, has_stepped: bool) -> bool:
+        """Return False if this worker needs the state of another worker. Called before and after the update.
+
+        Raises ExchangeError (RX0701) if this worker has had too many faults.
+        """
+        flags, self._flags = self._flags, []
+        if not _all(flags):
+            if not self._values.everywhere():
+                return self._found_sick()
+            if not self._scaler_skips:
+                if not self._faults:
+                    logger.warning("%s has a gradient that isn't finite, and uses zeros instead", self._name)
+                self._count_faults(1)
+        if has_stepped and self._may_send() and not self._values.in_weights():
+            return self._found_sick()
+        return True
+
+    def end_iteration(self) -> None:
+        if not self._had_fault:
+            self._faults = max(self._faults - 1, 0)
+        self._had_fault = False
+
+    def _may_send(self) -> bool:
+        """Whether a program may send values before the next gradients show whether the weights are finite."""
+        groups = self._programs.lockstep_groups if self._programs is not None else ()
+        return self._sends_at_start or any(group.path.numbers_of(OperationKind.START) for group in groups)
+
+    def _found_sick(self) -> bool:
+        self._count_faults(FAULTS_OF_A_HANDOVER)
+        logger.warning("%s has values that aren't finite, and asks for the state of another member", self._name)
+        return False
+
+    def _count_faults(self, count: int) -> None:
+        self._faults, self._had_fault = self._faults + count, True
+        if self._faults > MOST_FAULTS:
+            raise ExchangeError("RX0701", f"{self._name} has values that aren't finite again and again", REMEDY)
+
+
+def _sends_at_start(program: ProgramPlan) -> bool:
+    """Whether an exchange may start before the end of backward(), in an iteration whose path is not chosen yet."""
+    early = (
+        operation for path in program.paths for operation in (*path.stage(Stage.START), *path.stage(Stage.BACKWARD))
+    )
+    return any(operation.kind == OperationKind.START for operation in early) or any(p.overlap for p in program.paths)

@@ -1,0 +1,80 @@
+"""One spec of each family, and a training loop for them that runs with or without a real membership."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import loops
+import torch
+import torch.distributed as dist
+
+import relaxc
+
+FAMILIES = {
+    "exact": "relax gradients",
+    "compressed": "relax gradients { compress = 4bit }",
+    "delayed": "relax gradients { delay = 1 }",
+    "local": "relax with local_sgd { period = 4 }",
+    "diloco": "relax with diloco { period = 4, momentum = 0.5 }",
+    "streaming": "relax with streaming_diloco { period = 4, late = 2, momentum = 0.5 }",
+    "gossip": "relax with choco",
+    "asynchronous": "relax with swarm",
+}
+_stores: list[Any] = []
+"""A store has to outlive the task of the worker that holds it."""
+
+
+def join(rank: int, workers: int, port: int, run: str = "") -> relaxc.Membership:
+    """Replace the group of the pool by a membership, whose store worker 0 holds."""
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    if rank == 0 and not any(store.port == port for store in _stores):
+        _stores[:] = [dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)]
+    return relaxc.membership(f"127.0.0.1:{port}", min_workers=workers, timeout=30, run=run)
+
+
+class Training:
+    """A model with AdamW and a scheduler, and an attached plan. The data depend on the rank and the iteration."""
+
+    def __init__(self, family: str, membership: relaxc.Membership | None = None, seed: int = 0, **options: Any) -> None:
+        self.model, self.membership = loops.mlp(seed), membership
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.99)
+        self.scaler = options.get("scaler") or torch.amp.GradScaler("cpu", enabled=False)
+        if membership is not None:
+            options |= {"membership": membership, "state": [self.scheduler]}
+        self.relaxed = loops.plan(FAMILIES[family]).attach(self.model, self.optimizer, timeout=30, **options)
+
+    @property
+    def rank(self) -> int:
+        return dist.get_rank() if self.membership is None else self.membership.rank
+
+    def step(self, iteration: int, loss_factor: float = 1.0) -> None:
+        x, y = loops.batch(self.rank, iteration)
+        self.optimizer.zero_grad()
+        loss = loops.loss(self.model, (torch.nn.functional.dropout(x, 0.1), y))
+        self.scaler.scale(loss * loss_factor).backward()
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+        self.scheduler.step()
+
+    def common_weights(self) -> list[torch.Tensor]:
+        """The weights that must be equal on all workers: the model's, or the anchor."""
+        with self.relaxed.consensus(exchange=False):
+            return loops.weights(self.model)
+
+
+@contextmanager
+def logged() -> Iterator[list[str]]:
+    """Collect the warnings of relaxc's log."""
+    lines: list[str] = []
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
+    logging.getLogger("relaxc").addHandler(handler)
+    try:
+        yield lines
+    finally:
+        logging.getLogger("relaxc").removeHandler(handler)

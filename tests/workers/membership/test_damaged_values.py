@@ -1,0 +1,183 @@
+"""A worker whose values aren't finite, or differ from the values of the others, harms no other worker."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+from families import FAMILIES, Training, join, logged
+from pool import Pool
+from ports import free_port
+
+from relaxc.errors import ExchangeError
+from relaxc.runtime.state import handover_messages
+from relaxc.runtime.state.entries import entries
+
+
+def flip_bit(training: Training) -> None:
+    """Change one bit of the anchor, or of the weights if the plan has no anchor."""
+    anchors = [e.view for e in entries(training.relaxed._attachment.connection) if "anchor" in e.key]
+    (anchors[0] if anchors else training.model[0].weight.data).view(-1).view(torch.int32)[0] ^= 1 << 12
+
+
+def spoil(training: Training, fault: str) -> float:
+    """Cause a fault, and return the factor of the next loss."""
+    weight = training.model[0].weight
+    if fault == "weights":
+        weight.data[0, 0] = math.nan
+    elif fault == "optimizer":
+        training.optimizer.state[weight]["exp_avg"][0, 0] = math.nan
+    elif fault == "bit":
+        flip_bit(training)
+    return {"batch": math.nan, "huge": 1e30}.get(fault, 1.0)
+
+
+class Outcome(NamedTuple):
+    rank: int
+    weights: list[torch.Tensor]
+    common: list[torch.Tensor]
+    changes: int
+    log: str
+
+
+def member(number: int, workers: int, port: int, family: str, faults: dict[int, str], scaled: bool = False) -> Any:
+    """Rank 0, which would be the donor among equal members, has the `faults`, by iteration."""
+    membership, faults = join(number, workers, port), dict(faults)
+    options = {"scaler": torch.amp.GradScaler("cpu", init_scale=1024.0)} if scaled else {}
+    training = Training(family, membership, check_every=8, **options)
+    relaxed, first_view, is_victim = training.relaxed, membership.view.number, membership.rank == 0
+    with logged() as lines:
+        while (t := relaxed.iterations) < 24 or (is_victim and faults):
+            fault = faults.pop(min(faults)) if is_victim and faults and min(faults) <= t else ""
+            training.step(t, spoil(training, fault))
+            assert is_victim or all(w.isfinite().all() for w in loops.weights(training.model))
+        common = training.common_weights() if relaxed.has_common_weights else []
+        relaxed.detach()
+    assert all(v.isfinite().all() for state in training.optimizer.state.values() for v in state.values())
+    assert not scaled or training.scaler.get_scale() == 512 or not is_victim
+    changes = membership.view.number - first_view
+    return tuple(Outcome(membership.rank, loops.weights(training.model), common, changes, "\n".join(lines)))
+
+
+def run(pool: Pool, workers: int, *arguments: Any) -> list[Outcome]:
+    outcomes = sorted(
+        (Outcome(*each) for each in pool.run(member, workers, free_port(), *arguments)), key=lambda o: o.rank
+    )
+    for outcome in outcomes:
+        assert all(weight.isfinite().all() for weight in outcome.weights)
+        loops.same(outcome.common, outcomes[0].common)
+    return outcomes
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_worker_with_nan_is_named_and_healed(pool: Pool, family: str) -> None:
+    healed = {7: "optimizer"} | ({} if family == "asynchronous" else {13: "weights"})
+    victim, _ = run(pool, 2, family, {2: "batch", 5: "huge"} | healed)
+    assert "rank 0 on " in victim.log and "has a gradient that isn't finite" in victim.log
+    assert victim.log.count("rank 0 has values that aren't finite, and takes the state of rank 1") == len(healed)
+
+
+@pytest.mark.parametrize("family", ["compressed", "diloco"])
+def test_an_overflow_under_a_scaler_is_no_fault(pool: Pool, family: str) -> None:
+    for outcome in run(pool, 2, family, {5: "batch"}, True):
+        assert (outcome.changes, outcome.log) == (0, "")
+
+
+@pytest.mark.parametrize("family", ["delayed", "diloco", "streaming"])
+def test_the_minority_takes_the_state_of_the_majority(pool: Pool, family: str) -> None:
+    victim, *others = run(pool, 3, family, {5: "bit"})
+    assert "replicas differ after iteration 8: rank 0 takes over the state of the majority" in victim.log
+    assert all(outcome.changes == 1 for outcome in others)
+
+
+def test_a_tie_goes_to_the_lowest_rank(pool: Pool) -> None:
+    for outcome in run(pool, 2, "exact", {5: "bit"}):
+        assert "rank 1 takes over the state of rank 0" in outcome.log
+
+
+def receive_a_wrong_bit(number: int, workers: int, port: int) -> tuple[list[torch.Tensor], list[str]]:
+    receive, damaged = handover_messages.receive, []
+
+    def damage_once(*arguments: Any) -> torch.Tensor:
+        message = receive(*arguments)
+        if not damaged:
+            damaged.append(message.bitwise_xor_(1))
+        return message
+
+    training = Training("exact", join(number, workers, port), check_every=0)
+    with patch.object(handover_messages, "receive", damage_once), logged() as lines:
+        while (t := training.relaxed.iterations) < 4:
+            training.step(t, spoil(training, "weights") if t == 2 and training.rank == 1 and not damaged else 1.0)
+        training.relaxed.detach()
+    return loops.weights(training.model), lines
+
+
+def test_a_state_that_arrives_damaged_is_sent_again(pool: Pool) -> None:
+    (first, log), (second, other_log) = pool.run(receive_a_wrong_bit, 2, free_port())
+    loops.same(first, second)
+    assert "the state that rank 1 has received from rank 0 is damaged" in log + other_log
+
+
+def always_nan(number: int, workers: int, port: int) -> str:
+    training = Training("exact", membership := join(number, 1, port))
+    try:
+        for t in range(200):
+            training.step(t, math.nan)
+    except ExchangeError as error:
+        return f"{t}: {error}"
+    finally:
+        membership.close()
+    return ""
+
+
+def test_a_worker_that_has_no_finite_gradient_any_more_ends(pool: Pool) -> None:
+    (message,) = pool.run(always_nan, 1, free_port())
+    assert message.startswith("100: ") and "RX0701" in message
+
+
+# --- without a membership
+
+
+def fixed_worker(rank: int, _workers: int, family: str, fault: str) -> str:
+    training = Training(family, **({"check_every": 8} if fault == "bit" else {}))
+    try:
+        for t in range(40):
+            training.step(t, spoil(training, fault) if (rank, t) == (1, 5) else 1.0)
+    except ExchangeError as error:
+        return str(error)
+    return ""
+
+
+@pytest.mark.parametrize("family", ["diloco", "streaming", "gossip"])
+def test_dropped_rounds_raise_an_error_that_names_the_worker(pool: Pool, family: str) -> None:
+    healthy, sick = pool.run(fixed_worker, 2, family, "batch")
+    assert "RX0701" in healthy and "aren't finite on rank 1" in healthy
+    assert "RX0701: the weights of rank 1 were not finite in 3 rounds" in sick
+
+
+@pytest.mark.parametrize("family", ["diloco", "streaming"])
+def test_an_anchor_that_differs_is_an_error(pool: Pool, family: str) -> None:
+    for message in pool.run(fixed_worker, 3, family, "bit"):
+        assert "RX0605: replicas differ after iteration 8: state anchor of " in message and "of rank 1" in message
+
+
+def load_different_steps(rank: int, _workers: int, family: str) -> str:
+    training, states = Training(family), []
+    for t in range(4):
+        training.step(t)
+        states.append(training.relaxed.state_dict() | {"weights": loops.weights(training.model)})
+    state = states[rank]
+    training.model.load_state_dict(dict(zip(training.model.state_dict(), state.pop("weights"), strict=True)))
+    training.relaxed.load_state_dict(state)
+    return loops.refused("RX0605", lambda: training.step(0))
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("family", ["exact", "diloco", "gossip"])
+def test_states_of_different_steps_are_refused(pool: Pool, family: str) -> None:
+    for message in pool.run(load_different_steps, 2, family):
+        assert "after a checkpoint was loaded: rank 0 has iteration 1, rank 1 has iteration 2" in message
