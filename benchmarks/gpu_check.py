@@ -39,7 +39,7 @@ class Outcome:
 
 
 def checks() -> list[Check]:
-    python, tests = sys.executable, ("-m", "pytest", "-q", "-m", "gpu", "tests/kernels/gpu")
+    python, tests = sys.executable, ("tests/gpu/run.py", "-m", "pytest", "-q", "tests/gpu")
     runtime = "from relaxc.build.runtime_library import build_runtime; build_runtime()"
     all_checks = [
         Check("runtime", (python, "-c", runtime), 240),

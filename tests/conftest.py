@@ -16,6 +16,9 @@ MALLOC_SETTINGS = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_thresh
 """Subprocesses keep freed memory and use huge pages, which saves page faults."""
 
 
+collect_ignore = [] if "TEST_GPU" in os.environ else ["gpu"]  # tests/gpu/run.py sets the variable
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--update-golden", action="store_true", help="rewrite the expected texts; read the diff before you commit"

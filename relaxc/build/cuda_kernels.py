@@ -18,6 +18,8 @@ from relaxc.manifest import Manifest
 KIND = "cubins"
 CUDA_SOURCE = "kernels.cu"
 CUBIN = "kernels.cubin"
+PTX = "kernels.ptx"
+"""The assembly from which the cubin was made. It is beside the cubin in the cache."""
 LOG = "kernels.log"
 ARCHITECTURES = ("sm_80", "sm_90", "sm_100")
 """A100, H100 and B200: the architectures that a plan is compiled for by default. `attach` compiles for others."""
@@ -40,11 +42,12 @@ def build_cubin(source: str, architecture: str, report: Report | None = None, ma
     RX0504 and RX0505 from the cache.
     """
     compiler = nvrtc.find(major, architecture)
-    key = cache.key_of([source, *headers(resources.folder("runtime")), *FLAGS, architecture, str(compiler)])
+    key = cache.key_of([source, *headers(resources.folder("runtime")), *FLAGS, architecture, str(compiler), PTX])
 
     def build(folder: Path) -> None:
         compiled = compile_for(compiler, source, architecture, cache.log_path(folder, key))
         (folder / CUBIN).write_bytes(compiled.cubin)
+        (folder / PTX).write_text(compiled.ptx)
         (folder / LOG).write_text(compiled.log)
 
     return cache.get_or_build(KIND, key, build, what=f"kernels for {architecture}", report=report or on_stderr) / CUBIN

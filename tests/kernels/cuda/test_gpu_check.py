@@ -24,25 +24,6 @@ def script() -> ModuleType:
     return module
 
 
-def test_the_sanitizer_is_given_kernels_and_an_exchange(script: ModuleType) -> None:
-    """If a test is renamed, the filter of the sanitizer might select none, which only a machine with a GPU would
-    show."""
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-q",
-        "-m",
-        "gpu",
-        "tests/kernels/gpu",
-        "--collect-only",
-        *script.SANITIZED,
-    ]
-    listed = subprocess.run(command, cwd=script.ROOT, capture_output=True, text=True, check=True).stdout
-    for some in ("[route_1_", "[route_40_", "[fused_2", "test_one_rank_in_other_types"):
-        assert some in listed
-
-
 def test_it_has_both_tools_of_the_sanitizer(
     script: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

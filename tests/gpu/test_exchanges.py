@@ -24,7 +24,7 @@ LARGE = {"large": (1_000_003,), "matrix": (1024, 513), "small": (7,)}
 
 def both(pool: Pool, workers: int, spec: str, shapes: dict[str, tuple[int, ...]]) -> None:
     on_cpu = pool.run(train, workers, spec, "cpu", shapes, timeout=200)
-    on_card = pool.run(train, workers, spec, "cuda:0", shapes, "cpu,cuda", timeout=200)
+    on_card = pool.run(train, workers, spec, "cuda:0", shapes, timeout=200)
     for rank, (wanted, found) in enumerate(zip(on_cpu, on_card, strict=True)):
         assert [w == f for w, f in zip(wanted, found, strict=True)] == [True] * (ITERATIONS + 1), rank
 
@@ -38,7 +38,7 @@ def test_low_rank(pool: Pool) -> None:
     """Another library multiplies matrices, so the weights are only close, but equal on both ranks. The decomposition is
     free to choose the signs of the saved factors."""
     on_cpu = pool.run(train, 2, LOW_RANK, "cpu", SHAPES, timeout=200)
-    near(pool.run(train, 2, LOW_RANK, "cuda:0", SHAPES, "cpu,cuda", timeout=200), on_cpu[0])
+    near(pool.run(train, 2, LOW_RANK, "cuda:0", SHAPES, timeout=200), on_cpu[0])
 
 
 def test_low_rank_never_waits_for_the_gpu() -> None:
@@ -92,7 +92,7 @@ def typed(rank: int, workers: int, dtype: str, device: str) -> bytes:
 
 def on_a_stream(rank: int, workers: int, spec: str) -> list[bytes]:
     with torch.cuda.stream(torch.cuda.Stream()):
-        return train(rank, workers, spec, "cuda:0", LARGE, "cuda")
+        return train(rank, workers, spec, "cuda:0", LARGE)
 
 
 def test_a_loop_on_its_own_stream(pool: Pool) -> None:
@@ -105,7 +105,7 @@ def over_nccl(rank: int, workers: int, spec: str, store: str) -> list[bytes]:
     dist.destroy_process_group()
     torch.cuda.set_device(rank)
     dist.init_process_group("nccl", init_method=f"file://{store}", rank=rank, world_size=workers)
-    return train(rank, workers, spec, f"cuda:{rank}", SHAPES, "cuda")
+    return train(rank, workers, spec, f"cuda:{rank}", SHAPES)
 
 
 @pytest.mark.parametrize("name", ["bytegrad", "choco", "dense"])
@@ -130,7 +130,7 @@ def lost_over_nccl(rank: int, workers: int, store: str) -> str:
     dist.init_process_group("nccl", init_method=f"file://{store}", rank=rank, world_size=workers)
     model = model_of(SHAPES).to(f"cuda:{rank}")
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
-    _relaxed = fixed_gradients.plan_of(SPECS["bytegrad"], SHAPES, "cuda").attach(model, optimizer, timeout=5)
+    _relaxed = fixed_gradients.plan_of(SPECS["bytegrad"], SHAPES).attach(model, optimizer, timeout=5)
     try:
         for iteration in range(2 if rank == 1 else 1000):
             optimizer.zero_grad()

@@ -1,0 +1,27 @@
+"""A test fails if the stand-in reports a mistake in any of its processes."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+
+import gpu
+import pytest
+
+from relaxc.build.runtime_library import build_runtime
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _prepare(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Give each process of xdist its own file of reports, before the pool starts. Workers don't wait for a compiler."""
+    reports = tmp_path_factory.mktemp("stand-in") / "reports"
+    reports.touch()
+    os.environ["STAND_IN_REPORTS"] = str(reports)
+    build_runtime()
+
+
+@pytest.fixture(autouse=True)
+def _no_reports() -> Iterator[None]:
+    yield
+    reports = list(dict.fromkeys(gpu.take_reports()))
+    assert not reports, "\n".join(["the stand-in reported:", *reports[:20]])

@@ -1,0 +1,22 @@
+// Pinned memory of the host. The host's own accesses can't be watched, so copies behave as badly as CUDA allows: a copy to the host
+// arrives only when the host has learned of its end, and the source of a copy to the device must stay unchanged until then.
+#pragma once
+#include <cstddef>
+#include <memory>
+
+#include "clock.h"
+
+namespace stand_in {
+
+void pin(const void* address, size_t bytes);
+void unpin(const void* address);
+bool is_pinned(const void* address);
+
+// These two are called when the stream runs the copy.
+void copy_to_pinned(const std::shared_ptr<const Operation>& copy, char* pinned, const char* source, size_t bytes);
+void copy_from_pinned(const std::shared_ptr<const Operation>& copy, char* target, const char* pinned, size_t bytes);
+
+// Completes the copies that the host now knows to have ended.
+void complete_copies(const Clock& known);
+
+}  // namespace stand_in

@@ -1,0 +1,17 @@
+// Runs a kernel: block after block, and in a block warp after warp up to each barrier. The threads of a warp run together.
+#pragma once
+#include "kernel_memory.h"
+#include "ptx/kernel.h"
+
+namespace ptx {
+
+struct Launch {
+  unsigned blocks, threads;
+  std::vector<std::string> arguments;  // the bytes of each parameter
+};
+
+// Returns the largest number of instructions that one warp of one block ran. Throws Error for an illegal or misaligned address,
+// a race in shared memory, and a barrier or a shuffle that not all threads reach.
+uint64_t run(const Kernel& kernel, const Launch& launch, stand_in::KernelMemory& memory);
+
+}  // namespace ptx

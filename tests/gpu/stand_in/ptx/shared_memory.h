@@ -1,0 +1,41 @@
+// The shared memory of a thread block. It finds races: two threads access a byte between the same two barriers, and one writes.
+#pragma once
+#include <vector>
+
+#include "ptx/kernel.h"
+
+namespace ptx {
+
+class SharedMemory {
+ public:
+  explicit SharedMemory(size_t bytes) : bytes_(bytes, char(0xFF)), uses_(bytes) {}
+
+  void pass_barrier() { ++interval_; }
+
+  char* access(uint64_t offset, unsigned bytes, int thread, bool writes, bool is_atomic) {
+    if (offset + bytes > bytes_.size()) throw Error("illegal access: beyond the end of shared memory");
+    for (Use* use = &uses_[offset]; use < &uses_[offset] + bytes; ++use) {
+      if (use->interval != interval_) *use = {interval_};
+      const auto by_others = [&](int16_t user) { return user != nobody && user != thread; };
+      if (by_others(use->writer) || (writes && by_others(use->reader)) || (!is_atomic && by_others(use->atomic_writer)))
+        throw Error("race: two threads access shared memory without a barrier between them");
+      int16_t& user = is_atomic ? use->atomic_writer : writes ? use->writer : use->reader;
+      user = by_others(user) ? several : thread;
+    }
+    return &bytes_[offset];
+  }
+
+ private:
+  static constexpr int16_t nobody = -1, several = -2;
+
+  struct Use {
+    uint32_t interval = 0;
+    int16_t reader = nobody, writer = nobody, atomic_writer = nobody;
+  };
+
+  std::vector<char> bytes_;
+  std::vector<Use> uses_;
+  uint32_t interval_ = 1;
+};
+
+}  // namespace ptx

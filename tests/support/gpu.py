@@ -1,0 +1,117 @@
+"""What tests and benchmarks need on a GPU, or on the stand-in for one (tests/gpu/README.md)."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, fields
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+IS_STAND_IN = os.environ.get("TEST_GPU") == "stand-in"
+only_stand_in = pytest.mark.skipif(not IS_STAND_IN, reason="uses the counters, settings or reports of the stand-in")
+
+
+def needs_devices(count: int) -> None:
+    """Skip the test if the machine has fewer GPUs. NCCL needs one for each rank."""
+    if not IS_STAND_IN and torch.cuda.device_count() < count:
+        pytest.skip(f"needs {count} GPUs")
+
+
+def use_device(rank: int) -> torch.device:
+    """Make the rank's GPU the current one, and return it. Ranks share GPUs if there are too few."""
+    device = torch.device("cuda", rank % torch.cuda.device_count())
+    torch.cuda.set_device(device)
+    return device
+
+
+def use_nccl(backend: str = "nccl") -> torch.device:
+    """Replace the Gloo group of a pool's worker by a group with this backend, and return the worker's GPU. Collective."""
+    rank, workers = dist.get_rank(), dist.get_world_size()
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False) if rank == 0 else None
+    port = [store and store.port]
+    dist.broadcast_object_list(port)
+    dist.barrier()
+    dist.destroy_process_group()
+    device = use_device(rank)
+    dist.init_process_group(backend, store=store or dist.TCPStore("127.0.0.1", port[0]), rank=rank, world_size=workers)
+    return device
+
+
+@dataclass
+class Counts:
+    """What one process has asked of the stand-in.
+
+    `launches` counts relaxc's kernels, and `operators` torch's. `longest_warp` is the largest number of instructions that
+    a warp ran for one thread block. The last three count communicators.
+    """
+
+    launches: int = 0
+    operators: int = 0
+    longest_warp: int = 0
+    copies_to_host: int = 0
+    copies_to_device: int = 0
+    copies_on_device: int = 0
+    bytes_to_host: int = 0
+    bytes_to_device: int = 0
+    bytes_on_device: int = 0
+    host_waits: int = 0
+    stream_waits: int = 0
+    nccl_launches: int = 0
+    nccl_bytes_sent: int = 0
+    nccl_created: int = 0
+    nccl_destroyed: int = 0
+    nccl_aborted: int = 0
+
+
+@contextmanager
+def counting() -> Iterator[Counts]:
+    """Count what all threads of this process do in the block. The counts are set at its end, and stay 0 on a real card.
+
+    Blocks can't be nested.
+    """
+    counts = Counts()
+    _take_counters()
+    try:
+        yield counts
+    finally:
+        vars(counts).update(_take_counters())
+
+
+def _take_counters() -> dict[str, int]:
+    if not IS_STAND_IN:
+        return {}
+    take = ctypes.CDLL(None).stand_in_take_counter
+    take.restype = ctypes.c_int64
+    return {field.name: take(field.name.encode()) for field in fields(Counts)}
+
+
+@contextmanager
+def settings(**values: int) -> Iterator[None]:
+    """Change settings of the stand-in in this process, for the time of the block. tests/gpu/README.md lists them."""
+    before = {name: _swap_setting(name, value) for name, value in values.items()}
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            _swap_setting(name, value)
+
+
+def _swap_setting(name: str, value: int) -> int:
+    swap, place = ctypes.CDLL(None).stand_in_swap_setting, ctypes.c_int64(value)
+    swap.restype = ctypes.c_bool
+    assert swap(name.encode(), ctypes.byref(place)), f"the stand-in has no setting {name}"
+    return place.value
+
+
+def take_reports() -> list[str]:
+    """Return the mistakes that the stand-in has reported in any process of the test. They then don't fail the test."""
+    with Path(os.environ["STAND_IN_REPORTS"]).open("r+") as file:
+        reports = file.read().splitlines()
+        file.truncate(0)
+    return reports
