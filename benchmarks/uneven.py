@@ -1,4 +1,4 @@
-"""Trains a small character transformer on four hosts whose steps take 1, 2, 2 and 4 units of time.
+"""Trains a small model that predicts the next character, on four hosts whose steps take 1, 2, 2 and 4 units of time.
 
 It compares the held-out loss after equal seconds: of a paced run, of the same plan unpaced, and of the subsets of the
 workers. With the fast worker, only two subsets can be the best: that worker alone, and the three faster workers.
@@ -22,11 +22,10 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from on_hosts import Figure, main, run_workers
+from torch import nn
 
 import relaxc
-from relaxc.demo.events import Size
-from relaxc.demo.model import CharTransformer
-from relaxc.demo.worker import as_tensor, cross_entropy, held_out_batch, sequences_at, standard_library
+from relaxc.demo.worker import VOCABULARY, as_tensor, held_out_batch, sequences_at, standard_library
 from relaxc.hosts.hosts import Link, linked_hosts
 
 SLOWNESS, EQUAL = (1, 2, 2, 4), (1, 1, 1, 1)
@@ -34,7 +33,9 @@ NETWORK = "100Mbps, 1ms"
 STEP, PERIOD, ITERATIONS = 0.04, 32, 768
 """The seconds of a step of the fast worker, and the iterations of a round and of the paced run."""
 SPEC = f"relax updates {{ every = {PERIOD}, rate = 1, momentum = 0.5 }}"
-SIZE, SEQUENCES, RATE = Size(context=16, width=32, heads=2, layers=1), 4, 0.005
+CONTEXT, BATCH = 8, 16
+RATES = {"paced": 0.016, "unpaced": 0.016, "three faster workers": 0.008, "fast worker alone": 0.004}
+"""Each run has its best learning rate of 0.001, 0.002, 0.004, 0.008 and 0.016, in a simulation with exact times."""
 RESULTS = Path(__file__).with_suffix(".json")
 
 
@@ -47,16 +48,23 @@ class Result:
     """By rank."""
 
 
+def network() -> nn.Module:
+    torch.manual_seed(0)
+    embedding = nn.Embedding(len(VOCABULARY), 16)
+    return nn.Sequential(
+        embedding, nn.Flatten(), nn.Linear(16 * CONTEXT, 128), nn.GELU(), nn.Linear(128, len(VOCABULARY))
+    )
+
+
 def train(
-    texts: Sequence[torch.Tensor], slowness: Sequence[int], iterations: int, paced: bool = False
+    texts: Sequence[torch.Tensor], slowness: Sequence[int], iterations: int, rate: float, paced: bool
 ) -> Result | None:
     """Train on the first `len(slowness)` workers. The other workers return None."""
     rank, group = dist.get_rank(), dist.new_group(list(range(len(slowness))))
     if rank >= len(slowness):
         return None
-    torch.manual_seed(0)
-    model = CharTransformer(SIZE)
-    optimizer = torch.optim.AdamW(model.parameters(), RATE, betas=(0.9, 0.95))
+    model = network()
+    optimizer = torch.optim.Adam(model.parameters(), rate, fused=True)
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, iterations)
     relaxed = relaxc.compile(SPEC).attach(model, optimizer, group=group)
     torch.manual_seed(1 + rank)
@@ -64,8 +72,8 @@ def train(
     start = time.perf_counter()
     for _ in relaxed.paced(iterations, scheduler) if paced else range(iterations):
         due = time.perf_counter() + STEP * slowness[rank]
-        x, y = sequences_at(texts[0], torch.randint(len(texts[0]) - SIZE.context - 1, (SEQUENCES,)), SIZE.context)
-        cross_entropy(model(x), y).backward()  # type: ignore[no-untyped-call]
+        x, y = sequences_at(texts[0], torch.randint(len(texts[0]) - CONTEXT - 1, (BATCH,)), CONTEXT)
+        nn.functional.cross_entropy(model(x), y[:, -1]).backward()  # type: ignore[no-untyped-call]
         time.sleep(max(due - time.perf_counter(), 0))
         optimizer.step()
         scheduler.step()
@@ -73,9 +81,9 @@ def train(
     seconds, skipped = time.perf_counter() - start, [0] * len(slowness)
     dist.all_gather_object(skipped, relaxed.stats()["skipped"], group)
     relaxed.detach()
-    x, y = held_out_batch(texts[1], SIZE.context, sequences=2048, rank=0, workers=1)
+    x, y = held_out_batch(texts[1], CONTEXT, sequences=16384, rank=0, workers=1)
     with torch.no_grad():
-        return Result(iterations, seconds, cross_entropy(model(x), y).item(), skipped)
+        return Result(iterations, seconds, nn.functional.cross_entropy(model(x), y[:, -1]).item(), skipped)
 
 
 def worker() -> None:
@@ -84,7 +92,7 @@ def worker() -> None:
 
     def run(name: str, slowness: Sequence[int], iterations: int, paced: bool = False) -> float:
         """Return the seconds of rank 0."""
-        result = train(texts, slowness, iterations, paced)
+        result = train(texts, slowness, iterations, RATES.get(name, RATES["paced"]), paced)
         results[name], seconds = result and asdict(result), torch.tensor(result.seconds if result else 0.0)
         dist.broadcast(seconds, 0)
         print(name, flush=True)  # a worker without output for a long time counts as failed
