@@ -15,7 +15,7 @@ def read(path: Path) -> bytes | None:
     """The bytes that `write` stored at `path`. None if the file is missing, unreadable or damaged."""
     try:
         raw = path.read_bytes()
-    except (OSError, RuntimeError):  # pathlib raises RuntimeError for a home folder that it can't determine
+    except OSError:
         return None
     digest, content = raw[:DIGEST_SIZE], raw[DIGEST_SIZE:]
     return content if hashlib.sha256(content).digest() == digest else None

@@ -6,6 +6,7 @@ An installed package has these files in `relaxc/_share/`. A checkout has them be
 from __future__ import annotations
 
 import os
+import stat
 from pathlib import Path
 
 from relaxc.errors import UsageError
@@ -35,12 +36,43 @@ def folder(name: str) -> Path:
 def cache_folder() -> Path:
     """The folder for files that relaxc can make again: $RELAXC_CACHE, or `relaxc` in the user's cache.
 
-    The folder may not exist, or not be writable.
+    The folder may not exist, not be writable, or not be trusted. Raises RuntimeError if the user has no home.
     """
     if chosen := os.environ.get("RELAXC_CACHE"):
-        return Path(chosen)
-    # expanduser() of pathlib raises an error for a user without a home; this one returns a path that can't be written
-    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "relaxc"  # noqa: PTH111
+        return Path(chosen).absolute()
+    # A relative path would make a cache in the working directory, where somebody else may have put files.
+    base = Path(os.environ.get("XDG_CACHE_HOME", ""))
+    if not base.is_absolute():
+        base = Path.home() / ".cache"
+    if not base.is_absolute():
+        raise RuntimeError("the home directory is not an absolute path")
+    return base / "relaxc"
+
+
+def why_untrusted(cache: Path) -> str | None:
+    """The reason why code must not be loaded from the folder `cache`, or None if only this user and root can write it.
+
+    The owner's private group, which has the owner's number, may write it too.
+    """
+    try:
+        status = cache.stat()
+    except OSError as error:
+        return error.strerror or str(error)
+    if status.st_uid not in {os.geteuid(), 0}:
+        return "it belongs to another user"
+    if status.st_mode & stat.S_IWOTH or (status.st_mode & stat.S_IWGRP and status.st_gid != status.st_uid):
+        return "other users can write it"
+    return None
+
+
+def cache_file(kind: str, name: str) -> Path | None:
+    """The path of a file in the cache, or None if there is no cache that can be trusted."""
+    try:
+        cache = cache_folder()
+        cache.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except (OSError, RuntimeError):
+        return None
+    return None if os.name != "posix" or why_untrusted(cache) else cache / kind / name
 
 
 def usable_cores() -> int:

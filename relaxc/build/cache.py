@@ -23,14 +23,14 @@ from pathlib import Path
 from relaxc.build.file_listing import is_complete, write_listing
 from relaxc.build.progress import Report
 from relaxc.errors import BuildError
-from relaxc.resources import cache_folder
+from relaxc.resources import cache_folder, why_untrusted
 
 LISTING = "entry.json"
 REPORT_WAIT_AFTER = 3.0
 """Seconds of waiting for another process's build after which the wait is reported."""
 LOCK_TIMEOUT = 1800.0
 """Seconds after which waiting for another process's build fails."""
-SET_CACHE = "set RELAXC_CACHE to a folder on a local disk that you can write"
+SET_CACHE = "set RELAXC_CACHE to a folder on a local disk that only you can write"
 
 Build = Callable[[Path], None]
 """Writes the files of an entry into the given folder."""
@@ -139,18 +139,18 @@ def _locked(path: Path, what: str, report: Report) -> Iterator[None]:
 
 
 def writable_root(report: Report) -> Path:
-    """The user's cache folder. If it can't be written, a temporary folder that only this user can write, with a
-    progress line that says so.
+    """The user's cache folder. If it can't be written or trusted, a temporary folder that only this user can write,
+    with a progress line that says so.
 
     Raises BuildError RX0504 if neither can be written.
     """
     first, second = _roots()
-    reason = _why_not_writable(first)
+    reason = _why_not_writable(first) or _why_untrusted(first)
     if reason is None:
         return first
-    if _why_not_writable(second) is not None or not _is_private(second):
-        raise BuildError("RX0504", f"neither {first} nor {second} can be written: {reason}", SET_CACHE)
-    report(f"the cache {first} can't be written ({reason}): using {second}")
+    if _why_not_writable(second) or _why_untrusted(second):
+        raise BuildError("RX0504", f"neither {first} nor {second} can be used: {reason}", SET_CACHE)
+    report(f"the cache {first} can't be used ({reason}): using {second}")
     return second
 
 
@@ -158,17 +158,14 @@ def _roots() -> tuple[Path, Path]:
     """The user's cache folder and the temporary one, in the order in which entries are searched."""
     fallback = fallback_root()
     try:
-        chosen = cache_folder()
+        return cache_folder(), fallback
     except RuntimeError:  # the user has no home directory
         return fallback, fallback
-    # Without a home directory "~" may stay in the path, which would make a cache in the working directory.
-    homeless = chosen.parts[:1] == ("~",) and not os.environ.get("RELAXC_CACHE")
-    return (fallback if homeless else chosen.absolute()), fallback
 
 
 def _trusted_roots() -> list[Path]:
-    """The cache folders from which libraries may be loaded: the temporary one only if nobody else can write it."""
-    return [root for root in dict.fromkeys(_roots()) if root != fallback_root() or _is_private(root)]
+    """The cache folders from which libraries may be loaded."""
+    return [root for root in dict.fromkeys(_roots()) if _why_untrusted(root) is None]
 
 
 def fallback_root() -> Path:
@@ -185,10 +182,6 @@ def _why_not_writable(root: Path) -> str | None:
         return error.strerror or str(error)
 
 
-def _is_private(root: Path) -> bool:
-    """Whether only this user can write `root`. Anyone may create a folder of this name in /tmp."""
-    try:
-        status = root.lstat()
-    except OSError:
-        return False
-    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid() and not status.st_mode & 0o022
+def _why_untrusted(root: Path) -> str | None:
+    """Anyone may create a link with the name of the temporary cache."""
+    return "it is a link" if root == fallback_root() and root.is_symlink() else why_untrusted(root)

@@ -72,6 +72,7 @@ def _store(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--port", type=integer(0, 65535), default=29500, metavar="N", help="the port of the store (default: 29500)"
     )
+    parser.add_argument("--bind", metavar="ADDRESS", help="listen only on this address of the host (default: on all)")
 
 
 def _demo(parser: ArgumentParser) -> None:
@@ -83,6 +84,11 @@ def _demo(parser: ArgumentParser) -> None:
 
 def _doctor(parser: ArgumentParser) -> None:
     arguments.add_network(parser, "also say if other settings of TCP would make this network faster")
+    parser.add_argument(
+        "--store",
+        metavar="ADDRESS",
+        help="check instead whether other workers can reach this host; HOST:PORT of a store",
+    )
 
 
 # --- write
@@ -208,7 +214,8 @@ GROUPS = {
             "store:store", _store, "Hold the store of runs whose workers come and go.",
             "Start it on a machine that outlives the workers, and give its address to `relaxc.membership`. It is a "
             "TCPStore of torch.distributed, as torchrun starts one on the host of --rdzv-endpoint. It has no password: "
-            "open the port to the workers only. It ends with Ctrl-C.",
+            "open the port to the workers only, or --bind it to a private network. On the next port it answers "
+            "`relaxc doctor --store`. It ends with Ctrl-C.",
         ),
         "demo": Command(
             "hosts:demo", _demo, "Compare relaxc with DistributedDataParallel over slow links.",
@@ -216,7 +223,8 @@ GROUPS = {
         ),
         "doctor": Command(
             "doctor:doctor", _doctor, "Check this machine for the tools that relaxc needs.",
-            "It says how to install the missing tools.",
+            "With --store it asks `relaxc store` to connect back, and has status 1 if this host can't be reached. "
+            "Otherwise it says how to install the missing tools.",
         ),
     },
     "write": {

@@ -251,18 +251,27 @@ def _may_unshare() -> bool:
 COLORS = {Level.OK: "green", Level.WARN: "yellow", Level.MISSING: "red"}
 
 
-def doctor(network: str | None = None) -> int:
-    """Print the table of findings, then the advice. `network` is the text of --network."""
+def doctor(network: str | None = None, store: str | None = None) -> int:
+    """Print the table of findings, then the advice. `network` and `store` are the texts of --network and --store."""
+    if store is not None:
+        from relaxc.cli.reachability import examine_store
+
+        findings = list(examine_store(store))
+        _print(findings)
+        return int(any(finding.level is Level.MISSING for finding in findings))
     from relaxc.cli.predict import network_of
 
-    findings = examine(None if network is None else network_of(network, None))
+    _print(examine(None if network is None else network_of(network, None)))
+    print("To report a problem, paste this output into the issue.")
+    return 0
+
+
+def _print(findings: list[Finding]) -> None:
     console = Console()
     console.print(findings_table(findings))
     for finding in findings:
         if finding.help:
             console.print(f"{finding.name}: {finding.help}", highlight=False, markup=False, soft_wrap=True)
-    console.print("To report a problem, paste this output into the issue.", highlight=False, soft_wrap=True)
-    return 0
 
 
 def findings_table(findings: list[Finding]) -> Table:

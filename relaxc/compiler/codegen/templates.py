@@ -58,18 +58,18 @@ class _TemplateCache(jinja2.BytecodeCache):
     """Keeps compiled templates on disk, because jinja2 takes longer to compile them than to run them."""
 
     def load_bytecode(self, bucket: Bucket) -> None:
-        bytecode = checked_files.read(_cache_path(bucket))
-        if bytecode is not None:
+        if (path := _cache_path(bucket)) and (bytecode := checked_files.read(path)):
             bucket.bytecode_from_string(bytecode)
 
     def dump_bytecode(self, bucket: Bucket) -> None:
-        checked_files.write(_cache_path(bucket), bucket.bytecode_to_string())
+        if path := _cache_path(bucket):
+            checked_files.write(path, bucket.bytecode_to_string())
 
 
-def _cache_path(bucket: Bucket) -> Path:
+def _cache_path(bucket: Bucket) -> Path | None:
     versions = f"{__version__} {jinja2.__version__} {sys.version}"
     name = hashlib.sha256(f"{versions} {bucket.key} {bucket.checksum}".encode()).hexdigest()
-    return resources.cache_folder() / "templates" / f"{name[:32]}.bytecode"
+    return resources.cache_file("templates", f"{name[:32]}.bytecode")
 
 
 def literal(number: float, real: str) -> str:

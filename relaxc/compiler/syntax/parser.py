@@ -88,7 +88,9 @@ def _lark() -> lark.Lark:
     grammar = (resources.folder("grammar") / "relax.lark").read_text(encoding="utf-8")
     version = f"{lark.__version__} {sys.version} {OPTIONS}"
     key = hashlib.sha256(f"{version}\n{grammar}".encode()).hexdigest()
-    path = resources.cache_folder() / "grammar" / f"{key[:32]}.tables"
+    path = resources.cache_file("grammar", f"{key[:32]}.tables")
+    if path is None:
+        return lark.Lark(grammar, **OPTIONS)
     tables = checked_files.read(path)
     if tables is not None:
         try:

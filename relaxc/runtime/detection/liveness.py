@@ -58,7 +58,7 @@ class LivenessSocket:
     """A listening socket. Its address is known at once, but it answers only after `start`."""
 
     def __init__(self) -> None:
-        listener = _listen()
+        listener = listen_as_gloo()
         listener.setblocking(True)
         self.process = Process(secrets.token_hex(8), *listener.getsockname()[:2])
         self.descriptor = listener.detach()  # it stays open until the process ends
@@ -93,9 +93,10 @@ def _forget() -> None:
 os.register_at_fork(after_in_child=_forget)
 
 
-def _listen() -> socket.socket:
+def listen_as_gloo() -> socket.socket:
     """Listen on the address that Gloo uses, so that all workers reach it."""
-    for host in (*_interface_addresses(), socket.gethostname(), "127.0.0.1"):
+    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
+    for host in (*interface_addresses(interface), socket.gethostname(), "127.0.0.1"):
         try:
             family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
             return socket.create_server(address[:2], family=family, backlog=socket.SOMAXCONN)
@@ -104,11 +105,8 @@ def _listen() -> socket.socket:
     raise OSError("no address to listen on")
 
 
-def _interface_addresses() -> list[str]:
-    """The addresses of the network interface in GLOO_SOCKET_IFNAME, if it is set."""
-    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
-    if not interface:
-        return []
+def interface_addresses(interface: str) -> list[str]:
+    """The addresses of a network interface. There are none if it doesn't exist."""
     addresses = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         import fcntl

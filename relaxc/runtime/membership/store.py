@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -25,9 +26,14 @@ RUN_FINISHED = "finished"
 T = TypeVar("T")
 
 
-def serve(port: int) -> TCPStore:
-    """A store that lasts as long as the returned object. Raises RuntimeError if the port is taken."""
-    return TCPStore("0.0.0.0", port, is_master=True, wait_for_workers=False)
+def serve(port: int, listener: socket.socket | None = None) -> TCPStore:
+    """A store that lasts as long as the returned object. Raises RuntimeError if the port is taken.
+
+    A TCPStore listens on all addresses, unless it takes over a `listener`.
+    """
+    host, port = ("0.0.0.0", port) if listener is None else listener.getsockname()[:2]
+    descriptor = None if listener is None else listener.detach()
+    return TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=descriptor)
 
 
 def call_with_timeout(seconds: float, call: Callable[..., T], *arguments: Any) -> T:

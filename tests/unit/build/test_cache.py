@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from relaxc import resources
 from relaxc.build import cache
 from relaxc.errors import BuildError
 
@@ -189,7 +190,7 @@ def test_a_read_only_cache_is_read_and_new_entries_go_to_the_fallback(
 def test_an_error_if_neither_cache_nor_fallback_is_writable(root: Path) -> None:
     root.write_text("")
     cache.fallback_root().write_text("")
-    with pytest.raises(BuildError, match=r"neither .+ can be written") as caught:
+    with pytest.raises(BuildError, match=r"neither .+ can be used") as caught:
         get_thing()
     assert caught.value.code == "RX0504"
 
@@ -211,7 +212,28 @@ def test_the_fallback_is_used_without_a_home_directory(root: Path, monkeypatch: 
     assert get_thing().is_relative_to(cache.fallback_root())
 
 
-def test_the_fallback_is_used_if_the_home_directory_stays_a_tilde(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("RELAXC_CACHE")
-    monkeypatch.setattr(cache, "cache_folder", lambda: Path("~/.cache/relaxc"))
+def test_no_cache_is_in_the_working_directory(root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The user has no HOME and no entry in /etc/passwd, and XDG_CACHE_HOME is relative."""
+    for name in ("RELAXC_CACHE", "HOME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("XDG_CACHE_HOME", "here")
+    monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
+    monkeypatch.chdir(tmp_path)
     assert get_thing().is_relative_to(cache.fallback_root())
+    assert resources.cache_file("grammar", "tables") is None
+
+
+def test_a_cache_that_others_can_write_is_not_used(root: Path) -> None:
+    planted, lines = get_thing(), list[str]()
+    assert resources.cache_file("grammar", "tables") == root / "grammar" / "tables"
+    root.chmod(0o777)
+    assert cache.lookup("things", "k") is None and resources.cache_file("grammar", "tables") is None
+    assert get_thing(report=lines.append) != planted
+    assert "other users can write it" in lines[0]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder away")
+def test_the_cache_of_another_user_is_not_used(root: Path) -> None:
+    get_thing()
+    os.chown(root, 12345, 12345)
+    assert cache.lookup("things", "k") is None

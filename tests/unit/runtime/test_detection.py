@@ -117,7 +117,7 @@ def test_a_long_wait_is_logged_again_when_it_has_doubled(caplog: pytest.LogCaptu
 
 def test_the_socket_is_bound_to_the_interface_of_gloo(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    with liveness._listen() as listener:
+    with liveness.listen_as_gloo() as listener:
         assert listener.getsockname()[0] == "127.0.0.1"
 
 

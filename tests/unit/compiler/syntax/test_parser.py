@@ -188,6 +188,13 @@ def test_tables_of_another_lark_are_rebuilt(cache_folder: Path) -> None:
     assert checked_files.read(tables) != b"of another lark"
 
 
+def test_tables_that_others_can_write_are_not_unpickled(cache_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert parses_with_new_parser()
+    cache_folder.parent.chmod(0o777)
+    monkeypatch.setattr(checked_files, "read", lambda *_: pytest.fail("read"))
+    assert parses_with_new_parser()
+
+
 def test_without_a_cache(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cache_folder: Path) -> None:
     (tmp_path / "file").write_text("")
     monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "file" / "below"))

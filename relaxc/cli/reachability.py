@@ -1,0 +1,85 @@
+"""`relaxc doctor --store`: whether other workers can connect to this host. It needs neither torch nor the runtime."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from ipaddress import ip_address
+
+from relaxc.cli import call_back
+from relaxc.cli.doctor import Finding, Level
+from relaxc.errors import UsageError
+from relaxc.runtime.detection.liveness import interface_addresses, listen_as_gloo
+
+TUNNEL = 'join all hosts with WireGuard or Tailscale, as the guide "Train over the internet" shows'
+
+
+def examine_store(address: str) -> Iterator[Finding]:
+    """Yield the findings about the store at `host:port`, this worker's address, and a connection to that address."""
+    host, _, digits = address.rpartition(":")
+    if not host or not digits.isdecimal() or not 0 < int(digits) < 65535:
+        raise UsageError(f"{address!r} is no address of a store: write it as HOST:PORT")
+    try:
+        with socket.create_connection((host.strip("[]"), int(digits)), call_back.TIMEOUT) as connection:
+            source, store = connection.getsockname()[0], connection.getpeername()[0]
+    except OSError as error:
+        help = "start `relaxc store` there; check its --bind and --port, the firewall, and the tunnel (`wg show`)"
+        yield Finding("store", Level.MISSING, f"no connection to {address}: {error.strerror or error}", help)
+        return
+    yield Finding("store", Level.OK, f"{address} answers")
+    with listen_as_gloo() as listener:
+        own = _own_address(listener.getsockname()[0], source, store)
+        yield own
+        if own.level is not Level.MISSING:
+            yield _incoming(listener, source, store, int(digits))
+
+
+def _own_address(own: str, source: str, store: str) -> Finding:
+    """`own` is the address on which a worker listens, and `source` the address from which it reaches `store`."""
+    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
+    if interface and not interface_addresses(interface):
+        detail = f"GLOO_SOCKET_IFNAME names {interface}, which doesn't exist or has no address"
+        return Finding("address", Level.MISSING, detail, _set_interface(source))
+    if ip_address(store).is_loopback:
+        help = "give the address under which the other hosts reach the store"
+        return Finding("address", Level.WARN, f"{own}; a store on loopback says nothing about other hosts", help)
+    if ip_address(own).is_loopback:
+        return Finding("address", Level.MISSING, f"{own}, which only this host can reach", _set_interface(source))
+    if own != source:
+        return Finding("address", Level.WARN, f"{own}, but the way to the store has {source}", _set_interface(source))
+    return Finding("address", Level.OK, f"a worker listens on {own}")
+
+
+def _incoming(listener: socket.socket, source: str, store: str, port: int) -> Finding:
+    own = listener.getsockname()[0]
+    try:
+        answer = call_back.ask(store, port, listener)
+    except OSError as error:
+        return _without_call(own, source, store, f"port {port + 1} of the store: {error.strerror or error}")
+    if answer.seen_as != own:
+        detail = f"this host is behind NAT: the store sees {answer.seen_as}, not {own}"
+        return Finding("incoming", Level.MISSING, detail, f"unless all workers are in this host's network, {TUNNEL}")
+    if not answer.has_arrived:
+        help = "let the firewall accept TCP connections from the other workers on all ports"
+        return Finding("incoming", Level.MISSING, f"the store can't connect to {own}", help)
+    if own == store:
+        return Finding("incoming", Level.OK, "the store is on this host; run this command on the other hosts, too")
+    return Finding("incoming", Level.OK, f"the store has connected to {own}")
+
+
+def _without_call(own: str, source: str, store: str, reason: str) -> Finding:
+    """The finding if nobody calls back, as with the store of torchrun."""
+    if not ip_address(own).is_global and ip_address(store).is_global:
+        detail = f"{own} is a private address, and the store has a public one"
+        return Finding("incoming", Level.MISSING, detail, f"unless all workers are in this host's network, {TUNNEL}")
+    if own != source:
+        return Finding("incoming", Level.MISSING, f"no answer to {own} ({reason})", _set_interface(source))
+    help = "hold the store with `relaxc store`, and open the port after its own to the workers"
+    return Finding("incoming", Level.WARN, f"not checked, since nobody calls back ({reason})", help)
+
+
+def _set_interface(address: str) -> str:
+    """The advice to use the network interface that has `address`."""
+    name = next((name for _, name in socket.if_nameindex() if address in interface_addresses(name)), "INTERFACE")
+    return f"export GLOO_SOCKET_IFNAME={name} NCCL_SOCKET_IFNAME={name}"
