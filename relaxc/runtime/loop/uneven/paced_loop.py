@@ -72,12 +72,10 @@ class PacedLoop:
             self._skip()
         waited = _waited(connection)
         busy = self._now() - started - (waited - waited_before)
-        # Over NCCL the wait of a round can't be told from the step. A common iteration may contain an evaluation.
-        have_met = ends_round or paced.is_common
-        if computes and not paced.is_common and not (ends_round and connection.uses_nccl) and busy > 0:
+        if computes and not paced.is_common and busy > 0:  # a common iteration may contain an evaluation
             pace.measure(busy)
         pace.advance(computes, busy, waited - self._waited)
-        if have_met:
+        if ends_round or paced.is_common:
             pace.restart()
         self._times.own, self._waited = pace.step, waited
 
