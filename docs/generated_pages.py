@@ -9,9 +9,11 @@ from io import StringIO
 from pathlib import Path
 from unittest.mock import patch
 
-from relaxc import error_reference
+from relaxc import error_reference, pipeline
 from relaxc.cli.commands import COMMANDS
 from relaxc.cli.main import status
+from relaxc.compiler.codegen.plan import emit
+from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
 from relaxc.resources import folder
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -47,9 +49,12 @@ def help_of(*command: str) -> str:
 
 
 def specs() -> str:
-    """Every spec of the library with its comment, its source and its measured efficiency."""
+    """Every spec of the library with its comment, its source, its measured efficiency and its memory."""
     paths = sorted(folder("specs").glob("*.relax"))
-    rows = [f"| [{p.stem}](#{p.stem.replace('_', '-')}) | {first_sentence(p)} | {efficiency(p)} |" for p in paths]
+    links = [f"[{p.stem}](#{p.stem.replace('_', '-')})" for p in paths]
+    rows = [
+        f"| {a} | {first_sentence(p)} | {efficiency(p)} | {memory(p):.1f} |" for a, p in zip(links, paths, strict=True)
+    ]
     intro = """# The library of specs
 
 `relaxc explain NAME` describes a spec, and `relaxc new mine --from NAME` copies one to start from.
@@ -59,8 +64,11 @@ The efficiency is the number of steps that DDP needs for the same held-out loss,
 measured in one run of a small GPT with 4 workers and 1000 steps, and the comment of each spec gives the settings.
 [What each relaxation costs](../../explanation/costs.md) has other tasks, longer runs and divided data.
 
-| spec | what it does | efficiency |
-|---|---|---|
+The memory is what the plan adds on a GPU, in bytes per parameter of GPT-2 with 4 workers. DDP adds 4, and weights,
+gradients and AdamW take 16. `relaxc explain NAME` shows its parts.
+
+| spec | what it does | efficiency | memory |
+|---|---|---|---|
 """
     sections = [f"## {path.stem}\n\n{described(path)}" for path in paths]
     return intro + "\n".join(rows) + "\n\n" + "\n\n".join(sections) + "\n"
@@ -69,6 +77,13 @@ measured in one run of a small GPT with 4 workers and 1000 steps, and the commen
 def efficiency(path: Path) -> str:
     """The efficiency in the comment of a spec, which `make bench-quality` writes. It is empty for a new spec."""
     return "".join(re.findall(r"^# Efficiency: ([\d.]+)", path.read_text(), re.MULTILINE))
+
+
+def memory(path: Path) -> float:
+    """The total of `relaxc explain` for 4 workers, in bytes per parameter."""
+    checked, parameters = pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(path), {})), gpt2_parameters()
+    manifest = emit(checked.program, pipeline.to_paths(checked.program), checked.facts, path.stem, parameters).manifest
+    return bytes_per_parameter(manifest, parameters, 4)[-1]
 
 
 def codecs() -> str:

@@ -114,6 +114,8 @@ class CodecPlan(msgspec.Struct, frozen=True):
     layout: Layout
     has_decode_check: bool = False
     states: tuple[tuple[str, float], ...] = ()
+    has_decode_reference: bool = False
+    """Whether a receiver decodes with the help of its own value."""
 
 
 class ExchangePlan(msgspec.Struct, frozen=True):

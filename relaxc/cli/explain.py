@@ -20,6 +20,7 @@ from relaxc.planner.cost import spec_traffic
 from relaxc.planner.cost.exchange_text import describe_exchange
 from relaxc.planner.cost.spec_traffic import Sent
 from relaxc.protocol.collectives.routes import NEIGHBOURLY
+from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.registry import base_period, period, unsupported_size
 from relaxc.protocol.topology.topology import Topology
 from relaxc.units import format_bytes
@@ -87,6 +88,19 @@ def _has_replicated_gradient(body: PathBody, summary: BodySummary) -> bool:
     return bool(body.paths) and all(path.steps and path.stage(Stage.BACKWARD) for path in body.paths)
 
 
+def explain_memory(
+    program: Program, paths: Paths, summaries: Sequence[BodySummary], workers: Sequence[int],
+    parameters: Sequence[Parameter] | None = None,
+) -> str:  # fmt: skip
+    """A table of the GPU memory of the whole spec, for `parameters` or else for GPT-2."""
+    from relaxc.compiler.codegen.plan import emit
+    from relaxc.planner.cost.memory_text import describe_memory, gpt2_parameters
+
+    manifest = emit(program, paths, summaries, "", parameters or gpt2_parameters()).manifest
+    possible = [count for count in workers if not any(_impossible(body, [count]) for body in program.bodies)]
+    return f"\n{describe_memory(manifest, parameters, possible)}"
+
+
 def explain_cluster(cluster: Cluster) -> str:
     """A line about the network in the spec's `cluster`."""
     from relaxc.planner.cost.network_text import describe_network, network_of
@@ -115,7 +129,7 @@ def _statement(
     yield from _replicas(summary)
     yield from _topologies(body, drawn)
     for phase_block in phase_blocks_of(body.statements):
-        yield from _costs(body, paths, phase_block, workers)
+        yield from _costs(body, phase_block, workers)
 
 
 def _program(program: Program, body: Body, number: int) -> str:
@@ -304,22 +318,21 @@ def _decoding_range(body: Body, topology: Topology, workers: int) -> Iterator[st
 # --- costs
 
 
-def _costs(body: Body, paths: PathBody, phase_block: str, workers: Sequence[int]) -> Iterator[str]:
+def _costs(body: Body, phase_block: str, workers: Sequence[int]) -> Iterator[str]:
     when = f" in phase {phase_block}" if phase_block else ""
     sent = spec_traffic.sent_in(body, phase_block)
     shape = ", in one square matrix" if any(each.exchange.matrix_rank for each in sent) else ""
     yield f"  per million f32 parameters{shape} and worker{when}:"
-    yield "    workers   sent per iteration   of f32   memory   times encoded"
+    yield "    workers   sent per iteration   of f32   times encoded"
     impossible = _impossible(body, workers)
     possible = [count for count in workers if count not in impossible]
     for count in possible:
         size, exact = spec_traffic.per_iteration(body, phase_block, count)
         plain = round(2 * (count - 1) / count * spec_traffic.MILLION * spec_traffic.REAL_BYTES)
         share = f"{100 * size / plain:.0f} %" if plain else "-"
-        memory = format_bytes(spec_traffic.memory_bytes(body, paths, count).total)
         encodings = max((spec_traffic.roundings(each, count) for each in sent), default=0)
         amount = format_bytes(size) if exact else f"up to {format_bytes(size)}"
-        yield f"    {count:>7}   {amount:>18}   {share:>6}   {memory:>6}   {encodings:>13}"
+        yield f"    {count:>7}   {amount:>18}   {share:>6}   {encodings:>13}"
     for count in possible:
         for local_size, (between, within) in spec_traffic.bytes_by_local_size(body, count).items():
             amounts = f"{format_bytes(round(between))} between nodes and {format_bytes(round(within))} within a node"

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from relaxc.compiler.analysis.typecheck import CheckedProgram
     from relaxc.compiler.syntax.source import Source
     from relaxc.planner.profile.profile import Profile
+    from relaxc.protocol.parameters import Parameter
 
 
 def explain(
@@ -43,6 +44,12 @@ def explain(
     return 0
 
 
+def _parameters_of(profile: Profile) -> tuple[Parameter, ...]:
+    from relaxc.planner.predict.forecast import parameters_of
+
+    return parameters_of(profile)
+
+
 def _is_plan_to_predict(spec: str, options: ReportOptions) -> bool:
     """Whether `spec` is a plan's folder, and either has the times of a model or the options ask for a prediction."""
     from relaxc.build.plan_directory import is_plan
@@ -57,7 +64,7 @@ def _explain_spec(source: Source, settings: dict[str, str], profile: Profile | N
     from relaxc import pipeline
     from relaxc.cli import predict, report, spec_commands
     from relaxc.cli.explain import explain as explain_program
-    from relaxc.cli.explain import explain_cluster
+    from relaxc.cli.explain import explain_cluster, explain_memory
 
     workers = list(options.workers)
 
@@ -75,6 +82,8 @@ def _explain_spec(source: Source, settings: dict[str, str], profile: Profile | N
     else:
         spec_commands.show(pipeline.with_worker_counts(program, counts).warnings)
     print(explain_program(program.program, paths, program.facts, counts or [2, 4, 8], counts), end="")
+    parameters = None if profile is None else _parameters_of(profile)
+    print(explain_memory(program.program, paths, program.facts, counts or [2, 4, 8], parameters), end="")
     if program.spec.cluster is not None:
         print(explain_cluster(program.spec.cluster), end="")
 

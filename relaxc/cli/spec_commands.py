@@ -31,9 +31,12 @@ T = TypeVar("T")
 
 def check(specs: Sequence[str], settings: dict[str, str], workers: Sequence[int], json: bool, color: str) -> int:
     """`relaxc check`: print all mistakes of the specs. Return the exit status."""
+    from relaxc.compiler.analysis.large_blocks import large_block_warnings
+
     sources = [read_spec(spec) for spec in specs]
     results = [attempt(partial(check_spec, source, settings, workers)) for source in sources]
-    show([d for program, errors in results for d in (program.warnings if program else errors)], json, color)
+    found = [(*p.warnings, *large_block_warnings(p.program)) if p else errors for p, errors in results]
+    show([diagnostic for diagnostics in found for diagnostic in diagnostics], json, color)
     right = [source for source, (program, _) in zip(sources, results, strict=True) if program]
     if not json:
         sys.stdout.writelines(f"{source.name}: ok\n" for source in right)

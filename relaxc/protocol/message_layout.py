@@ -28,6 +28,8 @@ FLOAT_BYTES = {"f32": 4, "f16": 2, "bf16": 2}
 
 LARGEST_BLOCK = 1 << 20
 """Elements of a block. A block is encoded at once and should fit into the cache, and f32 must represent its length."""
+LARGE_FOR_THREAD_BLOCK = 1 << 18
+"""One thread block of a GPU works on a block. With more elements, each of its 512 threads has more than 512."""
 
 
 @dataclass(frozen=True)

@@ -37,6 +37,8 @@ class Piece:
     buffers: tuple[int, ...]
     """The size of each buffer in bytes."""
     phases: tuple[tuple[Action, ...], ...]
+    transient: tuple[int, ...] = ()
+    """The buffers that have memory only while the piece is near the pipeline (message_memory.py)."""
 
     @property
     def sent(self) -> int:

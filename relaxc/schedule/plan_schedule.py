@@ -10,10 +10,11 @@ from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 
 from relaxc.errors import ModelError
-from relaxc.manifest import BodyPlan, Manifest, ProgramPlan
+from relaxc.manifest import BodyPlan, Manifest, ProgramPlan, TransferPlan
 from relaxc.protocol.parameters import Parameter, assign, elements_before
 from relaxc.schedule.actions import Piece, used_parameters_piece
 from relaxc.schedule.buckets import Bucket, make_buckets, stagger_offsets
+from relaxc.schedule.message_memory import compact, with_encoded_result
 from relaxc.schedule.peers import Peers, PeerSchedule
 from relaxc.schedule.transfers import TransferSchedule, schedule_transfer
 
@@ -37,7 +38,7 @@ class ScheduledBucket:
         self._first_peers = [
             PeerSchedule(t.exchange, workers, rank, manifest.seed).peers_at(0) for t in program.transfers
         ]
-        self.first_round = tuple(self._schedule(n, peers) for n, peers in enumerate(self._first_peers))
+        self.first_round = tuple(self._schedule(n, program.transfers[n], p) for n, p in enumerate(self._first_peers))
         """The schedule of each transfer with the peers of its first round."""
 
     @property
@@ -49,13 +50,17 @@ class ScheduledBucket:
     def elements(self) -> int:
         return sum(p.elements for p in self.members)
 
-    def schedule(self, number: int, peers: Peers) -> TransferSchedule:
-        """Schedule transfer `number` with these peers."""
-        return self.first_round[number] if peers == self._first_peers[number] else self._schedule(number, peers)
+    def schedule(self, number: int, peers: Peers, on_demand: bool = False) -> TransferSchedule:
+        """Schedule transfer `number` with these peers. With `on_demand`, the same messages need less memory."""
+        transfer = self.program.transfers[number]
+        if on_demand:
+            return compact(transfer, self._schedule(number, with_encoded_result(transfer, self.workers), peers))
+        is_first = peers == self._first_peers[number]
+        return self.first_round[number] if is_first else self._schedule(number, transfer, peers)
 
-    def _schedule(self, number: int, peers: Peers) -> TransferSchedule:
+    def _schedule(self, number: int, transfer: TransferPlan, peers: Peers) -> TransferSchedule:
         return schedule_transfer(
-            self.program.transfers[number], self.members, self.number, self.workers, self.rank,
+            transfer, self.members, self.number, self.workers, self.rank,
             self._manifest.piece_bytes, targets=peers.send_to, sources=peers.receive_from,
             first_tag=self._first_tags[number], few_piece_bytes=self._manifest.few_piece_bytes,
         )  # fmt: skip
@@ -109,10 +114,6 @@ def schedule_plan(
         ModelError: RX0401, if no statement governs a parameter.
     """
     bodies = govern(manifest, parameters)
-    if groups is None:
-        before, total = elements_before(parameters)
-        programs = (manifest.bodies[body].program for body in bodies)
-        groups = [stagger_offsets(program, before[n], total, workers) for n, program in enumerate(programs)]
     next_tags: dict[Hashable, int] = {}
 
     def scheduled(
@@ -128,15 +129,33 @@ def schedule_plan(
             next_tags.update(zip(jobs, (transfer.next_tag for transfer in result.first_round), strict=True))
             yield result
 
-    fit = manifest.fit
-    exchanges = [ProgramPlan(transfers=(body.gradient,)) if body.gradient else None for body in manifest.bodies]
-    buckets = make_buckets(manifest, exchanges, fit.gradients if fit else (), parameters, bodies)
-    of_gradients = tuple(scheduled(buckets, exchanges, 0))
-    flags = used_parameters_piece(len(parameters), workers, rank, next_tags[None], len(buckets)) if buckets else None
+    gradient_buckets, program_buckets = plan_buckets(manifest, parameters, bodies, workers, groups)
+    of_gradients, flags = tuple(scheduled(gradient_buckets, gradient_programs(manifest), 0)), None
+    if of_gradients:
+        flags = used_parameters_piece(len(parameters), workers, rank, next_tags[None], len(of_gradients))
     plans = [body.program for body in manifest.bodies]
-    buckets = make_buckets(manifest, plans, fit.programs if fit else (), parameters, bodies, groups)
-    of_programs = tuple(scheduled(buckets, plans, 0 if flags is None else flags.bucket + 1))
+    of_programs = tuple(scheduled(program_buckets, plans, 0 if flags is None else flags.bucket + 1))
     return Schedule(workers, rank, bodies, of_gradients, flags, of_programs)
+
+
+def plan_buckets(
+    manifest: Manifest, parameters: Sequence[Parameter], bodies: Sequence[int], workers: int,
+    groups: Sequence[Hashable] | None = None,
+) -> tuple[tuple[Bucket, ...], tuple[Bucket, ...]]:  # fmt: skip
+    """Return the buckets of gradients and the buckets of programs. `groups` are as for `schedule_plan`."""
+    fit, plans = manifest.fit, [body.program for body in manifest.bodies]
+    if groups is None:
+        before, total = elements_before(parameters)
+        groups = [stagger_offsets(plans[body], before[n], total, workers) for n, body in enumerate(bodies)]
+    return (
+        make_buckets(manifest, gradient_programs(manifest), fit.gradients if fit else (), parameters, bodies),
+        make_buckets(manifest, plans, fit.programs if fit else (), parameters, bodies, groups),
+    )
+
+
+def gradient_programs(manifest: Manifest) -> list[ProgramPlan | None]:
+    """By body, its gradient exchange as a program with a single transfer."""
+    return [ProgramPlan(transfers=(body.gradient,)) if body.gradient else None for body in manifest.bodies]
 
 
 def govern(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[int, ...]:

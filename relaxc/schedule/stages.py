@@ -69,6 +69,13 @@ def early_operations(group: LockstepParameters) -> Sequence[OperationPlan]:
     return _next_part(group, group.stage(group.path.overlap)).operations if group.path.overlap else ()
 
 
+def parts_of(program: ProgramPlan, path: PathPlan) -> Iterator[Sequence[OperationPlan]]:
+    """Yield the operations of each part of each stage. A part runs bucket by bucket."""
+    for operations in path.stages.values():
+        ends = [end for end, o in enumerate(operations, 1) if _started_transfer(program, o) is not None]
+        yield from (operations[first:end] for first, end in zip([0, *ends], [*ends, len(operations)], strict=True))
+
+
 def _by_exchange(starting: Sequence[StagePart[G]], key_of: Callable[[G, int], Hashable]) -> list[list[StagePart[G]]]:
     by_exchange: dict[Hashable, list[StagePart[G]]] = {}
     for part in starting:

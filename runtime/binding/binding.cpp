@@ -172,16 +172,21 @@ class PyEngine {
 
 class PyGradientReducer {
  public:
-  PyGradientReducer(const PyEngine& engine, const PersistentExchange& exchange)
-      : reducer(std::make_shared<GradientReducer>(engine.queue(), exchange.schedule, engine.worker())) {}
+  PyGradientReducer(const PyEngine& engine, const std::vector<std::shared_ptr<PersistentExchange>>& exchanges) {
+    GradientReducer::Schedules schedules;
+    for (const auto& exchange : exchanges) schedules.push_back(exchange->schedule);
+    reducer = std::make_shared<GradientReducer>(engine.queue(), std::move(schedules), engine.worker());
+  }
 
   ~PyGradientReducer() { reducer->detach(); }
 
   void add_bucket(const std::vector<int>& parameters, bool encoded, int delay, const std::vector<at::Tensor>& flat,
-                  const std::vector<std::tuple<at::Tensor, at::Tensor, int64_t>>& residuals) {
+                  const std::vector<std::tuple<at::Tensor, at::Tensor, int64_t>>& residuals,
+                  const std::vector<Calls>& encodes, const std::vector<Calls>& decodes) {
     std::vector<Residual> views;
     for (const auto& [worker, owner, owner_first] : residuals) views.push_back({worker, owner, owner_first});
-    reducer->add_bucket(Bucket{parameters, encoded, delay, flat}, views);
+    auto kernels = encodes.empty() ? nullptr : std::make_shared<EncodedBucket>(EncodedBucket{encodes, decodes});
+    reducer->add_bucket(Bucket{parameters, encoded, delay, flat, std::move(kernels)}, views);
   }
 
   // `callbacks` has the methods of failure_callbacks(), and also raise_error(code, message, help) and
@@ -283,11 +288,11 @@ void define_schedule(py::module_& module) {
            py::arg("tag") = 0, py::arg("checks") = std::vector<int>(), py::arg("block") = 0, py::arg("references") = nullptr);
   py::class_<Piece>(module, "Piece")
       .def(py::init([](int bucket, std::vector<at::Tensor> buffers, std::vector<Phase> phases, std::vector<at::Tensor> sums,
-                       bool zero_copy) {
-             return Piece{bucket, std::move(buffers), std::move(phases), std::move(sums), zero_copy};
+                       bool zero_copy, std::vector<int> transient) {
+             return Piece{bucket, std::move(buffers), std::move(phases), std::move(sums), zero_copy, std::move(transient)};
            }),
            py::arg("bucket"), py::arg("buffers") = std::vector<at::Tensor>(), py::arg("phases") = std::vector<Phase>(),
-           py::arg("sums") = std::vector<at::Tensor>(), py::arg("zero_copy") = false);
+           py::arg("sums") = std::vector<at::Tensor>(), py::arg("zero_copy") = false, py::arg("transient") = std::vector<int>());
   py::class_<PersistentExchange, std::shared_ptr<PersistentExchange>>(module, "PersistentExchange");
 }
 
@@ -296,7 +301,8 @@ void define_gradient_reducer(py::module_& module) {
   using InFlight = std::vector<GradientReducer::InFlight>;
   using NoGil = py::call_guard<py::gil_scoped_release>;
   py::class_<Self>(module, "GradientReducer")
-      .def(py::init<const PyEngine&, const PersistentExchange&>(), py::arg("engine"), py::arg("exchange"), py::keep_alive<1, 2>())
+      .def(py::init<const PyEngine&, const std::vector<std::shared_ptr<PersistentExchange>>&>(), py::arg("engine"),
+           py::arg("exchanges"), py::keep_alive<1, 2>())
       .def("add_parameter", [](Self& self, std::shared_ptr<GradientSource> source,
                                const std::string& name) { self.reducer->add_parameter(std::move(source), name); })
       .def("add_bucket", &Self::add_bucket)
@@ -308,6 +314,7 @@ void define_gradient_reducer(py::module_& module) {
       .def(
           "restore", [](Self& self, uint64_t iterations, const InFlight& in_flight) { self.reducer->restore(iterations, in_flight); },
           NoGil())
+      .def("decode_to_buffer", [](Self& self, int bucket, size_t version) { self.reducer->decode_to_buffer(bucket, version); }, NoGil())
       .def("set_loss_scale", &Self::set_loss_scale)
       .def("set_on_backward", &Self::set_on_backward)
       .def("set_on_program_buckets", &Self::set_on_program_buckets)

@@ -336,6 +336,8 @@ void ExchangeQueue::run_work(Work& work) {
   std::optional<Clock::time_point> start_time;
   auto finish_piece = [&](size_t piece) {
     int bucket = pieces[piece].bucket;
+    if (!pieces[piece].transient.empty()) state.finished.push_back(piece);
+    release_messages(state, depth + 1);
     if (--unfinished[bucket] > 0) return;
     if (zero_copy[bucket]) wait_sends(state, bucket);
     if (work.completes_early(bucket)) mark_complete(work, bucket);
@@ -370,6 +372,7 @@ void ExchangeQueue::run_work(Work& work) {
     work.on_complete();
     for (size_t bucket = 0; bucket < work.complete.size(); ++bucket) mark_complete(work, static_cast<int>(bucket));
     wait_sends(state);
+    release_messages(state, 0);
   } catch (const std::exception& error) {
     fail(state, error.what());
   }

@@ -113,13 +113,18 @@ class ExchangeQueue {
   std::string profiler_label(const char* action, int bucket) const;
 
   // Messages and sums in flight (requests.cpp).
-  void send(WorkState& state, const at::Tensor& message, int bucket, const Action& action);
+  void send(WorkState& state, size_t piece, const at::Tensor& message, const Action& action);
   void all_reduce(WorkState& state, size_t piece, bool is_start);
   void allocate_receives(WorkState& state, size_t piece);
   void post_receives(WorkState& state, size_t piece, const Phase& phase);
   void post_receives_ahead(WorkState& state, size_t piece);
   void wait_sends(WorkState& state, int bucket = -1);  // -1: of all buckets
   void wait_request(WorkState& state, Request& request, int bucket, int peer);
+
+  // The memory of transient messages (piece_memory.cpp).
+  bool may_post(const WorkState& state, size_t piece, size_t started) const;
+  static void allocate_messages(const Piece& piece);
+  void release_messages(WorkState& state, size_t kept);
 
   template <typename Condition>
   bool wait_until(int ms, Condition condition) const;

@@ -38,6 +38,7 @@ struct Piece {
   std::vector<Phase> phases;        // empty for an all-reduce
   std::vector<at::Tensor> sums;     // all-reduced in turn, one in each iteration
   bool zero_copy = false;           // a message is the memory of a weight: sends must end before the bucket is complete
+  std::vector<int> transient = {};  // the buffers that the queue allocates and releases (piece_memory.cpp)
 
   bool is_all_reduce() const { return phases.empty(); }
   bool is_on_host() const { return !buffers.empty() && buffers.front().is_cpu(); }

@@ -24,9 +24,8 @@ struct GradientReducer::Backward {
   bool finished = false;
 };
 
-GradientReducer::GradientReducer(std::shared_ptr<ExchangeQueue> queue, std::shared_ptr<const ExchangeSchedule> schedule,
-                                 Worker worker)
-    : queue_(std::move(queue)), worker_(worker), schedule_(std::move(schedule)) {}
+GradientReducer::GradientReducer(std::shared_ptr<ExchangeQueue> queue, Schedules schedules, Worker worker)
+    : queue_(std::move(queue)), worker_(worker), schedules_(std::move(schedules)) {}
 
 void GradientReducer::add_parameter(std::shared_ptr<GradientSource> source, std::string name) {
   parameters_.push_back({std::move(source), std::move(name)});
@@ -41,7 +40,10 @@ void GradientReducer::add_bucket(Bucket bucket, const std::vector<Residual>& res
     parameter.bucket = static_cast<int>(buckets_.size());
     parameter.offset = offset;
     offset += parameter.source->local().numel();
-    (*residuals_)[bucket.parameters[i]] = residuals.at(i);
+    Residual& residual = (*residuals_)[bucket.parameters[i]] = residuals.at(i);
+    residual.encoded = bucket.kernels;
+    residual.options = parameter.source->local().options();
+    if (bucket.kernels) bucket.kernels->elements[bucket.parameters[i]] = parameter.source->local().numel();
   }
   buckets_.push_back(std::move(bucket));
 }
@@ -66,7 +68,7 @@ void GradientReducer::attach() {
 void GradientReducer::make_views(int index) {
   Parameter& parameter = parameters_[index];
   parameter.views.clear();
-  if (parameter.bucket < 0) return;
+  if (parameter.bucket < 0 || buckets_[parameter.bucket].kernels) return;
   const at::Tensor& weight = parameter.source->local();
   for (const at::Tensor& flat : buckets_[parameter.bucket].flat)
     parameter.views.push_back(flat.as_strided(weight.sizes(), weight.strides(), parameter.offset));
@@ -85,6 +87,10 @@ std::string GradientReducer::first_lost_hook() const {
 const at::Tensor& GradientReducer::bucket_view(int parameter, uint64_t iteration) const {
   const auto& views = parameters_[parameter].views;
   return views[iteration % views.size()];
+}
+
+std::shared_ptr<GradientWork> GradientReducer::make_work(uint64_t iteration) const {
+  return std::make_shared<GradientWork>(schedules_.at(iteration % schedules_.size()), iteration, residuals_, worker_.rank);
 }
 
 // --- during backward
@@ -120,7 +126,7 @@ void GradientReducer::collect_gradients(bool wait) {
     uncollected_.pop_front();
     copy_to_bucket(index);
     if (--current_->pending[bucket] > 0) continue;
-    queue_->mark_ready(*current_, bucket);
+    send_bucket(bucket);
     wait_launched();
   }
 }
@@ -154,7 +160,7 @@ void GradientReducer::start_backward(int first) {
     callbacks.raise(*failure);
   }
   rescale_residuals();
-  current_ = std::make_shared<GradientWork>(schedule_, iterations_, residuals_, worker_.rank);
+  current_ = make_work(iterations_);
   for (size_t b = 0; b < buckets_.size(); ++b) current_->pending[b] = static_cast<int>(buckets_[b].parameters.size());
   programs_ = {program_bucket_sizes_};
   uncollected_.clear();
@@ -208,7 +214,7 @@ void GradientReducer::copy_to_bucket(int index) {
     parameter.source->set_grad(grad);
   }
   at::Tensor& exchanged = current_->gradients[index];
-  if (bucket.encoded && bucket.delay == 0) {
+  if (bucket.encoded && (bucket.delay == 0 || bucket.kernels)) {
     exchanged = same_layout(grad, weight) ? grad : at::empty_like(weight).copy_(grad);
     return;
   }
@@ -264,7 +270,7 @@ void GradientReducer::end_of_backward(const std::shared_ptr<Backward>& backward)
 void GradientReducer::backward_failed() {
   auto work = std::exchange(current_, nullptr);
   if (!work) return;
-  const bool gradients_sent = has_buckets() && !queue_->cancel(work);
+  const bool gradients_sent = has_buckets() && (!queue_->cancel(work) || work->has_encoded);
   if (!(gradients_sent || programs_.sent) || queue_->failure()) return;
   backward_unfinished_ = true;
   try {
@@ -311,7 +317,7 @@ void GradientReducer::finalize_backward() {
   at::NoGradGuard no_grad;
   in_flight_.push_back({current_, scale_});
   for (size_t b = 0; b < buckets_.size(); ++b)
-    if (current_->pending[b] > 0) queue_->mark_ready(*current_, static_cast<int>(b));
+    if (current_->pending[b] > 0) send_bucket(static_cast<int>(b));
   if (has_buckets()) queue_->mark_ready(*current_, current_->usage_bucket());
   ++iterations_;
   pending_parameters_.clear();
@@ -335,6 +341,7 @@ void GradientReducer::finalize_backward() {
 }
 
 void GradientReducer::finalize_bucket(int bucket, const ScaledWork& due) {
+  if (buckets_[bucket].kernels) return finalize_encoded(bucket, due);
   wait_complete(*due.work, bucket);
   // The flags of used parameters arrive last. A bucket that doesn't need them is copied while later buckets are in flight.
   const auto& members = buckets_[bucket].parameters;
@@ -342,10 +349,11 @@ void GradientReducer::finalize_bucket(int bucket, const ScaledWork& due) {
     wait_complete(*due.work, due.work->usage_bucket());
   for (int p : members) {
     if (buckets_[bucket].delay > 0)
-      finalize_delayed(p, due);
+      finalize_delayed(p, due, bucket_view(p, due.work->iteration));
     else if (!due.work->unused[p] || due.work->used_parameters.const_data_ptr<uint8_t>()[p])
       copy_to_grad(*parameters_[p].source, due.work->gradients[p]);
     parameters_[p].source->store_grad();
+    if (buckets_[bucket].delay == 0) due.work->gradients[p].reset();  // the work stays if another bucket is delayed
   }
 }
 
@@ -358,14 +366,14 @@ void GradientReducer::copy_to_grad(GradientSource& source, const at::Tensor& res
     grad.copy_(result);
 }
 
-void GradientReducer::finalize_delayed(int index, const ScaledWork& due) {
+void GradientReducer::finalize_delayed(int index, const ScaledWork& due, const at::Tensor& result) {
   GradientSource& source = *parameters_[index].source;
   if (!due.work->used_parameters.const_data_ptr<uint8_t>()[index]) {
     if (at::Tensor grad = source.grad(); grad.defined()) grad.zero_();
     pending_parameters_.push_back(index);
     return;
   }
-  copy_to_grad(source, bucket_view(index, due.work->iteration));
+  copy_to_grad(source, result);
   if (due.scale != scale_) source.grad().mul_(scale_ / due.scale);
 }
 
@@ -431,7 +439,8 @@ void GradientReducer::restore(uint64_t iterations, const std::vector<InFlight>& 
   in_flight_.clear();
   uint64_t iteration = iterations - in_flight.size();
   for (const auto& [scale, used_parameters] : in_flight) {
-    auto work = std::make_shared<GradientWork>(schedule_, iteration++, residuals_, worker_.rank);
+    auto work = make_work(iteration++);
+    work->finished = work->is_restored = true;
     std::fill(work->complete.begin(), work->complete.end(), 1);
     work->used_parameters = used_parameters.clone();
     in_flight_.push_back({work, scale});

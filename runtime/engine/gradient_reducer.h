@@ -28,12 +28,16 @@ struct Bucket {
   bool encoded = false;
   int delay = 0;                 // iterations
   std::vector<at::Tensor> flat;  // a buffer for each iteration that can be in flight; none if messages are made from .grad
+  // Set if the result stays encoded until it is due. `flat` then has memory only for the results in a checkpoint.
+  std::shared_ptr<EncodedBucket> kernels = nullptr;
 };
 
 class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
  public:
-  // `schedule` has the pieces of all buckets, and as its last piece the exchange of the flags of used parameters.
-  GradientReducer(std::shared_ptr<ExchangeQueue> queue, std::shared_ptr<const ExchangeSchedule> schedule, Worker worker);
+  // A schedule has the pieces of all buckets, and as its last piece the exchange of the flags of used parameters. Iterations take
+  // the schedules in turn, which differ in the versions of their messages.
+  using Schedules = std::vector<std::shared_ptr<const ExchangeSchedule>>;
+  GradientReducer(std::shared_ptr<ExchangeQueue> queue, Schedules schedules, Worker worker);
 
   // Add all parameters, and then the buckets, before attach().
   void add_parameter(std::shared_ptr<GradientSource> source, std::string name);
@@ -72,6 +76,8 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   using InFlight = std::pair<double, at::Tensor>;
   std::vector<InFlight> in_flight();  // oldest first
   void restore(uint64_t iterations, const std::vector<InFlight>& in_flight);
+  // Writes the result that waits in this version of a bucket's messages, if any, to the flat buffer, which must have memory.
+  void decode_to_buffer(int bucket, size_t version);
 
  private:
   struct Parameter {
@@ -107,6 +113,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   void prepare_shared_buckets(int first);
   void make_views(int parameter);
   void copy_to_bucket(int parameter);
+  void send_bucket(int bucket);
   void check_gradient(const Parameter& parameter, const at::Tensor& grad) const;
 
   // At its end.
@@ -118,7 +125,10 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   void finalize_backward();
   void finalize_bucket(int bucket, const ScaledWork& due);
   static void copy_to_grad(GradientSource& source, const at::Tensor& result);
-  void finalize_delayed(int parameter, const ScaledWork& due);
+  void finalize_delayed(int parameter, const ScaledWork& due, const at::Tensor& result);
+  void finalize_encoded(int bucket, const ScaledWork& due);
+  Targets views_of(const Bucket& bucket, uint64_t iteration) const;
+  std::shared_ptr<GradientWork> make_work(uint64_t iteration) const;
   void hide_gradients(const Bucket& bucket);
   void wait_complete(const Work& work, int bucket);
   void wait_launched();
@@ -130,7 +140,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   std::shared_ptr<ExchangeQueue> queue_;
   const Worker worker_;
   std::vector<Bucket> buckets_;
-  const std::shared_ptr<const ExchangeSchedule> schedule_;
+  const Schedules schedules_;
   const std::shared_ptr<std::vector<Residual>> residuals_ = std::make_shared<std::vector<Residual>>();
   std::vector<Parameter> parameters_;
   std::vector<size_t> program_bucket_sizes_;

@@ -26,16 +26,27 @@ void GradientWork::on_start(const Piece& piece) {
 void GradientWork::on_complete() {
   for (const at::Tensor& used_by_worker : schedule->pieces.back().buffers) used_parameters.bitwise_or_(used_by_worker);
   const auto* used = used_parameters.const_data_ptr<uint8_t>();
+  Targets decoded;
   for (size_t p = 0; p < gradient_ready.size(); ++p)
-    if (!used[p]) restore_owner_residual(static_cast<int>(p));
+    if (!used[p]) restore_owner_residual(static_cast<int>(p), decoded);
 }
 
 // The mean of a parameter that no worker used is discarded. It contains the residual of the owner, which is put back.
-void GradientWork::restore_owner_residual(int parameter) {
+// `decoded` has the means of the bucket that was decoded last for this purpose.
+void GradientWork::restore_owner_residual(int parameter, Targets& decoded) {
   const Residual& residual = (*residuals_)[parameter];
   if (!residual.owner.defined() || residual.owner.numel() == 0) return;
-  const at::Tensor& mean = gradients[parameter];
+  if (residual.encoded && decoded.count(parameter) == 0) decoded = decode(*residual.encoded);
+  const at::Tensor& mean = residual.encoded ? decoded.at(parameter) : gradients[parameter];
   residual.owner.add_(mean.as_strided({residual.owner.numel()}, {1}, mean.storage_offset() + residual.owner_first));
+}
+
+Targets GradientWork::decode(const EncodedBucket& bucket) const {
+  Targets means;
+  for (const auto& [parameter, elements] : bucket.elements)
+    means[parameter] = at::empty({elements}, (*residuals_)[parameter].options);
+  bucket.decode(iteration, means);
+  return means;
 }
 
 }  // namespace relaxc

@@ -6,6 +6,7 @@
 #include <utility>
 #include <vector>
 
+#include "engine/encoded_bucket.h"
 #include "engine/work.h"
 
 namespace relaxc {
@@ -15,6 +16,8 @@ struct Residual {
   at::Tensor worker;  // of this worker's messages, for the whole parameter
   at::Tensor owner;   // of the means that this worker encodes, from element `owner_first`
   int64_t owner_first = 0;
+  std::shared_ptr<const EncodedBucket> encoded = nullptr;  // if the parameter's bucket stays encoded
+  at::TensorOptions options = {};                          // of the parameter
 };
 
 class GradientWork final : public Work {
@@ -30,6 +33,8 @@ class GradientWork final : public Work {
   std::vector<at::Tensor> gradients;  // of encoded buckets: the tensor that is encoded and receives the result
   std::vector<char> unused;           // no gradient on this worker: it sends zeros and keeps its residual
   at::Tensor used_parameters;         // a byte each: 1 if this worker has a gradient, after the exchange if any worker has
+  bool has_encoded = false;           // the reducer has encoded a bucket, and so changed its residuals
+  bool is_restored = false;           // from a checkpoint: all results are in the flat buffers
 
   // The last bucket has no parameters: its piece exchanges `used_parameters`. Buffer w of the piece belongs to worker w.
   int usage_bucket() const { return static_cast<int>(schedule->buckets) - 1; }
@@ -41,7 +46,8 @@ class GradientWork final : public Work {
   bool completes_early(int bucket) const override { return bucket != usage_bucket(); }
 
  private:
-  void restore_owner_residual(int parameter);
+  void restore_owner_residual(int parameter, Targets& decoded);
+  Targets decode(const EncodedBucket& bucket) const;
 
   const std::shared_ptr<const std::vector<Residual>> residuals_;
   const int rank_;

@@ -17,7 +17,7 @@ void ExchangeQueue::run_action(WorkState& state, size_t index, const Action& act
       break;
     case Kind::send: {
       RECORD_FUNCTION(profiler_label("send", piece.bucket), c10::ArrayRef<const c10::IValue>{});
-      send(state, piece.buffers[action.buffer], piece.bucket, action);
+      send(state, index, piece.buffers[action.buffer], action);
       break;
     }
     case Kind::receive: {
@@ -78,7 +78,7 @@ void ExchangeQueue::resend_blocks(WorkState& state, size_t index, const Action& 
   at::Tensor values;
   run_timed([&] { values = gather_failed(*action.call, failed, action.block); });
   state.resent_values.push_back(values);
-  send(state, values, piece.bucket, action);
+  send(state, index, values, action);
 }
 
 void ExchangeQueue::run_kernel(WorkState& state, const Call& call, std::vector<double> weights,

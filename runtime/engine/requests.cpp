@@ -9,7 +9,9 @@
 
 namespace relaxc {
 
-void ExchangeQueue::send(WorkState& state, const at::Tensor& message, int bucket, const Action& action) {
+void ExchangeQueue::send(WorkState& state, size_t index, const at::Tensor& message, const Action& action) {
+  const int bucket = state.pieces()[index].bucket;
+  state.sends_of[index].push_back(state.sends.size());
   counters.bytes_sent += message.nbytes();
   state.sends.push_back({transport_->send(message, action.peer, tag_of(state, action)), bucket, action.peer});
 }
@@ -31,7 +33,7 @@ void ExchangeQueue::post_receives_ahead(WorkState& state, size_t index) {
   while (end < pieces.size() && pieces[end].bucket == pieces[index].bucket) ++end;
   const size_t next_bucket = end;
   while (end < pieces.size() && pieces[end].bucket == pieces[next_bucket].bucket) ++end;
-  for (; state.posted_pieces < end; ++state.posted_pieces) {
+  for (; state.posted_pieces < end && may_post(state, state.posted_pieces, index); ++state.posted_pieces) {
     allocate_receives(state, state.posted_pieces);
     for (const Phase& phase : pieces[state.posted_pieces].phases) post_receives(state, state.posted_pieces, phase);
   }
@@ -39,6 +41,7 @@ void ExchangeQueue::post_receives_ahead(WorkState& state, size_t index) {
 
 void ExchangeQueue::allocate_receives(WorkState& state, size_t index) {
   const size_t buffers = state.pieces()[index].buffers.size();
+  allocate_messages(state.pieces()[index]);
   state.receives[index].resize(buffers);
   state.resent[index].resize(buffers);
 }

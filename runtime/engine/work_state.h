@@ -1,6 +1,7 @@
 // The exchange thread's state for the Work that it runs.
 #pragma once
 #include <cstddef>
+#include <deque>
 #include <memory>
 #include <vector>
 
@@ -15,7 +16,8 @@ struct ExchangeQueue::WorkState {
         next_phase(pieces().size()),
         receives(pieces().size()),
         all_reduces(pieces().size()),
-        resent(pieces().size()) {}
+        resent(pieces().size()),
+        sends_of(pieces().size()) {}
 
   const std::vector<Piece>& pieces() const { return work.schedule->pieces; }
 
@@ -33,6 +35,8 @@ struct ExchangeQueue::WorkState {
   };
   std::vector<at::Tensor> resent_values;  // live until their sends end
   std::vector<Send> sends;
+  std::vector<std::vector<size_t>> sends_of;  // by piece: positions in `sends`
+  std::deque<size_t> finished;                // pieces that have run all phases, and still have their transient messages
 
   // The bucket and the peer that the thread works on, for the message of a failure.
   int bucket = -1;

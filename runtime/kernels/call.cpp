@@ -9,6 +9,7 @@
 #include <new>
 #include <stdexcept>
 
+#include "kernels/on_demand.h"
 #include "relaxrt/random_keys.h"
 
 namespace relaxc {
@@ -86,6 +87,7 @@ void run_parallel(relaxrt_kernel kernel, const std::vector<relaxrt_segment>& seg
 }  // namespace
 
 char* address_of(const at::Tensor& tensor, int64_t element) {
+  if (!is_allocated(tensor)) throw std::runtime_error("a kernel got a tensor whose memory was released");
   return static_cast<char*>(tensor.mutable_data_ptr()) + element * static_cast<int64_t>(tensor.element_size());
 }
 

@@ -29,7 +29,7 @@ def test_every_code_has_an_entry_and_every_entry_a_code() -> None:
 def test_error_codes_of_specs_have_examples() -> None:
     """The three exceptions need a long text or a command line, or are a note of `relaxc explain`."""
     without = [entry.code for entry in ENTRIES.values() if entry.code < "RX0400" and entry.language != "relax"]
-    assert without == ["RX0007", "RX0109", "RX0366"]
+    assert without == ["RX0007", "RX0109", "RX0366", "RX0384"]
 
 
 @pytest.mark.parametrize("entry", SPEC_EXAMPLES, ids=lambda entry: entry.code)

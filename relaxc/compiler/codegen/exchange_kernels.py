@@ -204,7 +204,8 @@ def _kernel_type(step: Kernel, dtype: str) -> str:
 
 
 def _codec_plan(codec: Codec) -> CodecPlan:
-    return CodecPlan(codec.text, _plain_layout(codec.layout), codec.guard is not None, codec.states)
+    layout = _plain_layout(codec.layout)
+    return CodecPlan(codec.text, layout, codec.guard is not None, codec.states, codec.near is not None)
 
 
 def _plain_layout(layout: Layout) -> Layout:

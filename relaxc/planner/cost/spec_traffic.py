@@ -1,5 +1,4 @@
-"""The traffic and the memory of a program without a network: bytes per iteration, bytes of memory, and how often values
-are rounded."""
+"""The traffic of a program without a network: bytes per iteration, and how often values are rounded."""
 
 from __future__ import annotations
 
@@ -10,7 +9,6 @@ from math import isqrt
 
 from relaxc.compiler.analysis.async_blocks import async_blocks_of
 from relaxc.compiler.analysis.summary import split_gradient_exchange
-from relaxc.compiler.ir.paths import PathBody
 from relaxc.compiler.ir.program import (
     EXACT,
     After,
@@ -30,7 +28,7 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.ir.shapes import infer_types, type_of
-from relaxc.kinds import ExchangeKind, Shape
+from relaxc.kinds import Shape
 from relaxc.protocol.collectives.operations import Route
 from relaxc.protocol.collectives.routes import NEIGHBOURLY, gathers, route_of, route_with_local_size
 from relaxc.protocol.low_rank import factors_of
@@ -43,8 +41,6 @@ from relaxc.protocol.topology.topology import Topology
 MILLION = 1_000_000
 REAL_BYTES = 4
 SEED = 0
-RELAY_MESSAGES = 3
-"""Messages that a relay keeps for each neighbour: the sent, the received, and the previously received one."""
 SAMPLED_ROUNDS = 64
 """Rounds over which messages are averaged where the topology has no period."""
 
@@ -231,74 +227,12 @@ def per_iteration(body: Body, phase_block: str, workers: int, elements: int = MI
     return round(total), known
 
 
-# --- memory
-
-
-@dataclass(frozen=True, slots=True)
-class MemoryBytes:
-    """The bytes that a worker needs besides the model and its optimizer."""
-
-    states: int
-    residuals: int
-    messages: int
-    waiting: int
-    """Exchange buffers, values that are saved for a later kernel, and the buffers of gradients that are uncompressed
-    or delayed."""
-
-    @property
-    def total(self) -> int:
-        return self.states + self.residuals + self.messages + self.waiting
-
-
-def memory_bytes(body: Body, paths: PathBody, workers: int, elements: int = MILLION) -> MemoryBytes:
-    """The memory for f32 parameters with `elements` in total. `paths` are the paths of `body`.
-
-    Each exchange in the text has its own buffers, also in different `phase` blocks.
-    """
-    tensor = elements * REAL_BYTES
-    residuals = messages = 0.0
-    for sent in _sent_in(body, None, None):
-        messages += _message_bytes(sent, workers, elements)
-        if sent.exchange.feedback != "none":
-            owner_residual = sent.exchange.feedback == "both" and not is_with_neighbours(sent)
-            residuals += tensor + (tensor / workers if owner_residual else 0)
-    if any(path.is_tentative for path in paths.paths):
-        residuals *= 2  # a tentative exchange keeps a copy
-    states = tensor * sum(state.shape == Shape.TENSOR for state in body.states)
-    return MemoryBytes(states, round(residuals), round(messages), tensor * _waiting_tensors(paths))
-
-
-def _waiting_tensors(paths: PathBody) -> int:
-    buffers = sum(t.copies for t in paths.transfers if t.shape == Shape.TENSOR and t.has_buffer)
-    gradient = paths.gradient
-    in_place = gradient is None or (gradient.exchange.codec is not None and not gradient.delay)
-    gradients = 0 if gradient is None or in_place else gradient.delay + 1
-    return buffers + gradients + sum(saved.copies for saved in paths.saved_values if saved.shape == Shape.TENSOR)
-
-
 def _gathers(sent: Sent) -> bool:
     return gathers(sent.exchange.kind, sent.coded, sent.exchange.route)
 
 
 def is_with_neighbours(sent: Sent) -> bool:
     return sent.exchange.kind in NEIGHBOURLY
-
-
-def _message_bytes(sent: Sent, workers: int, elements: int) -> float:
-    """The bytes of the messages that a worker keeps, both sent and received."""
-    if sent.is_scalar:
-        return 0
-    if sent.codec is None:
-        return factor_elements(sent.exchange.matrix_rank, elements) * REAL_BYTES if sent.exchange.matrix_rank else 0
-    message = sent.codec.layout.bytes_of(elements, REAL_BYTES)
-    if sent.exchange.kind == ExchangeKind.RELAY:
-        return RELAY_MESSAGES * messages(sent.exchange, workers) * message
-    if is_with_neighbours(sent):
-        return (1 + messages(sent.exchange, workers)) * message
-    if _gathers(sent):
-        return workers * message
-    buffers = route_among(sent.exchange.route, workers).buffers(workers)
-    return sum(count * _layout(sent.codec, exact).bytes_of(elements) for exact, count in buffers.items()) / workers**2
 
 
 def near_codecs(body: Body, topology: Topology) -> tuple[Codec, ...]:

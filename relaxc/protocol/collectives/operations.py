@@ -186,23 +186,6 @@ class Route:
             if isinstance(operation, Send)
         )
 
-    def buffers(self, workers: int) -> Counter[bool]:
-        """Count the message buffers of all workers, by whether they hold uncompressed values."""
-        buffers = {
-            (rank, *buffer)
-            for rank in range(workers)
-            for phase in self.phases(rank, workers)
-            for operation in phase
-            for buffer in _buffers_of(rank, operation)
-        }
-        return Counter(message.exact for _rank, _maker, message in buffers)
-
-
-def _buffers_of(rank: int, operation: RouteOperation) -> list[tuple[int, Message]]:
-    if isinstance(operation, Run):
-        return [*operation.inputs, *([(rank, operation.output)] if operation.output else [])]
-    return [(operation.made_by, operation.message)]
-
 
 WHEN = "as soon as the gradients of a bucket are ready, each worker"
 _DIVIDES = " divides,"

@@ -180,7 +180,7 @@ class AsyncExchange:
         """Reserve the message buffers of a transfer. The caller calls the returned function for each bucket when its
         messages are encoded."""
         for bucket in self.buckets:
-            self._cache.use_async(bucket, transfer, None, self._peer_schedules[transfer].encode_only)
+            self._cache.use_async(bucket, transfer, self._peer_schedules[transfer].encode_only, self.next_round - 1)
 
         def on_encoded(bucket: BoundBucket) -> None:
             assert self.in_flight is not None
@@ -313,7 +313,7 @@ class AsyncExchange:
         for transfer, job in zip(self.transfers, work.jobs, strict=True):
             self.engine.is_done(job)  # makes this thread's CUDA stream wait for the messages
             for bucket in self.buckets:
-                self._cache.use_async(bucket, transfer, job, work.peers_of[transfer])
+                self._cache.use_async(bucket, transfer, work.peers_of[transfer], work.number)
 
     def applied(self, t: int, event: str = "apply") -> None:
         """Count and release the round that was applied in iteration `t`, if any. Called at the end of `t`."""
@@ -335,6 +335,8 @@ class AsyncExchange:
     def cancel(self, reuse_number: bool) -> None:
         """Discard the round in flight. `reuse_number`: the next round gets its number."""
         work, self.in_flight, self.applying = self.in_flight, None, None
+        for job in () if work is None else work.jobs:
+            self.engine.is_done(job)  # this thread's CUDA stream must not release the messages before they have arrived
         if work is not None and reuse_number:
             self.next_round = work.number
 

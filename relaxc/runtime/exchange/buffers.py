@@ -2,7 +2,7 @@
 
 Each of them is one flat tensor in the arithmetic type; only buffers of gradients have the dtype of the parameters. The
 parameters of the bucket follow one another in it, each in its own memory order. A parameter scalar has one element for
-each parameter.
+each parameter. On a device, saved values and exchange buffers have memory only while they are needed (on_demand.py).
 """
 
 from __future__ import annotations
@@ -17,9 +17,12 @@ from relaxc.kinds import OperandKind, Shape
 from relaxc.manifest import CodecPlan, ExchangePlan, Operand, TransferPlan
 from relaxc.protocol.low_rank import factors_of
 from relaxc.protocol.parameters import Parameter
+from relaxc.runtime.exchange import on_demand
 from relaxc.runtime.model.parameters import DTYPES
+from relaxc.schedule.message_memory import stays_encoded
 from relaxc.schedule.plan_schedule import ScheduledBucket
 from relaxc.schedule.residuals import residual_of
+from relaxc.schedule.temporaries import Version
 
 HOST = torch.device("cpu")
 
@@ -64,6 +67,8 @@ class NamedBuffer(NamedTuple):
     flat: FlatBuffer
     transfer: TransferPlan | None = None
     """The transfer that the buffer belongs to. None for states and saved values."""
+    temporary: Version | None = None
+    """Set for a saved value or an exchange buffer."""
 
 
 @dataclass(frozen=True)
@@ -81,24 +86,28 @@ class BucketMemory:
     residuals: tuple[ErrorFeedback, ...]
     codecs: tuple[dict[str, FlatBuffer], ...] = ()
     factors: tuple[FlatBuffer, ...] = ()
+    on_demand: bool = False
+    """Whether temporaries and messages have memory only while they are needed."""
+    encoded: frozenset[int] = frozenset()
+    """The transfers whose delayed result stays encoded."""
 
     def of(self, operand: Operand, version: int) -> FlatBuffer:
         """Return the buffer of a kernel's operand."""
-        if operand.kind == OperandKind.SAVED:
-            return self.saved_values[operand.number][version]
-        if operand.kind == OperandKind.BUFFER:
-            return self.exchange_buffers[operand.number][version]
-        return self.states[operand.name]
+        return self.versions_of(operand)[version] if operand.is_temporary else self.states[operand.name]
+
+    def versions_of(self, temporary: Operand) -> tuple[FlatBuffer, ...]:
+        return (self.saved_values if temporary.kind == OperandKind.SAVED else self.exchange_buffers)[temporary.number]
 
     def named(self) -> Iterator[NamedBuffer]:
         """All buffers. A residual that the exchange keeps is listed even if this worker has no elements of it."""
         yield from (NamedBuffer("state", name, flat) for name, flat in self.states.items())
         for number, versions in enumerate(self.saved_values):
-            yield from (NamedBuffer("saved", f"{number}.{v}", flat) for v, flat in enumerate(versions))
+            for version, flat in enumerate(versions):
+                yield NamedBuffer("saved", f"{number}.{version}", flat, None, (Operand.saved(number), version))
         for number, transfer in enumerate(self.transfers):
             name, exchange = "grad" if transfer.is_gradient_exchange else str(number), transfer.exchange
             for version, flat in enumerate(self.exchange_buffers[number]):
-                yield NamedBuffer("buffer", f"{name}.{version}", flat, transfer)
+                yield NamedBuffer("buffer", f"{name}.{version}", flat, transfer, (Operand.buffer(number), version))
             for state, flat in self.codecs[number].items():
                 yield NamedBuffer("codec", f"{name}.{state}", flat, transfer)
             if exchange.rank:
@@ -110,7 +119,10 @@ class BucketMemory:
 
 
 def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketMemory:
-    """Allocate the memory of a bucket. All values are zero, except the states of codecs."""
+    """Allocate the memory of a bucket. All values are zero, except the states of codecs.
+
+    On a device the temporaries have no memory yet, except for buffers that the reducer copies gradients to.
+    """
     program, members, workers, rank = bucket.program, bucket.members, bucket.workers, bucket.rank
     real = real_type(bucket.dtype)
     sent = next(d for d, name in DTYPES.items() if name == bucket.dtype) if bucket.holds_gradients else real
@@ -127,6 +139,16 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketM
     def of_shape(shape: Shape, dtype: torch.dtype = real) -> FlatBuffer:
         is_scalar = shape == Shape.PARAMETER_SCALAR
         return replace(allocate(lambda p: 1 if is_scalar else p.elements, dtype=dtype), is_scalar=is_scalar)
+
+    is_on_demand = on_demand.allocates_on_demand(device)
+    encoded = frozenset(n for n, t in enumerate(program.transfers) if is_on_demand and stays_encoded(t, workers))
+
+    def temporary(shape: Shape, dtype: torch.dtype = real) -> FlatBuffer:
+        flat = of_shape(shape, dtype)
+        always_needed = bucket.holds_gradients and not encoded
+        if is_on_demand and not (flat.is_scalar or always_needed):
+            on_demand.release(flat.tensor)
+        return flat
 
     def residuals(exchange: ExchangePlan) -> ErrorFeedback:
         shares = {p.number: residual_of(exchange, p, workers, rank) for p in members}
@@ -152,13 +174,15 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketM
     return BucketMemory(
         program.transfers,
         {s.name: of_shape(s.shape) for s in program.states if s.shape != Shape.HOST_SCALAR},
-        tuple(tuple(of_shape(saved.shape) for _ in range(saved.copies)) for saved in program.saved_values),
+        tuple(tuple(temporary(saved.shape) for _ in range(saved.copies)) for saved in program.saved_values),
         tuple(
-            tuple(of_shape(t.shape, sent) for _ in range(t.copies if t.has_buffer else 0)) for t in program.transfers
+            tuple(temporary(t.shape, sent) for _ in range(t.copies if t.has_buffer else 0)) for t in program.transfers
         ),
         tuple(residuals(exchange) for exchange in transfers),
         tuple(codec_states(exchange.codec) for exchange in transfers),
         tuple(factors(exchange.rank) for exchange in transfers),
+        is_on_demand,
+        encoded,
     )
 
 

@@ -71,6 +71,10 @@ class BoundBucket:
         """The device of the kernels, of `memory` and of the messages."""
         return next(iter(self.kernel_sources.values())).local.device
 
+    def stays_encoded(self, transfer: int) -> bool:
+        """Whether the delayed result of a transfer waits in its messages. On the host the queue decodes it at once."""
+        return transfer in self.memory.encoded
+
     def kernel(self, kernels: Iterable[KernelPlan], name: str) -> KernelPlan:
         return next(k for k in kernels if k.kernel == name and k.dtype == self.dtype)
 

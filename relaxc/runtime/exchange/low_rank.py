@@ -26,6 +26,8 @@ from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.schedule.pieces import Range
 
 LARGEST_EXPONENT = 120
+SLICE = 1 << 21
+"""The elements that are checked at once. The check needs several temporary tensors of this size."""
 SAFE = 1e30
 """The bound on the elements of Q below which the residual needs no check for non-finite values. P Q' can't overflow
 then, and a NaN or infinity on any worker would have propagated to Q."""
@@ -77,8 +79,8 @@ class _Matrix:
     def complete(self, workers: int, is_sum: bool, measures: bool) -> None:
         self.q.mul_(1 / workers)
         if measures:
-            error = torch.addmm(self._as_matrix(), self.p, self.q.T, alpha=-1)
-            self.squares.copy_(torch.stack([error.norm(), self.buffer.norm()]).square())
+            error = torch.addmm(self._as_matrix(), self.p, self.q.T, alpha=-1).norm()
+            self.squares.copy_(torch.stack([error, self.buffer.norm()]).square())
         largest, last_q = self.q.abs().max(), self.last_q.view_as(self.q)
         last_q.copy_(torch.where(torch.isfinite(largest) & (largest > 0), self.q * _scale(largest), last_q))
         if not self.residual.numel():
@@ -105,7 +107,8 @@ class _Matrix:
         error = self.buffer.clone()
         self._write_product()
         error.sub_(self.buffer)
-        self.residual.copy_(torch.where(torch.isfinite(error), error, self.residual))
+        for new, old in zip(error.split(SLICE), self.residual.split(SLICE), strict=True):
+            old.copy_(torch.where(torch.isfinite(new), new, old))
 
 
 def _scale(largest: torch.Tensor) -> torch.Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import torch
@@ -10,6 +11,7 @@ from relaxc.build import native
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange.buffers import HOST
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
+from relaxc.runtime.exchange.route_calls import decode_call, encode_call
 from relaxc.runtime.exchange.transfers import TransferCache, runtime_piece
 from relaxc.schedule.actions import Piece
 from relaxc.schedule.peers import ALL_RANKS
@@ -24,15 +26,20 @@ def make_reducer(
     The reducer hooks into all `parameters`, also if they are in no bucket: programs need the end of backward(), too.
     """
     transfers = TransferCache(engine)
-    pieces = [piece for bucket in buckets for piece in transfers.bound_transfer(bucket, 0, ALL_RANKS, 0).pieces]
+    bound = [[transfers.bound_transfer(b, 0, ALL_RANKS, v) for v in range(_message_versions(b))] for b in buckets]
+    last = []
     if used_parameters is not None:  # the host reads these flags
         flags = [torch.zeros(size, dtype=torch.uint8, device=HOST) for size in used_parameters.buffers]
-        pieces.append(runtime_piece(used_parameters, flags, lambda _action: None))
-    reducer = native.GradientReducer(engine, engine.make_exchange(pieces))
+        last.append(runtime_piece(used_parameters, flags, lambda _action: None))
+    jobs = [
+        engine.make_exchange([*(piece for versions in bound for piece in versions[t % len(versions)].pieces), *last])
+        for t in range(math.lcm(*map(len, bound)))
+    ]
+    reducer = native.GradientReducer(engine, jobs)
     exchanged = {p: source for bucket in buckets for p, source in bucket.kernel_sources.items()}
     for parameter, source in zip(parameters, sources, strict=True):
         reducer.add_parameter(exchanged.get(parameter.number, source), parameter.name)
-    for bucket in buckets:
+    for bucket, versions in zip(buckets, bound, strict=True):
         (transfer,), (buffers,), (kept,) = (
             bucket.program.transfers,
             bucket.memory.exchange_buffers,
@@ -40,5 +47,14 @@ def make_reducer(
         )
         numbers, is_encoded = list(bucket.bucket.parameters), transfer.exchange.codec is not None
         residuals = [(kept.worker.view(p), kept.owner.view(p), kept.owner.owned_from[p]) for p in numbers]
-        reducer.add_bucket(numbers, is_encoded, transfer.delay, [flat.tensor for flat in buffers], residuals)
+        by_reducer = versions if bucket.stays_encoded(0) else []
+        encodes = [[encode_call(bucket, 0, call, t.messages) for call in t.schedule.encodes] for t in by_reducer]
+        decodes = [[decode_call(bucket, 0, 0, call, t.messages) for call in t.schedule.decodes] for t in by_reducer]
+        flat = [buffer.tensor for buffer in buffers]
+        reducer.add_bucket(numbers, is_encoded, transfer.delay, flat, residuals, encodes, decodes)
     return reducer
+
+
+def _message_versions(bucket: BoundBucket) -> int:
+    """Each exchange in flight has messages of its own if its result waits there."""
+    return bucket.program.transfers[0].copies if bucket.stays_encoded(0) else 1

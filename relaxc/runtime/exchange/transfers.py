@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import torch
 
 from relaxc.build import native
-from relaxc.kinds import ActionKind, OperandKind
-from relaxc.manifest import RESIDUAL, SUM, VALUE, Operand
+from relaxc.kinds import ActionKind
+from relaxc.manifest import Operand
+from relaxc.runtime.exchange import on_demand
 from relaxc.runtime.exchange.kernel_calls import (
     BoundBucket,
     BufferVersions,
     message_call,
-    message_operands,
     reads_optimizer,
     zero_copy_send,
 )
 from relaxc.runtime.exchange.low_rank import LowRank
+from relaxc.runtime.exchange.messages import MessageStorage
+from relaxc.runtime.exchange.route_calls import ChunkCalls, chunk_calls, decode_call, route_kernel_call
 from relaxc.schedule.actions import Action, Piece
+from relaxc.schedule.message_memory import zero_copy_pieces
 from relaxc.schedule.peers import Peers
-from relaxc.schedule.pieces import Range
 from relaxc.schedule.transfers import MessageCall, TransferSchedule
 
 MAX_CACHED_JOBS = 256
@@ -48,17 +51,10 @@ class BoundTransfer:
     """Set for a low-rank exchange. It has no messages, since its factors are all-reduced."""
     calls: dict[Hashable, list[native.Call]] = field(default_factory=dict)
     """Calls of fused kernels that encode or decode the messages."""
-
-
-@dataclass
-class _SharedMessages:
-    """The message buffers of a transfer of one bucket. They are used again when the peers change."""
-
-    messages: list[list[torch.Tensor]] = field(default_factory=list)
-    """By piece."""
-    transfers: OrderedDict[Hashable, BoundTransfer] = field(default_factory=OrderedDict)
-    last_job: native.PersistentExchange | None = None
-    """The job that used the messages last. It must have ended before they are written again."""
+    storage: tuple[torch.Tensor, ...] = ()
+    """The flat tensors of the messages that need memory during the whole exchange."""
+    by_chunk: dict[Hashable, ChunkCalls] = field(default_factory=dict)
+    """Calls of fused kernels that read a result that stays encoded."""
 
 
 class TransferCache:
@@ -66,8 +62,13 @@ class TransferCache:
 
     def __init__(self, engine: native.Engine) -> None:
         self._engine = engine
-        self._messages: dict[tuple[int, int], _SharedMessages] = defaultdict(_SharedMessages)
-        """By bucket and transfer."""
+        self._messages: dict[Key, MessageStorage] = {}
+        self._bound: dict[tuple[int, int], OrderedDict[Hashable, BoundTransfer]] = defaultdict(OrderedDict)
+        """By bucket and transfer, and then by peers and version."""
+        self._encoded: dict[Key, tuple[BoundTransfer, int]] = {}
+        """The transfers whose result stays encoded, with the iteration or round that their random numbers depend on."""
+        self._retired: dict[int, tuple[torch.Tensor, native.PersistentExchange | None]] = {}
+        """By their id, the tensors that are released as soon as their job has ended."""
         self._jobs: OrderedDict[Hashable, native.PersistentExchange] = OrderedDict()
         self._active: dict[Key, tuple[native.PersistentExchange | None, BoundTransfer]] = {}
         """For each key, the job and the transfer that were started last."""
@@ -89,12 +90,14 @@ class TransferCache:
         transfers = [self.bound_transfer(bucket, number, peers, version) for bucket in buckets]
         job = self._job(buckets, number, peers, version, transfers)
         for bucket, transfer in zip(buckets, transfers, strict=True):
-            shared = self._messages[bucket.number, number]
+            shared = self._storage(bucket, number, version)
             if shared.last_job is not None and shared.last_job is not job:
                 self._engine.wait_reusable(shared.last_job)
             shared.last_job = job
             self._active[bucket.number, number, version] = (job, transfer)
             self._newest[bucket.number] = transfer, t
+            if bucket.stays_encoded(number):
+                self._encoded[bucket.number, number, version] = transfer, t
             self.predicted_bytes += transfer.schedule.sent_bytes
         same_job = [(b.number, t.low_rank) for b, t in zip(buckets, transfers, strict=True) if t.low_rank is not None]
         for _, low_rank in same_job:
@@ -130,19 +133,88 @@ class TransferCache:
 
     # --- asynchronous exchanges
 
-    def use_async(self, bucket: BoundBucket, number: int, job: native.PersistentExchange | None, peers: Peers) -> None:
-        """Let fused kernels use the messages of this asynchronous exchange. Its `job`, if any, runs elsewhere."""
-        self._active[bucket.number, number, 0] = (job, self.bound_transfer(bucket, number, peers, 0))
+    def use_async(self, bucket: BoundBucket, number: int, peers: Peers, round: int) -> None:
+        """Let kernels use the messages of this round of an asynchronous exchange. Its job runs on another engine."""
+        transfer = self.bound_transfer(bucket, number, peers, 0)
+        self._active[bucket.number, number, 0] = (None, transfer)
+        if bucket.stays_encoded(number):
+            self._encoded[bucket.number, number, 0] = transfer, round
 
     def replace_buffers(self, bucket: BoundBucket, number: int) -> None:
         """Never use the messages of a transfer again, since a failed job may still write to them."""
-        self._messages[bucket.number, number] = _SharedMessages()
-        self._active.pop((bucket.number, number, 0), None)
+        self._bound.pop((bucket.number, number), None)
+        for by_key in (self._messages, self._active, self._encoded):
+            by_key.pop((bucket.number, number, 0), None)
 
     def discard(self) -> None:
         """Wait until nothing is in flight, and forget all results."""
         self._engine.drain()
         self._active.clear()
+
+    # --- results that stay encoded
+
+    def is_encoded(self, bucket: BoundBucket, number: int, version: int) -> bool:
+        """Whether the latest result of a transfer is in its messages. A loaded result is in the exchange buffer."""
+        return (bucket.number, number, version) in self._encoded
+
+    def decode(self, bucket: BoundBucket, number: int, version: int) -> None:
+        """Write a complete result to the exchange buffer, if it has stayed encoded."""
+        if self.is_encoded(bucket, number, version):
+            transfer, iteration = self._encoded[bucket.number, number, version]
+            self.allocate(bucket.memory.exchange_buffers[number][version].tensor)
+            if "decode" not in transfer.calls:
+                decodes = transfer.schedule.decodes
+                transfer.calls["decode"] = [decode_call(bucket, number, version, c, transfer.messages) for c in decodes]
+            self._engine.run(transfer.calls["decode"], iteration, [], list(transfer.peers.weights) or None)
+
+    def decode_by_chunk(
+        self, bucket: BoundBucket, number: int, kernel: int, versions: BufferVersions
+    ) -> Iterator[native.Call]:
+        """Decode a result chunk by chunk. After each chunk, yield the call of the fused kernel that reads it."""
+        transfer, iteration = self._encoded[bucket.number, number, versions[Operand.buffer(number)]]
+        key = (kernel, *sorted(versions.items()))
+        if key not in transfer.by_chunk or reads_optimizer(bucket, kernel):
+            decodes = transfer.schedule.decodes
+            transfer.by_chunk[key] = chunk_calls(bucket, kernel, versions, number, decodes, transfer.messages)
+        bound = transfer.by_chunk[key]
+        on_demand.allocate(bound.window)
+        for decode, read in bound.calls:
+            self._engine.run([decode], iteration, [], list(transfer.peers.weights) or None)
+            yield read
+        on_demand.release(bound.window)
+
+    def forget_encoded(self) -> None:
+        """Forget the results that have stayed encoded, since others are about to be loaded."""
+        self._encoded.clear()
+
+    # --- memory on demand
+
+    def allocate(self, tensor: torch.Tensor) -> None:
+        """Give a temporary or a flat tensor of messages memory, and let it keep the memory that it has."""
+        self._retired.pop(id(tensor), None)
+        on_demand.allocate(tensor)
+
+    def retire(self, bucket: BoundBucket, number: int, version: int, in_flight: bool) -> None:
+        """Mark the memory of a transfer that no later iteration reads. `in_flight`: its result is yet to be applied."""
+        key, storage = (bucket.number, number, version), self._storage(bucket, number, version)
+        is_encoded = self.is_encoded(bucket, number, version)
+        if not in_flight:
+            self._encoded.pop(key, None)
+        if not in_flight or not (is_encoded or bucket.program.transfers[number].asynchronous):
+            self._retire(storage.releasable, storage.last_job)
+        if not in_flight or is_encoded:
+            buffers = bucket.memory.exchange_buffers[number][version : version + 1]
+            self._retire([flat.tensor for flat in buffers], self._active.get(key, (None,))[0])
+
+    def _retire(self, tensors: Sequence[torch.Tensor], job: native.PersistentExchange | None) -> None:
+        self._retired.update((id(t), (t, job)) for t in tensors if t.numel() and on_demand.is_allocated(t))
+
+    def release_retired(self) -> None:
+        """Release the retired memory whose messages have all been sent. This never waits."""
+        for key, (tensor, job) in list(self._retired.items()):
+            if job is None or self._engine.is_done(job):
+                on_demand.release(tensor)
+                del self._retired[key]
 
     # --- calls of fused kernels
 
@@ -192,18 +264,26 @@ class TransferCache:
     # --- making transfers
 
     def bound_transfer(self, bucket: BoundBucket, number: int, peers: Peers, version: int) -> BoundTransfer:
-        """A transfer with these peers. The last MAX_CACHED_JOBS of them are kept."""
-        transfers = self._messages[bucket.number, number].transfers
+        """A transfer with these peers. It gets the memory that an exchange needs.
+
+        The last MAX_CACHED_JOBS transfers are kept.
+        """
+        if not bucket.stays_encoded(number):
+            for flat in bucket.memory.exchange_buffers[number][version : version + 1]:
+                self.allocate(flat.tensor)
+        transfers = self._bound[bucket.number, number]
         key = (peers, version)
         if key not in transfers:
             transfers[key] = self._bind(bucket, number, peers, version)
             if len(transfers) > MAX_CACHED_JOBS:
                 transfers.popitem(last=False)
         transfers.move_to_end(key)
+        for tensor in transfers[key].storage:
+            self.allocate(tensor)
         return transfers[key]
 
     def _bind(self, bucket: BoundBucket, number: int, peers: Peers, version: int) -> BoundTransfer:
-        schedule = bucket.bucket.schedule(number, peers)
+        schedule = bucket.bucket.schedule(number, peers, bucket.memory.on_demand)
         if schedule.dense_bytes and bucket.program.transfers[number].exchange.rank:
             low_rank = LowRank(bucket, number, bucket.bucket.workers)
             return BoundTransfer(schedule, peers, (native.Piece(bucket.number, sums=[low_rank.p]),), low_rank=low_rank)
@@ -212,22 +292,25 @@ class TransferCache:
             versions = [flat.tensor for flat in bucket.memory.exchange_buffers[number]]
             sums = versions if bucket.bucket.holds_gradients else [versions[version]]
             return BoundTransfer(schedule, peers, (native.Piece(bucket.number, sums=sums),))
-        shared, pieces, all_messages = self._messages[bucket.number, number], [], []
-        references = tuple(native.DecodeReferences() for _ in schedule.pieces)
-        zero_copy = _zero_copy_messages(bucket, number, schedule)
-        for position, piece in enumerate(schedule.pieces):
-            messages = _message_buffers(shared, position, piece.buffers, bucket.device)
-            for message in zero_copy.get(position, ()):
-                messages[message] = torch.empty(0, dtype=torch.uint8, device=bucket.device)
-
-            def call(action: Action, messages: list[torch.Tensor] = messages) -> native.Call:
-                return _route_kernel_call(bucket, number, version, action, messages)
-
+        plan = bucket.program.transfers[number]
+        zero_copy = zero_copy_pieces(bucket.program, number, bucket.dtype, schedule)
+        all_messages, storage = self._storage(bucket, number, version).make_messages(plan, schedule, zero_copy)
+        references, pieces = tuple(native.DecodeReferences() for _ in schedule.pieces), []
+        for position, (piece, messages) in enumerate(zip(schedule.pieces, all_messages, strict=True)):
+            call = partial(route_kernel_call, bucket, number, version, messages=messages)
             pieces.append(
                 runtime_piece(piece, messages, call, zero_copy=position in zero_copy, references=references[position])
             )
-            all_messages.append(tuple(messages))
-        return BoundTransfer(schedule, peers, tuple(pieces), tuple(all_messages), references, frozenset(zero_copy))
+        return BoundTransfer(
+            schedule, peers, tuple(pieces), tuple(map(tuple, all_messages)), references, zero_copy, storage=storage
+        )
+
+    def _storage(self, bucket: BoundBucket, number: int, version: int) -> MessageStorage:
+        """The versions of a transfer share their messages, unless results wait there."""
+        key = (bucket.number, number, version if bucket.stays_encoded(number) else 0)
+        if key not in self._messages:
+            self._messages[key] = MessageStorage(bucket.device)
+        return self._messages[key]
 
     def _job(
         self, buckets: Sequence[BoundBucket], number: int, peers: Peers, version: int,
@@ -261,62 +344,6 @@ def runtime_piece(
         )  # fmt: skip
 
     phases = [[bind(action) for action in phase] for phase in piece.phases]
-    return native.Piece(piece.bucket, buffers=list(buffers), phases=phases, zero_copy=zero_copy)
-
-
-def _zero_copy_messages(bucket: BoundBucket, number: int, schedule: TransferSchedule) -> dict[int, tuple[int, ...]]:
-    """By piece, the messages that need no memory: they are the memory of one weight, which is sent as it is."""
-    encoders = [f for f in bucket.program.fused_kernels if f.encodes == number]
-    if not encoders or not all(f.sends_weight_in_place for f in encoders) or bucket.dtype not in ("f32", "f64"):
-        return {}
-    return {call.piece: call.buffers for call in schedule.encodes if len(call.ranges) == 1}
-
-
-def _message_buffers(
-    shared: _SharedMessages, piece: int, sizes: Sequence[int], device: torch.device
-) -> list[torch.Tensor]:
-    """Messages with these sizes in bytes. Existing ones of the same position and size are used again."""
-    while len(shared.messages) <= piece:
-        shared.messages.append([])
-    existing = shared.messages[piece]
-    messages = []
-    for position, size in enumerate(sizes):
-        if position == len(existing):
-            existing.append(torch.zeros(size, dtype=torch.uint8, device=device))
-        fits = existing[position].numel() == size
-        messages.append(existing[position] if fits else torch.zeros(size, dtype=torch.uint8, device=device))
-    return messages
-
-
-def _route_kernel_call(
-    bucket: BoundBucket, number: int, version: int, action: Action, messages: Sequence[torch.Tensor]
-) -> native.Call:
-    """The call of a kernel that belongs to the route, and that the exchange thread runs between messages."""
-    exchange, kernel = bucket.program.transfers[number].exchange, action.kernel
-    assert kernel is not None
-    plan = bucket.kernel(exchange.kernels, kernel.name)
-    residual = bucket.memory.residuals[number]
-    inputs = [messages[i] for i in action.inputs]
-    sums = message_operands(inputs.pop(), action.ranges, bucket.dtype) if kernel.reads_sum else {}
-
-    def bind(operand: Operand, range: Range) -> native.Operand:
-        if operand == SUM:
-            return sums[range]
-        if operand.kind == OperandKind.CODEC:
-            return bucket.codec_state_operand(operand.name, number, range)
-        if operand == RESIDUAL and kernel.owner:
-            return bucket.buffer_operand(residual.owner, range.parameter, range.first)
-        if operand == RESIDUAL:
-            position = residual.worker.position(range.parameter, range.first)
-            return native.Operand("residual", residual.worker.tensor, position)
-        assert operand == VALUE, f"a route's kernel has no operand {operand}"
-        if bucket.bucket.holds_gradients:  # the reducer provides its address in each iteration
-            return native.Operand("value")
-        return bucket.buffer_operand(bucket.memory.exchange_buffers[number][version], range.parameter, range.first)
-
-    segments = bucket.segments(plan, action.ranges, bind)
-    output = messages[action.buffer] if action.buffer >= 0 else None
-    label = f"relaxc::{kernel.label}/bucket{bucket.number}"
-    call = bucket.engine.call(plan.symbol, label, segments, inputs, output, exchange.encoding_id, kernel.owner)
-    bucket.add_measurement(call, plan, number, action.ranges, bind, output)
-    return call
+    return native.Piece(
+        piece.bucket, buffers=list(buffers), phases=phases, zero_copy=zero_copy, transient=piece.transient
+    )

@@ -12,11 +12,14 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from relaxc.build import native
 from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import FusedKernelPlan, Operand, OperationPlan
-from relaxc.runtime.exchange.kernel_calls import BoundBucket, plain_calls
+from relaxc.runtime.exchange.kernel_calls import BoundBucket, BufferVersions, plain_calls
 from relaxc.runtime.exchange.offload import OffloadedBucket
+from relaxc.runtime.exchange.on_demand import release
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
+from relaxc.runtime.execution.temporary_memory import TemporaryMemory
 from relaxc.schedule.copies import kernel_operands, stage_operands
+from relaxc.schedule.message_memory import reads_by_chunk
 from relaxc.schedule.stages import StagePart, early_parts, stage_parts
 
 GroupBucket = tuple[LockstepGroup, BoundBucket]
@@ -27,6 +30,7 @@ class Executor:
 
     def __init__(self, engine: native.Engine, transfers: TransferCache) -> None:
         self._engine, self._transfers = engine, transfers
+        self.memory = TemporaryMemory(transfers)
         self.results = 0
         """Counts the kernels that have changed weights, gradients or states in iterations with a mean or sum over all
         workers. In a handover, the worker with the highest count has the newest state."""
@@ -57,8 +61,7 @@ class Executor:
         """Run a stage that starts no exchange, for one bucket."""
         if bucket.offloaded is not None:
             bucket.offloaded.fetch(stage_operands(group, stage))
-        for operation in group.stage(stage):
-            self._run_operation(group, bucket, operation)
+        self._run_operations(group, bucket, group.stage(stage))
 
     def start_early(self, groups: Sequence[LockstepGroup]) -> tuple[list[GroupBucket], Iterator[None]]:
         """Prepare the first exchange of each group.
@@ -79,8 +82,7 @@ class Executor:
         for part, bucket in _by_bucket(starting):
             if send is None and part.transfer is not None:
                 send = self._start_exchange(starting, part.transfer)
-            for operation in part.operations:
-                self._run_operation(part.group, bucket, operation)
+            self._run_operations(part.group, bucket, part.operations)
             if send is not None:
                 send(bucket)
             yield
@@ -99,6 +101,11 @@ class Executor:
         job = self._transfers.start(buckets, number, peers, version, group.t)
         return lambda bucket: self._transfers.release_bucket(job, bucket)
 
+    def _run_operations(self, group: LockstepGroup, bucket: BoundBucket, operations: Sequence[OperationPlan]) -> None:
+        for operation in operations:
+            self._run_operation(group, bucket, operation)
+        self.memory.after_operations(group, bucket, operations)
+
     def _run_operation(self, group: LockstepGroup, bucket: BoundBucket, operation: OperationPlan) -> None:
         if operation.kind == OperationKind.COMPUTE:
             self._compute(group, bucket, operation.number)
@@ -109,18 +116,29 @@ class Executor:
 
     def _compute(self, group: LockstepGroup, bucket: BoundBucket, number: int) -> None:
         fused_kernel = bucket.program.fused_kernels[number]
-        calls, weights = self._calls(group, bucket, number, fused_kernel)
+        versions = group.buffer_versions(bucket.typed_kernel(fused_kernel).operands, fused_kernel.delayed_operands)
+        key, scalars = _random_key(group, fused_kernel), group.scalars_of(fused_kernel)
+        encoded = self.memory.prepare(bucket, versions)
+        if encoded and reads_by_chunk(fused_kernel, len(encoded), bucket.members):
+            for call in self._transfers.decode_by_chunk(bucket, encoded[0].number, number, versions):
+                self._engine.run([call], key, scalars)
+            return
+        for operand in encoded:
+            self._transfers.decode(bucket, operand.number, versions[operand])
+        calls, weights = self._calls(group, bucket, number, versions)
         if bucket.offloaded is not None:
             bucket.offloaded.has_arrived(bucket.typed_kernel(fused_kernel).operands, wait=True)
-        self._engine.run(calls, _random_key(group, fused_kernel), group.scalars_of(fused_kernel), weights)
+        self._engine.run(calls, key, scalars, weights)
         if bucket.offloaded is not None:
             bucket.offloaded.store(fused_kernel.writes)
+        for operand in encoded:
+            release(bucket.memory.of(operand, versions[operand]).tensor)
 
     def _calls(
-        self, group: LockstepGroup, bucket: BoundBucket, number: int, fused_kernel: FusedKernelPlan
+        self, group: LockstepGroup, bucket: BoundBucket, number: int, versions: BufferVersions
     ) -> tuple[list[native.Call], list[float] | None]:
         """The runtime's calls of a fused kernel, and the mixing weights of the messages that it decodes."""
-        versions = group.buffer_versions(bucket.typed_kernel(fused_kernel).operands, fused_kernel.delayed_operands)
+        fused_kernel = bucket.program.fused_kernels[number]
         if fused_kernel.transfer is None:
             return plain_calls(bucket, number, versions), None
         version = group.buffer_version(Operand.buffer(fused_kernel.transfer), delayed=False)

@@ -17,6 +17,7 @@ from relaxc.runtime.execution.backward_overlap import BackwardOverlap
 from relaxc.runtime.execution.executor import DeferredWork, Executor
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
+from relaxc.schedule.temporaries import Version, versions_in_flight
 
 
 class Reached(Enum):
@@ -87,6 +88,12 @@ class OptimizerPrograms:
             for operation in group.stage(Stage.BACKWARD)
         )
 
+    def in_flight(self, group: LockstepGroup) -> set[Version]:
+        """The temporaries of a group that delayed exchanges have left for this iteration and for later ones."""
+        is_between = self.reached is Reached.IDLE
+        counters = group.control.counts if is_between else self.snapshots[self.lockstep_groups.index(group)].counters
+        return versions_in_flight(group.program, counters.queues)
+
     # --- the stages of an iteration. Each first runs the earlier stages, if they are not done.
 
     def start(self) -> None:
@@ -139,6 +146,7 @@ class OptimizerPrograms:
             self.reached, self.deferred = Reached.IDLE, None
         for group in self.lockstep_groups:
             group.commit()
+            self.executor.memory.between_iterations(group)
         self.record_versions()
 
     def complete_by_bucket(self) -> None:

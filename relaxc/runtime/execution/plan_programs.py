@@ -91,6 +91,7 @@ class PlanPrograms:
         `whole` is True for a forward of the whole model. Only then may each module wait for its own buckets.
         """
         self._trained_since_load = self._trained_since_load or training
+        self.transfers.release_retired()
         if not training:
             for programs in self.per_optimizer:
                 programs.complete()
@@ -248,6 +249,7 @@ class PlanPrograms:
             self.async_exchanges.quiesce()
             self.async_exchanges.discard_all()
         self.transfers.discard()
+        self.transfers.forget_encoded()
         for programs in self.per_optimizer:
             programs.reset()
 

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import torch
 
+from relaxc.runtime.exchange.buffers import HOST
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 
 
 class TentativeBucket:
-    """Made just before the bucket is encoded. It holds a copy of the bucket's residuals."""
+    """Made just before the bucket is encoded. It holds a copy of the bucket's residuals in host memory."""
 
     def __init__(self, bucket: BoundBucket) -> None:
         self._bucket = bucket
         self._checksums: torch.Tensor | None = _checksums(bucket)
         residuals = (flat.tensor for residual in bucket.memory.residuals for flat in (residual.worker, residual.owner))
-        self._residuals = [(tensor, tensor.clone()) for tensor in residuals]
+        self._residuals = [(tensor, tensor.to(HOST, non_blocking=True, copy=True)) for tensor in residuals]
 
     def is_valid(self) -> bool:
         """Whether the exchange was not undone, and the gradients have not changed since they were sent."""
@@ -24,7 +25,7 @@ class TentativeBucket:
         """Restore the residuals. No exchange of the bucket may be in flight."""
         self._checksums = None
         for tensor, before in self._residuals:
-            tensor.copy_(before)
+            tensor.copy_(before, non_blocking=True)
 
 
 def _checksums(bucket: BoundBucket) -> torch.Tensor:

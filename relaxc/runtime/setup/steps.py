@@ -28,6 +28,7 @@ from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.binding import bind_bucket, make_engine
 from relaxc.runtime.setup.consistency import compare_workers
 from relaxc.runtime.setup.kernel_choice import KernelFiles, load_kernels
+from relaxc.runtime.setup.large_blocks import large_block_warnings
 from relaxc.runtime.setup.make_programs import make_programs
 from relaxc.runtime.setup.memory_check import check_memory
 from relaxc.runtime.setup.nodes import local_size_warnings, resolve_nodes
@@ -73,6 +74,7 @@ def prepare(checked: CheckedModel, rank: int, workers: int, group: dist.ProcessG
         *local_size_warnings(checked.compiled),
         *mixing_warnings(manifest, workers),
         *world_size_warnings(manifest, workers),
+        *(large_block_warnings(manifest, schedule) if checked.device.type == "cuda" else ()),
     )
     scheduled = ScheduledPlan(manifest, parameters, schedule, optimizer_groups, warnings)
     check_memory(scheduled, checked.device)

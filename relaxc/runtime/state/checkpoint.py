@@ -24,7 +24,7 @@ import torch
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.state.control_state import control_prefix, current_scalars, restore_scalars, saved_scalars
-from relaxc.runtime.state.entries import KINDS, Entry, entries
+from relaxc.runtime.state.entries import KINDS, Entry, entries, release_unused
 from relaxc.runtime.state.relays import RelayBuffer, relay_buffers, relay_keys
 from relaxc.runtime.state.saved_state import LOCAL_SIZES, STATE_DICT, SavedState, another_plan
 from relaxc.runtime.state.sharded_state import ShardedState
@@ -73,7 +73,7 @@ class Checkpoint:
         }  # fmt: skip
         if local_sizes := local_sizes_of(self._scheduled.manifest):
             common[LOCAL_SIZES] = torch.tensor(local_sizes, device="cpu")
-        own: State = {e.key: e.unscaled().clone() for e in entries(self._connection) if e.view.numel()}
+        own: State = {e.key: e.unscaled().clone() for e in entries(self._connection) if e.elements}
         own |= {buffer.key: buffer.value() for buffer in self._relay_buffers()}
         for back, (scale, used) in enumerate(reversed(delayed)):
             common[f"delayed/{back}/scale"], own[f"delayed/{back}/used"] = scale, used
@@ -89,7 +89,7 @@ class Checkpoint:
         """
         saved, own = self._open(state), list(entries(self._connection))
         self._refuse_unknown_keys(saved, own)
-        loaded = [entry for entry in own if entry.view.numel() and entry.key not in saved.other_parts]
+        loaded = [entry for entry in own if entry.elements and entry.key not in saved.other_parts]
         tensors = [(entry.view, self._value(saved, entry), entry.scale) for entry in loaded]
         tensors += [(part, value, 1) for buffer in self._relay_buffers() for part, value in buffer.read(saved)]
         scalars = [saved_scalars(saved, group) for group in self._groups]
@@ -105,6 +105,7 @@ class Checkpoint:
             tensor.copy_(value if scale == 1 else value * scale)
         for group, values in zip(self._groups, scalars, strict=True):
             restore_scalars(group, values)
+        release_unused(self._connection)
         if self._programs is not None:
             self._programs.resume_async()
 
@@ -134,13 +135,13 @@ class Checkpoint:
             replicated = (
                 entry.buffer.kind == "buffer" if entry.bucket.holds_gradients else body.replication == "replicated"
             )
-            return saved.mean(entry.key, entry.view.numel(), replicated)
+            return saved.mean(entry.key, entry.elements, replicated)
         exchange = transfer.exchange
         if entry.buffer.kind == "residual":
             shares = residual_shares(exchange, parameter, self._workers, self._rank)
             return saved.worker_residual(entry.key, parameter, shares)
         saved_owned = (residual_of(exchange, parameter, saved.workers, rank).owner for rank in range(saved.workers))
-        return saved.owner_residual(entry.key, parameter, (entry.first, entry.first + entry.view.numel()), saved_owned)
+        return saved.owner_residual(entry.key, parameter, (entry.first, entry.first + entry.elements), saved_owned)
 
     def _relay_buffers(self) -> list[RelayBuffer]:
         programs = self._programs

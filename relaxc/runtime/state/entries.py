@@ -4,8 +4,8 @@ Checkpoints and the handover to new members both walk this list. A key ends in `
 parameter. T is the number of a transfer in its program, or `grad` for the gradient exchange.
 
     state/STATE        a state of the program
-    saved/N.COPY       saved value N
-    buffer/T.COPY      an exchange buffer; the gradient exchange keeps one only if it is delayed
+    saved/N.COPY       saved value N, if a delayed block reads it; zeros if no exchange in flight uses this copy
+    buffer/T.COPY      the decoded result of a delayed exchange; zeros likewise
     codec/T.STATE      a state of the codec
     factor/T           the matrix Q of a low-rank exchange
     residual/T         the compression error of the worker's own messages
@@ -14,15 +14,20 @@ parameter. T is the number of a transfer in its program, or `grad` for the gradi
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
+from relaxc.kinds import OperandKind
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.attach_results import Connection
+from relaxc.runtime.exchange import on_demand
 from relaxc.runtime.exchange.buffers import NamedBuffer
+from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.schedule.plan_schedule import ScheduledBucket
+from relaxc.schedule.temporaries import Version, outlives_iteration
 
 RESIDUAL_KINDS = frozenset({"residual", "owner"})
 KINDS = RESIDUAL_KINDS | {"state", "saved", "buffer", "codec", "factor"}
@@ -37,6 +42,8 @@ class Entry:
     parameter: Parameter
     scale: float
     """The loss scale that `view` is multiplied by. Only residuals of the gradient exchange are scaled."""
+    read: Callable[[int], torch.Tensor]
+    """Returns the values of a parameter."""
 
     @property
     def key(self) -> str:
@@ -47,8 +54,16 @@ class Entry:
         return self.buffer.kind in RESIDUAL_KINDS
 
     @property
+    def elements(self) -> int:
+        return self.buffer.flat.numels[self.parameter.number]
+
+    @property
     def view(self) -> torch.Tensor:
-        """The memory of the entry: flat, in the memory order of the parameter. It may have no elements."""
+        """The memory to write the entry to: flat, in the memory order of the parameter. It may have no elements.
+
+        A temporary gets memory if it has none, so call `release_unused` after the last write.
+        """
+        on_demand.allocate(self.buffer.flat.tensor)
         return self.buffer.flat.view(self.parameter.number)
 
     @property
@@ -58,7 +73,8 @@ class Entry:
 
     def unscaled(self) -> torch.Tensor:
         """The values without the loss scale. They may share the memory of `view`."""
-        return self.view if self.scale == 1 else self.view / self.scale
+        values = self.read(self.parameter.number)
+        return values if self.scale == 1 else values / self.scale
 
 
 def entries(connection: Connection) -> Iterator[Entry]:
@@ -66,7 +82,48 @@ def entries(connection: Connection) -> Iterator[Entry]:
     for bound in connection.buckets:
         bucket = bound.bucket
         for buffer in bound.memory.named():
-            if bucket.holds_gradients and buffer.kind == "buffer" and not bucket.program.transfers[0].delay:
-                continue  # `.grad` has the result when backward() returns
+            if buffer.temporary is not None and not outlives_iteration(bucket.program, buffer.temporary[0]):
+                continue
+            read = buffer.flat.view if buffer.temporary is None else partial(_read, connection, bound, buffer.temporary)
             scale = connection.reducer.scale if bucket.holds_gradients and buffer.kind in RESIDUAL_KINDS else 1.0
-            yield from (Entry(buffer, bucket, parameter, scale) for parameter in bucket.members)
+            yield from (Entry(buffer, bucket, parameter, scale, read) for parameter in bucket.members)
+
+
+def release_unused(connection: Connection) -> None:
+    """Release the memory of the temporaries that were loaded and belong to no exchange in flight."""
+    for bound in connection.buckets:
+        for buffer in bound.memory.named() if bound.bucket.holds_gradients and bound.stays_encoded(0) else ():
+            if buffer.temporary is not None and not _is_in_flight(connection, bound, buffer.temporary):
+                on_demand.release(buffer.flat.tensor)
+    for programs in () if connection.programs is None else connection.programs.per_optimizer:
+        for group in programs.lockstep_groups:
+            programs.executor.memory.between_iterations(group)
+
+
+def _is_in_flight(connection: Connection, bucket: BoundBucket, temporary: Version) -> bool:
+    if connection.programs is None or bucket.bucket.holds_gradients:
+        transfer, end = bucket.program.transfers[0], connection.reducer.iterations
+        return temporary[1] in (t % transfer.copies for t in range(max(end - transfer.delay, 0), end))
+    groups = ((programs, group) for programs in connection.programs.per_optimizer for group in programs.lockstep_groups)
+    return next(temporary in p.in_flight(group) for p, group in groups if any(b is bucket for b in group.buckets))
+
+
+def _read(connection: Connection, bucket: BoundBucket, temporary: Version, parameter: int) -> torch.Tensor:
+    """The values of a parameter in a temporary. A result that stays encoded is decoded for the moment."""
+    (operand, version), flat = temporary, bucket.memory.of(*temporary)
+    if not _is_in_flight(connection, bucket, temporary):
+        return flat.tensor.new_zeros(flat.numels[parameter])
+    if operand.kind == OperandKind.SAVED or not bucket.stays_encoded(operand.number):
+        return flat.view(parameter)
+    was_allocated = on_demand.is_allocated(flat.tensor)
+    if not was_allocated:
+        on_demand.allocate(flat.tensor)
+        flat.tensor.zero_()  # a change of members drops the exchanges in flight
+    if connection.programs is None or bucket.bucket.holds_gradients:
+        connection.reducer.decode_to_buffer(bucket.number, version)
+    else:
+        connection.programs.transfers.decode(bucket, operand.number, version)
+    values = flat.view(parameter).clone()
+    if not was_allocated:
+        on_demand.release(flat.tensor)
+    return values

@@ -13,7 +13,6 @@ import pytest
 import torch
 from fake_cuda import fake_driver
 from launch_sizes import blocks_of, message_bytes
-from pool import Pool
 from torch import nn
 
 import relaxc
@@ -30,13 +29,10 @@ from relaxc.errors import BuildError, ModelError, RelaxError
 from relaxc.protocol.message_layout import Field
 from relaxc.protocol.parameters import Parameter
 from relaxc.resources import folder
-from relaxc.runtime.attach_results import ScheduledPlan
-from relaxc.runtime.exchange.buffers import make_memory
 from relaxc.runtime.model.parameters import read_parameters
 from relaxc.runtime.plan import Plan, open_plan
 from relaxc.runtime.setup import device_kernels as devices
 from relaxc.runtime.setup import memory_check
-from relaxc.schedule.plan_schedule import schedule_plan
 
 CUDA0 = torch.device("cuda", 0)
 CODED = "relax gradients { compress = 8bit }\n"
@@ -241,81 +237,14 @@ def test_the_message_about_memory() -> None:
     assert error.message == "the plan needs 3.21 GB on cuda:0 beside the model, and 1.10 GB are free"
 
 
-def test_memory_for_a_plan_of_gradients() -> None:
-    """A bucket has one buffer, or k + 1 with a delay of k if it is uncompressed. A residual takes 4 bytes for each
-    element. There are two messages of 20 blocks, each with two scalars of 4 bytes. Presence flags are on the host."""
-    codes = 2 * (10_000 + 20 * 8)
-    model = nn.Linear(1000, 10, bias=False)
-    read = read_parameters(model)
-    wanted = {
-        "relax gradients": 40_000,
-        "relax gradients { delay = 2, compensate = none }": 3 * 40_000,
-        "relax gradients { compress = 8bit, feedback = worker }": 40_000 + codes,
-        "relax gradients { compress = 8bit, feedback = worker, delay = 1, compensate = none }": 3 * 40_000 + codes,
-    }
-    for text, bytes in wanted.items():
-        plan = relaxc.compile(text, model=model)
-        schedule = schedule_plan(plan.manifest, read.parameters, 1, 0)
-        assert memory_check.bytes_needed(ScheduledPlan(plan.manifest, read, schedule, ())) == bytes, text
-
-
-def test_scratch_memory_of_kernels() -> None:
-    """topk takes a tensor as one block. The kernel that measures its error needs 16 bytes for each element of the
-    largest tensor, at most 64 MB for all that run together or the memory of one. Blocks of 512 need none."""
-    model = nn.Sequential(nn.Linear(1000, 10, bias=False), nn.Linear(10, 7))
-    read = read_parameters(model)
-    topk = relaxc.compile("relax gradients { compress = topk(1%) }", model=model)
-    assert memory_check.scratch_needed(topk.manifest, read) == 3 * 16 * 10_000
-    many = read_parameters(nn.ParameterList(torch.empty(50_000) for _ in range(200)))
-    assert memory_check.scratch_needed(topk.manifest, many) == 64 << 20
-    large = read_parameters(nn.ParameterList([torch.empty(16 * 10**6), torch.empty(1)]))
-    assert memory_check.scratch_needed(topk.manifest, large) == 16 * 16 * 10**6
-    assert (
-        memory_check.scratch_needed(relaxc.compile("relax gradients { compress = 8bit }", model=model).manifest, read)
-        == 0
-    )
-
-
 def test_a_full_gpu_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Memory that torch has reserved and does not use counts as free."""
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (1000, 10_000))
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda device: 500)
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda device: 200)
     memory_check.refuse_full(1300, CUDA0)
-    memory_check.refuse_full(10**12, torch.device("cpu"))
     with pytest.raises(ModelError, match="RX0425"):
         memory_check.refuse_full(1301, CUDA0)
-
-
-def test_memory_is_checked_before_the_model_is_changed(pool: Pool) -> None:
-    assert pool.run(attach_where_all_is_full, 1) == ["RX0425 40000 0"]
-
-
-def attach_where_all_is_full(rank: int, workers: int) -> str:
-    """Return the error, the bytes that were requested, and the number of hooks on the model."""
-    asked: list[int] = []
-
-    def full(needed: int, device: torch.device) -> None:
-        asked.append(needed)
-        raise memory_check.no_room(needed, 0, device)
-
-    model = nn.Linear(1000, 10, bias=False)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    compiled = relaxc.compile("relax gradients", model=model)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(memory_check, "refuse_full", full)
-        with pytest.raises(ModelError) as refused:
-            compiled.attach(model, optimizer)
-    return f"{refused.value.code} {asked[0]} {len(model._forward_pre_hooks)}"
-
-
-def test_memory_is_measured_without_allocating_it() -> None:
-    plan = relaxc.compile("relax with choco { gamma = 0.3 }", model=nn.Linear(1000, 10, bias=False))
-    (bucket,) = schedule_plan(plan.manifest, (Parameter(0, "weight", (10, 1000), "f32"),), 4, 0).buckets
-    nowhere, here = make_memory(bucket, memory_check.META), make_memory(bucket)
-    measured, allocated = (sum(named.flat.tensor.nbytes for named in memory.named()) for memory in (nowhere, here))
-    assert measured == allocated >= 2 * 40_000  # `seen` and `around`
-    assert all(flat.tensor.is_meta for flat in nowhere.states.values())
 
 
 def test_the_environment_is_restored() -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from relaxc import pipeline
 from relaxc.cli.explain import explain
+from relaxc.cli.main import status
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.source import Source
 
@@ -58,6 +59,12 @@ def test_the_range_of_a_modulo_codec_is_explained() -> None:
         count = explained(text.format(other, "ring"), drawn=(4, 8)).count("RX0366")
         assert count == (0 if "auto" in other else 2)
     assert "RX0366" not in explained("relax weights { compress = 8bit }", drawn=(4,))
+
+
+def test_the_command_shows_the_memory(capsys: pytest.CaptureFixture[str]) -> None:
+    """DiLoCo has two states, and a buffer while it exchanges."""
+    assert status(["explain", "diloco", "--workers", "2"]) == 0
+    assert capsys.readouterr().out.splitlines()[-1].split() == ["2", "8.0", "4.0", "0.0", "0.0", "12.0"]
 
 
 def test_figures_of_a_ring() -> None:

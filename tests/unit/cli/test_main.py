@@ -226,7 +226,7 @@ def test_imports(command: str, text: str, good: Path) -> None:
 
 LIBRARIES = {"lark", "msgspec", "typing_extensions", "regex", "unicodedata2"}
 """All that a check may import beside relaxc and the standard library. The last three are optional for the first two."""
-MAX_MODULES = 90
+MAX_MODULES = 91
 
 
 def test_a_check_imports_little(good: Path) -> None:

@@ -1,16 +1,14 @@
-"""The traffic and the memory of programs against values computed by hand, and descriptions of exchanges."""
+"""The traffic of programs against values computed by hand, and descriptions of exchanges."""
 
 from __future__ import annotations
 
 import pytest
 
 from relaxc import pipeline
-from relaxc.compiler.ir.program import Body, Program
+from relaxc.compiler.ir.program import Body
 from relaxc.compiler.syntax.source import Source
 from relaxc.planner.cost.exchange_text import describe_exchange
 from relaxc.planner.cost.spec_traffic import (
-    MemoryBytes,
-    memory_bytes,
     native_gradient,
     per_iteration,
     roundings,
@@ -32,22 +30,11 @@ def algorithm(statements: str) -> Body:
     return body_of(f"algorithm a() {{ {statements} }}\nrelax with a")
 
 
-def memory(body: Body) -> MemoryBytes:
-    (paths,) = pipeline.to_paths(Program((body,))).bodies
-    return memory_bytes(body, paths, 4)
-
-
 def test_a_delayed_encoded_gradient() -> None:
     body = body_of("relax gradients { compress = 8bit, delay = 1, compensate = none }")
     (sent,) = sent_in(body, "")
     assert sent_bytes(sent, 4) == 1.5 * CODE and sent_bytes(sent, 1) == 0
     assert roundings(sent, 4) == 2 and sent.exchange is native_gradient(body)
-    found = memory(body)
-    assert found.messages == round(
-        (3 * 4 - 1) / 4 * CODE
-    )  # chunks: 4 encoded, 3 received; results: 1 encoded, 3 received
-    assert (found.states, found.residuals, found.waiting) == (0, 4_000_000 + 1_000_000, 8_000_000)
-    assert found.total == found.messages + 13_000_000
 
 
 @pytest.mark.parametrize(
@@ -86,16 +73,6 @@ def test_phases_send_different_things() -> None:
 def test_an_unknown_period_counts_as_every_iteration() -> None:
     body = algorithm("step every min(2 ^ t, 8) { weight = mean(weight) }")
     assert per_iteration(body, "", 2) == (4_000_000, False)
-
-
-def test_memory_of_an_algorithm() -> None:
-    body = body_of("relax with choco { topology = ring, compress = 8bit }")
-    found = memory(body)
-    assert found.states == 8_000_000 and found.residuals == 0
-    assert found.waiting % 4_000_000 == 0
-    assert found.messages == 3 * CODE  # its own, and two neighbours'
-    body = algorithm("state n = 0 step n += 1 weight = mix(weight, ring, compress = 8bit, feedback = worker) + 0 * n")
-    assert memory(body).states == 0 and memory(body).residuals == 4_000_000
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,75 @@
+"""The memory of the messages of one transfer of one bucket."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+import torch
+
+from relaxc.build import native
+from relaxc.manifest import TransferPlan
+from relaxc.runtime.exchange.on_demand import allocate
+from relaxc.schedule.message_memory import messages_of, relayed_messages
+from relaxc.schedule.transfers import TransferSchedule
+
+ALIGNMENT = 64
+"""Messages begin at multiples of this many bytes, since kernels read whole vectors where they can."""
+Position = tuple[int, int]
+"""The numbers of a piece and of one of its buffers."""
+
+
+class MessageStorage:
+    """Flat tensors that the messages are views of. They are used again when the peers change."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._flat: dict[tuple[str, int], torch.Tensor] = {}
+        """By the role of its messages, and by its size."""
+        self.last_job: native.PersistentExchange | None = None
+        """The job that used the messages last. It must have ended before they are written again."""
+
+    def make_messages(
+        self, transfer: TransferPlan, schedule: TransferSchedule, zero_copy: Collection[int]
+    ) -> tuple[list[list[torch.Tensor]], tuple[torch.Tensor, ...]]:
+        """Return the messages by piece, and the flat tensors that they need during an exchange.
+
+        The messages that this worker encodes are the same for all peers, since an asynchronous exchange encodes them
+        before it knows its peers. They have no bytes in the pieces `zero_copy`. Transient messages have no memory.
+        """
+        sizes = {(n, b): size for n, piece in enumerate(schedule.pieces) for b, size in enumerate(piece.buffers)}
+        transient = {(n, b) for n, piece in enumerate(schedule.pieces) for b in piece.transient}
+        encoded, relayed = messages_of(schedule.encodes), relayed_messages(transfer, schedule)
+        messages = {position: self._empty(0) for position in encoded if position[0] in zero_copy}
+        messages |= {position: self._without_memory(sizes[position]) for position in transient}
+
+        def place(role: str, positions: Iterable[Position]) -> torch.Tensor:
+            offsets, total = {}, 0
+            for position in sorted(p for p in positions if p not in messages):
+                offsets[position] = total
+                total += -(-sizes[position] // ALIGNMENT) * ALIGNMENT
+            flat = self._flat_tensor(role, total)
+            messages.update((position, flat[at : at + sizes[position]]) for position, at in offsets.items())
+            return flat
+
+        place("relayed", relayed)
+        needed = place("encoded", encoded), place("other", sizes)
+        return [[messages[n, b] for b in range(len(p.buffers))] for n, p in enumerate(schedule.pieces)], needed
+
+    @property
+    def releasable(self) -> list[torch.Tensor]:
+        """The flat tensors that no later round reads."""
+        return [flat for (role, _), flat in self._flat.copy().items() if role != "relayed"]
+
+    def _flat_tensor(self, role: str, size: int) -> torch.Tensor:
+        if (role, size) not in self._flat:
+            self._flat[role, size] = self._empty(size).zero_()
+        allocate(self._flat[role, size])
+        return self._flat[role, size]
+
+    def _empty(self, size: int) -> torch.Tensor:
+        return torch.empty(size, dtype=torch.uint8, device=self._device)
+
+    def _without_memory(self, size: int) -> torch.Tensor:
+        message = self._empty(size)
+        message.untyped_storage().resize_(0)
+        return message

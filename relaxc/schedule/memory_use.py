@@ -1,0 +1,244 @@
+"""Counts the bytes that a plan needs on a GPU beside the model, its gradients and its optimizer.
+
+`attach` compares this count with the free memory, and `relaxc explain` and the table of the library print it. It is the
+peak over all iterations of a run with a low latency, and doesn't include the rounding of torch's allocator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import astuple, dataclass
+
+from relaxc.kinds import OperandKind, OperationKind, Shape
+from relaxc.manifest import (
+    SCRATCH_LIMIT,
+    FusedKernelPlan,
+    Manifest,
+    Operand,
+    PathPlan,
+    ProgramPlan,
+    TransferPlan,
+    predicates_of,
+)
+from relaxc.protocol.low_rank import factors_of
+from relaxc.protocol.message_layout import EXACT
+from relaxc.protocol.parameters import Parameter
+from relaxc.schedule.buckets import Bucket
+from relaxc.schedule.message_memory import (
+    compact,
+    reads_by_chunk,
+    relayed_messages,
+    stays_encoded,
+    transient_pieces,
+    with_encoded_result,
+    zero_copy_pieces,
+)
+from relaxc.schedule.peers import PeerSchedule
+from relaxc.schedule.plan_schedule import govern, gradient_programs, plan_buckets
+from relaxc.schedule.residuals import residual_of
+from relaxc.schedule.stages import parts_of
+from relaxc.schedule.temporaries import saved_tensors, temporaries_of
+from relaxc.schedule.transfers import dense_elements, schedule_transfer
+
+
+@dataclass(frozen=True)
+class MemoryUse:
+    """Bytes on the device of one worker."""
+
+    states: int = 0
+    """States of programs and codecs, residuals, and the values that relays and low-rank exchanges keep."""
+    in_flight: int = 0
+    """Values between the start of their exchange and the use of its result, and values that a delayed block reads."""
+    saved: int = 0
+    """Values that an algorithm keeps for a part of an iteration, such as the weights from before the step."""
+    workspace: int = 0
+    """Messages in the pipeline, temporaries of one bucket, scratch of kernels, and the sums of compression errors."""
+
+    @property
+    def total(self) -> int:
+        return sum(astuple(self))
+
+    def __add__(self, other: MemoryUse) -> MemoryUse:
+        return MemoryUse(*(a + b for a, b in zip(astuple(self), astuple(other), strict=True)))
+
+
+def count_memory(manifest: Manifest, parameters: Sequence[Parameter], workers: int, rank: int = 0) -> MemoryUse:
+    """Count the memory of a plan for a model.
+
+    Args:
+        manifest: The plan, with its local size filled in.
+        parameters: The trainable parameters of the model, in registration order.
+        workers: The number of workers.
+        rank: The worker whose memory is counted. Workers with more neighbours need more.
+
+    Raises:
+        ModelError: RX0401, if no statement governs a parameter.
+    """
+    of_gradients, of_programs = plan_buckets(manifest, parameters, govern(manifest, parameters), workers)
+    total, scratch = MemoryUse(), 0
+    for buckets, programs in (
+        (of_gradients, gradient_programs(manifest)),
+        (of_programs, [body.program for body in manifest.bodies]),
+    ):
+        for body, program in enumerate(programs):
+            if program is not None and (own := [bucket for bucket in buckets if bucket.body == body]):
+                counter = _Counter(manifest, program, own, parameters, workers, rank)
+                total += counter.count()
+                scratch = max(scratch, *(_scratch(manifest, body, members) for members in counter.members))
+    return total + MemoryUse(workspace=scratch)
+
+
+@dataclass(frozen=True)
+class _Messages:
+    """The bytes of the messages of one transfer of one bucket (message_memory.py)."""
+
+    relayed: int = 0
+    kept: int = 0
+    transient: int = 0
+    pipeline: int = 0
+    """The transient bytes of a pipeline that is full of the bucket's largest piece."""
+    chunk: int = 0
+    """The bytes of the largest decoded chunk."""
+
+
+class _Counter:
+    """Counts the buckets of one program. The gradient exchange is a program with one transfer and no paths."""
+
+    def __init__(
+        self, manifest: Manifest, program: ProgramPlan, buckets: Sequence[Bucket], parameters: Sequence[Parameter],
+        workers: int, rank: int,
+    ) -> None:  # fmt: skip
+        self._manifest, self._program, self._buckets = manifest, program, buckets
+        self._workers, self._rank = workers, rank
+        self.members = [[parameters[p] for p in bucket.parameters] for bucket in buckets]
+        self._tensor = [sum(p.elements * p.real_bytes for p in members) for members in self.members]
+        """By bucket, the bytes of a state or a temporary."""
+        self._messages = [self._count_messages(number) for number in range(len(program.transfers))]
+        """By transfer and bucket."""
+
+    def count(self) -> MemoryUse:
+        program = self._program
+        tensors = sum(state.shape == Shape.TENSOR for state in program.states)
+        total = MemoryUse(states=tensors * sum(self._tensor))
+        for transfer, messages in zip(program.transfers, self._messages, strict=True):
+            total += sum((self._permanent(transfer, p) for members in self.members for p in members), MemoryUse())
+            total += MemoryUse(states=sum(m.relayed for m in messages))
+        pipelines = (min(sum(m.transient for m in each), max(m.pipeline for m in each)) for each in self._messages)
+        waiting = (o for o, plan in temporaries_of(program).items() if plan.after >= 0 or not program.paths)
+        total += MemoryUse(in_flight=sum(map(self._in_flight, waiting)), workspace=max(pipelines, default=0))
+        return total + max(map(self._in_path, program.paths), key=lambda use: use.total, default=MemoryUse())
+
+    def _permanent(self, transfer: TransferPlan, parameter: Parameter) -> MemoryUse:
+        """Residuals, states of the codec, low-rank factors and the sums of compression errors."""
+        exchange, codec = transfer.exchange, transfer.exchange.codec
+        if transfer.shape != Shape.TENSOR:
+            return MemoryUse()
+        residual = residual_of(exchange, parameter, self._workers, self._rank)
+        states, workspace = residual.worker + residual.owner[1] - residual.owner[0], 0
+        if exchange.rank:
+            states, workspace = (
+                states + factors_of(parameter.shape, exchange.rank).q,
+                dense_elements(exchange, parameter),
+            )
+        if codec is not None and codec.layout != EXACT:
+            blocks = -(-parameter.elements // codec.layout.block_of(parameter.elements))
+            states, workspace = states + len(codec.states) * blocks, 2 * blocks
+        return MemoryUse(states=states * parameter.real_bytes, workspace=workspace * parameter.real_bytes)
+
+    def _in_path(self, path: PathPlan) -> MemoryUse:
+        """The memory that only iterations on this path need."""
+        program = self._program
+        local = [saved_tensors(program, path, only_in=part) for part in parts_of(program, path)]
+        started = [(n, program.transfers[n]) for n in path.numbers_of(OperationKind.START)]
+        kernels = [program.fused_kernels[number] for number in path.numbers_of(OperationKind.COMPUTE)]
+        largest = max(p.elements * p.real_bytes for members in self.members for p in members)
+        low_rank = largest if any(transfer.exchange.rank for _, transfer in started) else 0
+        of_bucket = max(map(len, local), default=0) * max(self._tensor) + max(map(self._decoded, kernels), default=0)
+        return MemoryUse(
+            in_flight=sum(self._in_flight(Operand.buffer(n)) for n, transfer in started if transfer.after < 0),
+            saved=(len(saved_tensors(program, path)) - sum(map(len, local))) * sum(self._tensor),
+            workspace=of_bucket + low_rank,
+        )
+
+    def _decoded(self, kernel: FusedKernelPlan) -> int:
+        """The bytes of the results that stay encoded until this kernel reads them."""
+        buffers = [o for o in kernel.kernels[0].operands if o.kind == OperandKind.BUFFER and self._stays_encoded(o)]
+        return max(
+            self._messages[buffers[0].number][n].chunk
+            if reads_by_chunk(kernel, len(buffers), members)
+            else len(buffers) * self._tensor[n]
+            for n, members in enumerate(self.members)
+        )
+
+    def _stays_encoded(self, buffer: Operand) -> bool:
+        return stays_encoded(self._program.transfers[buffer.number], self._workers)
+
+    def _in_flight(self, operand: Operand) -> int:
+        """The bytes of a saved value, or of the exchange buffer and the messages of a transfer, while they wait."""
+        plan = temporaries_of(self._program)[operand]
+        if plan.shape != Shape.TENSOR:
+            return 0
+        if not isinstance(plan, TransferPlan):
+            by_bucket = [plan.copies * size for size in self._tensor]
+        elif self._stays_encoded(operand):
+            by_bucket = [plan.copies * messages.kept for messages in self._messages[operand.number]]
+        else:
+            sizes = [sum(p.bytes for p in m) for m in self.members] if plan.is_gradient_exchange else self._tensor
+            pairs = zip(sizes, self._messages[operand.number], strict=True)
+            by_bucket = [plan.has_buffer * plan.copies * size + messages.kept for size, messages in pairs]
+        return max(self._turns(by_bucket, plan.block, plan.after))
+
+    def _turns(self, by_bucket: Sequence[int], block: int, after: int) -> Iterator[int]:
+        """The sums over the buckets that are in flight together: all, unless the buckets take turns in `block`."""
+        offsets = [
+            dict(bucket.group).get(block) if isinstance(bucket.group, tuple) else None for bucket in self._buckets
+        ]
+        turns = [offset for offset in offsets if offset is not None]
+        delay = next((c.delay for c in predicates_of(self._program.control) if c.block == after), 0)
+        if not turns:
+            yield sum(by_bucket)
+            return
+        period = max(turns) + 1
+        for first in set(turns):
+            yield sum(size for size, turn in zip(by_bucket, turns, strict=True) if (turn - first) % period <= delay)
+
+    def _count_messages(self, number: int) -> list[_Messages]:
+        """Buckets with equal shapes have messages of about equal sizes, so only one of them is scheduled."""
+        keys = [tuple((p.shape, p.dtype) for p in members) for members in self.members]
+        counted = {key: self._messages_of(number, m) for key, m in dict(zip(keys, self.members, strict=True)).items()}
+        return [counted[key] for key in keys]
+
+    def _messages_of(self, number: int, members: Sequence[Parameter]) -> _Messages:
+        manifest, transfer = self._manifest, self._program.transfers[number]
+        rounds = PeerSchedule(transfer.exchange, self._workers, self._rank, manifest.seed)
+        peers = (rounds.candidates and rounds.peers_among(0, rounds.candidates[:1])) or rounds.peers_at(0)
+        full = schedule_transfer(
+            with_encoded_result(transfer, self._workers), members, 0, self._workers, self._rank, manifest.piece_bytes,
+            targets=peers.send_to, sources=peers.receive_from, few_piece_bytes=manifest.few_piece_bytes,
+        )  # fmt: skip
+        schedule = compact(transfer, full)
+        pieces, zero_copy = schedule.pieces, zero_copy_pieces(self._program, number, members[0].dtype, schedule)
+        transient = [sum(piece.buffers[buffer] for buffer in piece.transient) for piece in pieces]
+        relayed = sum(pieces[piece].buffers[buffer] for piece, buffer in relayed_messages(transfer, schedule))
+        weights = sum(
+            pieces[call.piece].buffers[call.buffers[0]] for call in schedule.encodes if call.piece in zero_copy
+        )
+        kept = sum(sum(piece.buffers) for piece in pieces) - sum(transient) - relayed - weights
+        pipeline = max(transient) * transient_pieces(pieces[0]) if pieces else 0
+        chunk = max((sum(r.elements for r in call.ranges) for call in schedule.decodes), default=0)
+        return _Messages(relayed, kept, sum(transient), pipeline, chunk * members[0].real_bytes)
+
+
+def _scratch(manifest: Manifest, body: int, members: Sequence[Parameter]) -> int:
+    """The scratch memory of the kernel that needs most for a bucket: kernels run one after the other.
+
+    Each thread block has room for the largest codec block. There are as many thread blocks as codec blocks, as long as
+    they need at most SCRATCH_LIMIT bytes.
+    """
+    symbols = {kernel.symbol for kernel in manifest.bodies[body].kernels if kernel.dtype == members[0].dtype}
+    elements, most = [p.elements for p in members], 0
+    for launch in (launch for launch in manifest.launches if launch.symbol in symbols):
+        block_bytes = launch.scratch_bytes(max(elements))
+        blocks = sum(-(-n // (launch.per_block or max(n, 1))) for n in elements)
+        most = max(most, block_bytes, min(blocks * block_bytes, SCRATCH_LIMIT))
+    return most

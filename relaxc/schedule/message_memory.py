@@ -1,0 +1,116 @@
+"""Which messages need memory for how long, on a device that allocates them on demand.
+
+A message is *transient* if only the exchange queue uses it. It has memory while its piece is near the pipeline
+(runtime/engine/piece_memory.cpp). The other messages are encoded or decoded by the training thread, and have memory
+from the start of their exchange until its result is applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from msgspec import structs
+
+from relaxc.kinds import ActionKind, Endpoint, ExchangeKind
+from relaxc.manifest import FusedKernelPlan, ProgramPlan, TransferPlan
+from relaxc.protocol.collectives.routes import DEFAULT_ROUTE, GATHER
+from relaxc.protocol.parameters import Parameter
+from relaxc.schedule.actions import Piece
+from relaxc.schedule.routes import is_gathered, max_peers
+from relaxc.schedule.transfers import MessageCall, TransferSchedule
+
+SAMPLE_ELEMENTS = 1 << 20
+"""The elements for which the sizes of messages and of decoded values are compared."""
+LARGEST_DECODED = 1 << 22
+"""A result with more elements in one bucket is decoded chunk by chunk, which takes more launches."""
+
+
+def stays_encoded(transfer: TransferPlan, workers: int) -> bool:
+    """Whether the delayed result of a transfer waits in its messages, and is decoded when it is applied.
+
+    The messages must be smaller than the result, and their decoding must not depend on values that change meanwhile.
+    """
+    exchange, codec = transfer.exchange, transfer.exchange.codec
+    if codec is None or codec.has_decode_reference or codec.states:
+        return False
+    if transfer.is_gradient_exchange:
+        waits = transfer.delay > 0 and exchange.route in (DEFAULT_ROUTE, GATHER)
+    else:
+        waits = transfer.after >= 0 and transfer.sends_from == Endpoint.MESSAGE
+    if not waits:
+        return False
+    messages = max_peers(exchange, workers) + 1 if is_gathered(exchange) else 1
+    return messages * codec.layout.bytes_of(SAMPLE_ELEMENTS, 4) < 4 * SAMPLE_ELEMENTS
+
+
+def reads_by_chunk(kernel: FusedKernelPlan, results: int, members: Sequence[Parameter]) -> bool:
+    """Whether a kernel that reads this many encoded results of a bucket runs for one decoded chunk at a time."""
+    is_elementwise = kernel.transfer is None and not kernel.writes_scalars
+    return is_elementwise and results == 1 and sum(p.elements for p in members) > LARGEST_DECODED
+
+
+def with_encoded_result(transfer: TransferPlan, workers: int) -> TransferPlan:
+    """The transfer as it is scheduled: the queue neither encodes nor decodes a value that stays encoded."""
+    if not stays_encoded(transfer, workers):
+        return transfer
+    return structs.replace(transfer, sends_from=Endpoint.MESSAGE, receives_into=Endpoint.MESSAGE)
+
+
+def compact(transfer: TransferPlan, schedule: TransferSchedule) -> TransferSchedule:
+    """Mark the transient messages of a schedule, and let results arrive in the messages that were sent for them."""
+    if not is_gathered(transfer.exchange) and schedule.encodes and schedule.decodes:
+        schedule = _reuse_contributions(schedule)
+    kept = messages_of((*schedule.encodes, *schedule.decodes)) | relayed_messages(transfer, schedule)
+    pieces = (
+        replace(piece, transient=tuple(b for b, size in enumerate(piece.buffers) if size and (n, b) not in kept))
+        for n, piece in enumerate(schedule.pieces)
+    )
+    return replace(schedule, pieces=tuple(pieces))
+
+
+def messages_of(calls: Iterable[MessageCall]) -> set[tuple[int, int]]:
+    """The piece and the buffer of each message of these calls."""
+    return {(call.piece, buffer) for call in calls for buffer in call.buffers}
+
+
+def relayed_messages(transfer: TransferPlan, schedule: TransferSchedule) -> set[tuple[int, int]]:
+    """The piece and the buffer of each message that a relay holds for its next round."""
+    pieces = enumerate(schedule.pieces) if transfer.exchange.kind == ExchangeKind.RELAY else ()
+    actions = ((n, action) for n, piece in pieces for phase in piece.phases for action in phase)
+    return {(n, action.buffer) for n, action in actions if action.kernel is not None and action.kernel.name == "hold"}
+
+
+def zero_copy_pieces(program: ProgramPlan, number: int, dtype: str, schedule: TransferSchedule) -> frozenset[int]:
+    """The pieces whose own message needs no memory: it is the memory of one weight, which is sent as it is."""
+    encoders = [f for f in program.fused_kernels if f.encodes == number]
+    if not encoders or not all(f.sends_weight_in_place for f in encoders) or dtype not in ("f32", "f64"):
+        return frozenset()
+    return frozenset(call.piece for call in schedule.encodes if len(call.ranges) == 1)
+
+
+def transient_pieces(piece: Piece) -> int:
+    """How many pieces like this one have their transient messages at the same time, in a pipeline of depth 1.
+
+    Beside a piece in each phase, these are three pieces whose receives are posted and two whose sends may go on.
+    """
+    return len(piece.phases) + 5
+
+
+def _reuse_contributions(schedule: TransferSchedule) -> TransferSchedule:
+    """On the route `all`, an owner sends its result only after it has the whole contribution of this worker."""
+    reused = [_contribution_of_result(piece) for piece in schedule.pieces]
+    decodes = (replace(c, buffers=tuple(reused[c.piece].get(b, b) for b in c.buffers)) for c in schedule.decodes)
+    return replace(schedule, pieces=tuple(map(_renumbered, schedule.pieces, reused)), decodes=tuple(decodes))
+
+
+def _contribution_of_result(piece: Piece) -> dict[int, int]:
+    sent = {action.peer: action.buffer for action in piece.phases[0] if action.kind == ActionKind.SEND}
+    return {action.buffer: sent[action.peer] for action in piece.phases[-1] if action.kind == ActionKind.RECEIVE}
+
+
+def _renumbered(piece: Piece, reused: dict[int, int]) -> Piece:
+    """The buffers that are replaced keep their numbers, and have no bytes."""
+    last = tuple(replace(action, buffer=reused.get(action.buffer, action.buffer)) for action in piece.phases[-1])
+    sizes = tuple(0 if buffer in reused else size for buffer, size in enumerate(piece.buffers))
+    return replace(piece, buffers=sizes, phases=(*piece.phases[:-1], last))

@@ -1,0 +1,57 @@
+"""When the temporaries of a program, its saved values and exchange buffers, hold values that are still needed."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from relaxc.kinds import OperandKind, OperationKind, Shape
+from relaxc.manifest import Operand, OperationPlan, PathPlan, ProgramPlan, SavedValuePlan, TransferPlan
+from relaxc.schedule.control_flow import ASYNC, DelayedEntry
+
+Version = tuple[Operand, int]
+"""A temporary, and one of its copies."""
+
+
+def temporaries_of(program: ProgramPlan) -> dict[Operand, SavedValuePlan | TransferPlan]:
+    """The plan of each temporary. A transfer is listed even if it has only messages and no exchange buffer."""
+    saved = {Operand.saved(number): plan for number, plan in enumerate(program.saved_values)}
+    return {**saved, **{Operand.buffer(number): plan for number, plan in enumerate(program.transfers)}}
+
+
+def outlives_iteration(program: ProgramPlan, operand: Operand) -> bool:
+    """Whether a temporary waits for a later iteration at a checkpoint, which completes all asynchronous exchanges."""
+    plan = temporaries_of(program)[operand]
+    if isinstance(plan, TransferPlan) and plan.is_gradient_exchange:
+        return plan.delay > 0
+    return plan.after >= 0 and not any(c.block == plan.after and c.delay == ASYNC for c in program.control)
+
+
+def versions_in_flight(
+    program: ProgramPlan, queues: Mapping[int, Sequence[DelayedEntry]], async_blocks: Iterable[int] = ()
+) -> set[Version]:
+    """The temporaries that `after` blocks have yet to read. `async_blocks` are the blocks with a round in flight."""
+    rounds = {block: [entry.rounds[block] for entry in queue] for block, queue in queues.items()}
+    rounds |= {block: [0] for block in async_blocks}
+    plans = temporaries_of(program).items()
+    return {(operand, round % plan.copies) for operand, plan in plans for round in rounds.get(plan.after, ())}
+
+
+def saved_tensors(
+    program: ProgramPlan, path: PathPlan, only_in: Sequence[OperationPlan] | None = None
+) -> list[Operand]:
+    """The tensors that a path saves for later kernels of the same iteration.
+
+    With `only_in`, the tensors that no other operations use. If these operations are a part of a stage, which runs
+    bucket by bucket, one bucket at a time needs memory for the tensors.
+    """
+    in_path = _uses(program, (operation for stage in path.stages.values() for operation in stage))
+    counted = in_path if only_in is None else _uses(program, only_in)
+    plans = {o: program.saved_values[o.number] for o, count in counted.items() if count == in_path[o]}
+    return [operand for operand, plan in plans.items() if plan.after < 0 and plan.shape == Shape.TENSOR]
+
+
+def _uses(program: ProgramPlan, operations: Iterable[OperationPlan]) -> Counter[Operand]:
+    """How many of the operations use each saved value."""
+    kernels = (program.fused_kernels[o.number].kernels[0] for o in operations if o.kind == OperationKind.COMPUTE)
+    return Counter(operand for kernel in kernels for operand in kernel.operands if operand.kind == OperandKind.SAVED)

@@ -1,0 +1,27 @@
+// Tensors that have memory only while they are in use. They keep their sizes, so calls stay bound to them.
+// relaxc/runtime/exchange/on_demand.py has the same functions.
+#pragma once
+#include <ATen/core/Tensor.h>
+#include <c10/core/DeviceGuard.h>
+
+namespace relaxc {
+
+inline bool is_allocated(const at::Tensor& tensor) { return tensor.numel() == 0 || tensor.storage().nbytes() > 0; }
+
+// `tensor` covers its whole storage. Its values are undefined, and its memory belongs to the current stream.
+inline void allocate_memory(const at::Tensor& tensor) {
+  if (is_allocated(tensor)) return;
+  const c10::DeviceGuard guard(tensor.device());
+  c10::StorageImpl* storage = tensor.storage().unsafeGetStorageImpl();
+  storage->set_data_ptr_noswap(storage->allocator()->allocate(tensor.nbytes()));
+  storage->set_nbytes(tensor.nbytes());
+}
+
+// Later work of the stream that has allocated the memory may use it again at once.
+inline void release_memory(const at::Tensor& tensor) {
+  c10::StorageImpl* storage = tensor.storage().unsafeGetStorageImpl();
+  storage->set_data_ptr_noswap(at::DataPtr(nullptr, tensor.device()));
+  storage->set_nbytes(0);
+}
+
+}  // namespace relaxc

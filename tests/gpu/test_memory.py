@@ -1,0 +1,111 @@
+"""The count of a plan's memory against torch's allocator, and the warning about large blocks at attach."""
+
+from __future__ import annotations
+
+import warnings
+from unittest.mock import patch
+
+import fixed_gradients
+import gpu
+import pytest
+import torch
+from gpu_memory import Weights, added_bytes
+from pool import Pool
+
+import relaxc
+from relaxc import pipeline
+from relaxc.errors import ModelError
+from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
+from relaxc.schedule.memory_use import count_memory
+
+MODEL = gpt2_parameters(layers=2, width=256, tokens=20_000, positions=256)
+"""6.8 million elements. The embedding is large enough to be decoded chunk by chunk."""
+LATE = "relax gradients { compress = 4bit, delay = 1, compensate = none }"
+STREAMING = "relax with streaming_diloco { period = 4, late = 1, momentum = 0.5 }"
+
+
+def measured(rank: int, workers: int, spec: str) -> tuple[float, float]:
+    return added_bytes(rank, workers, spec, MODEL, steps=8)
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        "quickstart",
+        LATE,
+        "late_gradients",
+        "relax updates { every = 2 }",
+        "relax updates { every = 2, compress = 4bit }",
+        STREAMING,
+        "swarm",
+        "choco",
+        "relax with one_bit_adam { warmup = 2 }",
+        "topk",
+    ],
+)
+def test_the_count_agrees_with_the_allocator(pool: Pool, spec: str) -> None:
+    manifest = pipeline.manifest_of(pipeline.read_spec(spec), {}, "")
+    peak, _ = pool.run(measured, 2, spec, timeout=300)[0]
+    assert bytes_per_parameter(manifest, MODEL, 2)[-1] == pytest.approx(peak, rel=0.1)
+
+
+def test_activations_can_use_the_memory_of_an_exchange_that_has_ended(pool: Pool) -> None:
+    peak, in_forward = pool.run(measured, 2, "relax updates { every = 4 }", timeout=300)[0]
+    assert (peak, in_forward) == pytest.approx((8 + 4, 8), rel=0.05)
+
+
+def resumed(rank: int, workers: int, spec: str, device: str) -> list[bytes]:
+    """Return the weights after each iteration. Each iteration begins with a checkpoint of the previous one."""
+    model = fixed_gradients.model_of(fixed_gradients.SHAPES).to(device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
+    relaxed, found = fixed_gradients.plan_of(spec, fixed_gradients.SHAPES).attach(model, optimizer), []
+    for iteration in range(7):
+        optimizer.zero_grad()
+        fixed_gradients.backward(model, rank, iteration)
+        optimizer.step()
+        if iteration % 3 == 0:
+            relaxed.load_state_dict(relaxed.state_dict())
+        found.append(b"".join(p.detach().cpu().numpy().tobytes() for p in model.values()))
+    relaxed.detach()
+    return found
+
+
+@pytest.mark.parametrize("spec", [LATE, STREAMING])
+def test_encoded_results_survive_a_checkpoint(pool: Pool, spec: str) -> None:
+    assert pool.run(resumed, 2, spec, "cuda:0", timeout=300) == pool.run(resumed, 2, spec, "cpu", timeout=300)
+
+
+def attach_to_a_full_card(rank: int, workers: int) -> None:
+    """Memory that torch has reserved and does not use counts as free."""
+    model = Weights(MODEL, gpu.use_device(rank))
+    optimizer, plan = torch.optim.SGD(model.parameters(), lr=0.1), relaxc.compile("relax gradients", model=model)
+    needed = count_memory(plan.manifest, MODEL, workers).total
+
+    def attach(missing: int) -> None:
+        unused = torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
+        with patch.object(torch.cuda, "mem_get_info", lambda _device: (needed - missing - unused, 1 << 40)):
+            plan.attach(model, optimizer).detach()
+
+    with pytest.raises(ModelError, match=r"(?s)RX0425.*the plan needs 27.\d+ MB on cuda:0.*offload"):
+        attach(missing=1)
+    assert not model._forward_pre_hooks
+    attach(missing=0)
+
+
+def test_attach_compares_the_count_with_the_free_memory(pool: Pool) -> None:
+    pool.run(attach_to_a_full_card, 1, timeout=300)
+
+
+def warnings_of_topk(rank: int, workers: int, device: str, offload: bool) -> list[str]:
+    model = fixed_gradients.model_of({"embedding": (1024, 512)}).to(device)
+    plan = relaxc.compile("relax gradients { compress = topk(1%) }", model=model)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        plan.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), offload=offload).detach()
+    return [str(warning.message) for warning in caught if "RX0384" in str(warning.message)]
+
+
+def test_only_kernels_on_a_gpu_warn_of_a_large_block(pool: Pool) -> None:
+    ((warning,),) = pool.run(warnings_of_topk, 1, "cuda:0", False, timeout=300)
+    assert "524288 elements of embedding" in warning
+    assert pool.run(warnings_of_topk, 1, "cuda:0", True) == pool.run(warnings_of_topk, 1, "cpu", False) == [[]]

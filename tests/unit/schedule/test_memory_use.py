@@ -1,0 +1,69 @@
+"""The count of a plan's GPU memory, for the shapes of GPT-2. tests/gpu/test_memory.py compares it with measurements."""
+
+from __future__ import annotations
+
+import pytest
+from cases import pairs
+
+from relaxc import pipeline
+from relaxc.compiler.codegen.plan import emit
+from relaxc.compiler.spec import library
+from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
+
+GPT2 = gpt2_parameters()
+EMBEDDING = GPT2[0].elements / sum(p.elements for p in GPT2)
+TURNS = EMBEDDING + 0.043
+"""The largest share of the elements in six successive turns of a hundred."""
+CODE = 0.5 + 2 / 32
+"""The bytes of an element in 4 bits, with a scale of 2 bytes for 32 elements."""
+SAVE_A_TENSOR = {
+    "d2", "dcd_psgd", "des_loc", "ecd_psgd", "late_gradients", "late_signs", "late_updates", "osgp", "parallel_choco",
+    "sgp", "zero_one_adam",
+}  # fmt: skip
+"""Algorithms that read a tensor after it was overwritten, such as the weights from before the optimizer's step."""
+WHOLE_TENSORS = {"bagua_minmax", "dgc", "terngrad", "topk"}
+"""Codecs whose scratch grows with the largest tensor. `relaxc check` warns of them."""
+
+
+def count(spec: str, workers: int) -> tuple[float, ...]:
+    """Return the bytes per parameter: states, in flight, saved, workspace, total."""
+    checked = pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(spec), {}))
+    manifest = emit(checked.program, pipeline.to_paths(checked.program), checked.facts, "", GPT2).manifest
+    return bytes_per_parameter(manifest, GPT2, workers)
+
+
+def test_the_model_is_gpt2() -> None:
+    assert (len(GPT2), sum(p.elements for p in GPT2)) == (148, 124_439_808)
+
+
+@pytest.mark.parametrize(("name", "workers"), pairs(library.specs(), (2, 8, 4)))
+def test_a_spec_needs_at_most_two_bytes_beside_its_states_and_values_in_flight(name: str, workers: int) -> None:
+    _states, _in_flight, saved, workspace, _total = count(name, workers)
+    assert workspace <= 2 or name in WHOLE_TENSORS
+    assert saved == pytest.approx(4 if name in SAVE_A_TENSOR else 0, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("spec", "workers", "states", "in_flight"),
+    [
+        ("relax gradients", 2, 0, 4),
+        ("relax gradients { compress = bf16 }", 4, 0, 0),  # messages of pieces are used again
+        ("relax gradients { compress = 4bit }", 4, 4 + 1, 0),
+        # Two exchanges, in each of which the results replace the contributions of all chunks but one.
+        ("relax gradients { compress = 4bit, delay = 1, compensate = none }", 2, 4 + 2, 2 * 1.5 * CODE),
+        ("relax updates", 2, 8, 4),
+        ("relax updates { compress = 4bit }", 4, 8 + 4 + 1, 1.25 * CODE),
+        ("relax with streaming_diloco", 2, 8 + 4 + 2, TURNS * 1.5 * CODE),  # encoded
+        ("relax with streaming_diloco { compress = none }", 2, 8, TURNS * 4),
+        ("relax with swarm", 8, 0, 12),  # the weights that were sent, their message, and the result
+        ("relax with post_local_sgd", 2, 0, 4),  # one phase at a time
+        ("relax with choco { topology = ring, compress = 8bit }", 4, 8, 3 * (1 + 8 / 512)),
+    ],
+)
+def test_only_what_travels_counts_as_in_flight(spec: str, workers: int, states: float, in_flight: float) -> None:
+    assert count(spec, workers)[:2] == pytest.approx((states, in_flight), abs=0.01)
+
+
+def test_scratch_of_a_whole_tensor() -> None:
+    """The kernel that measures the error of topk needs 16 bytes for each element of the largest tensor."""
+    assert count("relax gradients { compress = topk(1%) }", 2)[3] == pytest.approx(16 * EMBEDDING, abs=0.2)
