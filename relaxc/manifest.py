@@ -462,6 +462,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return any(body.gradient is not None for body in self.bodies)
 
     @property
+    def has_asynchronous_exchanges(self) -> bool:
+        """Whether the results depend on the timing of the workers."""
+        return any(t.asynchronous for body in self.bodies if body.program is not None for t in body.program.transfers)
+
+    @property
     def exchanges_seldom(self) -> bool:
         """Whether each body has iterations in which it starts no synchronous exchange."""
         programs = [body.program if body.gradient is None else None for body in self.bodies]

@@ -6,7 +6,9 @@ the file of each worker also has its trained weights, its buffers and the states
 
 from __future__ import annotations
 
+import os
 import warnings
+import zipfile
 from collections.abc import Sequence
 from glob import escape
 from pathlib import Path
@@ -28,9 +30,6 @@ def changing_tensors(model: relaxc.DistributedDataParallel, with_weights: bool =
 
 def save_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: Sequence[Any]) -> None:
     """Write the file of this worker. Only a plan with asynchronous exchanges needs the other workers for this."""
-    for file in _files(path):
-        if not file.name.endswith(f"-of-{dist.get_world_size()}.pt"):
-            file.unlink(missing_ok=True)  # it belongs to an older checkpoint with this name
     saved: dict[str, Any] = {"plan": model.relaxed.state_dict()}
     if not model.plan.manifest.keeps_replicas_equal:
         saved |= {
@@ -38,7 +37,15 @@ def save_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: S
             "optimizers": {n: o.state_dict() for n, o in enumerate(optimizers)},
         }
     path.parent.mkdir(parents=True, exist_ok=True)  # rank 0 may create it later, or on another machine
-    torch.save(saved, _file(path))
+    partial = _file(path).with_suffix(".partial")
+    with partial.open("wb") as opened:
+        torch.save(saved, opened)
+        opened.flush()
+        os.fsync(opened.fileno())
+    partial.replace(_file(path))
+    for file in _files(path):
+        if not file.name.endswith(f"-of-{dist.get_world_size()}.pt"):
+            file.unlink(missing_ok=True)  # it belongs to an older checkpoint with this name
 
 
 def load_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: Sequence[Any]) -> None:
@@ -47,26 +54,49 @@ def load_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: S
     If a worker finds no file, the plan starts anew on all workers, after a warning.
 
     Raises:
-        ExchangeError: (RX0684) The weights differ between workers, and only some workers find their file.
+        ExchangeError: (RX0684) The weights differ between workers, and only some workers find their file. (RX0702)
+            A file is damaged. (RX0703) The files of another number of workers are of different steps.
     """
     relaxed = model.relaxed
     own, others = _file(path), [f for f in _files(path) if not f.name.endswith(f"-of-{dist.get_world_size()}.pt")]
     if missing := _ranks_without_file(own.exists() or bool(others), model):
         _report_missing(path, missing, model)
     elif own.exists():
-        saved = torch.load(own, map_location="cpu")
+        saved = _read(own)
         model.module.load_state_dict(saved.get("model", {}), strict=False)
         for number, state in saved.get("optimizers", {}).items():
             optimizers[number].load_state_dict(state)
         relaxed.load_state_dict(saved["plan"])
     else:
-        states = [torch.load(file, map_location="cpu", mmap=True)["plan"] for file in others]
+        states = [_read(file, mmap=True)["plan"] for file in others]
+        _refuse_different_steps(path, states, model)
         relaxed.load_state_dict({key: value for state in states for key, value in state.items()})
 
 
 def remove_worker(path: Path) -> None:
     """Delete the file of this worker."""
     _file(path).unlink(missing_ok=True)
+
+
+def _read(file: Path, mmap: bool = False) -> Any:
+    """Load a file after its checksums are verified. It is a ZIP archive, whose checksums torch.load ignores."""
+    try:
+        with zipfile.ZipFile(file) as archive:
+            damaged = archive.testzip()
+        if damaged is None:
+            return torch.load(file, map_location="cpu", mmap=mmap)
+    except (OSError, EOFError, ValueError, RuntimeError, zipfile.BadZipFile) as error:
+        damaged = str(error)
+    raise ExchangeError(
+        "RX0702", f"the file {file} of the checkpoint is damaged ({damaged})", "resume from an earlier checkpoint"
+    )
+
+
+def _refuse_different_steps(path: Path, states: Sequence[Any], model: relaxc.DistributedDataParallel) -> None:
+    """The workers of an asynchronous plan are in different steps. A worker's own file is compared after the load."""
+    steps = {max((v for key, v in s.items() if "/t/rank" in key), default=s["iterations"]) for s in states}
+    if len(steps) > 1 and not model.plan.manifest.has_asynchronous_exchanges:
+        raise ExchangeError("RX0703", f"the files {path}-*.pt are of different steps", "resume from another checkpoint")
 
 
 def _ranks_without_file(has_file: bool, model: relaxc.DistributedDataParallel) -> list[int]:

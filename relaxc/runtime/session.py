@@ -18,11 +18,11 @@ from relaxc.runtime.loop.attachment import Attachment
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import register_module_hooks
 from relaxc.runtime.loop.profiler import profiled
+from relaxc.runtime.loop.save_and_resume import Resume, Save
 from relaxc.runtime.loop.uneven.paced_loop import PacedLoop
 from relaxc.runtime.loop.uneven.share import share_of
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
-from relaxc.runtime.state.checkpoint import INCOMPLETE, LOAD_BEFORE_ATTACH, Checkpoint
-from relaxc.runtime.state.distributed_checkpoint import read_checkpoint
+from relaxc.runtime.state.checkpoint import INCOMPLETE, USE_RESUME, Checkpoint
 
 
 class AttachedPlan:
@@ -229,8 +229,7 @@ class AttachedPlan:
 
         Returns:
             How many iterations the run has finished, including the iterations before this worker joined, and the
-            iterations that it has skipped in `paced()`. With a membership or a program, an iteration counts even if a
-            GradScaler has skipped its step.
+            iterations that it has skipped in `paced()`. An iteration counts even if a GradScaler has skipped its step.
 
         Example:
             >>> while relaxed.iterations < 3:
@@ -294,8 +293,63 @@ class AttachedPlan:
         """
         self._attachment.iteration.complete_deferred()
 
+    def save(self, folder: str | Path, **extra: Any) -> bool:
+        """Save the model, the optimizers, the plan's state, the iteration and torch's random state.
+
+        All workers must call it after the same step; with a membership, under `if relaxed.every(period):`. Each process
+        writes its own files with torch.distributed.checkpoint, so the hosts need not share a file system. The previous
+        checkpoint in the folder is deleted once all processes have written the new one.
+
+        Args:
+            folder: The folder for the checkpoints of this run.
+            **extra: Further objects with `state_dict()` and `load_state_dict()`, such as `scheduler=scheduler`. The
+                `scaler` and the objects of `state=` that attach was given are saved anyway.
+
+        Returns:
+            True, unless the members of the run have changed during the call. The previous checkpoint then stays, and
+            the log has a warning.
+
+        Raises:
+            ExchangeError: (RX0704) The files can't be written. (RX0605) The replicas differ. (RX0701) The values of a
+                worker aren't finite. (RX0617) The call is within `consensus()`, `swap()` or `join()`.
+
+        Example:
+            >>> train_step()
+            >>> relaxed.save("checkpoints")
+            True
+        """
+        return Save(self._attachment, Path(folder), extra, "save()").run()
+
+    def resume(self, folder: str | Path, **extra: Any) -> int:
+        """Continue from the newest checkpoint that `save()` has written. All workers must call it, after attach.
+
+        With the same numbers of workers and shards, a synchronous plan continues with the same bits. With a membership
+        the checkpoint is used only if it is ahead of the run, and all members then take it over.
+
+        Args:
+            folder: The folder of `save()`. It need not exist. Its files are unpickled, so you must trust them.
+            **extra: The objects that `save()` was given, under the same names.
+
+        Returns:
+            The number of iterations that the run has finished: 0 for a new run whose folder has no checkpoint.
+
+        Raises:
+            ExchangeError: (RX0702) A file is damaged. (RX0703) Files are missing, or are of different steps. (RX0606)
+                The checkpoint belongs to another model, optimizer or plan.
+
+        Example:
+            >>> for t in range(relaxed.resume("new_run"), 3):
+            ...     train_step()
+            ...     _ = relaxed.save("new_run")
+            >>> relaxed.resume("new_run")
+            3
+        """
+        return Resume(self._attachment, Path(folder), extra, "resume()").run()
+
     def state_dict(self) -> dict[str, Any]:
         """Return the plan's state for a checkpoint: residuals, states of algorithms, and results in flight.
+
+        Use it to add the plan to the checkpoints of another library. `save()` saves it with everything else.
 
         While the members of a run change, the plan has no complete state. The method then warns, and returns a
         dictionary that `load_state_dict` refuses.
@@ -338,32 +392,11 @@ class AttachedPlan:
         # A restarted worker would go back alone.
         if self._attachment.options.membership is not None and self.iterations:
             message = "with a membership, load_state_dict() can't be called after the run has begun to train"
-            raise ExchangeError("RX0606", message, LOAD_BEFORE_ATTACH)
+            raise ExchangeError("RX0606", message, USE_RESUME)
         scheduled, connection = self._attachment.scheduled, self._attachment.connection
         of_plan = {key: value for key, value in state.items() if not key.startswith(CHECKSUM)}
         Checkpoint(scheduled, connection).load(of_plan)
         self._attachment.iteration.state_loaded(state)
-
-    def load_checkpoint(self, folder: str | Path, key: str = "relaxed") -> None:
-        """Continue from a checkpoint of torch.distributed.checkpoint. All processes must call it.
-
-        The checkpoint may have been saved with other numbers of workers and shards.
-
-        Args:
-            folder: The folder of the checkpoint.
-            key: The key under which the result of `state_dict()` was saved.
-
-        Raises:
-            ExchangeError: (RX0606) The state belongs to another plan or model.
-
-        Example:
-            >>> import torch.distributed.checkpoint as dcp
-            >>> metadata = dcp.save({"relaxed": relaxed.state_dict()}, checkpoint_id="checkpoint")
-            >>> relaxed.load_checkpoint("checkpoint")
-        """
-        schedule = self._attachment.scheduled.schedule
-        sharding = Checkpoint(self._attachment.scheduled, self._attachment.connection).sharding
-        self.load_state_dict(read_checkpoint(folder, key, sharding, schedule.rank, schedule.workers))
 
     def metrics(self, reader: str = "") -> dict[str, float | str]:
         """Return figures that show whether the plan works, for the interval since the last call.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -31,7 +31,7 @@ from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.registry import register, unregister
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.next_view import join_next_view
-from relaxc.runtime.state.carried_state import collect
+from relaxc.runtime.state.carried_state import CarriedState, collect
 from relaxc.schedule.ddp import ddp_bytes
 
 
@@ -63,7 +63,7 @@ class Attachment:
             self.iteration = Iteration(checked, options)
         else:
             kind = ShardedIteration if options.membership.replica.is_sharded else ElasticIteration
-            self.iteration = kind(checked, options, progress, self._change_view)
+            self.iteration = kind(checked, options, progress, self.change_view)
         self.iteration.connect(scheduled, connection)
         self.iteration.on_iteration_end = weak_call(self._end_iteration)
         self._intervals = Intervals(self.stats())
@@ -137,8 +137,11 @@ class Attachment:
             with torch.no_grad(), self._failures.suppress_lost_worker():
                 programs.start()
 
-    def _change_view(self) -> None:
-        """Leave the view of the members, and go on with the next one. Called between two iterations."""
+    def change_view(self, load: Callable[[], CarriedState] | None = None) -> None:
+        """Leave the view of the members, and go on with the next one. Called between two iterations.
+
+        `load` replaces the state of this worker by a checkpoint, while no exchange runs.
+        """
         membership, counters = self.options.membership, self.stats()
         assert membership is not None
         self._earlier_stats = {name: counters[name] for name in COUNTERS if name in counters}
@@ -154,6 +157,9 @@ class Attachment:
             is_outvoted=self.iteration.equal_replicas.is_outvoted,
         )  # fmt: skip
         self.connection.groups.close()
+        if load is not None:
+            self._failures.view_ended = True  # the hooks on the model do nothing then
+            carried = load()
         for source in self.connection.sources:  # an exchange that was given up may still write to the gradients
             source.grad = None
         for handle in self._gradient_handles:
@@ -261,7 +267,7 @@ class Attachment:
                 with self._failures.suppress_lost_worker():
                     self._drain()
             if membership is not None:
-                finish(membership, self._change_view)
+                finish(membership, self.change_view)
         finally:
             self._finalizer()
             self.connection.groups.close()

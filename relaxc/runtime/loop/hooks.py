@@ -17,7 +17,7 @@ from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.checks.misuse import refuse_step_in_backward
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.iteration import Iteration
-from relaxc.runtime.loop.scaler_hooks import ScalerHooks
+from relaxc.runtime.loop.scaler_hooks import ScalerHooks, call_after
 from relaxc.runtime.loop.sharded_iteration import ShardedIteration
 from relaxc.runtime.loop.step_watchers import watch_steps
 from relaxc.runtime.model.optimizer_groups import parameters_of
@@ -126,6 +126,8 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms | None, iterati
         handles.append(optimizer.register_step_post_hook(hooks.after))
     if training.scaler is not None and follows_all_steps:
         handles += ScalerHooks(training.scaler, training.optimizers, weak_call(iteration.skipped_step)).handles
+    elif training.scaler is not None:
+        handles.append(call_after(training.scaler, "update", weak_call(iteration.scaler_updated)))
     has_delay = any(body.gradient is not None and body.gradient.delay for body in checked.compiled.bodies)
     needs_step_hooks, note = programs is not None or has_delay, weak_call(iteration.other_model_steps)
     handles.append(_refuse_other_optimizers(checked, step_hooks, needs_step_hooks, note))

@@ -53,7 +53,7 @@ class Iteration:
         self._training, self._options = checked.training, options
         self.finite_values = FiniteValues(checked.training, checked.parameters.local)
         self.on_iteration_end: Callable[[], None] = lambda: None
-        """Called after the step of the last optimizer. With programs or a membership, a skipped step counts too."""
+        """Called after the step of the last optimizer. A step that a GradScaler skips counts too."""
         self._iterations = 0
         """The finished iterations, which other workers read from the liveness socket."""
         self.paused = False
@@ -228,6 +228,12 @@ class Iteration:
     def _last_step_done(self) -> None:
         self.equal_replicas.end_iteration(self.complete_deferred, self.join.active)
         self.on_iteration_end()
+
+    def scaler_updated(self) -> None:
+        """Count an iteration whose step a GradScaler has skipped, for a plan that needs no `skipped_step`."""
+        if self._has_begun and self._training.scaler.get_scale() < self._reducer.scale:
+            self._has_begun = False
+            self.on_iteration_end()
 
     def other_model_steps(self) -> None:
         """Called before the step of an optimizer that has no parameter of this model."""

@@ -45,6 +45,16 @@ class MethodWrapper:
                 delattr(self._instance, self._name)
 
 
+def call_after(instance: Any, name: str, callback: Callable[[], None]) -> MethodWrapper:
+    """Call `callback` after each call of a method that returns nothing. Return the handle that ends this."""
+
+    def hook(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        method(*args, **kwargs)
+        callback()
+
+    return MethodWrapper(instance, name, hook)
+
+
 class ScalerHooks:
     """Calls `on_skip(index)` when the scaler skips the step of `optimizers[index]`."""
 

@@ -18,9 +18,11 @@ from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
+from relaxc.runtime.state.checkpoint import Checkpoint
 from relaxc.runtime.state.control_state import control_prefix, restore_scalars
-from relaxc.runtime.state.entries import RESIDUAL_KINDS, entries
+from relaxc.runtime.state.entries import KINDS, RESIDUAL_KINDS, entries
 from relaxc.runtime.state.replica_values import checksums, combined, replicated_values
+from relaxc.runtime.state.saved_state import another_plan
 
 IN_FLIGHT = ("saved", "buffer")
 """The kinds of entries that only exchanges in flight need."""
@@ -79,6 +81,30 @@ def collect(scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
     for programs in connection.programs.per_optimizer:
         state.control.update(_control(programs))
     return replace(state, has_lost_a_round=any(map(_has_lost_a_round, connection.programs.per_optimizer)))
+
+
+def carry_saved(saved: SavedPart, scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
+    """Return the state that the saved worker would have carried into a view with other members.
+
+    Raises ExchangeError (RX0606) if it belongs to another plan.
+    """
+    local, _ = Checkpoint(scheduled, connection).sharding.to_local(saved.state)
+    end = f"/rank{saved.rank}"
+    values = {key.removesuffix(end): value for key, value in local.items() if key.endswith(end)}
+    needed = {entry.key for entry in entries(connection) if entry.buffer.kind == "state" and entry.elements}
+    if differing := sorted(needed ^ {key for key in values if key.startswith("state/")}):
+        raise another_plan(f"no {differing[0]}" if differing[0] in needed else differing[0])
+    state, was_in_flight = CarriedState(backwards=local["iterations"], saved=saved), False
+    for key, value in values.items():
+        kind, name, rest = key.split("/", 2)
+        if kind == "control" and rest.startswith(DELAYED):
+            was_in_flight = True
+        elif kind == "control":
+            state.control.setdefault(f"{kind}/{name}/", {})[rest] = value
+        elif kind in KINDS - {*IN_FLIGHT, "owner"}:
+            state.tensors[key] = value
+    programs = [body.program for body in scheduled.manifest.bodies if body.program is not None]
+    return replace(state, has_lost_a_round=was_in_flight and any(map(changes_states_at_start, programs)))
 
 
 def _has_lost_a_round(programs: OptimizerPrograms) -> bool:

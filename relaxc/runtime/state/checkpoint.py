@@ -35,7 +35,14 @@ FORMAT = 2
 State = dict[str, Any]
 INCOMPLETE = "incomplete"
 """The only key of a state that was saved while the members of a run changed."""
-LOAD_BEFORE_ATTACH = "load the model, the optimizer and the objects of `state=` before attach, and no state of the plan"
+USE_RESUME = "with a membership, use relaxed.save() and relaxed.resume()"
+
+
+def renumbered(state: Mapping[str, Any], old_rank: int, rank: int, workers: int) -> State:
+    """The state of an asynchronous plan that has lost workers, as if only the remaining `workers` had attached it."""
+    end = f"/rank{old_rank}"
+    renamed = {f"{key.removesuffix(end)}/rank{rank}" if key.endswith(end) else key: v for key, v in state.items()}
+    return renamed | {"workers": workers}
 
 
 class Checkpoint:
@@ -90,6 +97,8 @@ class Checkpoint:
         saved, own = self._open(state), list(entries(self._connection))
         self._refuse_unknown_keys(saved, own)
         loaded = [entry for entry in own if entry.elements and entry.key not in saved.other_parts]
+        if saved.other_parts:  # with other shards this worker owns other blocks, for which the state may have no key
+            loaded = [entry for entry in loaded if entry.buffer.kind != "owner"]
         tensors = [(entry.view, self._value(saved, entry), entry.scale) for entry in loaded]
         tensors += [(part, value, 1) for buffer in self._relay_buffers() for part, value in buffer.read(saved)]
         scalars = [saved_scalars(saved, group) for group in self._groups]
@@ -111,7 +120,7 @@ class Checkpoint:
 
     def _open(self, state: Mapping[str, Any]) -> SavedState:
         if INCOMPLETE in state:
-            raise ExchangeError("RX0606", "this state was saved while the members of a run changed", LOAD_BEFORE_ATTACH)
+            raise ExchangeError("RX0606", "this state was saved while the members of a run changed", USE_RESUME)
         numbers = [state.get(key) for key in ("workers", "iterations", "delayed")]
         if state.get("format") != FORMAT or not all(isinstance(n, int) for n in numbers) or state["workers"] < 1:
             raise ExchangeError("RX0606", "this is not the state of a plan", STATE_DICT)

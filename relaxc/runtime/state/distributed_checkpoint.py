@@ -1,49 +1,126 @@
-"""Reads the state of a plan from a checkpoint of torch.distributed.checkpoint that any number of workers has saved."""
+"""Writes and reads the nested state of one process with torch.distributed.checkpoint, without collective calls.
+
+Each tensor has its dotted path as its key. The key `objects` has all other values and the nesting, so that a reader
+needs no state of the same structure beforehand: a new optimizer has none. Importing this module takes a second.
+"""
 
 from __future__ import annotations
 
-import re
+import io
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from relaxc.errors import ExchangeError
-from relaxc.runtime.state.sharded_state import SHARD, ShardedState
+import torch
+from torch.distributed import tensor as dtensor
+from torch.distributed.checkpoint import default_planner, state_dict_loader, state_dict_saver
+from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.checkpoint.filesystem import FileSystemReader
+from torch.distributed.checkpoint.metadata import Metadata
+from torch.distributed.checkpoint.planner import SavePlan
+from torch.utils._pytree import tree_map_with_path
 
-RANK = re.compile(r"/rank(\d+)(/|$)")
+from relaxc.runtime.model.plain_tensors import is_plain
+from relaxc.runtime.model.sharded_parameter import is_sharded
+
+OBJECTS = "objects"
+Layout = Callable[[Sequence[Any], bool], Any]
+"""The type of `TrainingState.layout`."""
 
 
-def read_checkpoint(folder: str | Path, key: str, sharding: ShardedState, rank: int, workers: int) -> dict[str, Any]:
-    """Return the entries under `key` that `load_state_dict` needs. All processes must call it.
+@dataclass(frozen=True)
+class StoredTensor:
+    """Stands for a tensor among the objects."""
 
-    With another number of workers it needs the values of all ranks, and else only the values of its own rank.
+    key: str
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+    placements: tuple[Any, ...] | None
 
-    Raises ExchangeError (RX0606) if the checkpoint has no such state.
+
+class _PartPlanner(default_planner.DefaultSavePlanner):
+    """Unlike the default planner, it accepts that one process has only its own shard of a DTensor."""
+
+    def create_global_plan(self, all_plans: list[SavePlan]) -> tuple[list[SavePlan], Metadata]:
+        self.global_plan, self.metadata = default_planner.create_default_global_save_plan(all_plans)
+        return self.global_plan, self.metadata
+
+
+def write_state(state: Mapping[str, Any], folder: Path) -> None:
+    """Write a nested state into an empty folder. Raises OSError if it can't be written."""
+    tensors: dict[str, torch.Tensor] = {}
+
+    def take_tensor(path: Sequence[Any], value: Any) -> Any:
+        if not isinstance(value, torch.Tensor) or not (is_plain(value) or is_sharded(value)):
+            return value
+        key = ".".join(map(str, _names(path)))
+        while key in tensors:
+            key += "'"
+        tensors[key] = value.detach()
+        return StoredTensor(key, tuple(value.shape), value.dtype, getattr(value, "placements", None))
+
+    torch.save(tree_map_with_path(take_tensor, dict(state)), objects := io.BytesIO())
+    tensors[OBJECTS] = torch.frombuffer(objects.getbuffer(), dtype=torch.uint8)
+    with _one_process():
+        state_dict_saver.save(tensors, checkpoint_id=folder, planner=_PartPlanner(), no_dist=True)
+
+
+def read_states(folders: Sequence[Path], sections: Sequence[str] | None, layout: Layout) -> list[dict[str, Any]]:
+    """Return the state in each folder, or only its `sections`. Plain tensors are on the CPU. Raises OSError.
+
+    The folders belong to shards of one worker. Their states share the tensors that were saved sharded, which each
+    folder fills in part.
     """
-    from torch.distributed.checkpoint.filesystem import FileSystemReader
-    from torch.distributed.checkpoint.metadata import TensorStorageMetadata
-    from torch.distributed.checkpoint.state_dict_loader import load
+    shared: dict[str, torch.Tensor] = {}
+    return [_read_state(folder, sections, layout, shared) for folder in folders]
 
-    reader = FileSystemReader(folder)
-    start = f"{key}."
-    entries = reader.read_metadata().state_dict_metadata
-    saved = {name.removeprefix(start): entry for name, entry in entries.items() if name.startswith(start)}
-    saved = {name: entry for name, entry in saved.items() if not name.startswith(SHARD)}
-    if "workers" not in saved:
-        raise ExchangeError(
-            "RX0606", f"the checkpoint has no state of a plan under {key!r}",
-            'save {"relaxed": relaxed.state_dict()} with torch.distributed.checkpoint, and name its key',
-        )  # fmt: skip
-    number: dict[str, Any] = {"workers": 0}
-    load({key: number}, storage_reader=reader)
-    state: dict[str, Any] = {}
-    for name, entry in saved.items():
-        of_rank = RANK.search(name)
-        if number["workers"] == workers and of_rank is not None and int(of_rank[1]) != rank:
-            continue
-        if isinstance(entry, TensorStorageMetadata):
-            if sharding.has_same_part(name):
-                state[name] = sharding.empty(name, entry.size, entry.properties.dtype)
-        else:
-            state[name] = 0
-    load({key: state}, storage_reader=reader)
-    return state | {name: None for name in saved if not sharding.has_same_part(name)}
+
+def _read_state(
+    folder: Path, sections: Sequence[str] | None, layout: Layout, shared: dict[str, torch.Tensor]
+) -> dict[str, Any]:
+    reader, tensors = FileSystemReader(folder), {}
+
+    def make_tensor(path: Sequence[Any], value: Any) -> Any:
+        if not isinstance(value, StoredTensor):
+            return value
+        known = tensors if value.placements is None else shared
+        if value.key not in known:
+            known[value.key] = _empty(value, layout(_names(path), value.placements is not None))
+        return tensors.setdefault(value.key, known[value.key])
+
+    with _one_process():
+        stored: Any = reader.read_metadata().state_dict_metadata[OBJECTS]
+        encoded = torch.empty(stored.size, dtype=torch.uint8, device="cpu")
+        state_dict_loader.load({OBJECTS: encoded}, storage_reader=reader, no_dist=True)
+        # torch.distributed.checkpoint unpickles its metadata too: a checkpoint must come from a trusted source.
+        objects = torch.load(io.BytesIO(encoded.numpy().tobytes()), map_location="cpu", weights_only=False)
+        state: dict[str, Any] = tree_map_with_path(make_tensor, {name: objects[name] for name in sections or objects})
+        state_dict_loader.load(tensors, storage_reader=reader, no_dist=True)
+    return state
+
+
+def _empty(stored: StoredTensor, like: Any) -> torch.Tensor:
+    """A tensor into which `stored` can be read. A state of another shape than `like` keeps its saved placements."""
+    if like is None or (stored.placements is None and stored.shape != like.shape):
+        return torch.empty(stored.shape, dtype=stored.dtype, device="cpu")
+    placements = like.placements if stored.shape == like.shape else stored.placements
+    return dtensor.empty(stored.shape, dtype=stored.dtype, device_mesh=like.device_mesh, placements=placements)
+
+
+def _names(path: Sequence[Any]) -> list[Any]:
+    """The keys, indices or attribute names of a path of torch's pytree."""
+    return [next(getattr(step, field) for field in ("key", "idx", "name") if hasattr(step, field)) for step in path]
+
+
+@contextmanager
+def _one_process() -> Iterator[None]:
+    """Hide the warning that only one process takes part, and turn torch's errors into OSError."""
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "torch.distributed is")
+            yield
+    except CheckpointException as error:
+        raise OSError(str(next(iter(error.failures.values()))[0])) from error

@@ -60,7 +60,8 @@ class Handover:
         if not best.has_state and groups.rank not in behind:
             carried = carried or CarriedState()
             # A checkpoint counts as a result, so that no member that returns later replaces it by an older state.
-            progress.take_over(Progress(best.iterations, (membership.view.number if best.iterations else 0, 0)))
+            last_result = membership.view.number if best.iterations else 0, 0
+            progress.take_over(Progress(best.iterations, last_result, progress.asked))
             if best.iterations == 0:
                 broadcast_model(training.model, groups)
         is_donor = groups.rank == self._donor
@@ -77,8 +78,11 @@ class Handover:
         self._carried = None if groups.rank in behind else carried
         self._latest: dict[str, Any] | None = None
         """The values that the donor has changed while this worker received its state."""
-        self._saved = carried.saved if carried is not None and choice.is_exact and _is_repeatable(scheduled) else None
+        is_exact = choice.is_exact and not scheduled.manifest.has_asynchronous_exchanges
+        self._saved = carried.saved if carried is not None and is_exact else None
         """The plan's state in a checkpoint, if the run continues exactly as it was saved."""
+        if not best.has_state:
+            self._complete()  # the donor may have no states of programs, which then start from its weights
         if self._saved is None:
             self._restart_mixes()
 
@@ -148,12 +152,6 @@ def _log_choice(choice: DonorChoice, statuses: Sequence[MemberStatus], own_rank:
             logger.warning("replicas differ: rank %d takes the state of rank %d", rank, choice.donor)
     if own_rank == choice.donor and donor.iterations and not donor.has_state:
         logger.info("the run continues from iteration %d, the checkpoint of rank %d", donor.iterations, own_rank)
-
-
-def _is_repeatable(scheduled: ScheduledPlan) -> bool:
-    """Whether two runs have the same bits. The results of asynchronous exchanges depend on the timing."""
-    programs = (body.program for body in scheduled.manifest.bodies if body.program is not None)
-    return not any(transfer.asynchronous for program in programs for transfer in program.transfers)
 
 
 def _depends_on_neighbours(body: BodyPlan) -> bool:

@@ -128,20 +128,20 @@ def receive_state(
             if value is not None:
                 tensor.copy_(value)
     for optimizer, values in zip(training.optimizers, state["optimizers"], strict=True):
-        _load_exactly(optimizer, values)
+        load_exactly(optimizer, {**optimizer.state_dict(), "state": values})
     logger.info("rank %d has received the state of rank %d in %.1f s", groups.rank, rank, time.monotonic() - started)
     return CarriedState(state["plan"]), latest
 
 
-def _load_exactly(optimizer: torch.optim.Optimizer, states: Mapping[int, Any]) -> None:
-    """Load the states of the parameters, by their positions, without a change of their values.
+def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]) -> None:
+    """Load the state of an optimizer without a change of its values.
 
     `load_state_dict` casts each state to the dtype of its parameter. This worker alone would then train with rounded
     states, and its weights would drift away from the weights of the others.
     """
-    parameters = list(parameters_of(optimizer))
+    parameters, states = list(parameters_of(optimizer)), state_dict["state"]
     states = {n: tree_map(partial(wrap, parameters[n]), state, is_leaf=is_unwrapped) for n, state in states.items()}
-    optimizer.load_state_dict({**optimizer.state_dict(), "state": states})
+    optimizer.load_state_dict({**state_dict, "state": states})
     for position, parameter in enumerate(parameters):
         for key, sent in states.get(position, {}).items():
             if _dtypes(sent) != _dtypes(optimizer.state[parameter].get(key, sent)):

@@ -64,8 +64,7 @@ class ShardedState:
         if shards and shards != set(self._shard):
             raise ExchangeError(
                 "RX0606", "the state has the values of other shards than this rank's",
-                "save with torch.distributed.checkpoint and call relaxed.load_checkpoint(), or pass only the files of "
-                "ranks with this shard",
+                "use relaxed.save() and relaxed.resume(), or pass only the files of ranks with this shard",
             )  # fmt: skip
         state = {key: value for key, value in state.items() if key not in shards}
         local = {PART.sub("", key): self._flat(key, value) for key, value in state.items() if self.has_same_part(key)}
@@ -85,13 +84,6 @@ class ShardedState:
         """The same for this rank."""
         source = self._sources.get(_name(PART.sub("", key))) if key.partition("/")[0] in KINDS_OF_BLOCKS else None
         return part_of(source.parameter) if source is not None else (0, 1)
-
-    def empty(self, key: str, shape: torch.Size, dtype: torch.dtype) -> torch.Tensor:
-        """A tensor into which a saved value of this shape can be loaded."""
-        source = self._sources.get(_name(key))
-        if source is None or list(shape) != list(source.shape) or key.rpartition("/")[0] in self._scalars:
-            return torch.zeros(shape, dtype=dtype, device="cpu")
-        return _distributed(source, torch.zeros(source.local.numel(), dtype=dtype, device=source.local.device))
 
     def _flat(self, key: str, value: Any) -> Any:
         """This rank's part of a saved value, in the memory order of the weights."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import torch
 
-from relaxc.runtime.state.handover_messages import _load_exactly
+from relaxc.runtime.state.handover_messages import load_exactly
 
 
 def test_float32_states_of_bfloat16_weights_are_not_rounded() -> None:
     weight = torch.nn.Parameter(torch.ones(3, dtype=torch.bfloat16))
     optimizer, moment = torch.optim.SGD([weight]), torch.tensor([1.001, 2.002, 3.003])
-    _load_exactly(optimizer, {0: {"moment": moment, "factors": [moment], "count": 4}})
+    load_exactly(
+        optimizer, optimizer.state_dict() | {"state": {0: {"moment": moment, "factors": [moment], "count": 4}}}
+    )
     state = optimizer.state[weight]
     assert torch.equal(state["moment"], moment) and torch.equal(state["factors"][0], moment) and state["count"] == 4

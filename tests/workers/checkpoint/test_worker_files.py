@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import torch
-from pool import Pool
+from pool import Pool, WorkerError
 
 import relaxc
 from relaxc.integrations.training_run import TrainingRun
@@ -61,6 +62,15 @@ def test_another_number_of_workers_shares_the_newest_files(pool: Pool, tmp_path:
 
 def test_a_checkpoint_without_files_starts_the_plan_anew(pool: Pool, tmp_path: Path) -> None:
     assert [iterations for iterations, _ in pool.run(load, 2, "quickstart", tmp_path / "relaxc")] == [0, 0]
+
+
+def test_a_changed_bit_is_refused(pool: Pool, tmp_path: Path) -> None:
+    (weight,) = pool.run(train_and_save, 1, "dpsgd", tmp_path / "relaxc")
+    raw = bytearray((file := tmp_path / "relaxc-0-of-1.pt").read_bytes())
+    raw[raw.index(weight.numpy().tobytes())] ^= 1
+    file.write_bytes(raw)
+    with pytest.raises(WorkerError, match="RX0702"):
+        pool.run(load, 1, "dpsgd", tmp_path / "relaxc")
 
 
 def freeze_and_finish(rank: int, _workers: int) -> torch.Tensor:

@@ -280,7 +280,7 @@ def resumed(rank: int, workers: int, family: str, folder: str, own_keys: tuple[s
     state = relaxed.state_dict()
     dcp.save({**parts(), "relaxed": state}, checkpoint_id=folder)  # type: ignore[attr-defined]
     dcp.load(parts(), checkpoint_id=folder)  # type: ignore[attr-defined]
-    relaxed.load_checkpoint(folder)
+    relaxed.load_state_dict(state)
     code = ""
     with warned() as texts:
         try:

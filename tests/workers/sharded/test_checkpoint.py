@@ -1,18 +1,14 @@
-"""The state of a plan on a sharded model, through torch.distributed.checkpoint."""
+"""`relaxed.save()` and `relaxed.resume()` with a sharded model."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 import loops
 import pytest
 import sharded
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
 from pool import Pool
 from torch import nn
-from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import DeviceMesh
 
 from relaxc.runtime.session import AttachedPlan
@@ -44,9 +40,7 @@ def save(_rank: int, _workers: int, folder: str) -> list[torch.Tensor]:
     mesh = sharded.make_mesh()
     model, optimizer, relaxed = attach(mesh, 2)
     train(model, optimizer, mesh, 0)
-    weights, moments = get_state_dict(model, optimizer)
-    replica = f"replica{mesh.get_local_rank('replicate')}"
-    dcp.save({replica: {"model": weights, "optimizer": moments}, "relaxed": relaxed.state_dict()}, checkpoint_id=folder)
+    relaxed.save(folder)
     train(model, optimizer, mesh, STEPS)
     relaxed.detach()
     return sharded.full_weights(model)
@@ -55,11 +49,7 @@ def save(_rank: int, _workers: int, folder: str) -> list[torch.Tensor]:
 def resume(_rank: int, workers: int, folder: str, shards: int) -> list[torch.Tensor]:
     mesh = sharded.make_mesh(shards)
     model, optimizer, relaxed = attach(mesh, shards)
-    weights, moments = get_state_dict(model, optimizer)
-    state = {f"replica{mesh.get_local_rank('replicate')}": {"model": weights, "optimizer": moments}}
-    dcp.load(state, checkpoint_id=folder)
-    set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
-    relaxed.load_checkpoint(folder)
+    assert relaxed.resume(folder) == STEPS
     train(model, optimizer, mesh, STEPS)
     relaxed.detach()
     return sharded.full_weights(model)
@@ -91,33 +81,6 @@ def test_another_number_of_replicas(pool: Pool, checkpoint: tuple[str, list[list
     first, second = pool.run(resume, 2, folder, 2)
     loops.same(first, second)
     assert all(bool(w.isfinite().all()) for w in first)
-
-
-def replicated_model(_rank: int, _workers: int, folder: str) -> None:
-    """Replicas whose weights are equal by the plan need no keys of their own."""
-    mesh = sharded.make_mesh()
-    weights = []
-    for is_resumed in (False, True):
-        model, optimizer = sharded.make(sharded.Setting(), mesh["shard"])
-        plan = loops.plan("relax gradients { compress = 8bit, feedback = both }")
-        relaxed = plan.attach(model, optimizer, group=mesh["replicate"], timeout=30)
-        if is_resumed:
-            values, moments = get_state_dict(model, optimizer)
-            dcp.load({"model": values, "optimizer": moments}, checkpoint_id=folder)
-            set_state_dict(model, optimizer, model_state_dict=values, optim_state_dict=moments)
-            relaxed.load_checkpoint(folder)
-        else:
-            train(model, optimizer, mesh, 0)
-            values, moments = get_state_dict(model, optimizer)
-            dcp.save({"model": values, "optimizer": moments, "relaxed": relaxed.state_dict()}, checkpoint_id=folder)
-        train(model, optimizer, mesh, STEPS)
-        relaxed.detach()
-        weights.append(sharded.full_weights(model))
-    loops.same(*weights)
-
-
-def test_a_model_that_is_equal_on_all_replicas(pool: Pool, tmp_path: Path) -> None:
-    pool.run(replicated_model, 4, str(tmp_path / "checkpoint"))
 
 
 def files_of_all_ranks(_rank: int, workers: int) -> None:

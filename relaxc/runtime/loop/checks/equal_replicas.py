@@ -160,7 +160,7 @@ class EqualReplicas(LoopCheck):
             logger.warning("replicas differ %s: rank %s takes over the state of %s", moment, minority, winner)
 
     def _refuse(self, totals: list[int], pending: PendingComparison) -> NoReturn:
-        """Raise RX0605 with the first difference between the majority and another worker. Collective."""
+        """Raises RX0605 with the first difference between the majority and another worker. Collective."""
         all_facts, common = self._groups.gather(pending.facts), majority(totals)
         good, bad = totals.index(common), next(rank for rank, total in enumerate(totals) if total != common)
         kind = next(kind for kind in pending.facts if all_facts[good][kind] != all_facts[bad][kind])

@@ -19,7 +19,7 @@ from relaxc.runtime.model.sharded_parameter import is_sharded, local_part, part_
 
 CHECKSUM = "checksum/"
 """The start of the keys that this check adds to the state of a plan."""
-OWN_KEY = 'save the model and the optimizer of each worker in its own file, or under its own key, such as f"rank{rank}"'
+OWN_KEY = "use relaxed.save() and relaxed.resume(), or save the model and the optimizer of each worker in its own file"
 
 
 class ResumedReplica(LoopCheck):

@@ -1,0 +1,178 @@
+"""`relaxed.save()` and `relaxed.resume()`, with and without a membership."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from pathlib import Path
+from typing import Any
+
+import loops
+import pytest
+import torch
+from families import FAMILIES, Training, join, logged
+from pool import Pool
+from ports import free_port
+
+from relaxc.errors import ExchangeError
+
+SAVED, END = 9, 14
+"""The save comes between two rounds, while the delayed results of some plans are in flight."""
+
+
+def life(
+    number: int, workers: int, family: str, folder: str, port: int = 0, end: int = END, options: Any = None
+) -> tuple[int, int, list[torch.Tensor]]:
+    """Resume, train until `end`, and save on the way. `{}` in the folder gives each process a disk of its own.
+
+    Return the rank, the first iteration and the final weights.
+    """
+    membership = join(number, workers, port, run=f"run{port}") if port else None
+    training = Training(family, membership, seed=number + end, **(options or {}))
+    relaxed, folder = training.relaxed, folder.format(training.rank)
+    first = relaxed.resume(folder, scheduler=training.scheduler)
+    while (t := relaxed.iterations) < end:
+        training.step(t, math.inf if options and t == 3 else 1.0)
+        if relaxed.every(SAVED):
+            assert relaxed.save(folder, scheduler=training.scheduler)
+    relaxed.detach()
+    return training.rank, first, loops.weights(training.model)
+
+
+def lives(pool: Pool, workers: int, *arguments: Any) -> list[tuple[int, int, list[torch.Tensor]]]:
+    return sorted(pool.run(life, workers, *arguments), key=lambda result: result[0])
+
+
+@pytest.mark.parametrize("has_membership", [False, True])
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_resumed_run_has_the_same_bits(pool: Pool, tmp_path: Path, family: str, has_membership: bool) -> None:
+    """The hosts share no file system."""
+    whole, resumed = (lives(pool, 2, family, f"{tmp_path}/{{}}", has_membership and free_port()) for _ in range(2))
+    assert [first for _, first, _ in whole + resumed] == [0, 0, SAVED, SAVED]
+    for (*_, expected), (*_, weights) in zip(whole, resumed, strict=True):
+        loops.close(weights, expected, 0.1) if family == "asynchronous" else loops.same(weights, expected)
+
+
+def test_a_step_that_a_scaler_skips_counts(pool: Pool, tmp_path: Path) -> None:
+    options = {"scaler": torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=7)}
+    whole, resumed = (lives(pool, 2, "compressed", str(tmp_path), 0, END, options) for _ in range(2))
+    assert resumed[0][1] == SAVED
+    loops.same(resumed[0][2], whole[0][2])
+
+
+@pytest.mark.parametrize("has_membership", [False, True])
+@pytest.mark.parametrize("family", ["delayed", "diloco", "streaming", "gossip"])
+def test_another_number_of_workers(pool: Pool, tmp_path: Path, family: str, has_membership: bool) -> None:
+    (*_, expected), _ = lives(pool, 2, family, str(tmp_path), has_membership and free_port())
+    for _, first, weights in lives(pool, 3, family, str(tmp_path), has_membership and free_port()):
+        assert first == SAVED
+        loops.close(weights, expected, 0.1)
+
+
+def only_one_has_files(number: int, workers: int, port: int, folder: str) -> tuple[int, list[torch.Tensor], Any]:
+    """The worker with the checkpoint resumes when the other worker has trained without it."""
+    training = Training("diloco", join(number, workers, port, run="second"), seed=5)
+    relaxed = training.relaxed
+    for t in range(5):
+        training.step(t)
+    relaxed.resume(folder if training.rank == 1 else f"{folder}/empty")
+    while (t := relaxed.iterations) < END:
+        training.step(t)
+    common, steps = training.common_weights(), relaxed.stats()["steps"]
+    relaxed.detach()
+    return steps, common, training.scheduler.last_epoch
+
+
+def test_the_run_takes_a_checkpoint_that_is_ahead_of_it(pool: Pool, tmp_path: Path) -> None:
+    (*_, expected), _ = lives(pool, 2, "diloco", str(tmp_path), free_port(), 12)
+    results = pool.run(only_one_has_files, 2, free_port(), str(tmp_path))
+    loops.same(results[0][1], results[1][1])
+    loops.close(results[0][1], expected, 0.05)
+    assert min(steps for steps, *_ in results) == 5 + END - SAVED and [epoch for *_, epoch in results] == [END, END]
+
+
+# --- files that are damaged, missing, or of different steps
+
+
+def resume(rank: int, _workers: int, folder: str, family: str = "exact") -> tuple[int | str, str]:
+    training = Training(family)
+    with logged() as lines:
+        try:
+            return training.relaxed.resume(folder.format(rank), scheduler=training.scheduler), "".join(lines)
+        except ExchangeError as error:
+            return error.code, str(error)
+
+
+@pytest.fixture(scope="module")
+def original(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folders `9` and `18`, with checkpoints of these iterations."""
+    root = tmp_path_factory.mktemp("saved")
+    lives(pool, 2, "exact", str(root / "18"), 0, 9)
+    shutil.copytree(root / "18", root / "9")
+    lives(pool, 2, "exact", str(root / "18"), 0, 18)
+    return root
+
+
+@pytest.fixture
+def saved(original: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(original, tmp_path / "saved"))
+
+
+def test_a_finished_checkpoint_replaces_the_older_one(saved: Path) -> None:
+    (checkpoint,) = (saved / "18").iterdir()
+    assert checkpoint.name.startswith("iteration-000000018-")
+    assert sorted(path.name for path in checkpoint.iterdir()) == ["finished", "worker-0-of-2", "worker-1-of-2"]
+
+
+@pytest.mark.parametrize("name", ["__0_0.distcp", ".metadata", "checksums.json"])
+def test_a_changed_bit_is_refused_on_all_workers(pool: Pool, saved: Path, name: str) -> None:
+    (file,) = saved.glob(f"18/*/worker-1-of-2/{name}")
+    raw = bytearray(file.read_bytes())
+    raw[len(raw) // 3] ^= 1
+    file.write_bytes(raw)
+    for code, message in pool.run(resume, 2, str(saved / "18")):
+        assert code == "RX0702" and "worker-1-of-2" in message
+
+
+def test_files_of_different_steps_are_refused(pool: Pool, saved: Path) -> None:
+    (saved / "18").rename(saved / "0")
+    (saved / "9").rename(saved / "1")
+    for code, message in pool.run(resume, 2, f"{saved}/{{}}"):
+        assert code == "RX0703" and "worker-1-of-2 lacks files" in message and "and has iteration-000000009" in message
+
+
+def test_a_save_that_was_interrupted_leaves_the_older_checkpoint(pool: Pool, saved: Path) -> None:
+    (newer,) = (saved / "18").iterdir()
+    (newer / "finished").unlink()
+    (newer / "worker-1-of-2").rename(newer / "worker-1-of-2.partial")
+    newer.rename(saved / "9" / newer.name)
+    for iteration, log in pool.run(resume, 2, str(saved / "9")):
+        assert iteration == 9 and "its save was interrupted" in log
+
+
+def test_a_checkpoint_of_another_plan_is_refused(pool: Pool, saved: Path) -> None:
+    assert [code for code, _ in pool.run(resume, 2, str(saved / "9"), "diloco")] == ["RX0606"] * 2
+
+
+def save(rank: int, _workers: int, folder: str, fault: str = "") -> str:
+    training = Training("exact")
+    training.step(0, math.nan if fault == "nan" else 1.0)
+    if fault == "drift":
+        training.model[0].weight.data += rank
+    with logged() as lines:
+        try:
+            training.relaxed.save(f"/proc/{folder}" if fault == "disk" and rank else folder)
+        except ExchangeError as error:
+            return error.code
+    return "".join(lines)
+
+
+def test_a_checkpoint_that_is_ahead_is_not_deleted(pool: Pool, saved: Path) -> None:
+    assert all("is ahead of the run, so it is kept" in log for log in pool.run(save, 2, str(saved / "9")))
+    assert [iteration for iteration, _ in pool.run(resume, 2, str(saved / "9"))] == [9, 9]
+
+
+@pytest.mark.parametrize(("fault", "code"), [("nan", "RX0701"), ("drift", "RX0605"), ("disk", "RX0704")])
+def test_a_bad_save_fails_on_all_workers(pool: Pool, tmp_path: Path, fault: str, code: str) -> None:
+    assert pool.run(save, 2, str(tmp_path), fault) == [code] * 2
+    assert not list(tmp_path.glob("*/finished"))
