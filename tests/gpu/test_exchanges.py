@@ -176,7 +176,7 @@ def train_in_two_views(_rank: int, _workers: int, port: int) -> int:
     relaxed = relaxc.compile("relax gradients").attach(model, optimizer, membership=membership)
     for iteration in range(4):
         if iteration == 2:
-            membership._current.has_ended = True
+            membership.current.has_ended = True
         model(torch.randn(4, 20, device="cuda")).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()

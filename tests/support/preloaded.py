@@ -8,6 +8,7 @@ import quick_kernels
 from relaxc.build.fingerprint import fingerprint
 from relaxc.compiler.syntax.source import Source
 from relaxc.pipeline import manifest_of
+from relaxc.runtime.membership import agreement
 
 MODULES = (
     "loops",
@@ -23,5 +24,6 @@ for module in MODULES:
 fingerprint()
 # The first compilation loads the grammar, the built-in specs and the templates.
 manifest_of(Source("warm-up", "relax with choco"), {}, "warm-up")
+agreement.RETURN_TIME = 0.0  # no member returns to the new store of a test
 quick_kernels.use(quick_kernels.QUICK)
 gc.freeze()  # a collection in a worker then visits only what tests have made

@@ -1,39 +1,35 @@
-"""A membership for tests in which the view changes and no worker is lost."""
+"""A real membership of the workers of a pool, for tests in which the view changes and no worker is lost."""
 
 from __future__ import annotations
 
-from datetime import timedelta
-from types import SimpleNamespace
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import torch.distributed as dist
 
-from relaxc.runtime.comm.process_groups import rendezvous_of
-from relaxc.runtime.membership.replica import Replica
+import relaxc
+from relaxc.runtime.membership.store import serve
 
 
-class SameMembers:
-    """A membership whose every view has the workers of the default process group."""
+@contextmanager
+def same_members(workers: int) -> Iterator[relaxc.Membership]:
+    """Replace the default process group by a membership of its workers while the block runs."""
+    rank, files = dist.get_rank(), dist.distributed_c10d._get_default_store()
+    server = serve(0) if rank == 0 else None
+    ports = [server and server.port]
+    dist.broadcast_object_list(ports)
+    dist.barrier()
+    dist.destroy_process_group()
+    membership = relaxc.membership(f"127.0.0.1:{ports[0]}", min_workers=workers, timeout=30)
+    try:
+        yield membership
+    finally:
+        membership.close()
+    dist.init_process_group("gloo", store=dist.PrefixStore(f"after {ports[0]}", files), rank=rank, world_size=workers)
+    dist.barrier()  # the store serves until all workers have left
 
-    detector, backend, replica = None, "gloo", Replica()
 
-    def __init__(self, workers: int) -> None:
-        self.min_workers, self.iteration, self.change_requested = workers, 0, False
-        self.rank, self.workers, self.left_out_count = dist.get_rank(), workers, 0
-        self.store = dist.distributed_c10d._get_default_store()
-        self.changes, self.timeout = 0, timedelta(seconds=30)
-        self.number = self.store.add(f"memberships/{dist.get_rank()}", 1)
-
-    @property
-    def view(self) -> SimpleNamespace:
-        return SimpleNamespace(number=1000 * self.number + self.changes, members=())
-
-    def change(self, _iteration: int | None = None) -> None:
-        self.changes, self.change_requested = self.changes + 1, False
-        self.rendezvous = rendezvous_of(None)
-
-    def set_abort_callback(self, _abort: object) -> None: ...
-
-    def lost_and_waiting_ranks(self) -> tuple[set[int], set[int]]:
-        return set(), set()
-
-    def close(self) -> None: ...
+def end_view(membership: relaxc.Membership) -> None:
+    """Let the next iteration begin with a new view. All workers call this, so that none leaves an iteration out."""
+    dist.barrier()
+    membership.current.has_ended = True

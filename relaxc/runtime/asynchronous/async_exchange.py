@@ -377,26 +377,34 @@ class AsyncExchange:
         - A peer waits at a barrier, in consensus() or at the end of its loop, and starts no rounds.
         - The workers are in lockstep, and a peer has not requested its round yet. It may be blocked by a synchronous
           exchange that needs this worker.
+        - The store of a membership is away.
 
         Raises ExchangeError RX0623 after the timeout.
         """
         barrier, started = self.matchmaker.barrier, time.monotonic()
-        request = self._match_request(work)
+        request, place = self._match_request(work), (work.number, barrier.reached)
         if work.status is Status.WAITING_FOR_PEERS and (
-            self._blocked_by_barrier == (work.number, barrier.reached)
+            self._blocked_by_barrier == place
+            or self.matchmaker.store_is_away
             or (self.has_sync_exchanges and not self.matchmaker.members_are_ready(request))
         ):
             return
         peers = [r for r in request.members or request.candidates if r != self._rank]
         checked_at = started
-        while work.status in (Status.WAITING_FOR_PEERS, Status.IN_FLIGHT):
+
+        def check_barrier() -> bool:  # in the matchmaker's thread, since the store may not answer
+            if barrier.any_waiting(peers):
+                self._blocked_by_barrier = place
+            return False
+
+        while work.status in (Status.WAITING_FOR_PEERS, Status.IN_FLIGHT) and not self.matchmaker.store_is_away:
             self._wait_a_moment()
             now = time.monotonic()
+            if work.status is Status.WAITING_FOR_PEERS and self._blocked_by_barrier == place:
+                return
             if work.status is Status.WAITING_FOR_PEERS and now - checked_at > BARRIER_CHECK_INTERVAL:
                 checked_at = now
-                if barrier.any_waiting(peers):
-                    self._blocked_by_barrier = (work.number, barrier.reached)
-                    return
+                self.matchmaker.add_callback(check_barrier)
             if now - started > self.matchmaker.timeout:
                 message = (
                     f"rank {self._rank}: asynchronous exchange {work.number} (block {self.block}) reached its "

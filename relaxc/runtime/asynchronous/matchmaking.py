@@ -32,6 +32,7 @@ from relaxc.runtime.asynchronous.barrier import Barrier, excluded_by_others
 from relaxc.runtime.comm.failure import RESTART, STORE_HOST
 from relaxc.runtime.detection.detector import FailureDetector
 from relaxc.runtime.detection.poller import Poller
+from relaxc.runtime.membership.current_view import StaleViewError, ViewStore
 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.03
 """Seconds between two polls while a request waits. Each poll takes the GIL from the training thread and time from the
@@ -111,7 +112,8 @@ class Matchmaker:
 
     def add_callback(self, callback: Callable[[], bool]) -> None:
         """Call `callback` in each poll until it returns False."""
-        self._callbacks.append(callback)
+        if callback not in self._callbacks:
+            self._callbacks.append(callback)
         self._wake()
 
     def pause(self) -> None:
@@ -154,6 +156,11 @@ class Matchmaker:
             r for r in ranks if self._seen_rounds.get(self._key_of("rounds", request.exchange, r), 0) <= request.round
         ]
 
+    @property
+    def store_is_away(self) -> bool:
+        """Whether the store of a membership is lost for now. The thread then waits for it, and matches nobody."""
+        return isinstance(self.store, ViewStore) and self.store.is_away()
+
     def check(self) -> None:
         """Raises an error if the matchmaker can't work any more.
 
@@ -162,6 +169,8 @@ class Matchmaker:
         if self._rank in self.detector.lost:
             raise excluded_by_others(self.detector)
         since, error = self._store_call_since, self.poller.error
+        if isinstance(self.store, ViewStore) and isinstance(error, StaleViewError | ValueError):
+            raise StaleViewError(str(error))  # also for a malformed value, since the next view has new keys
         if isinstance(error, RuntimeError):  # from the store
             raise store_lost(self._rank, "has ended") from error
         if error is not None:
@@ -177,7 +186,9 @@ class Matchmaker:
             return IDLE_POLL_INTERVAL
         self._poll_started = self._store_call_since = time.monotonic()
         with self._lock:
-            self._callbacks = [callback for callback in self._callbacks if callback()]
+            for callback in list(self._callbacks):
+                if not callback():
+                    self._callbacks.remove(callback)
             self._match_requests(claim=not self.paused)
         self._store_call_since = None
         pause, self._pause = self._pause, min(POLL_BACKOFF * self._pause, MAX_POLL_INTERVAL)

@@ -15,7 +15,6 @@ import timeit
 import zlib
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
@@ -28,7 +27,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.comm.group_addresses import connect, read_keys
+from relaxc.runtime.comm.group_addresses import CHECK_INTERVAL, abort, connect, read_keys, start_all_to_all
 from relaxc.runtime.detection.detector import FailureDetector
 from relaxc.runtime.detection.liveness import Process, own_socket
 from relaxc.runtime.detection.tracker import Tracker
@@ -39,8 +38,6 @@ POLL_INTERVAL = 0.02
 """Seconds."""
 ABSENT = "absent"
 """The key with the ranks that did not call attach in time. The first worker that gives up writes it."""
-UNUSED_TAG = 2**31 - 1
-"""No worker sends a message with this tag."""
 BACKEND_TIMEOUT_FACTOR = 4
 """The timeout of a backend is this many times relaxc's own. At its timeout Gloo closes the connections to all workers,
 and torch aborts an NCCL group; relaxc should have named the failed worker before."""
@@ -63,6 +60,8 @@ process keeps its groups until it ends."""
 
 SIZE_BYTES, SHORT = 8, 8192
 """The first message of `ProcessGroups.gather` has the size of the value and its first bytes."""
+MAX_GATHERED = 1 << 28
+"""The most bytes that `ProcessGroups.gather` accepts from one worker."""
 
 
 @dataclass
@@ -115,7 +114,7 @@ class ProcessGroups:
             return
         for group in groups:
             if group is not None:
-                _abort(group)
+                abort(group)
 
     def gather(self, value: Any) -> list[Any]:
         """Return the `value` of every worker, by rank. Tuples become lists.
@@ -130,25 +129,23 @@ class ProcessGroups:
         gathered = self.gather_tensors(first)
         sizes = [int(part[:SIZE_BYTES].clone().view(torch.int64)) for part in gathered]
         values = [part[SIZE_BYTES:] for part in gathered]
+        if wrong := [rank for rank, size in enumerate(sizes) if not 0 < size <= MAX_GATHERED]:
+            raise CollectiveError(f"rank {wrong[0]} has announced a value of {sizes[wrong[0]]} bytes")
         if (longest := max(sizes)) > SHORT:
             rest = torch.zeros(longest - SHORT, dtype=torch.uint8, device="cpu")
             rest[: max(raw.numel() - SHORT, 0)] = raw[SHORT:]
             values = [torch.cat(parts) for parts in zip(values, self.gather_tensors(rest), strict=True)]
-        return [
-            msgspec.msgpack.decode(zlib.decompress(v[:n].numpy().tobytes())) for v, n in zip(values, sizes, strict=True)
-        ]
+        return [_unpack(values[rank][:size], rank) for rank, size in enumerate(sizes)]
 
     def gather_tensors(self, tensor: torch.Tensor) -> list[torch.Tensor]:
         """The `tensor` of every worker, by rank. Shapes and dtypes must be equal."""
-        result = [torch.empty_like(tensor) for _ in range(self.workers)]
-        self.collective(self.control.allgather, [result], [tensor], sent=(self.workers - 1) * tensor.nbytes)
-        return result
+        # Gloo's own all-gather goes around a ring, which takes a round trip for each worker.
+        return list(self.all_to_all(torch.stack([tensor] * self.workers)))
 
     def all_to_all(self, rows: torch.Tensor) -> torch.Tensor:
         """Send row r of `rows` to rank r. Return the rows that this worker has received, by rank."""
         result = torch.empty_like(rows)
-        call = getattr(self.control, "all_to_all_single", None) or self.control.alltoall_base  # the older name
-        self.collective(call, result, rows, [], [], sent=(self.workers - 1) * rows[0].nbytes)
+        self.collective(start_all_to_all, self.control, result, rows, sent=(self.workers - 1) * rows[0].nbytes)
         return result
 
     def broadcast(self, tensor: torch.Tensor, rank: int) -> None:
@@ -179,12 +176,12 @@ class ProcessGroups:
                 self.traffic.exposed_seconds += time.perf_counter() - start
 
 
-def _abort(group: dist.ProcessGroup) -> None:
-    """Let a receive time out. Gloo has no call that aborts a group, but closes all its connections after a timeout."""
-    # The loop tries every peer, because a receive on a broken connection fails before it can time out.
-    for peer in set(range(group.size())) - {group.rank()}:
-        with suppress(RuntimeError):
-            group.recv([torch.empty(1, device="cpu")], peer, UNUSED_TAG).wait(timedelta(milliseconds=1))
+def _unpack(raw: torch.Tensor, rank: int) -> Any:
+    """Return the value that `gather` has received from `rank`. Raises CollectiveError if it is malformed."""
+    try:
+        return msgspec.msgpack.decode(zlib.decompressobj().decompress(raw.numpy().tobytes(), MAX_GATHERED))
+    except (zlib.error, msgspec.DecodeError) as error:
+        raise CollectiveError(f"rank {rank} has sent a malformed value: {error}") from error
 
 
 class Rendezvous(NamedTuple):
@@ -194,6 +191,8 @@ class Rendezvous(NamedTuple):
     """No earlier attach has used its keys."""
     rank: int
     workers: int
+    latency: float | None = None
+    """The one-way delay to the store in seconds, if it has been measured already."""
 
 
 def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
@@ -230,14 +229,14 @@ def make_groups(
 
     Raises ExchangeError RX0602 if a worker does not call this within the timeout.
     """
-    (store, rank, workers), limit = rendezvous, to_timedelta(timeout)
+    (store, rank, workers, latency), limit = rendezvous, to_timedelta(timeout)
     make, wait_for_all = partial(_make_group, rank, workers, limit), partial(_wait_for_all, store, rank, limit)
     count = 1 + connections * (2 if programs else 1)
     try:
         detector = detector or _make_detector(store, rank, workers, limit)
         with detector.waiting():
             control, *exchange = connect([make] * count, store, rank, workers, wait_for_all)
-        latency = _measure_latency(store)
+        latency = _measure_latency(store) if latency is None else latency
     except RuntimeError as error:
         raise connection_lost(rank, error) from error
     gradients, *more_gradients = exchange[:connections]
@@ -288,7 +287,7 @@ def _wait_for_all(store: Store, rank: int, limit: timedelta, keys: list[str]) ->
         while not store.check(keys):
             log.update("attach", started, lambda: f"rank {', '.join(map(str, absent()))}")
             missing = absent() if time.monotonic() - started > limit.total_seconds() else []
-            if store.check([ABSENT]):
+            if time.monotonic() - started > CHECK_INTERVAL and store.check([ABSENT]):  # it costs a round trip
                 missing = json.loads(store.get(ABSENT))
             elif missing:
                 store.set(ABSENT, json.dumps(missing))

@@ -38,6 +38,10 @@ class Process(NamedTuple):
     """The address of its liveness socket."""
     port: int
 
+    @property
+    def address(self) -> str:
+        return f"{self.host}:{self.port}"
+
 
 class Answer(NamedTuple):
     """The progress of a process."""
@@ -47,6 +51,8 @@ class Answer(NamedTuple):
     """The seconds since the last event of its training loop: a forward pass or a step."""
     waits: bool
     """Whether it waits for other workers."""
+    stuck: float = 0.0
+    """The seconds in which it has had no event of its loop, and has not waited for other workers either."""
 
 
 class NoAnswer(Enum):
@@ -131,7 +137,10 @@ def ask(processes: Collection[Process], timeout: float = ANSWER_TIMEOUT) -> dict
         for process in processes:
             connection = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in process.host else socket.AF_INET))
             connection.setblocking(False)
-            status = connection.connect_ex((process.host, process.port))
+            try:
+                status = connection.connect_ex((process.host, process.port))
+            except (OSError, OverflowError, TypeError):  # a malformed address from the store
+                status = errno.ECONNREFUSED
             if status in {0, errno.EINPROGRESS}:
                 selector.register(connection, selectors.EVENT_READ, (process, connection))
             elif status == errno.ECONNREFUSED:
@@ -152,5 +161,6 @@ def _read_answer(connection: socket.socket, process: Process) -> Answer | NoAnsw
     except OSError as error:
         return NoAnswer.REFUSED if isinstance(error, ConnectionRefusedError) else NoAnswer.SILENT
     if match := re.fullmatch(rb"%b (\d+) (-?\d+) (-?\d+)" % re.escape(process.name.encode()), text):
-        return Answer(int(match[1]), int(match[2]) / 1000, int(match[3]) / 1000 < WAITS_FOR)
+        idle, since_wait = int(match[2]) / 1000, int(match[3]) / 1000
+        return Answer(int(match[1]), idle, since_wait < WAITS_FOR, min(idle, since_wait))
     return NoAnswer.REFUSED if text else NoAnswer.SILENT

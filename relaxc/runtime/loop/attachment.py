@@ -26,7 +26,7 @@ from relaxc.runtime.loop.iteration import Iteration
 from relaxc.runtime.loop.metrics import LOG_INTERVAL, LOG_READER, Intervals, Metrics, log_line, metrics_of
 from relaxc.runtime.loop.sharded_iteration import ShardedIteration
 from relaxc.runtime.loop.stats import COUNTERS, stats_of
-from relaxc.runtime.membership.end_of_run import finish
+from relaxc.runtime.membership.end_of_run import announce_detach, finish
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.registry import register, unregister
 from relaxc.runtime.setup.arguments import AttachOptions
@@ -263,6 +263,8 @@ class Attachment:
         try:
             if self.is_detached:  # a change of the members has stopped the engines, and then failed
                 return
+            if membership is not None:
+                announce_detach(membership)
             if not self._failures.view_ended:
                 with self._failures.suppress_lost_worker():
                     self._drain()

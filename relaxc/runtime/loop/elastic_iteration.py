@@ -93,6 +93,7 @@ class ElasticIteration(Iteration):
             self._pre_iteration_hook()
         self._between_iterations, self._stepped, self._earlier_settings = False, [], None
         self._iterations = self._progress.iterations
+        self._membership.current.begun = self._iterations + 1
 
     def _must_change_view(self) -> bool:
         return self.left_out or self._membership.change_requested

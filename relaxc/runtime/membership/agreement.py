@@ -1,166 +1,287 @@
-"""Carries out the protocol: reports or joins, and waits until the members of a view are ready to connect."""
+"""Carries out the protocol for one process: compares what it wants with the log, and says which records are missing.
+
+The watcher's thread calls `Agreement.step`. Since each step begins from the log, a record that the store has lost is
+written again.
+"""
 
 from __future__ import annotations
 
 import time
-from functools import partial
-from math import inf
-from typing import NamedTuple
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+
+import msgspec
 
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
-from relaxc.runtime.detection.liveness import NoAnswer
+from relaxc.runtime.detection.detector import Lost
+from relaxc.runtime.detection.liveness import Process
 from relaxc.runtime.detection.tracker import Tracker
 from relaxc.runtime.detection.waits import WaitLog
-from relaxc.runtime.membership.protocol import Join, Ready, Record, Tally, next_record, next_view
-from relaxc.runtime.membership.store import POLL_INTERVAL, RUN_FINISHED, RunStore
+from relaxc.runtime.membership.facts import Facts, refusal
+from relaxc.runtime.membership.protocol import (
+    LEFT,
+    Application,
+    Done,
+    Join,
+    Leave,
+    Record,
+    Report,
+    Tally,
+    preferred_view,
+)
+from relaxc.runtime.membership.store import RunStore
+from relaxc.runtime.membership.verdicts import FRESH, Limits, Timers, Verdicts
 from relaxc.runtime.membership.view import Member, View
 
-ASK_INTERVAL = 0.1
-"""Seconds between two questions to a process that answers."""
+RETURN_TIME = 2.0
+"""Seconds in which the members of a run find a store that has started again. No new run begins in a store before."""
+REACH_EACH_OTHER = "let the workers reach each other on all ports, and set GLOO_SOCKET_IFNAME to the network interface"
 
 
-class Limits(NamedTuple):
-    """The user's limits, in workers and seconds (membership.py)."""
+@dataclass
+class Request:
+    """The training thread waits for the next view. `iteration` is the argument of `Membership.change`."""
 
-    min_workers: int
-    silent: float
-    timeout: float
+    iteration: int | None
+    since: float = field(default_factory=time.monotonic)
+    view: Future[View] = field(default_factory=Future)
 
 
 class Agreement:
-    """Takes a process from one view to the next view of which it is a member."""
+    """Follows the views of a run, and takes this process from one view to the next of which it is a member."""
 
-    def __init__(self, store: RunStore, member: Member, view: View, limits: Limits, tracker: Tracker) -> None:
-        """`view` is the view that the process leaves, or the latest view that it knows if it isn't a member."""
-        self._store, self._member, self._tracker = store, member, tracker
-        self._min_workers, self._silent, self._timeout = limits
-        self._run_iteration = store.read_iteration()
-        self._first, self._started, self._wait_log = view, time.monotonic(), WaitLog(member.name)
-        self._logged: set[str] = set()
-        self._begin(view)
+    def __init__(self, store: RunStore, member: Member, facts: Facts, limits: Limits, tracker: Tracker) -> None:
+        self._store, self._member, self._facts, self._limits, self._tracker = store, member, facts, limits, tracker
+        # Other threads set the next five attributes.
+        self.request: Request | None = None
+        self.last_iteration: int | None = None
+        """The number of iterations after which this process leaves."""
+        self.is_detaching = self.is_done = False
+        self.farewell: str | None = None
+        """The reason why this process ends its part in the run now."""
+        self.has_left = False
+        """Whether the log shows the farewell."""
+        self._entered, self._run_iteration, self._has_written = View(0), 0, False
+        self._wait_log = WaitLog(member.name)
+        self._follow(View(0))
 
-    def _begin(self, view: View) -> None:
-        self._view, self._obstacle, self._since = view, "", time.monotonic()
+    def _follow(self, view: View) -> None:
+        """Go on with the log of `view`."""
+        self.view, self._timers, self._logged = view, Timers(), set[str]()
+        self._verdicts = Verdicts(self._member, self._tracker, self._limits)
 
-    def reach(self, iteration: int | None) -> View:
-        """Return the next view of which this process is a member, as soon as all members are ready to connect."""
-        while True:
-            self._refuse_finished_run()
-            records = self._store.read_log(self._view.number)
-            tally = Tally(self._view, records)
-            self._log_losses(tally)
-            if (view := next_view(self._view, records, self._min_workers)) is not None:
-                self._log_joins(view)
-                self._store.begin(view)
-                self._begin(view)
-                continue
-            leaves = self._view is self._first
-            is_member = self._member.id in tally.processes and self._member.id not in tally.reports
-            if not leaves and is_member and tally.obstacle(self._min_workers) is None:
-                return self._view
-            lost = self._find_lost(tally)
-            record = next_record(
-                self._member, iteration, tally, lost, leaves=leaves, run_iteration=self._run_iteration
-            )  # fmt: skip
-            if record is not None and not self._is_held_back(record, tally):
-                self._store.append(self._view.number, record)
-                continue
-            self._check_progress(tally)
-            self._wait_log.update("the change of members", self._started, partial(self._describe_awaited, tally))
-            time.sleep(POLL_INTERVAL)
+    # --- the published view
 
-    def _refuse_finished_run(self) -> None:
-        """Raises RX0651 if the run has finished. A late worker would wait in vain, or train on from its old weights."""
-        if self._store.get(RUN_FINISHED):
+    def restore(self, iteration: int) -> None:
+        """Write back what the store may have lost. Called after each new connection, with this worker's iterations."""
+        self._store.set(f"facts/{self._member.facts}", msgspec.json.encode(self._facts))
+        known = max(self._run_iteration, self._iterations_of(self.view, iteration))
+        self._store.read_view()
+        if known and self._store.published == View(0):
+            self._store.set("iteration", b"%d" % known)
+        self._follow(self.view)  # the times of this view begin anew
+        self.publish(self.view, iteration)
+
+    def _iterations_of(self, view: View, iteration: int) -> int:
+        """How many iterations the run of `view` has finished at least, if this worker has finished `iteration`."""
+        return max(view.iteration, iteration if view.run and view.run == self._entered.run else 0)
+
+    def publish(self, view: View, iteration: int) -> None:
+        """Publish `view` unless the store has a better one, and follow the view that the store then has."""
+        while (published := self._store.published) != view:
+            found = published or View(0)
+            is_other_run = bool(view.number and found.number) and view.run != found.run
+            of_found = max(found.iteration, self._store.read_iteration()) if is_other_run else 0
+            view = preferred_view(view, found, self._iterations_of(view, iteration), of_found)
+            if view == found:
+                break
+            self._store.replace_view(view)
+        if view != self.view:
+            self._log_joins(view)
+            self._follow(view)
+
+    # --- the log
+
+    def to_ask(self, tally: Tally) -> dict[Process, float]:
+        """The processes whose answers the next steps need (Verdicts.to_ask)."""
+        waits_since = request.since if (request := self.request) is not None else 0.0 if self.is_done else None
+        is_concerned = self._member.id in tally.present or request is not None
+        return self._verdicts.to_ask(tally, waits_since) if is_concerned else {}
+
+    def step(self, tally: Tally, iteration: int, is_training: bool) -> list[Record]:
+        """Act on the log of `self.view`, and return the records to append to it.
+
+        This worker has finished `iteration` iterations. `is_training` tells whether the last one was recent.
+        """
+        self._log_losses(tally)
+        if tally.next_view is not None:
+            self.publish(tally.next_view, iteration)
+        request, own = self.request, self._member.id
+        if self.farewell is not None:
+            return self._say_farewell(tally, self.farewell) if self.view == tally.view else []
+        if request is not None and self.view != self._entered and self.view.rank(own) is not None:
+            self._entered, self.request = self.view, None
+            request.view.set_result(self.view)
+            return []
+        if self.view != tally.view:
+            return []
+        try:
+            if request is not None:
+                self._check_request(tally, request)
+            if own in tally.present:
+                is_active = request is not None or (is_training and not self.is_detaching)
+                verdicts = self._verdicts.of_present_process(tally, is_active)
+                return [*(verdicts or self._verdicts.links(tally)), *self._own_records(tally, request)]
+            return [] if request is None else self._ask_to_join(tally, request)
+        except ExchangeError as error:
+            assert request is not None
+            self.request = None
+            request.view.set_exception(error)
+            return []
+
+    def _own_records(self, tally: Tally, request: Request | None) -> list[Record]:
+        own, last, records = self._member.id, self.last_iteration, list[Record]()
+        if request is not None and own not in tally.reports:
+            records.append(Report(own, request.iteration))
+        if request is None and last is not None and own not in tally.leaves:
+            records.append(Leave(own, last))
+        if request is None and self.is_done and own not in tally.done:
+            records.append(Done(own))
+        return records
+
+    def _say_farewell(self, tally: Tally, reason: str) -> list[Record]:
+        own = self._member.id
+        is_known = own in tally.present or own in tally.applicants
+        if tally.is_finished or (not is_known and (self._has_written or not self.view.number)):
+            self.has_left = True
+            return []
+        self._has_written = True
+        return [
+            *([] if is_known else [Application(self._member)]),
+            Lost(own, own, reason),
+        ]  # the members log the reason
+
+    def _ask_to_join(self, tally: Tally, request: Request) -> list[Record]:
+        """Application, and join when all present processes and this one have reached each other."""
+        own, (silent, timeout), now = self._member.id, self._limits, time.monotonic()
+        if not self.view.number:
+            is_early = now - (self._store.connected_at or now) < RETURN_TIME and not tally.count
+            return [] if is_early or self._store.published is None else self._join(request)
+        self._refuse_unreachable(tally, request)
+        has_applied = self._timers.seconds("applied", own in tally.applicants)
+        if not 0 <= has_applied < 2 * max(silent, FRESH):  # applying again shows whether the members are still alive
+            self._timers.pop("applied", None)
+            self._has_written = True
+            return [Application(self._member)]
+        for id, history in self._verdicts.histories(tally).items():
+            if tally.owes_links(id) or own in tally.unreached(id) or history.no_answer or history.answer is None:
+                return list(self._verdicts.of_applicant(tally))
+            if history.answer.stuck > silent and now - request.since < timeout:
+                return []  # the other members would have to wait for this one
+        return self._join(request)
+
+    def _join(self, request: Request) -> list[Record]:
+        self._run_iteration, self._has_written = self._store.read_iteration(), True
+        return [Join(self._member, request.iteration, self._run_iteration)]
+
+    # --- errors
+
+    def _refuse_unreachable(self, tally: Tally, request: Request) -> None:
+        """Raises RX0652 if this process and a member that is alive can't reach each other.
+
+        A process that has been a member waits until the timeout, since its links have worked before.
+        """
+        own, histories, is_new = self._member.id, self._verdicts.histories(tally), not self._entered.number
+        is_late = time.monotonic() - request.since > self._limits.timeout
+        unreached = {id: h for id, h in histories.items() if h.no_answer is not None and not tally.owes_links(id)}
+        if any(is_late or (is_new and history.silence >= self._limits.silent) for history in unreached.values()):
+            names = ", ".join(f"{tally.present[id].name} at {tally.present[id].process.address}" for id in unreached)
+            raise ExchangeError("RX0652", f"this worker can't connect to {names}", REACH_EACH_OTHER)
+        if own in tally.refused and (is_new or is_late):
+            message = f"the members of the run can't connect to this worker at {self._member.process.address}"
+            raise ExchangeError("RX0652", message, REACH_EACH_OTHER)
+
+    def _check_request(self, tally: Tally, request: Request) -> None:
+        """Raises an error if this process can't become a member of the next view. Logs a long wait."""
+        timeout = self._limits.timeout
+        if tally.is_finished:  # a late worker would wait in vain, or train on from its old weights
             raise ExchangeError(
                 "RX0651", "the run has finished without this worker: its members have called detach()",
                 "to begin a new run, start the store again, or give relaxc.membership another `run=`",
             )  # fmt: skip
+        if not self.view.accepts(self._member):
+            raise self._refusal(self.view.members[0])
+        obstacle = tally.obstacle if self._member.id in tally.reports else "admission"
+        self._wait_log.update("the change of members", request.since, lambda: self._describe(tally, obstacle))
+        waited = {name: self._timers.seconds(name, obstacle == name) for name in ("workers", "state")}
+        lost = "".join(f"; {tally.processes[id].name} is lost: {reason}" for id, reason in tally.lost.items())
+        if waited["workers"] > timeout:
+            raise self._too_few(tally, lost)
+        if waited["state"] > timeout:
+            raise ExchangeError(
+                "RX0651",
+                f"the run has finished {tally.run_iteration} iterations, and no worker has its weights any more{lost}",
+                "resume from a checkpoint, or begin a new run with another `run=`",
+            )  # fmt: skip
+        is_outside = self.view.rank(self._member.id) is None or obstacle == "admission"
+        if self._timers.seconds("outside", is_outside and obstacle not in waited) > 2 * timeout:
+            raise ExchangeError(
+                "RX0721", f"this worker has waited {2 * timeout:g} s to join, for {self._describe(tally, obstacle)}",
+                "end the members that hang, or start the store again",
+            )  # fmt: skip
 
-    def _others(self, tally: Tally) -> list[Member]:
-        return [m for id, m in tally.processes.items() if id != self._member.id and id not in tally.lost]
+    def _refusal(self, other: Member) -> ExchangeError:
+        return refusal(self._member, self._facts, other, self._store.get(f"facts/{other.facts}"))
 
-    def _find_lost(self, tally: Tally) -> dict[str, str]:
-        """Ask all other processes, and return the lost ones with the reason."""
-        self._tracker.ask((member.process for member in self._others(tally)), ASK_INTERVAL)
-        is_member, lost = self._view.rank(self._member.id) is not None or not self._view.number, {}
-        for member in self._others(tally):
-            history = self._tracker[member.process]
-            # A process that joins may itself be the one without a network. So it declares a process lost only
-            # if that process refuses connections while the run stands still, as after a restart of all workers.
-            decides = is_member or (history.no_answer is NoAnswer.REFUSED and not self._run_advances())
-            if reason := history.verdict(self._silent if decides else inf):
-                lost[member.id] = reason
-        if self._obstacle == "records" and self._waited > self._timeout:
-            lost.update(dict.fromkeys(tally.awaited, f"it was not ready for the next view within {self._timeout:g} s"))
-        return lost
+    def _too_few(self, tally: Tally, lost: str) -> ExchangeError:
+        if different := [member for member in tally.present.values() if member.terms != self._member.terms]:
+            return self._refusal(different[0])
+        message = f"{len(tally.reports)} of at least {self._member.min_workers} workers"
+        help = "start more workers, or lower `min_workers`"
+        return ExchangeError("RX0650", f"{message} within {self._limits.timeout:g} s{lost}", help)
 
-    @property
-    def _waited(self) -> float:
-        """Seconds since the last progress."""
-        return time.monotonic() - self._since
+    # --- the lines of the user's log
 
-    def _run_advances(self) -> bool:
-        return self._store.read_iteration() != self._run_iteration
-
-    def _is_held_back(self, record: Record, tally: Tally) -> bool:
-        """Whether `record` has to wait, since a process does not answer.
-
-        A member would wait for that process in Gloo's connect. A process that joins would stop the others again and
-        again; if they make no progress either, they have failed.
-        """
-        if not isinstance(record, Join | Ready) or not any(
-            self._tracker[m.process].no_answer for m in self._others(tally)
-        ):
-            return False
-        if isinstance(record, Ready) or self._waited < self._timeout:
-            return True
-        if not self._run_advances():
-            return False
-        addresses = [f"{m.name} at {m.process.host}:{m.process.port}" for m in self._view.members]
-        raise ExchangeError(
-            "RX0652", f"this worker can't connect to the members of the run: {', '.join(addresses)}",
-            "let the workers reach each other on all ports, or set GLOO_SOCKET_IFNAME to the network interface",
-        )  # fmt: skip
+    def _describe(self, tally: Tally, obstacle: str | None) -> str:
+        """Say what this process waits for."""
+        if self._store.published is None:
+            return "a member that repairs the malformed key `view` in the store"
+        if obstacle == "state":
+            return "a worker that has the weights of the run"
+        if obstacle == "workers":
+            return f"more workers ({len(tally.candidates)} of at least {self._member.min_workers})"
+        awaited = {id: h for id, h in self._verdicts.histories(tally).items() if id in tally.awaited or h.no_answer}
+        known = tally.present | tally.applicants
+        return ", ".join(f"{self.view.describe(known[id])} ({h})" for id, h in awaited.items()) or "the store"
 
     def _log_losses(self, tally: Tally) -> None:
-        """Log each lost process on the first remaining process, and on the lost process itself."""
-        first = next((id for id in tally.processes if id not in tally.lost), None)
-        for id in tally.lost.keys() - self._logged:
-            if self._member.id in (first, id):
-                self._logged.add(id)
-                logger.warning("%s is lost: %s", self._view.describe(tally.processes[id]), tally.lost[id])
+        """Log each lost or refused process on the first remaining process, and a lost process also on itself."""
+        own, is_first = self._member.id, next(iter(tally.present), None) == self._member.id
+        for id, reason in tally.lost.items():
+            if (is_first or (id == own and self.farewell is None)) and self._is_news(f"lost {id}"):
+                name = self.view.describe(tally.processes[id])
+                if reason == LEFT:
+                    logger.info("%s has left the run", name)
+                else:
+                    logger.warning("%s is lost: %s", name, reason)
+        for id, (member, reason) in tally.refused.items() if is_first else ():
+            if self._is_news(f"refused {id}"):
+                logger.warning("%s can't join: %s", member.name, reason)
+        for id, member in tally.present.items() if own in tally.present and not self.view.number else ():
+            if member.terms != self._member.terms and self._is_news(f"differs {id}"):
+                logger.warning("this worker can't begin a run with %s: %s", member.name, self._refusal(member).message)
+
+    def _is_news(self, event: str) -> bool:
+        is_new = event not in self._logged
+        self._logged.add(event)
+        return is_new
 
     def _log_joins(self, view: View) -> None:
         """Log each new member of a run that has begun, on rank 0 and on the new member itself."""
-        for member in view.members if self._view.number else ():
-            if member not in self._view.members and self._member in (view.members[0], member):
-                logger.info("%s has joined; the run has %d workers", view.describe(member), len(view.members))
-
-    def _describe_awaited(self, tally: Tally) -> str:
-        awaited = [m for m in self._others(tally) if m.id in tally.awaited or self._tracker[m.process].no_answer]
-        if not awaited and self._obstacle == "state":
-            return "a worker that has the weights of the run"
-        names = ", ".join(f"{self._view.describe(member)} ({self._tracker[member.process]})" for member in awaited)
-        return names or f"more workers ({len(tally.reports)} of at least {self._min_workers})"
-
-    def _check_progress(self, tally: Tally) -> None:
-        """Raises an error if the run has lacked workers or its state for the timeout."""
-        obstacle = tally.obstacle(self._min_workers) or ""
-        if obstacle != self._obstacle:
-            self._obstacle, self._since = obstacle, time.monotonic()
-        if obstacle in {"", "records"} or self._waited < self._timeout:
-            return
-        lost = "".join(f"; {tally.processes[id].name} is lost: {reason}" for id, reason in tally.lost.items())
-        if obstacle == "workers":
-            raise ExchangeError(
-                "RX0650",
-                f"{len(tally.reports)} of at least {self._min_workers} workers within {self._timeout:g} s{lost}",
-                "start more workers, or lower `min_workers`",
-            )  # fmt: skip
-        raise ExchangeError(
-            "RX0651",
-            f"the run has finished {tally.run_iteration} iterations, and no worker has its weights any more{lost}",
-            "load a checkpoint and set `membership.iteration` before attach, or begin a new run with another `run=`",
-        )
+        if self.view.number and view.run != self.view.run:
+            logger.warning("the store has an older run again, which is further on; this worker joins that run")
+        elif self.view.number:
+            for member in view.members:
+                if member not in self.view.members and self._member in (view.members[0], member):
+                    logger.info("%s has joined; the run has %d workers", view.describe(member), len(view.members))

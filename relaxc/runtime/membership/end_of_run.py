@@ -1,30 +1,28 @@
-"""Makes the members wait for each other at the end of a run.
+"""detach() with a membership: a member stays until no other member needs it.
 
-A member that has left out its last iteration needs the state of a member that has finished. So finished members stay
-for one more view, until all members of that view are connected.
+A member that has left out the last iteration needs the state of the leaver, which then stays for one more view. A
+member that has finished that iteration and goes on needs nothing: it ends the view, and so releases the leaver.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 
+from relaxc.errors import ExchangeError
 from relaxc.runtime.detection.waits import WaitLog
+from relaxc.runtime.membership.current_view import POLL_INTERVAL
 from relaxc.runtime.membership.membership import Membership
-from relaxc.runtime.membership.store import POLL_INTERVAL, RUN_FINISHED, call_with_timeout
-
-FINISHED = "finished"
-"""The event that a member has called detach()."""
-CONNECTED = "connected"
-"""The event that a member has the state of the run, and is ready to train in the current view."""
+from relaxc.runtime.membership.protocol import Tally
+from relaxc.runtime.membership.verdicts import Timers
 
 
-def announce(membership: Membership, event: str) -> None:
-    """Tell the members of the current view that this worker has reached `event`."""
-    call_with_timeout(
-        membership.timeout.total_seconds(), membership.store.set, _key(membership, event, membership.rank), "1"
-    )
+def announce_detach(membership: Membership) -> None:
+    """Tell the members that this worker begins no further iteration, so that none of them waits for one."""
+    if (agreement := membership.watcher.agreement) is not None:
+        agreement.last_iteration, agreement.is_detaching = membership.iteration, True
+        membership.watcher.poller.wake()
 
 
 def finish(membership: Membership, change_view: Callable[[], None]) -> None:
@@ -36,35 +34,42 @@ def finish(membership: Membership, change_view: Callable[[], None]) -> None:
         replica.any(True)
         change_view()
 
-    if replica.shard == 0:
-        _wait_for_members(membership, change_on_all_shards)
-    while replica.any(False):  # only shard 0 passes True, and only the other shards are here then
-        change_view()
+    try:
+        if replica.shard == 0:
+            _wait_for_members(membership, change_on_all_shards)
+        while replica.any(False):  # only shard 0 passes True, and only the other shards are here then
+            change_view()
+    except ExchangeError as error:
+        if error.code != "RX0651":  # else the run has finished, since the member that needed this worker is lost
+            raise
 
 
 def _wait_for_members(membership: Membership, change_view: Callable[[], None]) -> None:
-    seconds, awaited = membership.timeout.total_seconds(), FINISHED
-    started, log = time.monotonic(), WaitLog(f"rank {membership.rank}")
-    announce(membership, FINISHED)
-    while time.monotonic() - started < seconds:
-        lost, waiting = membership.lost_and_waiting_ranks()
-        keys = {rank: _key(membership, awaited, rank) for rank in range(membership.workers) if rank not in lost}
-        if not keys or call_with_timeout(seconds, membership.store.check, list(keys.values())):
-            if awaited == FINISHED:
-                call_with_timeout(seconds, membership.store.set, RUN_FINISHED, "1")
+    watcher, limits = membership.watcher, membership.limits
+    started, timers, log = time.monotonic(), Timers(), WaitLog(f"rank {membership.rank}")
+    own = membership.view.members[membership.rank].id
+    assert watcher.agreement is not None
+    watcher.agreement.is_done = True
+    watcher.poller.wake()
+    while time.monotonic() - started < limits.timeout:
+        current, tally = membership.current, watcher.tally
+        is_read = tally.view == current.view
+        if current.is_excluded or (is_read and (tally.is_finished or own in tally.lost)):
             return
-        log.update("detach()", started, partial(_describe_absent, membership, keys))
-        if waiting:
+        if is_read and any(member.id in tally.reports for member in current.view.members):
             change_view()
-            announce(membership, FINISHED)
-            awaited = CONNECTED
+        elif timers.seconds("in vain", _waits_in_vain(membership, tally)) > limits.silent:
+            return
+        log.update("detach()", started, partial(_describe_awaited, tally))
         time.sleep(POLL_INTERVAL)
 
 
-def _describe_absent(membership: Membership, keys: Mapping[int, str]) -> str:
-    has = partial(call_with_timeout, membership.timeout.total_seconds(), membership.store.check)
-    return "rank " + ", ".join(str(rank) for rank, key in keys.items() if not has([key]))
+def _waits_in_vain(membership: Membership, tally: Tally) -> bool:
+    """Whether the store is away, or a member waits in a call that this worker has not made, such as consensus()."""
+    answers = (membership.tracker[m.process].answer for id, m in tally.present.items() if id not in tally.leaves)
+    is_awaited = any(answer and answer.waits and answer.iteration >= membership.iteration for answer in answers)
+    return is_awaited or membership.watcher.store.shared.is_away(1.0)
 
 
-def _key(membership: Membership, event: str, rank: int) -> str:
-    return f"{event}/{membership.view.number}/{rank}"
+def _describe_awaited(tally: Tally) -> str:
+    return ", ".join(tally.view.describe(member) for id, member in tally.present.items() if id not in tally.done)

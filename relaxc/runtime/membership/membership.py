@@ -2,36 +2,43 @@
 
 from __future__ import annotations
 
+import atexit
+import ipaddress
 import os
 import socket
 import sys
 import threading
 import time
-import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from concurrent.futures import wait
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
+from math import inf
 from typing import Any
 
 import msgspec
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, TCPStore  # not exported to type checkers
+from torch._C._distributed_c10d import Store, TCPStore  # not exported to type checkers
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.comm.failure import first_line
+from relaxc.runtime.comm.group_addresses import lazy_gloo
 from relaxc.runtime.comm.process_groups import Rendezvous, to_timedelta
-from relaxc.runtime.detection.detector import SILENT, FailureDetector, Lost
+from relaxc.runtime.detection.detector import SILENT, FailureDetector
 from relaxc.runtime.detection.liveness import own_socket
 from relaxc.runtime.detection.tracker import Tracker
-from relaxc.runtime.membership.agreement import Agreement, Limits
-from relaxc.runtime.membership.back_off import Start, count_start, seconds_to_wait
-from relaxc.runtime.membership.protocol import Tally
+from relaxc.runtime.membership.agreement import Agreement, Request
+from relaxc.runtime.membership.back_off import wait_before_joining
+from relaxc.runtime.membership.current_view import CurrentView, ViewStore
+from relaxc.runtime.membership.facts import Facts, hash_of
+from relaxc.runtime.membership.process_end import ProcessEnd, terminate
+from relaxc.runtime.membership.protocol import LEFT
 from relaxc.runtime.membership.replica import Replica, ShardedReplica
-from relaxc.runtime.membership.store import RunStore, ViewStore
+from relaxc.runtime.membership.store import RunStore, StoreLostError, open_store
+from relaxc.runtime.membership.store_connection import read
+from relaxc.runtime.membership.verdicts import Limits, Timers
 from relaxc.runtime.membership.view import View
-from relaxc.runtime.membership.watcher import EXIT_TIMEOUT, CurrentView, Watcher
-
-LAZY_GLOO = "TORCH_GLOO_LAZY_INIT"
+from relaxc.runtime.membership.watcher import EXIT_TIMEOUT, Watcher, poll_interval
 
 
 class Membership:
@@ -43,63 +50,70 @@ class Membership:
     """
 
     def __init__(
-        self, store: Any, *, min_workers: int = 1, silent: float = SILENT, timeout: timedelta | float | None = None,
-        backend: str = "gloo", name: str | None = None, replica: Replica | None = None,
+        self, open_store: Callable[[], Store], *, min_workers: int = 1, silent: float = SILENT,
+        timeout: timedelta | float | None = None, backend: str = "gloo", replica: Replica | None = None,
     ) -> None:  # fmt: skip
-        """`store` has the keys of this run only. The other arguments are the arguments of `membership`."""
-        self.iteration = 0
-        """How many iterations this worker has finished. The attached plan writes it after each. Set it before attach if
-        the model comes from a checkpoint: that is used if no worker has the weights of the run any more."""
+        """`open_store` connects to the keys of this run. The other arguments are the arguments of `membership`."""
+        if min_workers < 1:
+            raise ExchangeError("RX0653", f"min_workers is {min_workers}", "give a number from 1")
         self.left_out_count = 0
         """How many iterations this worker has left out, because the members changed."""
-        self.min_workers, self.timeout = min_workers, to_timedelta(timeout)
-        self._silent, self.backend = silent, backend
-        self._store = RunStore(store, self.timeout.total_seconds())
-        name = name or f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '0')}"
-        self.replica = replica or Replica()
-        self._member = self.replica.member(name)
-        self._tracker = Tracker()  # shared by all views, so that a silence is not timed anew in each view
+        self.min_workers, self.timeout, self.backend = min_workers, to_timedelta(timeout), backend
+        self.limits, self.replica = Limits(silent, self.timeout.total_seconds()), replica or Replica()
+        self.facts: Facts = {}
+        """The facts that must be equal on all members. They count when this process first joins."""
+        self._slot = f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '')}"
+        self._member = self.replica.member(self._slot + ("" if "LOCAL_RANK" in os.environ else f"pid{os.getpid()}"))
+        self.tracker = Tracker()  # shared by all views, so that a silence is not timed anew in each view
+        self.watcher = Watcher(RunStore(open_store), self.tracker, self.limits.timeout)
+        self.current = CurrentView(View(0), self.watcher.store.shared)
         self.detector: FailureDetector | None = None  # of the current view
         self.rendezvous: Rendezvous | None = None  # of the current view
-        self._current = CurrentView(View(0))
-        self._view_store: ViewStore | None = None
+        self._default_store: ViewStore | None = None
         """Keeps the Python store alive. torch holds only its C++ base object, which calls the Python methods."""
-        self._check_min_workers()
-        self._check_shards()
-        of_thread = RunStore(store.clone(), self.timeout.total_seconds())  # Calls on one connection block each other.
-        self._watcher = Watcher(of_thread, lambda: self.iteration)
+        self._iteration_seconds = inf
+        self._end = ProcessEnd(self.limits, lambda: self.current.is_excluded, self._give_notice, self._say_farewell)
+        atexit.register(self._stop_threads)
+        try:
+            self._wait(lambda: self._has_store)
+        except BaseException:
+            self._stop_threads()
+            raise
 
-    def _check_min_workers(self) -> None:
-        """Workers with different limits would not agree on a view."""
-        if self.min_workers < 1:
-            raise ExchangeError("RX0653", f"min_workers is {self.min_workers}", "give a number from 1")
-        common = int(self._store.set_default("min_workers", str(self.min_workers)))
-        if common != self.min_workers:
-            raise ExchangeError(
-                "RX0653", f"min_workers is {self.min_workers} here and {common} in the run",
-                "give all workers the same number",
-            )  # fmt: skip
+    @property
+    def iteration(self) -> int:
+        """How many iterations this worker has finished. The attached plan sets it after each iteration.
 
-    def _check_shards(self) -> None:
-        """Each shard exchanges its part with the same shard of the other members."""
-        own = f"a replica of {self.replica.shards} shards" if self.replica.is_sharded else "one process"
-        if (common := self._store.set_default("member", own)) != own:
-            raise ExchangeError(
-                "RX0740", f"this member is {own}, and each member of the run is {common}",
-                "start all members with the same `sharded=` and `--nproc-per-node`, or give this one another `run=`",
-            )  # fmt: skip
+        Returns:
+            The number. Set it before attach if the model comes from a checkpoint.
+
+        Example:
+            >>> membership.iteration
+            0
+        """
+        return self.watcher.iteration
+
+    @iteration.setter
+    def iteration(self, iteration: int) -> None:
+        watcher, now = self.watcher, time.monotonic()
+        if iteration and not watcher.iteration and self.current.view.number and not self.current.view.iteration:
+            # From now on, new processes must not begin the run anew, even if all members are killed at once.
+            self._try_store(lambda store: store.set("iteration", str(iteration)))
+        self._iteration_seconds = now - watcher.iteration_ended
+        watcher.iteration, watcher.iteration_ended = iteration, now
 
     @property
     def store(self) -> Any:
         """The store of the run.
 
         Returns:
-            A `torch.distributed.Store` with the keys of this run only.
+            A `torch.distributed.Store` with the keys of this run only. A new one replaces it when the store was lost.
 
         Example:
             >>> membership.store.set("best_loss", "0.25")
         """
-        return self._store.store
+        self._wait(lambda: self._has_store)
+        return self.watcher.store.shared.store
 
     @property
     def view(self) -> View:
@@ -115,12 +129,12 @@ class Membership:
             >>> membership.view.number
             1
         """
-        if not self._current.view.number:
+        if not self.current.view.number:
             raise ExchangeError(
                 "RX0600", "this process has not joined the run yet",
                 "use the view after `attach(membership=...)`, which joins when this worker is ready to train",
             )  # fmt: skip
-        return self._current.view
+        return self.current.view
 
     @property
     def rank(self) -> int:
@@ -156,16 +170,16 @@ class Membership:
 
     @property
     def change_requested(self) -> bool:
-        """Whether the current view has ended, because a member has failed or a process wants to join.
+        """Whether the current view has ended, because a member has failed or leaves, or a process joins.
 
         Returns:
-            A flag, which the training thread reads before each iteration and while it waits.
+            A flag, which the training thread reads before each iteration.
 
         Example:
             >>> membership.change_requested
             False
         """
-        return self._current.has_ended
+        return self.current.has_ended or self.iteration >= self.current.last_iteration
 
     def change(self, iteration: int | None = None) -> View:
         """Join the run, or end the current view, and wait until the next view has formed. An attached plan calls it.
@@ -182,9 +196,10 @@ class Membership:
             The new view.
 
         Raises:
-            ExchangeError: RX0600 if `init_process_group` was called, RX0604 if the store is lost, RX0650 if there are
-                fewer than `min_workers` until the timeout, RX0651 if no worker has the state of the run any more,
-                RX0652 if this worker can't connect to the others.
+            ExchangeError: RX0600 if `init_process_group` was called, RX0601, RX0653 or RX0740 if this worker differs
+                from the members, RX0604 if the store is lost until the timeout, RX0650 if there are fewer than
+                `min_workers` until the timeout, RX0651 if no worker has the state of the run any more, RX0652 if this
+                worker and a member can't reach each other, RX0721 if the members don't answer its request to join.
 
         Example:
             >>> membership = relaxc.membership(address, run="without a plan")
@@ -192,112 +207,128 @@ class Membership:
             1
             >>> membership.close()
         """
-        if dist.is_initialized() and not self._current.view.number and not self.replica.is_sharded:
+        if dist.is_initialized() and not self.current.view.number and not self.replica.is_sharded:
             raise ExchangeError(
                 "RX0600", "a membership makes the process groups itself", "remove the call of init_process_group"
             )
         own_socket().start()
-        self._current.abort()
+        self.current.abort()
+        if self.detector is not None:
+            self.detector.stop()
+        if self.replica.any(self._end.terminated_at is not None):
+            self.close()
+            terminate()
+        self._end.catch_sigterm()
         if not self.replica.is_sharded:
             _close_default_group()
         view = self.replica.on_first(lambda: self._agree(iteration), View)
-        self._current = CurrentView(view)
-        self.detector = self.replica.make_detector(view, self.rank, self._silent, self._tracker)
+        self._wait(lambda: self._has_store)
+        self.current = CurrentView(view, self.watcher.store.shared)
+        self.detector = self.replica.make_detector(view, self.rank, self.limits.silent, self.tracker)
         self.detector.call = "the change of members"
-        self._watcher.watch(self._current, self.detector)
+        self.watcher.watched = self.current, self.detector
         self._make_default_group()
-        return self.view
+        return view
 
     def _agree(self, iteration: int | None) -> View:
-        view = self._current.view
-        if not view.number:
-            view = self._store.last_view()
-            self._wait_before_joining(view)
-        limits = Limits(self.min_workers, self._silent, self.timeout.total_seconds())
-        return Agreement(self._store, self._member, view, limits, self._tracker).reach(iteration)
+        """Let the watcher take this process to the next view."""
+        key, start = f"start/{self._member.process.host}/{self._slot}", None
+        if (agreement := self.watcher.agreement) is None:
+            previous = self._try_store(lambda store: read(store, key))
+            start = wait_before_joining(previous or b"", self._member.name, self._member.process)
+            member = msgspec.structs.replace(self._member, min_workers=self.min_workers, facts=hash_of(self.facts))
+            agreement = Agreement(self.watcher.store, member, self.facts, self.limits, self.tracker)
+        agreement.request = request = Request(iteration)
+        self.watcher.agreement = agreement
+        self.watcher.poller.wake()
+        self._wait(lambda: not wait([request.view], 0.1).not_done, pause=0.0)
+        view = request.view.result()
+        if start is not None:
+            self._try_store(lambda store: store.set(key, start))
+        return view
 
-    def _wait_before_joining(self, view: View) -> None:
-        """Wait if the processes before this one have joined the run and failed again and again."""
-        if not view.number:
-            return
-        key = f"start/{self._member.process.host}/{self._member.name}"
-        text = self._store.get(key)
-        start = count_start(msgspec.json.decode(text, type=Start) if text else None, time.time())
-        if seconds := seconds_to_wait(start):
-            warnings.warn(
-                f"{start.count} processes of {self._member.name} have joined the run and failed soon after. "
-                f"All workers stop for each, so this one waits {seconds:g} s",
-                stacklevel=3,
-            )
-            time.sleep(seconds)
-        self._store.set(key, msgspec.json.encode(msgspec.structs.replace(start, time=time.time())).decode())
+    @property
+    def _has_store(self) -> bool:
+        return self.watcher.store.connected_at is not None and self.watcher.store.shared.error is None
+
+    def _try_store(self, function: Callable[[Any], bytes | None]) -> bytes | None:
+        with suppress(StoreLostError):
+            return self.watcher.store.call_shared(function, EXIT_TIMEOUT)
+        return None
+
+    def _wait(self, condition: Callable[[], bool], pause: float = 0.005) -> None:
+        """Wait for `condition`. Raises ExchangeError RX0604 if the store is lost for the timeout meanwhile."""
+        store, timers = self.watcher.store, Timers()
+        while not condition():
+            own_socket().record_wait()
+            if (error := self.watcher.poller.error) is not None:
+                raise error
+            if timers.seconds("away", store.is_away) > self.limits.timeout or not self.watcher.poller.is_alive():
+                raise ExchangeError(
+                    "RX0604", f"the store of the membership has not answered for {self.limits.timeout:g} s "
+                    f"({store.error})", "start `relaxc store`, or the torchrun that holds the store, at its address",
+                )  # fmt: skip
+            time.sleep(pause)
 
     def _make_default_group(self) -> None:
         """Make the rendezvous and the default process group of the current view."""
-        current, seconds = self._current, self.timeout.total_seconds()
-        self._view_store = ViewStore(PrefixStore(f"view/{current.view.number}", self.store), seconds, current.check)
-        of_shard = PrefixStore(f"shard/{self.replica.shard}", self._view_store)
-        self.rendezvous = Rendezvous(of_shard, self.rank, self.workers)
+        current, seconds, latency = self.current, self.limits.timeout, self.watcher.store.latency
+        of_shard = ViewStore(current, f"shard/{self.replica.shard}", seconds)
+        self.rendezvous = Rendezvous(of_shard, self.rank, self.workers, latency if latency < inf else None)
         if self.replica.is_sharded:  # the default group is the replica's
             return
         # torch names process groups by their number, and also counts the groups that could not connect.
         dist.distributed_c10d._world.group_count = 0  # noqa: SLF001 - destroy_process_group does the same
-        hook = sys.excepthook
-        with _lazy_gloo():
+        self._default_store, hook = ViewStore(current, "default", seconds), sys.excepthook
+        with lazy_gloo():  # so creating the group never waits for a failed member
             dist.init_process_group(
-                self.backend, store=self._view_store, rank=self.rank, world_size=self.workers, timeout=self.timeout
+                self.backend, store=self._default_store, rank=self.rank, world_size=self.workers, timeout=self.timeout
             )  # fmt: skip
         sys.excepthook = hook  # torch would add "[rank0]: " to each line of a traceback, once for each view
 
-    def set_abort_callback(self, abort: Callable[[], None]) -> None:
-        """Set the function that aborts the connections of the current view. An attached plan sets its own function.
+    def _give_notice(self) -> bool:
+        """Announce an iteration after which this worker leaves. It is so late that all members read the notice before
+        they begin the next one, and then none of them has to leave one out. Return False if this worker isn't training.
+        """
+        agreement, current = self.watcher.agreement, self.current
+        if agreement is not None and agreement.last_iteration is None and current.begun:
+            seconds = 4 * (poll_interval(len(current.view.members)) + 2 * self.watcher.store.latency)
+            last = self.iteration + 1 + int(seconds / max(self._iteration_seconds, 1e-4))
+            agreement.last_iteration = current.last_iteration = min(last, current.last_iteration)  # type: ignore[assignment]
+            self.watcher.poller.wake()
+        return current.begun > 0 and not current.is_aborted
+
+    def _say_farewell(self, reason: str = LEFT) -> None:
+        """Write to the log that this worker is gone, so that the members need not find that out."""
+        if (agreement := self.watcher.agreement) is not None:
+            agreement.farewell, end = agreement.farewell or reason, time.monotonic() + EXIT_TIMEOUT
+            self.watcher.poller.wake()
+            while not agreement.has_left and self._has_store and time.monotonic() < end:
+                time.sleep(0.002)
+
+    def _stop_threads(self) -> None:
+        """This also runs when the process ends without `close()`."""
+        atexit.unregister(self._stop_threads)
+        if self.detector is not None:
+            self.detector.stop()
+        self.watcher.stop()
+        self._end.stop()
+
+    def close(self, reason: str = LEFT) -> None:
+        """Leave the run. The others continue without this worker. `relaxed.detach()` calls this method.
 
         Args:
-            abort: Called when a member of the view is lost or has left it, possibly from another thread.
-
-        Example:
-            >>> membership.set_abort_callback(lambda: print("a member is gone"))
-        """
-        self._current.abort_connections = abort
-
-    def lost_and_waiting_ranks(self) -> tuple[set[int], set[int]]:
-        """Look up the members that have left the current view.
-
-        Returns:
-            The ranks that are lost, and the ranks that wait for the next view.
-
-        Example:
-            >>> membership.lost_and_waiting_ranks()
-            (set(), set())
-        """
-        tally = Tally(self.view, self._store.read_log(self.view.number))
-        ranks = {member.id: rank for rank, member in enumerate(self.view.members)}
-        return {ranks[id] for id in ranks if id in tally.lost}, {ranks[id] for id in ranks if id in tally.reports}
-
-    def close(self) -> None:
-        """Leave the run. The others continue without this worker. `relaxed.detach()` calls this method.
+            reason: The cause, which the members log.
 
         Example:
             >>> membership = relaxc.membership(address, run="short")
             >>> membership.close()
         """
-        self._watcher.stop()
+        self._say_farewell(reason)
+        self._stop_threads()
         self.replica.close()
-        if self._current.view.number and self.replica.shard == 0:
-            self._store.append(self._current.view.number, Lost(self._member.id, self._member.id, "it has left the run"))
-        if not self.replica.is_sharded:
+        if not self.replica.is_sharded and self.current.view.number:
             _close_default_group().join(EXIT_TIMEOUT)
-
-
-@contextmanager
-def _lazy_gloo() -> Iterator[None]:
-    """Let new Gloo groups connect at their first use, so that creating one never waits for a failed member."""
-    before = os.environ.get(LAZY_GLOO, "0")
-    os.environ[LAZY_GLOO] = "1"
-    try:
-        yield
-    finally:
-        os.environ[LAZY_GLOO] = before
 
 
 def _close_default_group() -> threading.Thread:
@@ -317,13 +348,15 @@ def membership(
 ) -> Membership:  # fmt: skip
     """Take part in a run whose workers may fail and join. Call it instead of `init_process_group`.
 
-    It returns at once. `plan.attach(..., membership=)` joins the run when this worker is ready to train.
+    It returns when it has reached the store. `plan.attach(..., membership=)` joins the run when this worker is
+    ready to train.
 
     Args:
         address: `host:port` of the run's store: the address in `torchrun --rdzv-endpoint`, or of `relaxc store`.
         min_workers: The run begins with this many workers, and waits while it has fewer. The same on all workers.
         silent: Seconds without an answer after which a worker is excluded. A slow worker that answers is not excluded.
-        timeout: Seconds for any other wait, for example for `min_workers`. Default: 5 minutes.
+        timeout: Seconds for any other wait: for `min_workers`, for the store, or for a worker that hangs in its own
+            code. Default: 5 minutes.
         run: The name of the run, if the store serves several, one after the other or at the same time.
         backend: The backend of the process groups, as for `init_process_group`.
         sharded: Whether this member is a replica that FSDP2 shards over all processes of its torchrun. The call then
@@ -334,7 +367,7 @@ def membership(
 
     Raises:
         ExchangeError: RX0604 if the store can't be reached within `timeout`, RX0653 for wrong arguments, RX0669 with
-            torch 2.7, RX0740 if the members of the run have another number of shards.
+            torch 2.7, RX0720 if this worker listens on a loopback address and the store is on another host.
 
     Example:
         >>> membership = relaxc.membership(address)  # such as "host0:29400"
@@ -348,15 +381,24 @@ def membership(
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal():
         raise ExchangeError("RX0653", f"{address!r} is no address of a store", 'write it as "host:port"')
-    limit = to_timedelta(timeout)
-    try:
-        store = TCPStore(host.strip("[]"), int(port), is_master=False, wait_for_workers=False, timeout=limit)
-    except RuntimeError as error:
-        raise ExchangeError(
-            "RX0604", f"there is no store at {address} ({first_line(str(error))})",
-            "start torchrun on that host first, or `relaxc store`",
-        ) from error  # fmt: skip
+    limit, host = to_timedelta(timeout), host.strip("[]")
+    _refuse_loopback(host, int(port))
     return Membership(
-        PrefixStore(f"relaxc/{run}", store), min_workers=min_workers, silent=silent, timeout=limit, backend=backend,
-        replica=ShardedReplica(limit) if sharded else None,
+        partial(open_store, host, int(port), run, limit), min_workers=min_workers, silent=silent, timeout=limit,
+        backend=backend, replica=ShardedReplica(limit) if sharded else None,
     )  # fmt: skip
+
+
+def _refuse_loopback(host: str, port: int) -> None:
+    """Raises ExchangeError RX0720 if this worker listens on a loopback address, and the store is on another host."""
+    own = own_socket().process.host
+    with suppress(OSError):  # the name is unknown or there is no route, so that no store will be found either
+        family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, kind) as route:
+            route.connect(address)  # it sends nothing
+            local, remote = route.getsockname()[0], route.getpeername()[0]
+        if ipaddress.ip_address(own).is_loopback and local != remote and not ipaddress.ip_address(remote).is_loopback:
+            raise ExchangeError(
+                "RX0720", f"this worker listens on the loopback address {own}, which no other host can reach",
+                f"set GLOO_SOCKET_IFNAME to the network interface with the address {local}, which leads to the store",
+            )  # fmt: skip

@@ -3,24 +3,38 @@
 Each view has a log, to which all workers append records. They read the records in the same order, and the first records
 that complete the tally determine the next view. So all workers find the same one, without a vote or a leader.
 
-A view ends with the first record other than `Ready`. Then each member leaves its iteration and reports. The next view
-has the members that have reported and the processes that have joined, except the lost ones.
+A process that wants to join first writes an `Application`. The members then try to reach it, and each writes a
+`LinkReport`, while they train on. A view ends with the first `Join` or `Report`, or when a member is `Lost`. Then each
+member leaves its iteration and reports. The next view has the members that have reported and the processes that have
+joined, except the lost ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Sequence
 
 import msgspec
 
 from relaxc.runtime.detection.detector import Lost
 from relaxc.runtime.membership.view import Member, View
 
+LEFT = "it has left the run"
 
-class Ready(msgspec.Struct, frozen=True, tag=True):
-    """A member is ready to connect to the others of the view."""
+
+class Application(msgspec.Struct, frozen=True, tag=True):
+    """A process asks the members whether they can reach it."""
+
+    member: Member
+
+
+class LinkReport(msgspec.Struct, frozen=True, tag=True):
+    """The processes whose liveness sockets don't answer a member. The record replaces the member's earlier one."""
 
     member: str
+    unreached: tuple[str, ...]
+    seen: int
+    """How many records of the log the member had read when it last asked all processes."""
 
 
 class Join(msgspec.Struct, frozen=True, tag=True):
@@ -28,8 +42,7 @@ class Join(msgspec.Struct, frozen=True, tag=True):
 
     member: Member
     iteration: int | None = None
-    """The iteration of its weights, if it has loaded a checkpoint or was a member before. They are used only if no
-    member has the state of the run."""
+    """The iteration of its weights, if it has loaded a checkpoint or was a member before."""
     run_iteration: int = 0
     """How many iterations the run had finished, as far as this process knows."""
 
@@ -42,22 +55,48 @@ class Report(msgspec.Struct, frozen=True, tag=True):
     """How many iterations it has finished. None: it lacks the state of the run."""
 
 
-Record = Ready | Join | Report | Lost
+class Leave(msgspec.Struct, frozen=True, tag=True):
+    """A member begins no iteration after it has finished `iteration` of them. Members that go on end the view then."""
+
+    member: str
+    iteration: int
+
+
+class Done(msgspec.Struct, frozen=True, tag=True):
+    """A member has called detach(), and has completed its exchanges."""
+
+    member: str
+
+
+Record = Application | LinkReport | Join | Report | Leave | Done | Lost
 
 
 class Tally:
-    """The summary of the records in a view's log."""
+    """The summary of the records in a view's log. Its dictionaries have the ids of processes as keys."""
 
     def __init__(self, view: View, records: Sequence[Record] = ()) -> None:
-        self.view = view
+        self.view, self.count, self.run_iteration = view, 0, view.iteration
         self.processes = {member.id: member for member in view.members}
         """The members of `view`, and the processes that have joined since."""
-        self.reports: dict[str, int | None] = {}
-        """By process, the iteration of its report or its checkpoint."""
-        self.ready: set[str] = set()
+        self.present = dict(self.processes)
+        """The processes that are not lost."""
         self.lost: dict[str, str] = {}
-        """By process, the reason."""
-        self.run_iteration = view.iteration
+        """The reason for each lost process."""
+        self.reports: dict[str, int | None] = {}
+        """The iteration of each report or checkpoint."""
+        self.applicants: dict[str, Member] = {}
+        self.refused: dict[str, tuple[Member, str]] = {}
+        """The applicants that were turned away or have given up, with the reason."""
+        self.links: dict[str, LinkReport] = {}
+        self.leaves: dict[str, int] = {}
+        self.done: set[str] = set()
+        self.next_view: View | None = None
+        """The view after `view`, once the records determine it. Later records never change it."""
+        self.is_finished = False
+        """Whether all members that are not lost have called detach(). No view follows then."""
+        self._asked_at: dict[str, int] = {}
+        """The number of the last record that has named a process as unreached."""
+        self._applied_at = 0
         for record in records:
             self.add(record)
 
@@ -72,76 +111,117 @@ class Tally:
 
     @property
     def awaited(self) -> list[str]:
-        """The members that have to report, or to get ready while the view has not ended."""
-        done = self.reports.keys() | self.lost.keys() if self.has_ended else self.ready
-        return [id for id in self.processes if id not in done]
+        """The members that have not reported."""
+        return [id for id in self.present if id not in self.reports]
+
+    def unreached(self, id: str) -> set[str]:
+        """The present processes and the applicants that don't answer the process `id`."""
+        named = self.links[id].unreached if id in self.links else ()
+        return {other for other in named if other in self.present or other in self.applicants}
+
+    def owes_links(self, id: str) -> bool:
+        """Whether a process has to ask all others, since it was named as unreached or a process has applied.
+
+        Its record also shows that it is alive: a process that is silent and owes its record is stopped or cut off.
+        """
+        return (self.links[id].seen if id in self.links else 0) < max(self._asked_at.get(id, 0), self._applied_at)
 
     def add(self, record: Record) -> None:
-        """Apply a record. `Report` and `Lost` records from a lost process are ignored until it joins again."""
+        """Apply a record. The records of a lost process are ignored until it applies again."""
+        self.count += 1
+        if self.next_view is not None or self.is_finished:
+            return
         match record:
-            case Ready(member):
-                self.ready.add(member)
-            case Join(member, iteration, run_iteration):
+            case Application(member) if member.id not in self.present:
+                self.applicants[member.id], self._applied_at = member, self.count
+                self.refused.pop(member.id, None)
+            case LinkReport(id, unreached) if id in self.present:
+                self._asked_at.update(dict.fromkeys(set(unreached) - self.unreached(id), self.count))
+                self.links[id] = record
+            case Join(member, iteration, run_iteration) if self.view.accepts(member):
+                self.applicants.pop(member.id, None)
                 self.lost.pop(member.id, None)
-                self.processes[member.id] = member
+                self.processes[member.id] = self.present[member.id] = member
                 self.reports[member.id] = iteration
                 self.run_iteration = max(self.run_iteration, run_iteration)
-            case Report(member, iteration) if member in self.processes and member not in self.lost:
-                self.reports[member] = iteration
-            case Lost(member, by, reason) if member in self.processes and by not in self.lost:
-                self.lost[member] = reason
-                self.reports.pop(member, None)
+            case Report(id, iteration) if id in self.present:
+                self.reports[id] = iteration
+            case Leave(id, iteration) if id in self.present:
+                self.leaves[id] = iteration
+            case Done(id) if id in self.present:
+                self.done.add(id)
+            case Lost(id, by, reason) if by in self.present or by in self.applicants:
+                self._lose(id, reason)
+        self._release_leavers()
+        remaining = {member.id for member in self.view.members} & self.present.keys() if self.done else set()
+        self.is_finished = bool(remaining) and remaining <= self.done
+        if not self.is_finished and self.has_ended and self.obstacle is None:
+            self.next_view = self._form_view()
 
-    def obstacle(self, min_workers: int) -> str | None:
-        """The reason why the next view can't form, or why the members of this view can't connect. None if there is
-        none."""
-        if self.awaited:
-            return "records"
-        if not self.has_ended:
-            return None
-        if len(self.reports) < min_workers:
+    def _lose(self, id: str, reason: str) -> None:
+        if id in self.applicants:
+            self.refused[id] = self.applicants.pop(id), reason
+        elif id in self.present:
+            self.lost[id] = reason
+            for of_process in (self.present, self.reports, self.links, self.leaves):
+                of_process.pop(id, None)
+
+    def _release_leavers(self) -> None:
+        """A member that leaves isn't needed any more when a member that goes on has finished its last iteration."""
+        for leaver in self.leaves.keys() - self.reports.keys():
+            staying = (self.reports.get(m.id) for m in self.view.members if m.id not in self.leaves)
+            if any(iteration is not None and iteration >= self.leaves[leaver] for iteration in staying):
+                self._lose(leaver, LEFT)
+
+    @property
+    def candidates(self) -> list[Member]:
+        """The members of the next view so far. A run begins with the largest group of processes that don't differ."""
+        reported = [member for id, member in self.processes.items() if id in self.reports]
+        terms = Counter(member.terms for member in reported)
+        return [member for member in reported if member.terms == terms.most_common(1)[0][0]]
+
+    @property
+    def obstacle(self) -> str | None:
+        """The reason why the next view can't form. None if there is none."""
+        if len(self.reports) < len(self.present):
+            return "reports"
+        if not (members := self.candidates) or len(members) < members[0].min_workers:
             return "workers"
-        if self.run_iteration > 0 and all(iteration is None for iteration in self.reports.values()):
+        if self.run_iteration > 0 and all(self.reports[member.id] is None for member in members):
             return "state"  # random weights must not become the weights of the run
         return None
 
-    def next_view(self) -> View:
-        """The next view, if there is no obstacle."""
-        members = [member for id, member in self.processes.items() if id in self.reports]
+    def _form_view(self) -> View:
+        members = self.candidates
         hosts = list(dict.fromkeys(member.process.host for member in members))
         members.sort(key=lambda member: hosts.index(member.process.host))
-        survivors = [iteration for id, iteration in self.reports.items() if self.view.rank(id) is not None]
-        finished = [i for i in survivors if i is not None] or [i for i in self.reports.values() if i is not None]
-        return View(self.view.number + 1, tuple(members), max(finished, default=0))
+        iterations = {m.id: iteration for m in members if (iteration := self.reports[m.id]) is not None}
+        finished = [iterations[m.id] for m in self.view.members if m.id in iterations] or iterations.values()
+        return View(self.view.number + 1, tuple(members), max(finished, default=0), self.view.run or members[0].id)
+
+    def worst_connected(self) -> tuple[str, list[str]] | None:
+        """The process to exclude because of broken links, and the processes at their other ends.
+
+        It is the process with the most broken links, then the one that the fewest can reach, then the last one. None
+        if no link is broken, or while a process that is unreached may simply be stopped.
+        """
+        pairs = {(id, other) for id in self.present for other in self.unreached(id) if other in self.present}
+        if not pairs or any(self.owes_links(other) for _, other in pairs):
+            return None
+        named, ids = Counter(other for _, other in pairs), list(self.present)
+        ends = {id: [other for other in ids if (id, other) in pairs or (other, id) in pairs] for id in ids}
+        worst = max(reversed(ids), key=lambda each: (len(ends[each]), named[each]))
+        return worst, ends[worst]
 
 
-def next_view(view: View, records: Sequence[Record], min_workers: int) -> View | None:
-    """The view after `view`, or None if `records` do not determine it yet. Later records never change it."""
-    tally = Tally(view)
-    for record in records:
-        tally.add(record)
-        if tally.has_ended and tally.obstacle(min_workers) is None:
-            return tally.next_view()
-    return None
+def preferred_view(own: View, published: View, own_iteration: int, published_iteration: int) -> View:
+    """Which of two views the store has to hold: the one that this process knows, or the one that it has found there.
 
-
-def next_record(
-    member: Member, iteration: int | None, tally: Tally, lost: Mapping[str, str],
-    *, leaves: bool, run_iteration: int = 0,
-) -> Record | None:  # fmt: skip
-    """The record that a process appends to the log. None: it waits for others.
-
-    `lost` has the processes that this process has found ended or silent, with the reason. They come first: once all
-    have reported, the next view begins. `leaves`: this process ends the view, and doesn't want to connect to its
-    members.
+    They belong to different runs if new processes have reached an empty store long before the members. The run with
+    more iterations wins then. The numbers of the views in a store only grow, so that no two views share a log.
     """
-    for process, reason in lost.items():
-        if process in tally.processes and tally.lost.keys().isdisjoint({process, member.id}):
-            return Lost(process, member.id, reason)
-    if member.id in tally.reports:
-        return None
-    if member.id not in tally.processes or member.id in tally.lost:
-        return Join(member, iteration, run_iteration)
-    if leaves or tally.has_ended:
-        return Report(member.id, iteration)
-    return None if member.id in tally.ready else Ready(member.id)
+    if not own.number or not published.number or own.run == published.run:
+        return own if own.number > published.number else published
+    if own_iteration <= published_iteration:
+        return published
+    return View(max(own.number, published.number + 1), own.members, own_iteration, own.run)

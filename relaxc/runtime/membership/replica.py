@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from math import inf
 from typing import Any, TypeVar
 
 import msgspec
@@ -68,8 +69,11 @@ class Replica:
         return msgspec.convert(self.gather(result)[0], result_type)
 
     def make_detector(self, view: View, rank: int, silent: float, tracker: Tracker) -> FailureDetector:
-        """Start the failure detector of a view in which this replica has `rank`."""
-        return FailureDetector([member.process for member in view.members], rank, silent, tracker)
+        """Start the failure detector of a view in which this replica has `rank`.
+
+        `silent` applies to this replica's own shards. verdicts.py judges the silence of other members.
+        """
+        return FailureDetector([member.process for member in view.members], rank, inf, tracker)
 
     def close(self) -> None:
         """Stop the threads of the replica."""
@@ -123,7 +127,7 @@ class ShardedReplica(Replica):
             ) from error  # fmt: skip
 
     def make_detector(self, view: View, rank: int, silent: float, tracker: Tracker) -> FailureDetector:
-        self._detector = ShardDetector(view.members, self.shard, rank, silent, tracker)
+        self._detector, self._silent = ShardDetector(view.members, self.shard, rank, tracker), silent
         if not self._poller.is_alive():
             self._poller.start()
         return self._detector
@@ -134,7 +138,7 @@ class ShardedReplica(Replica):
         shard, tracker = (self.shard + 1) % self.shards, self._detector.tracker
         process = self._groups.detector.processes[shard]
         tracker.ask([process], 0)
-        if reason := tracker[process].verdict(self._detector.silent):
+        if reason := tracker[process].verdict(self._silent):
             self._detector.declare_lost(self._detector.rank, f"its shard {shard} is lost, since {reason}")
         return ASK_INTERVAL
 
@@ -146,9 +150,9 @@ class ShardedReplica(Replica):
 class ShardDetector(FailureDetector):
     """Asks the same shard of the other members. Its verdicts name the members."""
 
-    def __init__(self, members: Sequence[Member], shard: int, rank: int, silent: float, tracker: Tracker) -> None:
+    def __init__(self, members: Sequence[Member], shard: int, rank: int, tracker: Tracker) -> None:
         self._ids = {member.shards[shard].name: member.id for member in members}
-        super().__init__([member.shards[shard] for member in members], rank, silent, tracker)
+        super().__init__([member.shards[shard] for member in members], rank, inf, tracker)
 
     def take_verdicts(self) -> list[Lost]:
         verdicts = super().take_verdicts()

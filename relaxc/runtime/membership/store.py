@@ -1,27 +1,30 @@
-"""Wraps the TCPStore for a membership: adds timeouts, a log for each view, and a store for the process groups."""
+"""The keys of a run in the TCPStore: the latest view, a log for each view, and the run's iteration.
+
+The store holds nothing that the members can't write again, and no value in it is trusted to be well-formed.
+"""
 
 from __future__ import annotations
 
 import socket
-import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
-from queue import Empty, SimpleQueue
+from math import inf
 from typing import Any, TypeVar
 
 import msgspec
-from torch._C._distributed_c10d import Store, TCPStore  # not exported to type checkers
+from torch._C._distributed_c10d import PrefixStore, Store, TCPStore  # not exported to type checkers
 
-from relaxc.errors import ExchangeError
-from relaxc.runtime.membership.protocol import Ready, Record
+from relaxc.runtime.membership.protocol import Record
+from relaxc.runtime.membership.store_connection import StoreConnection, read
 from relaxc.runtime.membership.view import View
 
-POLL_INTERVAL = 0.02
+PATIENCE = 10.0
+"""Seconds without an answer after which a connection to the store is given up. Each new attempt waits twice as long."""
+CONNECT_TIMEOUT = 2.0
 """Seconds."""
-
-RUN_FINISHED = "finished"
-"""The key that exists when all members that were not lost have called detach()."""
+RECORDS = msgspec.json.Decoder(Record)
 
 T = TypeVar("T")
 
@@ -36,122 +39,117 @@ def serve(port: int, listener: socket.socket | None = None) -> TCPStore:
     return TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=descriptor)
 
 
-def call_with_timeout(seconds: float, call: Callable[..., T], *arguments: Any) -> T:
-    """Return `call(*arguments)`, a call of the store. Raises ExchangeError RX0604 if it fails or takes longer.
+def open_store(host: str, port: int, run: str, timeout: timedelta) -> Store:
+    """Connect to the keys of a run. Raises OSError at once if no store listens, where torch would retry and warn."""
+    socket.create_connection((host, port), CONNECT_TIMEOUT).close()
+    return PrefixStore(f"relaxc/{run}", TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout))
 
-    torch's own calls wait forever if the host of the store has lost its network, and ignore Ctrl-C.
-    """
-    results: SimpleQueue[tuple[T | None, Exception | None]] = SimpleQueue()
 
-    def run() -> None:
-        try:
-            results.put((call(*arguments), None))
-        except Exception as error:  # noqa: BLE001 - raised below
-            results.put((None, error))
-
-    threading.Thread(target=run, name="store call", daemon=True).start()
-    try:
-        result, error = results.get(timeout=seconds)
-    except Empty:
-        result, error = None, TimeoutError(f"no answer within {seconds:g} s")
-    if error is not None:
-        reason = (str(error).strip().splitlines() or ["no details"])[0][:200]
-        raise ExchangeError(
-            "RX0604", f"the connection to the store of the membership was lost ({reason})",
-            "start its host and all workers again; they continue from the last checkpoint",
-        ) from error  # fmt: skip
-    return result  # type: ignore[return-value]
+class StoreLostError(RuntimeError):
+    """The connection to the store has failed. `RunStore.connect` makes a new one."""
 
 
 class RunStore:
-    """The keys of a run: a log for each view, and a few values."""
+    """Reads and writes the keys of a run, for the watcher's thread. All calls may raise StoreLostError."""
 
-    def __init__(self, store: Any, timeout: float) -> None:
-        """`store`: a TCPStore or a part of it. `timeout`: seconds after which a call raises ExchangeError RX0604."""
-        self.store, self._timeout = store, timeout
+    def __init__(self, open_store: Callable[[], Store]) -> None:
+        self.shared = StoreConnection(open_store)
+        """The connection for all other threads. It is replaced together with this object's own connection."""
+        self.connected_at: float | None = None
+        """When the connections were made, in seconds of the monotonic clock. None while there are none."""
+        self.latency = inf
+        """Half of the shortest round trip so far, in seconds."""
+        self.error = "no answer"
+        """Why the last connection has failed."""
+        self.published: View | None = View(0)
+        """The view that the store had when it was last asked. None if the value was malformed."""
+        self._open_store, self._own, self._patience = open_store, StoreConnection(open_store), PATIENCE
+        self._published_text, self._is_closed = b"", False
 
-    def append(self, view: int, record: Record) -> None:
-        call_with_timeout(self._timeout, self._append, view, record)
+    def connect(self) -> None:
+        """Make new connections unless the present ones work, and wait for them."""
+        if self._own.error is not None and not self._is_closed:
+            self.shared, self._own = StoreConnection(self._open_store), StoreConnection(self._open_store)
+        for connection in (self._own, self.shared):
+            connection.call(lambda _: None, self._check)
+        self.connected_at, self._patience = time.monotonic(), PATIENCE
 
-    def _append(self, view: int, record: Record) -> None:
-        self.store.append(f"log/{view}", msgspec.json.encode(record).decode() + "\n")
-        if not isinstance(record, Ready):
-            self.store.set(f"ended/{view}", "1")
+    def close(self, seconds: float) -> None:
+        """End the connections. Wait `seconds` at most for each call that is under way."""
+        self._is_closed = True
+        for connection in (self._own, self.shared):
+            connection.close("the connection is closed", seconds)
 
-    def read_log(self, view: int) -> list[Record]:
-        return [msgspec.json.decode(line, type=Record) for line in self.get(f"log/{view}").splitlines()]
+    @property
+    def is_away(self) -> bool:
+        return self.connected_at is None or self._own.is_away(1.0)
 
-    def has_ended(self, view: int) -> bool:
-        """Whether the log has records that end the view. Sends less than `read_log`."""
-        return bool(call_with_timeout(self._timeout, self.store.check, [f"ended/{view}"]))
+    def call_shared(self, function: Callable[[Any], T], seconds: float) -> T:
+        """Return `function(store)`, or raise StoreLostError after `seconds`. Any thread may call this method."""
+        connection = self.shared
 
-    def last_view(self) -> View:
-        """Return the last published view, or view 0 if there is none. A newer view may already have begun."""
-        text = self.get("view")
-        return msgspec.json.decode(text, type=View) if text else View(0)
+        def give_up(waited: float) -> None:
+            if waited > seconds or connection.error is not None:
+                raise StoreLostError(connection.error or "no answer")
 
-    def begin(self, view: View) -> None:
-        """Publish a view, so that processes that join find the run."""
-        self.set("view", msgspec.json.encode(view).decode())
+        return connection.call(function, give_up)
 
-    def read_iteration(self) -> int:
-        """How many iterations the run has finished, as of about a second ago."""
-        return int(self.get("iteration") or 0)
+    def _call(self, function: Callable[[Any], T]) -> T:
+        self._check(0.0)
+        return self._own.call(function, self._check)
+
+    def _check(self, seconds: float) -> None:
+        error = self._own.error or self.shared.error
+        if error is None and seconds > self._patience:
+            error, self._patience = f"no answer within {self._patience:g} s", 2 * self._patience
+        if error is not None:
+            self.error, self.connected_at = error, None
+            self._own.close(error)
+            self.shared.close(error)
+            raise StoreLostError(error)
 
     def get(self, key: str) -> bytes:
         """The value of `key`, or nothing."""
-        return call_with_timeout(self._timeout, lambda: self.store.get(key) if self.store.check([key]) else b"")
+        started = time.monotonic()
+        value = self._call(lambda store: read(store, key))
+        self.latency = min(self.latency, (time.monotonic() - started) / 2)
+        return value or b""
 
-    def set(self, key: str, value: str) -> None:
-        call_with_timeout(self._timeout, self.store.set, key, value)
+    def set(self, key: str, value: bytes) -> None:
+        self._call(lambda store: store.set(key, value))
 
-    def set_default(self, key: str, value: str) -> str:
-        """Set `key` if no worker has done so, and return its value."""
-        return str(call_with_timeout(self._timeout, self.store.compare_set, key, "", value), "utf-8")
+    def append(self, view: int, records: Sequence[Record]) -> None:
+        """Append records to a log. They begin with a new line, since the line before them may be cut short."""
+        lines = b"\n" + msgspec.json.Encoder().encode_lines(records)
+        self._call(lambda store: store.append(f"log/{view}", lines))
+
+    def read_view(self) -> None:
+        """Update `published`. A newer view may already have been determined."""
+        self._set_published(self.get("view"))
+
+    def replace_view(self, view: View) -> None:
+        """Publish `view`, unless another process has replaced `published` meanwhile. Update `published`."""
+        old, new = self._published_text, msgspec.json.encode(view)
+        now = self._call(lambda store: store.compare_set("view", old, new))
+        self._set_published(b"" if now == old != new else now)  # the store returns `old` for a missing key
+
+    def _set_published(self, text: bytes) -> None:
+        self._published_text = text
+        try:
+            self.published = msgspec.json.decode(text, type=View) if text else View(0)
+        except (msgspec.DecodeError, ValueError):
+            self.published = None
+
+    def read_iteration(self) -> int:
+        """How many iterations the run has finished, as of about a second ago. A malformed value is not 0 either."""
+        text = self.get("iteration") or b"0"
+        return int(text) if text.isdigit() and len(text) < 19 else 1
 
 
-class ViewStore(Store):
-    """The keys of one view, for torch.distributed. Every wait ends when the view does.
-
-    So a member that fails while process groups connect doesn't block them until the timeout.
-    """
-
-    def __init__(self, store: Store, timeout: float, check_view: Callable[[], None]) -> None:
-        """`check_view` is called many times while a worker waits, and raises an exception when the view has ended."""
-        super().__init__()
-        self._store, self._timeout, self._check_view = store, timeout, check_view
-
-    def set(self, key: str, value: str) -> None:
-        call_with_timeout(self._timeout, self._store.set, key, value)
-
-    def get(self, key: str) -> bytes:
-        self.wait([key])
-        return call_with_timeout(self._timeout, self._store.get, key)
-
-    def add(self, key: str, value: int) -> int:
-        return call_with_timeout(self._timeout, self._store.add, key, value)
-
-    def compare_set(self, key: str, expected: str, desired: str) -> bytes:
-        return call_with_timeout(self._timeout, self._store.compare_set, key, expected, desired)
-
-    def check(self, keys: Sequence[str]) -> bool:
-        self._check_view()
-        return self._has(keys)
-
-    def _has(self, keys: Sequence[str]) -> bool:
-        return call_with_timeout(self._timeout, self._store.check, list(keys))
-
-    def delete_key(self, key: str) -> bool:
-        return call_with_timeout(self._timeout, self._store.delete_key, key)
-
-    def num_keys(self) -> int:
-        return call_with_timeout(self._timeout, self._store.num_keys)
-
-    def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        seconds = self._timeout if timeout is None else timeout.total_seconds()
-        end = time.monotonic() + seconds
-        while not self._has(keys):
-            self._check_view()
-            if time.monotonic() > end:
-                raise RuntimeError(f"{', '.join(keys)} did not appear in the store within {seconds:g} s")
-            time.sleep(POLL_INTERVAL)
+def parse_log(text: bytes) -> tuple[list[Record], int]:
+    """Return the records of a log, and the number of malformed lines. All workers skip the same lines."""
+    records, lines = [], text.split(b"\n")
+    for line in filter(None, lines):
+        with suppress(msgspec.DecodeError, ValueError):
+            records.append(RECORDS.decode(line))
+    return records, len(lines) - lines.count(b"") - len(records)

@@ -16,6 +16,14 @@ class Member(msgspec.Struct, frozen=True):
     """Its liveness socket."""
     shards: tuple[Process, ...] = ()
     """If the member is a sharded replica, the liveness sockets of all its ranks. `process` is the first one."""
+    min_workers: int = 1
+    facts: str = ""
+    """A hash of its plan, model and optimizers (facts.py)."""
+
+    @property
+    def terms(self) -> tuple[int, int, str]:
+        """The values that are equal for all members of a run."""
+        return len(self.shards), self.min_workers, self.facts
 
     @property
     def id(self) -> str:
@@ -34,6 +42,16 @@ class View(msgspec.Struct, frozen=True):
     members: tuple[Member, ...] = ()
     iteration: int = 0
     """How many iterations the run had finished when the view began."""
+    run: str = ""
+    """The id of the first member of view 1. It tells two runs apart that have the same name."""
+
+    def __post_init__(self) -> None:
+        if bool(self.number) != bool(self.members):  # a malformed view from the store
+            raise ValueError(f"view {self.number} has {len(self.members)} members")
+
+    def accepts(self, member: Member) -> bool:
+        """Whether a process doesn't differ from the members."""
+        return not self.members or self.members[0].terms == member.terms
 
     def rank(self, id: str) -> int | None:
         """The rank of the process `id`, or None if it isn't a member."""

@@ -10,12 +10,13 @@ from typing import NoReturn
 from relaxc.errors import ExchangeError
 from relaxc.runtime.comm.failure import FailureMonitor, first_line
 from relaxc.runtime.comm.process_groups import ProcessGroups
+from relaxc.runtime.membership.current_view import StaleViewError
 from relaxc.runtime.membership.membership import Membership
 
 GRACE = 0.5
 """Seconds that a pending exchange may still take after the view has ended, for example because a process joins."""
-LOST_WORKER_CODES = ("RX0602", "RX0603", "RX0622", "RX0624")
-"""The codes of errors that a lost worker causes. All other errors would also happen in the next view."""
+LOST_WORKER_CODES = ("RX0602", "RX0603", "RX0622", "RX0623", "RX0624", "RX0629")
+"""The codes of errors that a lost or hanging worker causes. All other errors would also happen in the next view."""
 
 
 class ViewMonitor(FailureMonitor):
@@ -33,6 +34,8 @@ class ViewMonitor(FailureMonitor):
     def suppress_lost_worker(self) -> Iterator[None]:
         try:
             yield
+        except StaleViewError:
+            self.view_ended = True
         except ExchangeError as error:
             if error.code not in LOST_WORKER_CODES:
                 raise
@@ -43,7 +46,8 @@ class ViewMonitor(FailureMonitor):
 
     def raise_if_failed(self) -> None:
         super().raise_if_failed()
-        if not self._membership.change_requested:
+        current = self._membership.current
+        if not current.has_ended and current.begun <= current.last_exchange:
             self._change_seen = 0.0
         elif not self._change_seen:
             self._change_seen = time.monotonic()

@@ -1,105 +1,164 @@
-"""A thread that watches the current view, so that the training thread only has to read a flag.
+"""The threads of a membership, so that the training thread only has to read a flag.
 
-It appends the verdicts of the failure detector to the log of the view, and so ends the view.
+One thread reads the log of the view, appends this process's records, and connects again when the store was lost.
+Another one asks the liveness sockets, since a silent socket makes it wait.
 """
 
 from __future__ import annotations
 
-import atexit
-import os
-import signal
 import time
-from collections.abc import Callable
+from math import inf
 
-from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.runtime.detection.detector import FailureDetector
+from relaxc.runtime.detection.liveness import Process
 from relaxc.runtime.detection.poller import Poller
-from relaxc.runtime.membership.protocol import Tally
-from relaxc.runtime.membership.store import RunStore
+from relaxc.runtime.detection.tracker import ENDED, Tracker
+from relaxc.runtime.membership.agreement import Agreement
+from relaxc.runtime.membership.current_view import CurrentView
+from relaxc.runtime.membership.protocol import Record, Tally
+from relaxc.runtime.membership.store import RunStore, StoreLostError, parse_log
 from relaxc.runtime.membership.view import View
 
-INTERVAL = 0.5
-"""Seconds between two checks of the store. Each check also asks the next rank whether it is alive."""
+RETRY_INTERVAL = 0.1
+"""Seconds between two attempts to reach the store."""
+CHECKS_PER_VIEW_READ = 10
+"""After so many reads of the log, the published view is read too, and rank 0 writes the iteration."""
+HURRY = 5
+"""The log is read so many times as often while the training thread waits."""
 EXIT_TIMEOUT = 2.0
 """Seconds to wait for a thread before the process ends."""
 
 
-class StaleViewError(RuntimeError):
-    """The members are about to change, so that they can't connect in the current view any more."""
-
-
-class CurrentView:
-    """A view, and whether it has ended. Each view has its own object, which two threads use."""
-
-    def __init__(self, view: View) -> None:
-        self.view, self.has_ended = view, False
-        self.abort_connections: Callable[[], None] | None = None
-        """Set while a plan has connections to the members."""
-
-    def abort(self) -> None:
-        """End the view on this worker, and make all waits for its members fail."""
-        self.has_ended = True
-        if (abort := self.abort_connections) is not None:
-            self.abort_connections = None
-            abort()
-
-    def check(self) -> None:
-        if self.has_ended:
-            raise StaleViewError(f"view {self.view.number} has ended")
+def poll_interval(workers: int) -> float:
+    """Seconds between two reads of the log. A run of 10 to 100 workers reads it 100 times a second in all."""
+    return min(max(workers / 100, 0.1), 1.0)
 
 
 class Watcher:
-    def __init__(self, store: RunStore, iteration: Callable[[], int]) -> None:
-        """Start the thread. `iteration` returns how many iterations this worker has finished."""
-        self._store, self._iteration, self._published = store, iteration, iteration()
-        self._watched: tuple[CurrentView, FailureDetector] | None = None
-        self._launcher = os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None
-        self._poller = Poller("membership", self._poll)
-        self._poller.start()
-        atexit.register(self.stop)
+    """Keeps `current` up to date. On the first shard of a member it also lets the `agreement` take its steps."""
 
-    def watch(self, current: CurrentView, detector: FailureDetector) -> None:
-        """Watch a new view. `has_ended` becomes True when it ends."""
-        self._watched = current, detector
+    def __init__(self, store: RunStore, tracker: Tracker, timeout: float) -> None:
+        """Start the threads."""
+        self.iteration, self.iteration_ended = 0, -inf
+        """How many iterations this worker has finished, and when it finished the last one by the monotonic clock."""
+        self.agreement: Agreement | None = None
+        self.watched: tuple[CurrentView, FailureDetector] | None = None
+        self.tally = Tally(View(0))
+        """The summary of the log that was read last."""
+        self.store, self._tracker, self._timeout = store, tracker, timeout
+        self._log_text, self._checks, self._malformed = b"", 0, 0
+        self._restored_at: float | None = None
+        self._is_lost = self._is_stopped = False
+        self._to_ask: dict[Process, float] = {}
+        self.poller, self._asker = Poller("relaxc membership", self._poll), Poller("relaxc liveness", self._ask)
+        self.poller.start()
+        self._asker.start()
 
     def stop(self) -> None:
-        """End the thread. This also runs when the process ends without `Membership.close()`."""
-        self._watched = None
-        self._poller.stop(EXIT_TIMEOUT)
+        """End the threads and the connections to the store."""
+        self._is_stopped = True
+        if self.watched is not None:
+            self.watched[0].has_ended = True
+        self._asker.stop(0)
+        self.store.close(EXIT_TIMEOUT / 2)
+        self.poller.stop(EXIT_TIMEOUT)
+
+    def _due(self) -> list[Process]:
+        return [process for process, since in self._to_ask.items() if self._tracker[process].asked < since]
+
+    def _ask(self) -> float:
+        if due := self._due():
+            were_known = all(self._tracker[process].answer for process in due)
+            self._tracker.ask(due, 0)
+            if not were_known or any(self._tracker[process].no_answer for process in due):
+                self.poller.wake()
+        return 1.0
 
     def _poll(self) -> float:
-        self._end_with_launcher()
-        if (watched := self._watched) is not None:
-            current, detector = watched
-            if not current.has_ended or current.abort_connections is not None:
-                try:
-                    self._check(current, detector)
-                except ExchangeError:  # the store is lost, which `change` then reports
-                    current.abort()
-        return INTERVAL
+        try:
+            if self.store.connected_at is None:
+                self.store.connect()
+                if self._is_lost:
+                    logger.info("the store is back")
+                self._is_lost = False
+            return self._check()
+        except StoreLostError as error:
+            if self.watched is not None and not self._is_lost and not self._is_stopped:
+                logger.warning("the store is lost (%s); training goes on until the members have to change", error)
+                self._is_lost = True
+            return RETRY_INTERVAL
 
-    def _check(self, current: CurrentView, detector: FailureDetector) -> None:
-        """Write new verdicts, and find out whether the view has ended."""
-        view = current.view
-        # Ask even if no worker waits, as between two rounds of local steps, or while only a GPU waits for NCCL.
-        detector.ask_soon([(detector.rank + 1) % len(view.members)])
-        for verdict in detector.take_verdicts():
-            self._store.append(view.number, verdict)
-        if self._store.has_ended(view.number):
+    def _check(self) -> float:
+        """Read the log, and append the records that follow from it. Return the seconds until the next check."""
+        agreement, watched = self.agreement, self.watched
+        if agreement is not None:
+            self._begin_asking(agreement)  # the answers arrive while the store is read
+            self._check_published(agreement)
+        if (view := agreement.view if agreement else watched[0].view if watched else None) is None:
+            return 1.0
+        tally, records = self._read_log(view), list[Record]()
+        if watched is not None:
+            self._update(*watched, tally)
+            # The agreement judges the liveness sockets itself. Other verdicts are about failed exchanges or shards.
+            verdicts = watched[1].take_verdicts()
+            records += [verdict for verdict in verdicts if verdict.reason != ENDED and not watched[0].is_aborted]
+        if agreement is not None:
+            is_training = time.monotonic() - self.iteration_ended < self._timeout / 2
+            records += agreement.step(tally, self.iteration, is_training)
+        if records:
+            self.store.append(view.number, records)
+        waits = agreement is not None and (agreement.request is not None or agreement.is_done or agreement.farewell)
+        if (records and not tally.is_finished and tally.next_view is None) or (agreement and agreement.view != view):
+            return 0.001
+        return poll_interval(len(tally.processes)) / (HURRY if waits else 1)
+
+    def _begin_asking(self, agreement: Agreement) -> None:
+        self._to_ask = agreement.to_ask(self.tally) if agreement.view == self.tally.view else {}
+        if self._due():
+            self._asker.wake()
+
+    def _check_published(self, agreement: Agreement) -> None:
+        """Make sure that the store has this process's view, or follow the newer view that it has."""
+        self._checks += 1
+        if self._restored_at != (connected_at := self.store.connected_at):
+            agreement.restore(self.iteration)
+            self._restored_at = connected_at
+        elif self._checks % CHECKS_PER_VIEW_READ == 0 or not agreement.view.number:
+            self.store.read_view()
+            if self.store.published != agreement.view:  # the log has the reason, if this worker was excluded
+                agreement.step(self._read_log(agreement.view), self.iteration, is_training=False)
+                agreement.publish(agreement.view, self.iteration)
+            current, detector = self.watched or (None, None)
+            if current and detector and detector.rank == 0 and current.view == agreement.view and current.begun:
+                self.store.set("iteration", b"%d" % self.iteration)
+
+    def _read_log(self, view: View) -> Tally:
+        text = self.store.get(f"log/{view.number}")
+        if view != self.tally.view:
+            for process in set(self._tracker) - {p for m in view.members for p in (m.process, *m.shards)}:
+                self._tracker.pop(process, None)
+        if (view, text) != (self.tally.view, self._log_text):
+            records, malformed = parse_log(text)
+            if malformed > (self._malformed if view == self.tally.view else 0):
+                logger.warning("the key log/%d of the store has a malformed line, which is skipped", view.number)
+            self.tally, self._log_text, self._malformed = Tally(view, records), text, malformed
+        return self.tally
+
+    def _update(self, current: CurrentView, detector: FailureDetector, tally: Tally) -> None:
+        """Tell the training thread whether its view has ended, and abort its connections if a member has left them."""
+        members, own = current.view.members, current.view.members[detector.rank].id
+        if tally.view != current.view:
+            current.is_excluded = tally.view.rank(own) is None
+            current.abort()
+            return
+        detector.lost = {rank: tally.lost[m.id] for rank, m in enumerate(members) if m.id in tally.lost}
+        current.is_excluded = own in tally.lost
+        leaves = [iteration for id, iteration in tally.leaves.items() if id != own]
+        current.last_exchange = min([current.last_exchange, *leaves])
+        if len(members) - len(leaves) >= members[0].min_workers:
+            current.last_iteration = min(current.last_iteration, current.last_exchange)
+        if tally.has_ended or current.connection is not self.store.shared:
             current.has_ended = True
-            tally = Tally(view, self._store.read_log(view.number))
-            detector.lost = {rank: tally.lost[m.id] for rank, m in enumerate(view.members) if m.id in tally.lost}
-            if tally.lacks_a_member:
-                current.abort()
-        if detector.rank == 0 and self._iteration() != self._published:
-            self._published = self._iteration()
-            self._store.set("iteration", str(self._published))
-
-    def _end_with_launcher(self) -> None:
-        """End this process if torchrun was killed. Nothing would restart it, and a new torchrun starts another one."""
-        if self._launcher not in {None, os.getppid()}:
-            logger.error("torchrun has ended, so this worker ends too")
-            os.kill(os.getpid(), signal.SIGTERM)
-            time.sleep(10)  # for a handler of the user
-            os.kill(os.getpid(), signal.SIGKILL)
+        if tally.lacks_a_member or current.begun > current.last_iteration:
+            current.abort()

@@ -6,11 +6,8 @@ caught. This comparison is the only protection, so it covers every message.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
-
-import msgspec
-from torch._C._distributed_c10d import Store  # not exported to type checkers
 
 from relaxc import version
 from relaxc.errors import ExchangeError, RelaxError
@@ -19,16 +16,13 @@ from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
 from relaxc.runtime.comm.averaging import digest, tensors_of
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
 from relaxc.runtime.comm.transport_choice import TransportChoice, Vote, choose_transport
+from relaxc.runtime.membership.facts import Facts, difference, hash_of
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.optimizer_checks import optimizer_facts
 from relaxc.runtime.setup.sharding import PASS_REPLICAS, part_facts
 from relaxc.schedule.actions import Piece
 from relaxc.schedule.nodes import local_sizes_of
 
-RUN = "run"
-"""The key of the store with the facts of a run."""
-Facts = Mapping[str, Any]
-"""Facts are compared in their order. The value of a fact is a string, or a list whose first different item is named."""
 PART = "their part of a parameter"
 
 
@@ -51,13 +45,18 @@ def compare_workers(
         {} if is_handed_over else optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
     )
     facts = model_facts(checked, options.check_every) | _schedule_facts(scheduled) | optimizers
+    if is_handed_over:  # they were compared in detail before the workers joined
+        facts = {"facts": hash_of(facts)}
     messages = _message_sizes(scheduled.schedule.pieces)
     values = "" if is_handed_over else digest(tensors_of(checked.training.model))
     answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
     answers = _gather(groups, answer | messages | {"vote": vote})
     _raise_refusals(answers)
+    if is_handed_over:
+        _exclude_minority(answers, groups.rank)
     _compare_facts([answer["facts"] for answer in answers], [answer["spec"] for answer in answers])
-    _compare_messages(answers)
+    for sender, receiver in _unequal_messages(answers):
+        raise ExchangeError("RX0601", f"ranks {sender} and {receiver} differ in the sizes of their messages")
     transport = choose_transport([Vote(*a["vote"]) for a in answers])
     return Comparison(all(a["values"] == values for a in answers), max(a["latency"] for a in answers), transport)
 
@@ -122,21 +121,38 @@ def _message_sizes(pieces: Iterable[Piece]) -> dict[str, dict[int, list[tuple[in
     return {kind: {peer: sorted(messages) for peer, messages in peers.items()} for kind, peers in sizes.items()}
 
 
-def record_run(facts: Facts, store: Store) -> None:
-    """Record the facts that the workers of a run have in common, for processes that join later."""
-    store.set(RUN, msgspec.json.encode(facts).decode())
+def run_facts(checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions) -> Facts:
+    """The facts that a process must share with the members before it may join. `scheduled` is for `min_workers`.
+
+    The settings and states of the optimizers are not among them, since the process takes them over.
+    """
+    training = checked.training
+    return {
+        **model_facts(checked, options.check_every),
+        "number of connections": str(checked.compiled.connections),
+        "transport": options.transport.replace("auto", "gloo"),
+        "optimizer": [
+            f"{type(optimizer).__name__} with groups of {[len(g['params']) for g in optimizer.param_groups]} parameters"
+            for optimizer in training.optimizers
+        ],
+        "object of `state=`": [type(item).__name__ for item in training.shared],
+        **_schedule_facts(scheduled),
+    }
 
 
-def compare_with_run(facts: Facts, store: Store) -> None:
-    """Raises ExchangeError (RX0601) if this process differs from the run that it is about to join. The run goes on."""
-    run = msgspec.json.decode(store.get(RUN)) if store.check([RUN]) else {}
-    for what, value in facts.items() if run else ():
-        difference = _difference(run.get(what), value)
-        if difference:
-            raise ExchangeError(
-                "RX0601", f"this worker differs in {what}: the run has {difference[0]}, the worker {difference[1]}",
-                "start it again with the plan, model and versions of the others",
-            )  # fmt: skip
+def _exclude_minority(answers: Sequence[Mapping[str, Any]], rank: int) -> None:
+    """Raises ExchangeError if the members of a view differ: RX0601 on the members that differ from most, and RX0602 on
+    the others, which go on in the next view. Of two members whose messages don't fit, the higher rank ends."""
+    facts = [answer["facts"] for answer in answers]
+    common = max(facts, key=facts.count)
+    different = [r for r, each in enumerate(facts) if each != common] or [max(p) for p in _unequal_messages(answers)]
+    if rank in different:
+        raise ExchangeError(
+            "RX0601", f"this worker's buckets or messages differ from the others' among {len(answers)} workers",
+            "start it again with the plan, model, optimizers and versions of the others",
+        )  # fmt: skip
+    if different:
+        raise ExchangeError("RX0602", f"rank {different[0]} differs from the other members")
 
 
 def _raise_refusals(answers: Sequence[Mapping[str, Any]]) -> None:
@@ -153,33 +169,19 @@ def _compare_facts(all_facts: Sequence[Facts], specs: Sequence[str]) -> None:
     first = all_facts[0]
     for what in first:
         for rank, facts in enumerate(all_facts):
-            difference = _difference(first[what], facts.get(what))
-            if difference:
+            if items := difference(first[what], facts.get(what, [])):
                 if what == "plan":
-                    difference = (f"{specs[0]} ({difference[0]})", f"{specs[rank]} ({difference[1]})")
+                    items = (f"{specs[0]} ({items[0]})", f"{specs[rank]} ({items[1]})")
                 raise ExchangeError(
                     "RX0601",
-                    f"the workers differ in {what}: rank 0 has {difference[0]}, rank {rank} has {difference[1]}",
+                    f"the workers differ in {what}: rank 0 has {items[0]}, rank {rank} has {items[1]}",
                     PASS_REPLICAS if what == PART else "give every worker the same plan, model, optimizer and versions",
                 )  # fmt: skip
 
 
-def _difference(left: Any, right: Any) -> tuple[str, str] | None:
-    if left == right:
-        return None
-    if isinstance(left, list):
-        length = max(len(left), len(right))
-        pairs = ((_item(left, i), _item(right, i)) for i in range(length))
-        return next(pair for pair in pairs if pair[0] != pair[1])
-    return str(left), str(right)
-
-
-def _item(items: Sequence[str], index: int) -> str:
-    return items[index] if index < len(items) else "none"
-
-
-def _compare_messages(answers: Sequence[Mapping[str, Any]]) -> None:
+def _unequal_messages(answers: Sequence[Mapping[str, Any]]) -> Iterator[tuple[int, int]]:
+    """Yield each sender and receiver that differ in the sizes of their messages."""
     for sender, sent in enumerate(answers):
         for receiver, received in enumerate(answers):
             if sent["send"].get(receiver, []) != received["receive"].get(sender, []):
-                raise ExchangeError("RX0601", f"ranks {sender} and {receiver} differ in the sizes of their messages")
+                yield sender, receiver

@@ -23,6 +23,7 @@ from relaxc.runtime.execution.lockstep_group import GroupSettings, LockstepGroup
 from relaxc.runtime.execution.module_waits import find_waits
 from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
 from relaxc.runtime.execution.plan_programs import PlanPrograms
+from relaxc.runtime.membership.current_view import ViewStore
 from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.model.optimizer_groups import OptimizerGroup
 from relaxc.runtime.setup.binding import bind_bucket, make_engine
@@ -109,11 +110,12 @@ class _AsyncExchangeMaker:
         """`make_engine` makes the engine of one exchange from its process group."""
         self._groups, self._failures, self._transfers, self._make_engine = groups, failures, transfers, make_engine
         self._exchanges: list[AsyncExchange] = []
+        timeout = groups.timeout.total_seconds()
         if membership is None:
-            store = PrefixStore("asynchronous", groups.store)
+            self._matchmaker = Matchmaker(PrefixStore("asynchronous", groups.store), groups.detector, timeout)
         else:  # `groups.store` fails as soon as the view ends, but this worker completes its iteration
-            store = PrefixStore(f"asynchronous/{membership.view.number}", membership.store)
-        self._matchmaker = Matchmaker(store, groups.detector, groups.timeout.total_seconds())
+            store = ViewStore(membership.current, "asynchronous", timeout, for_connecting=False)
+            self._matchmaker = Matchmaker(store, groups.detector, timeout)
 
     def make(self, group: LockstepGroup) -> dict[int, AsyncExchange]:
         blocks = sorted({t.block for t in group.program.transfers if t.asynchronous})

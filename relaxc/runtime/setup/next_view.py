@@ -9,12 +9,13 @@ from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPla
 from relaxc.runtime.comm.failure import first_line
 from relaxc.runtime.comm.objects import encode
 from relaxc.runtime.comm.process_groups import CollectiveError
-from relaxc.runtime.membership.end_of_run import CONNECTED, announce
+from relaxc.runtime.membership.agreement import REACH_EACH_OTHER
+from relaxc.runtime.membership.current_view import StaleViewError
 from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.membership.view_monitor import LOST_WORKER_CODES
 from relaxc.runtime.setup.arguments import AttachOptions
-from relaxc.runtime.setup.consistency import compare_with_run, model_facts, record_run
+from relaxc.runtime.setup.consistency import run_facts
 from relaxc.runtime.setup.groups import join_members
 from relaxc.runtime.setup.steps import connect, prepare
 from relaxc.runtime.setup.worker_counts import refuse_worker_counts
@@ -22,8 +23,9 @@ from relaxc.runtime.state.carried_state import CarriedState, collect
 from relaxc.runtime.state.handover import Handover
 from relaxc.runtime.state.sharded_handover import align_shards
 
-MAX_FAILURES = 5
-"""How often attach may fail again with the same members. A lost worker isn't the cause then."""
+MAX_FAILURES = 3
+"""How often attach may fail again with the same members before a process without the state of the run ends. A lost
+worker isn't the cause then. The other members end later, from the highest rank on, so that each time only one ends."""
 
 
 def join_run(checked: CheckedModel, options: AttachOptions, progress: Progress) -> tuple[ScheduledPlan, Connection]:
@@ -33,17 +35,12 @@ def join_run(checked: CheckedModel, options: AttachOptions, progress: Progress) 
     """
     membership = options.membership
     assert membership is not None
-    replica, facts = membership.replica, model_facts(checked, options.check_every)
-    with replica.together():
+    with membership.replica.together():
         refuse_worker_counts(checked.compiled, membership.min_workers)
-        prepare(checked, 0, membership.min_workers)  # a mistake ends this process alone
+        scheduled = prepare(checked, 0, membership.min_workers)  # a mistake ends this process alone
         encode(checked.training.copy_settings())  # refuses values that can't be sent to another worker
-        if replica.shard == 0:
-            compare_with_run(facts, membership.store)
-    scheduled, connection = join_next_view(checked, options, progress, None)
-    if connection.groups.rank == 0 and replica.shard == 0:
-        record_run(facts, membership.store)
-    return scheduled, connection
+    membership.facts = run_facts(checked, scheduled, options)
+    return join_next_view(checked, options, progress, None)
 
 
 def join_next_view(
@@ -56,39 +53,50 @@ def join_next_view(
 
     Raises ExchangeError if the run can't continue, and the errors of attach.
     """
+    assert options.membership is not None
+    try:
+        return _connect_in_next_view(checked, options, progress, carried)
+    except BaseException as error:  # the members must not wait for this process, even if it lives on
+        options.membership.close(f"it has ended with {first_line(str(error) or type(error).__name__)}")
+        raise
+
+
+def _connect_in_next_view(
+    checked: CheckedModel, options: AttachOptions, progress: Progress, carried: CarriedState | None
+) -> tuple[ScheduledPlan, Connection]:
     membership = options.membership
     assert membership is not None
     members, failures = None, 0
     while True:
-        membership.change((membership.iteration or None) if carried is None else progress.iterations)
+        run = membership.current.view.run
+        view = membership.change((membership.iteration or None) if carried is None else progress.iterations)
+        if run and view.run != run:  # this worker had begun a second run in an empty store
+            carried, progress.last_result = None, (0, 0)
         failures = failures + 1 if membership.view.members == members else 0
         members = membership.view.members
         connection = None
         try:
             with membership.replica.together():
                 groups = join_members(checked.compiled, membership, options.timeout)
-                membership.set_abort_callback(groups.abort)
+                membership.current.abort_connections = groups.abort
                 scheduled = prepare(checked, groups.rank, groups.workers)
                 start_handover = partial(Handover, checked.training, scheduled, groups, membership, progress, carried)
                 connection = connect(checked, scheduled, options, groups, start_handover)
-        except (CollectiveError, ExchangeError) as error:
+        except (CollectiveError, StaleViewError, ExchangeError) as error:
             if isinstance(error, ExchangeError) and error.code not in LOST_WORKER_CODES:
                 raise
-            if failures == MAX_FAILURES:
+            if failures >= MAX_FAILURES + (0 if carried is None else membership.workers - membership.rank):
                 raise _not_connected(membership, error) from error
             if connection is not None and carried is not None:  # only another shard has failed
                 carried = collect(scheduled, connection)
         else:
             align_shards(membership.replica, checked.training, progress, connection)
             membership.iteration = progress.iterations
-            announce(membership, CONNECTED)
             return scheduled, connection
 
 
 def _not_connected(membership: Membership, error: Exception) -> ExchangeError:
     others = [member for rank, member in enumerate(membership.view.members) if rank != membership.rank]
     names = ", ".join(f"{member.name} ({member.process.host})" for member in others)
-    return ExchangeError(
-        "RX0652", f"this worker can't connect to all other members: {names} ({first_line(str(error))})",
-        "let the workers reach each other on all ports, or set GLOO_SOCKET_IFNAME to the network interface",
-    )  # fmt: skip
+    message = f"this worker can't connect to all other members: {names} ({first_line(str(error))})"
+    return ExchangeError("RX0652", message, REACH_EACH_OTHER)

@@ -28,13 +28,13 @@ import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
 from interrupted import interrupted  # noqa: E402
 from paced import paced  # noqa: E402, F401 - a behaviour
-from scripted_membership import ScriptedMembership  # noqa: E402
 from sharded_member import train_shard  # noqa: E402
 from torch import nn  # noqa: E402
 
 import relaxc  # noqa: E402
 from relaxc.build.runtime_library import load_runtime  # noqa: E402
 from relaxc.runtime.comm import failure, process_groups  # noqa: E402
+from relaxc.runtime.membership import agreement  # noqa: E402
 
 torch.set_num_threads(1)
 load_runtime()
@@ -104,6 +104,7 @@ def run(job):
     second."""
     log = Log(job["log"])
     failure.REPORT_TIMEOUT = job.get("report_timeout", failure.REPORT_TIMEOUT)
+    agreement.RETURN_TIME = job.get("return_time", 0.0)
     try:
         globals()[job["behaviour"]](job, log)
         log("end")
@@ -222,7 +223,7 @@ def stop(_job):
 
 def reset_connections(job):
     """Break the connections of the last process group, which is the group of the asynchronous exchange."""
-    process_groups._abort(job["groups"][-1])
+    process_groups.abort(job["groups"][-1])
 
 
 def fault(_job):
@@ -307,21 +308,23 @@ def wander(job, log):
 
 
 def elastic(job, log):
-    """Train in an ordinary loop while the test changes the members of the run.
+    """Train in an ordinary loop while the test kills and starts members of the run.
 
     The loop ends after `steps` iterations of the run, or when a file appears. It calls consensus() `every` so many
-    iterations, and accumulates the gradients of two batches if `accumulate` is set. `fault` is one of `FAULTS`.
+    iterations, and accumulates the gradients of two batches if `accumulate` is set. `fault` is one of `FAULTS`, and
+    happens when the run has three members. The loop is slow while the run has fewer members than `slow_below`.
     """
-    membership = ScriptedMembership(job["port"], job["name"])
+    os.environ["LOCAL_RANK"] = job["name"]
+    membership = relaxc.membership(job["address"], min_workers=job["min_workers"], silent=1000, timeout=1000)
     torch.manual_seed(zlib.crc32(job["name"].encode()))  # a worker that joins starts with other weights
     model = nn.Sequential(*(nn.Linear(50, 50) for _ in range(5)))
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 1000)
     if "fault" in job:
-        FAULTS[job["fault"]](job)
+        FAULTS[job["fault"]](job, lambda: membership.workers == 3)
     if "slow" in job:
         send_slowly(job)
-    relaxed = make_plan(job).attach(model, optimizer, timeout=30, membership=membership, state=[scheduler])
+    relaxed = make_plan(job).attach(model, optimizer, membership=membership, state=[scheduler])
     log("attached", iteration=relaxed.iterations)
     view = 0
 
@@ -331,8 +334,8 @@ def elastic(job, log):
 
     def first_forward(*_):
         nonlocal view
-        if view != membership.number:
-            view = membership.number
+        if view != membership.view.number:
+            view = membership.view.number
             gradients = sum(p.grad is not None for p in model.parameters())
             log("view", number=view, weights=digest(model.parameters()), gradients=gradients)
 
@@ -345,12 +348,13 @@ def elastic(job, log):
         optimizer.step()
         scheduler.step()
         optimizer.zero_grad(set_to_none=not job.get("keep_gradients"))
-        log("step", iteration=relaxed.iterations, view=membership.number, weights=digest(model.parameters()))
+        weights = digest(model.parameters())
+        log("step", iteration=relaxed.iterations, view=view, workers=membership.workers, weights=weights)
         log("scheduler", ahead=scheduler.last_epoch - relaxed.iterations)
         if "every" in job and relaxed.every(job["every"]):
             with relaxed.consensus():
                 log("consensus", iteration=relaxed.iterations, weights=digest(model.parameters()))
-        time.sleep(job.get("pause", 0.01))
+        time.sleep(0.2 if membership.workers < job.get("slow_below", 0) else 0.01)
     if "steps" in job:
         relaxed.detach()
         log("detached", weights=digest(model.parameters()))
@@ -360,23 +364,23 @@ def member(job, log):
     interrupted(make_plan(job), job, log)
 
 
-def die_amid_a_round(job):
-    """End when the first bucket of a program's exchange has been sent in iteration `at`, and before the others are."""
+def die_amid_a_round(job, is_due):
+    """End when the first bucket of a program's exchange has been sent, and before the others are."""
     from relaxc.runtime.exchange.transfers import TransferCache
 
     release = TransferCache.release_bucket
 
     def released(self, sent, bucket):
         release(self, sent, bucket)
-        if self._newest[bucket.number][1] >= job["at"]:
+        if is_due():
             time.sleep(0.5)
             die(job)
 
     TransferCache.release_bucket = released
 
 
-def leave_a_round(job):
-    """End this worker's wait for the first bucket of a round from iteration `at` on, as a failure elsewhere may do."""
+def leave_a_round(_job, is_due):
+    """End this worker's wait for the first bucket of one round, as a failure elsewhere may do."""
     from relaxc.runtime.exchange.transfers import TransferCache
     from relaxc.runtime.membership.view_monitor import ViewMonitor
 
@@ -387,19 +391,21 @@ def leave_a_round(job):
         monitors.append(self)
 
     def waited(self, bucket, number, version):
-        if len(monitors) == 1 and self._newest[bucket.number][1] >= job["at"]:
+        if is_due():
+            TransferCache.wait = wait
             time.sleep(1)  # the others get the result
-            monitors[0].on_failure(-1, -1, -1, "the test ends this wait")
+            monitors[-1].on_failure(-1, -1, -1, "the test ends this wait")
         wait(self, bucket, number, version)
 
     ViewMonitor.__init__, TransferCache.wait = connected, waited
 
 
-def die_as_donor(job):
+def die_as_donor(job, is_due):
     """End when another worker asks for this one's state."""
     from relaxc.runtime.state import handover_messages
 
-    handover_messages._send = lambda *_: die(job)
+    send = handover_messages._send
+    handover_messages._send = lambda *arguments: die(job) if is_due() else send(*arguments)
 
 
 FAULTS = {"dies amid a round": die_amid_a_round, "leaves a round": leave_a_round, "dies as donor": die_as_donor}

@@ -16,7 +16,7 @@ from relaxc.runtime.state.entries import entries
 
 PLACES = {
     "step": "torch.optim.Adam.zero_grad",
-    "agreeing": "relaxc.runtime.membership.agreement.Agreement.reach",
+    "agreeing": "relaxc.runtime.membership.membership.Membership._agree",
     "connecting": "relaxc.runtime.comm.group_addresses._read_all",
     "handover": "relaxc.runtime.state.handover.broadcast_object",
     "every": "relaxc.runtime.session.AttachedPlan.every",
@@ -68,7 +68,7 @@ def interrupted(plan, job, log):
         call_before(job["place"], act, lambda: armed.exists() and relaxed.iterations % period == rest)
     while relaxed.iterations < int(Path(job["end"]).read_text()):
         if job.get("leaves_last") and relaxed.iterations == int(Path(job["end"]).read_text()) - 1:
-            job["leaves_last"], membership._current.has_ended = False, True
+            job["leaves_last"], membership.current.has_ended = False, True
         model(torch.randn(8, 50)).square().mean().backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
         optimizer.step()

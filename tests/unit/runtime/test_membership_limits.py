@@ -7,8 +7,12 @@ import signal
 import subprocess
 import sys
 
+from detectors import answering_socket
+
+from relaxc.runtime.detection.liveness import Process
 from relaxc.runtime.membership.back_off import Start, count_start, seconds_to_wait
 
+ENDED = Process("ended", "127.0.0.1", 1)
 LAUNCHER = """
 import os, subprocess, sys, time
 worker = subprocess.Popen([sys.executable, "-c", sys.argv[1]], env={**os.environ, "TORCHELASTIC_RUN_ID": "a"})
@@ -18,20 +22,20 @@ WORKER = """
 import time
 from torch._C._distributed_c10d import HashStore
 from relaxc.runtime.membership.membership import Membership
-membership = Membership(HashStore())
+membership = Membership(HashStore)
 print("started", flush=True)
 time.sleep(60)
 """
 
 
-def waits(lives: list[float]) -> list[float]:
+def waits(lives: list[float], process: Process = ENDED) -> list[float]:
     """The wait before each start, if the processes live for so many seconds."""
     start, now, result = None, 1000.0, []
     for life in lives:
-        start = count_start(start, now)
+        start = count_start(start, now, process)
         result.append(seconds_to_wait(start))
         now += result[-1]
-        start = Start(now, start.count)
+        start = Start(now, start.count, process)
         now += life
     return result
 
@@ -42,6 +46,11 @@ def test_a_worker_that_fails_soon_after_each_start_waits_longer_each_time() -> N
 
 def test_a_worker_that_has_trained_for_a_while_does_not_wait() -> None:
     assert waits([5, 5, 5, 300, 5, 5, 5, 5]) == [0, 0, 0, 60, 0, 0, 0, 60]
+
+
+def test_processes_of_one_host_that_all_still_run_do_not_wait() -> None:
+    """Without LOCAL_RANK they all count as starts of the same worker."""
+    assert waits([1] * 6, answering_socket().process) == [0] * 6
 
 
 def test_a_worker_ends_if_its_torchrun_is_killed() -> None:

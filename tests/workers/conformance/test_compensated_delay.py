@@ -8,7 +8,7 @@ import loops
 import pytest
 import torch
 from pool import Pool
-from same_members import SameMembers
+from same_members import end_view, same_members
 from torch import nn
 
 from relaxc.pipeline import read_spec
@@ -146,7 +146,7 @@ def test_bucket_views_dropped_gradients_and_two_backward_passes_are_accepted(poo
 
 def with_new_views(rank: int, workers: int) -> None:
     """A change of the members drops the gradient in flight, and keeps the states of the prediction."""
-    model, membership = loops.mlp(), SameMembers(workers)
+    model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     total = loops.weights(model)
 
@@ -156,14 +156,16 @@ def with_new_views(rank: int, workers: int) -> None:
                 each.sub_(parameter.grad, alpha=optimizer.param_groups[0]["lr"])
 
     optimizer.register_step_post_hook(add_update)
-    relaxed = loops.plan(SPEC).attach(model, optimizer, timeout=30, membership=membership)
-    for t in range(60):
-        optimizer.param_groups[0]["lr"] = 0.1 if t < 10 else 0.0
-        loops.step(model, optimizer, rank, t)
-        membership.change_requested = t in (3, 6)
-    assert membership.changes >= 2
-    loops.close(loops.weights(model), total, 1e-5)
-    relaxed.detach()
+    with same_members(workers) as membership:
+        relaxed = loops.plan(SPEC).attach(model, optimizer, timeout=30, membership=membership)
+        for t in range(60):
+            optimizer.param_groups[0]["lr"] = 0.1 if t < 10 else 0.0
+            loops.step(model, optimizer, rank, t)
+            if t in (3, 6):
+                end_view(membership)
+        assert membership.view.number == 3
+        loops.close(loops.weights(model), total, 1e-5)
+        relaxed.detach()
 
 
 def test_the_prediction_survives_a_change_of_the_members(pool: Pool) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import msgspec
 import pytest
 import torch
 import torch.distributed as dist
@@ -14,6 +15,7 @@ from ports import free_port
 
 import relaxc
 from relaxc.errors import ExchangeError
+from relaxc.runtime.detection.liveness import LivenessSocket
 
 CHANGES = 50
 stores: list[Any] = []
@@ -58,7 +60,7 @@ def train_in_three_views(rank: int, workers: int, port: int) -> list[float]:
     relaxed = relaxc.compile("relax gradients").attach(model, optimizer, membership=membership)
     for iteration in range(6):
         if iteration in {2, 4}:
-            membership._current.has_ended = True
+            membership.current.has_ended = True
         model(torch.randn(4, 20)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -89,7 +91,7 @@ def test_too_few_workers_end_with_an_error(pool: Pool) -> None:
 def begin_again(rank: int, _workers: int, port: int) -> None:
     """All workers of a run are lost. Its iteration is still in the store."""
     membership = join(rank, port, timeout=2)
-    membership._store.set("iteration", "100")
+    membership.store.set("iteration", "100")
     membership.change()
 
 
@@ -99,8 +101,11 @@ def test_a_run_does_not_continue_with_random_weights(pool: Pool) -> None:
 
 
 def disagree(rank: int, workers: int, port: int) -> None:
-    join(rank, port, min_workers=1)
-    relaxc.membership(f"127.0.0.1:{port}", min_workers=2)
+    join(rank, port, min_workers=1).change()
+    dist.destroy_process_group()
+    other = relaxc.membership(f"127.0.0.1:{port}", min_workers=2)
+    other._member = msgspec.structs.replace(other._member, process=LivenessSocket().process)
+    other.change()
 
 
 def test_a_different_min_workers_is_refused(pool: Pool) -> None:
@@ -123,4 +128,4 @@ def fail_always(rank: int, workers: int, port: int) -> tuple[str, int]:
 
 
 def test_an_error_that_repeats_in_each_view_is_raised(pool: Pool) -> None:
-    assert pool.run(fail_always, 1, free_port()) == [("RX0652", 6)]
+    assert pool.run(fail_always, 1, free_port()) == [("RX0652", 4)]

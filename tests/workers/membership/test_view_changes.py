@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,8 +13,9 @@ import torch
 import torch.distributed as dist
 from loops import plan
 from pool import Pool, WorkerError
-from same_members import SameMembers
+from same_members import end_view, same_members
 
+from relaxc import Membership
 from relaxc.errors import ExchangeError
 from relaxc.runtime.comm.objects import encode
 
@@ -22,7 +24,7 @@ Loss = Callable[[], torch.Tensor]
 COUNTS = ("bytes_sent", "exchanges", "predicted_bytes")
 
 
-def training(spec: str, membership: SameMembers | None) -> tuple[object, object]:
+def training(spec: str, membership: Membership | None) -> tuple[object, object]:
     """The attached plan, and a function that makes a step."""
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(30, 30), torch.nn.Linear(30, 2))
@@ -67,23 +69,24 @@ STEPS = {"plain": plain, "closure": with_closure, "scaled": scaled_and_clipped, 
 def trained(rank: int, workers: int, spec: str, kind: str) -> list[list[float]]:
     """The weights after some steps, without a membership, and with one that changes between them."""
     weights = []
-    for membership in (None, SameMembers(workers)):
+    for context in (nullcontext(), same_members(workers)):
         torch.manual_seed(0)
         model = torch.nn.Sequential(torch.nn.Linear(30, 30), torch.nn.Tanh(), torch.nn.Linear(30, 2))
         object.__setattr__(model, "scaler", torch.amp.GradScaler("cpu", init_scale=8.0))
         optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.0 if "momentum" in spec else 0.9)
         scaler = model.scaler if kind == "scaled" else None
-        relaxed = plan(spec).attach(model, optimizer, timeout=30, membership=membership, scaler=scaler)
-        called = torch.compile(model, backend="eager") if kind == "compiled" else model
-        for n in range(9):
-            x = torch.randn(4, 30, generator=torch.Generator().manual_seed(10 * n + rank))
-            STEPS[kind](lambda x=x, called=called: called(x).square().mean(), optimizer, model)
-            optimizer.zero_grad()
-            if membership is not None and n in (3, 4, 6):
-                membership.change_requested = True
-        weights.append(torch.cat([p.detach().reshape(-1) for p in model.parameters()]).tolist())
-        relaxed.detach()
-        assert membership is None or membership.changes == 4
+        with context as membership:
+            relaxed = plan(spec).attach(model, optimizer, timeout=30, membership=membership, scaler=scaler)
+            called = torch.compile(model, backend="eager") if kind == "compiled" else model
+            for n in range(9):
+                x = torch.randn(4, 30, generator=torch.Generator().manual_seed(10 * n + rank))
+                STEPS[kind](lambda x=x, called=called: called(x).square().mean(), optimizer, model)
+                optimizer.zero_grad()
+                if membership is not None and n in (3, 4, 6):
+                    end_view(membership)
+            weights.append(torch.cat([p.detach().reshape(-1) for p in model.parameters()]).tolist())
+            relaxed.detach()
+            assert membership is None or membership.view.number == 4
     return weights
 
 
@@ -105,14 +108,15 @@ def test_a_change_without_a_lost_iteration_gives_the_same_weights(pool: Pool, sp
 
 def sent(_rank: int, workers: int, spec: str) -> list[list[float]]:
     result = []
-    for membership in (None, SameMembers(workers)):
-        relaxed, step = training(spec, membership)
-        attached = relaxed.stats()
-        for _ in range(6):
-            step()
-        stats = relaxed.stats()
-        result.append([stats[name] - attached[name] for name in COUNTS] + [stats.get("program_exchanges", 0)])
-        relaxed.detach()
+    for context in (nullcontext(), same_members(workers)):
+        with context as membership:
+            relaxed, step = training(spec, membership)
+            attached = relaxed.stats()
+            for _ in range(6):
+                step()
+            stats = relaxed.stats()
+            result.append([stats[name] - attached[name] for name in COUNTS] + [stats.get("program_exchanges", 0)])
+            relaxed.detach()
     return result
 
 
@@ -125,15 +129,16 @@ def test_a_membership_adds_no_messages_and_no_bytes(pool: Pool, spec: str) -> No
 
 def leftovers(_rank: int, workers: int, spec: str) -> list[tuple[int, int]]:
     """The threads and open files after each of many changes, and after each of many attaches."""
-    membership, counts = SameMembers(workers), []
-    relaxed, step = training(spec, membership)
-    for _ in range(12):
-        step()
-        membership.change_requested = True
-        step()
-        counts.append(resources())
-    assert membership.changes == 13 and relaxed.iterations == 24
-    relaxed.detach()
+    counts = []
+    with same_members(workers) as membership:
+        relaxed, step = training(spec, membership)
+        for _ in range(12):
+            step()
+            end_view(membership)
+            step()
+            counts.append(resources())
+        assert membership.view.number == 13 and relaxed.iterations == 24
+        relaxed.detach()
     for _ in range(6):
         relaxed, step = training(spec, None)
         step()
@@ -160,17 +165,18 @@ def test_changes_and_detached_plans_leave_no_threads_and_files(pool: Pool, spec:
 
 
 def load_old_states(_rank: int, workers: int) -> None:
-    relaxed, step = training(SPECS[0], SameMembers(workers))
-    old = relaxed.state_dict()
-    relaxed._failures.view_ended = True
-    with pytest.warns(UserWarning, match="can't be loaded"):
-        incomplete = relaxed.state_dict()
-    with pytest.raises(ExchangeError, match="saved while the members of a run changed"):
-        relaxed.load_state_dict(incomplete)
-    step()
-    with pytest.raises(ExchangeError, match="after the run has begun to train"):
-        relaxed.load_state_dict(old)
-    relaxed.detach()
+    with same_members(workers) as membership:
+        relaxed, step = training(SPECS[0], membership)
+        old = relaxed.state_dict()
+        relaxed._failures.view_ended = True
+        with pytest.warns(UserWarning, match="can't be loaded"):
+            incomplete = relaxed.state_dict()
+        with pytest.raises(ExchangeError, match="saved while the members of a run changed"):
+            relaxed.load_state_dict(incomplete)
+        step()
+        with pytest.raises(ExchangeError, match="after the run has begun to train"):
+            relaxed.load_state_dict(old)
+        relaxed.detach()
 
 
 def test_states_that_would_make_a_member_differ_are_refused(pool: Pool) -> None:
@@ -181,13 +187,14 @@ def leave_one_out(_rank: int, workers: int) -> tuple[int, int]:
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda n: np.cos(n / 10))
-    relaxed = plan("relax gradients").attach(model, optimizer, membership=SameMembers(workers), state=[scheduler])
-    for n in range(4):
-        model(torch.ones(2)).backward()
-        relaxed._failures.view_ended = n == 1
-        optimizer.step()
-        scheduler.step()
-    relaxed.detach()
+    with same_members(workers) as membership:
+        relaxed = plan("relax gradients").attach(model, optimizer, membership=membership, state=[scheduler])
+        for n in range(4):
+            model(torch.ones(2)).backward()
+            relaxed._failures.view_ended = n == 1
+            optimizer.step()
+            scheduler.step()
+        relaxed.detach()
     return relaxed.iterations, scheduler.last_epoch
 
 
@@ -197,15 +204,16 @@ def test_a_scheduler_does_not_count_a_left_out_iteration(pool: Pool) -> None:
 
 def alternate(_rank: int, workers: int, order: list[int]) -> list[int]:
     """Step two optimizers in turn, as a GAN does, while a process always wants to join. Return the view of each step."""
-    model, membership, views = torch.nn.Linear(2, 1), SameMembers(workers), []
+    model, views = torch.nn.Linear(2, 1), []
     optimizers = [torch.optim.SGD([p], 0.1) for p in model.parameters()]
-    relaxed = plan("relax gradients").attach(model, optimizers, membership=membership)
-    for number in order * 2:
-        model(torch.ones(2)).backward()
-        optimizers[number].step()
-        views.append(membership.changes)
-        membership.change_requested = True
-    relaxed.detach()
+    with same_members(workers) as membership:
+        relaxed = plan("relax gradients").attach(model, optimizers, membership=membership)
+        for number in order * 2:
+            model(torch.ones(2)).backward()
+            optimizers[number].step()
+            views.append(membership.view.number)
+            end_view(membership)
+        relaxed.detach()
     return views
 
 
@@ -224,19 +232,21 @@ def test_a_state_that_would_be_unpickled_as_code_is_refused() -> None:
 def overflow_on_rank_1(rank: int, workers: int, spec: str, calls_every: bool) -> tuple[int, list[int]]:
     """Return the number of iterations, and those after which `every(2)` was true."""
     model, scaler = torch.nn.Linear(3, 2), torch.amp.GradScaler("cpu", init_scale=8.0)
-    optimizer, membership, due = torch.optim.SGD(model.parameters(), 0.1), SameMembers(workers), []
-    relaxed = plan(spec).attach(model, optimizer, timeout=30, membership=membership, scaler=scaler)
-    for iteration in range(1, 7):
-        membership.change_requested = iteration == 3
-        factor = float("inf") if rank == 1 and iteration in (2, 5) else 1.0
-        optimizer.zero_grad()
-        scaler.scale(model(torch.ones(4, 3)).mean() * factor).backward()
-        scaler.step(optimizer)
-        scaler.update()
-        if calls_every and relaxed.every(2):
-            due.append(iteration)
-    iterations = relaxed.iterations
-    relaxed.detach()
+    optimizer, due = torch.optim.SGD(model.parameters(), 0.1), []
+    with same_members(workers) as membership:
+        relaxed = plan(spec).attach(model, optimizer, timeout=30, membership=membership, scaler=scaler)
+        for iteration in range(1, 7):
+            if iteration == 3:
+                end_view(membership)
+            factor = float("inf") if rank == 1 and iteration in (2, 5) else 1.0
+            optimizer.zero_grad()
+            scaler.scale(model(torch.ones(4, 3)).mean() * factor).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            if calls_every and relaxed.every(2):
+                due.append(iteration)
+        iterations = relaxed.iterations
+        relaxed.detach()
     return iterations, due
 
 
@@ -250,20 +260,21 @@ def first_optimizer_overflows(rank: int, workers: int, updates_between: bool) ->
     """Return the counted and the left-out iterations. With `updates_between`, the loop is like that of a GAN."""
     model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Linear(3, 2))
     first, second = optimizers = [torch.optim.SGD(layer.parameters(), 0.1) for layer in model]
-    scaler, membership = torch.amp.GradScaler("cpu", init_scale=8.0), SameMembers(workers)
-    relaxed = plan("dpsgd").attach(model, optimizers, timeout=30, membership=membership, scaler=scaler)
-    for iteration in range(4):
-        model.zero_grad()
-        scaler.scale(model(torch.ones(4, 3)).mean()).backward()
-        if rank == 1 and iteration == 1:
-            model[0].weight.grad.fill_(torch.inf)
-        scaler.step(first)
-        if updates_between:
+    scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
+    with same_members(workers) as membership:
+        relaxed = plan("dpsgd").attach(model, optimizers, timeout=30, membership=membership, scaler=scaler)
+        for iteration in range(4):
+            model.zero_grad()
+            scaler.scale(model(torch.ones(4, 3)).mean()).backward()
+            if rank == 1 and iteration == 1:
+                model[0].weight.grad.fill_(torch.inf)
+            scaler.step(first)
+            if updates_between:
+                scaler.update()
+                scaler.scale(model[1](torch.ones(4, 3)).mean()).backward()
+            scaler.step(second)
             scaler.update()
-            scaler.scale(model[1](torch.ones(4, 3)).mean()).backward()
-        scaler.step(second)
-        scaler.update()
-    relaxed.detach()
+        relaxed.detach()
     return relaxed.iterations, membership.left_out_count
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 
 import loops
 import pytest
@@ -10,7 +11,6 @@ import sharded
 import torch
 import torch.distributed as dist
 from pool import Pool
-from same_members import SameMembers
 from sharded import Net, Setting
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
@@ -70,7 +70,8 @@ relax with follow_signs
 
 def with_membership(mesh: DeviceMesh) -> None:
     model, optimizer = sharded.make(Setting(), mesh["shard"])
-    loops.plan("relax gradients").attach(model, optimizer, membership=SameMembers(1))  # type: ignore[arg-type]
+    with closing(relaxc.Membership(dist.HashStore)) as membership:
+        loops.plan("relax gradients").attach(model, optimizer, membership=membership)
 
 
 CASES: dict[str, tuple[str, Callable[[DeviceMesh], None], str]] = {
