@@ -142,7 +142,7 @@ class AttachedPlan:
 
         A worker that has run out of batches takes part in the exchanges of the others, without gradients and without
         steps, until all have run out. Then parameters that are equal on all workers by the plan are copied from a
-        worker that trained to the end. Optimizer states are not copied.
+        worker that trained to the end, with their optimizer states. Schedulers are not copied.
 
         All workers must call it, even a worker without a batch. Each iteration costs an extra message of a few bytes.
 

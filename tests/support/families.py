@@ -27,20 +27,28 @@ _stores: list[Any] = []
 """A store has to outlive the task of the worker that holds it."""
 
 
+def hold_store(rank: int, port: int) -> None:
+    """Start the store of a run on worker 0."""
+    if rank == 0 and not any(store.port == port for store in _stores):
+        _stores[:] = [dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)]
+
+
 def join(rank: int, workers: int, port: int, run: str = "") -> relaxc.Membership:
     """Replace the group of the pool by a membership, whose store worker 0 holds."""
     if dist.is_initialized():
         dist.destroy_process_group()
-    if rank == 0 and not any(store.port == port for store in _stores):
-        _stores[:] = [dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)]
+    hold_store(rank, port)
     return relaxc.membership(f"127.0.0.1:{port}", min_workers=workers, timeout=30, run=run)
 
 
 class Training:
     """A model with AdamW and a scheduler, and an attached plan. The data depend on the rank and the iteration."""
 
-    def __init__(self, family: str, membership: relaxc.Membership | None = None, seed: int = 0, **options: Any) -> None:
-        self.model, self.membership = loops.mlp(seed), membership
+    def __init__(
+        self, family: str, membership: relaxc.Membership | None = None, seed: int = 0, device: str = "cpu",
+        **options: Any,
+    ) -> None:  # fmt: skip
+        self.model, self.membership, self._device = loops.mlp(seed).to(device), membership, device
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.99)
         self.scaler = options.get("scaler") or torch.amp.GradScaler("cpu", enabled=False)
@@ -55,7 +63,7 @@ class Training:
     def step(self, iteration: int, loss_factor: float = 1.0) -> None:
         x, y = loops.batch(self.rank, iteration)
         self.optimizer.zero_grad()
-        loss = loops.loss(self.model, (torch.nn.functional.dropout(x, 0.1), y))
+        loss = loops.loss(self.model, (torch.nn.functional.dropout(x, 0.1).to(self._device), y.to(self._device)))
         self.scaler.scale(loss * loss_factor).backward()
         self.scaler.step(self.optimizer)
         self.scaler.update()

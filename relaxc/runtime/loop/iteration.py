@@ -69,7 +69,7 @@ class Iteration:
         self._replicated_gradients = ReplicatedGradients(training, scheduled, connection)
         self.consensus = Consensus(training.model, scheduled)
         self.drift = Drift(scheduled, connection)
-        self.join = UnevenInputs(scheduled, connection, self._replicated_gradients)
+        self.join = UnevenInputs(training.optimizers, scheduled, connection, self._replicated_gradients)
         self.dropped_gradients = [
             DroppedGradients(scheduled, connection, training.scaler, n) for n in range(len(training.optimizers))
         ]

@@ -8,12 +8,16 @@ worker has a batch left. torch.distributed.algorithms.Join calls this shadowing.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import broadcast
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
+from relaxc.runtime.model.optimizer_groups import parameters_of
+from relaxc.runtime.state.handover_messages import broadcast_optimizer_states
 
 DONE, BACKWARD, STEP = 0, 1, 2
 """The events that a worker announces. STEP + n is a step of optimizer n."""
@@ -23,11 +27,17 @@ class UnevenInputs:
     """The state of AttachedPlan.join(). Outside of it `active` is False, and the events have no effect."""
 
     def __init__(
-        self, scheduled: ScheduledPlan, connection: Connection, replicated_gradients: ReplicatedGradients
-    ) -> None:
+        self, optimizers: Sequence[torch.optim.Optimizer], scheduled: ScheduledPlan, connection: Connection,
+        replicated_gradients: ReplicatedGradients,
+    ) -> None:  # fmt: skip
+        self._optimizers = optimizers
         self._replicated_gradients = replicated_gradients
         self._groups, self._programs, self._sources = connection.groups, connection.programs, connection.sources
         self._replicated = scheduled.weights_with("replicated")
+        bodies = zip(scheduled.parameters.tensors, scheduled.schedule.bodies, strict=True)
+        self._replicated_ids = {
+            id(p) for p, body in bodies if scheduled.manifest.bodies[body].replication == "replicated"
+        }
         self._exchanges_gradients = scheduled.manifest.exchanges_gradients
         self.active = False
         self._announced_backward = False
@@ -72,7 +82,14 @@ class UnevenInputs:
         if self._programs is not None:
             self._programs.complete()
         if self._last_rank >= 0:
-            broadcast(self._replicated, self._last_rank, self._groups)
+            self._copy_replicated()
+
+    def _copy_replicated(self) -> None:
+        """With other states of their optimizers, equal weights would drift apart in the next step."""
+        broadcast(self._replicated, self._last_rank, self._groups)
+        for optimizer in self._optimizers:
+            if positions := {n for n, p in enumerate(parameters_of(optimizer)) if id(p) in self._replicated_ids}:
+                broadcast_optimizer_states(optimizer, positions, self._last_rank, self._groups)
 
     def _announce(self, event: int) -> int:
         """Return the event of the workers that have batches, or DONE."""

@@ -116,7 +116,8 @@ class Save(FolderAccess):
                     "RX0701", f"the values of rank {rank} aren't finite, so they don't replace the last checkpoint",
                     "resume from that checkpoint, perhaps with a lower learning rate",
                 )  # fmt: skip
-        checkpoint = self._folder / files.checkpoint_name(*min(tuple(answer[:2]) for answer in answers))
+        iteration, seconds, *_ = min(answers)  # the workers of an asynchronous plan are in different iterations
+        checkpoint = self._folder / files.checkpoint_name(iteration, seconds)
         write = partial(self._write, checkpoint, plan)
         if self._membership is None:
             self._on_all(write, self._gather)

@@ -81,7 +81,7 @@ def read_states(folders: Sequence[Path], sections: Sequence[str] | None, layout:
 def _read_state(
     folder: Path, sections: Sequence[str] | None, layout: Layout, shared: dict[str, torch.Tensor]
 ) -> dict[str, Any]:
-    reader, tensors = FileSystemReader(folder), {}
+    reader, tensors = FileSystemReader(folder), dict[str, torch.Tensor]()
 
     def make_tensor(path: Sequence[Any], value: Any) -> Any:
         if not isinstance(value, StoredTensor):

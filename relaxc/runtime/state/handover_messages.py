@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import methodcaller
@@ -16,8 +16,8 @@ from torch import nn
 from torch.utils._pytree import tree_flatten, tree_map, tree_map_only, tree_unflatten
 
 from relaxc.log import logger
-from relaxc.runtime.comm.averaging import bytes_of, digest
-from relaxc.runtime.comm.objects import decode, encode, receive, receive_object, send, send_object
+from relaxc.runtime.comm.averaging import broadcast, bytes_of, digest
+from relaxc.runtime.comm.objects import broadcast_object, decode, encode, receive, receive_object, send, send_object
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.membership.progress import Progress
@@ -131,6 +131,21 @@ def receive_state(
         load_exactly(optimizer, {**optimizer.state_dict(), "state": values})
     logger.info("rank %d has received the state of rank %d in %.1f s", groups.rank, rank, time.monotonic() - started)
     return CarriedState(state["plan"]), latest
+
+
+def broadcast_optimizer_states(
+    optimizer: torch.optim.Optimizer, positions: Collection[int], rank: int, groups: ProcessGroups
+) -> None:
+    """Replace the states of the parameters at `positions` by their states on worker `rank`. Collective."""
+    own = optimizer.state_dict()
+    selected = {n: state for n, state in own["state"].items() if n in positions and groups.rank == rank}
+    states = _copy(tree_map(unwrap, selected))
+    structure = broadcast_object(_without_data(states), rank, groups)
+    if groups.rank != rank:
+        states = tree_map_only(torch.Tensor, lambda t: torch.empty_like(t, device="cpu") if t.is_meta else t, structure)
+    broadcast(_tensors(states), rank, groups)
+    if groups.rank != rank:
+        load_exactly(optimizer, own | {"state": {n: s for n, s in own["state"].items() if n not in positions} | states})
 
 
 def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]) -> None:

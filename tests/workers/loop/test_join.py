@@ -59,6 +59,21 @@ def uneven(rank: int, workers: int, spec: str, batches: list[int], equal: bool) 
     return mine
 
 
+def two_epochs_with_adam(rank: int, _workers: int) -> None:
+    model = loops.mlp()
+    optimizer = torch.optim.Adam(model.parameters())
+    relaxed = loops.plan(loops.EXACT).attach(model, optimizer, timeout=20, check_every=1)
+    with relaxed.join():
+        for t in range(3 * rank):
+            loops.step(model, optimizer, rank, t)
+    loops.step(model, optimizer, rank, 3)  # raises an error if the replicas differ
+    relaxed.detach()
+
+
+def test_replicas_stay_equal_after_the_block(pool: Pool) -> None:
+    pool.run(two_epochs_with_adam, 2)
+
+
 @pytest.mark.parametrize(("spec", "batches"), pairs([*NATIVE, ADAM], [[1, 4, 2], [0, 0, 2], [3, 3, 3]], each=2))
 def test_replicas_end_equal(pool: Pool, spec: str, batches: list[int]) -> None:
     pool.run(uneven, 3, spec, batches, True)

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import loops
 import pytest
 import sharded
 import torch
 import torch.distributed as dist
+from families import hold_store
 from pool import Pool
+from ports import free_port
 from torch import nn
-from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
+import relaxc
 from relaxc.runtime.session import AttachedPlan
 
 PLAN = """
@@ -81,6 +86,33 @@ def test_another_number_of_replicas(pool: Pool, checkpoint: tuple[str, list[list
     first, second = pool.run(resume, 2, folder, 2)
     loops.same(first, second)
     assert all(bool(w.isfinite().all()) for w in first)
+
+
+def member(rank: int, _workers: int, folder: str, ports: list[int]) -> tuple[int, int, list[torch.Tensor]]:
+    """Resume in a run of two sharded members, save, and train on. Return the rank, the first iteration and the weights."""
+    dist.destroy_process_group()
+    dist.init_process_group("gloo", f"tcp://127.0.0.1:{ports[1 + rank // 2]}", rank=rank % 2, world_size=2)
+    hold_store(rank, ports[0])
+    membership = relaxc.membership(f"127.0.0.1:{ports[0]}", min_workers=2, timeout=60, sharded=True)
+    model, optimizer = sharded.make(sharded.Setting(), init_device_mesh("cpu", (2,)))
+    relaxed = loops.plan(PLAN).attach(model, optimizer, membership=membership)
+    first = relaxed.resume(folder)
+    while (t := relaxed.iterations) < STEPS + 3:
+        optimizer.zero_grad()
+        sharded.loss(model, sharded.batch(2 * membership.rank + rank % 2, t)).backward()
+        optimizer.step()
+        if relaxed.every(STEPS):
+            assert relaxed.save(folder)
+    relaxed.detach()
+    return membership.rank, first, sharded.full_weights(model)
+
+
+def test_sharded_members_resume_with_the_same_bits(pool: Pool, tmp_path: Path) -> None:
+    runs = (pool.run(member, 4, str(tmp_path), [free_port() for _ in range(3)]) for _ in range(2))
+    whole, resumed = (sorted(results, key=lambda result: result[0]) for results in runs)
+    for (_, _, expected), (_, first, weights) in zip(whole, resumed, strict=True):
+        assert first == STEPS
+        loops.same(weights, expected)
 
 
 def files_of_all_ranks(_rank: int, workers: int) -> None:
