@@ -188,6 +188,7 @@ def _simulate(parser: ArgumentParser) -> None:
 
 def _probe(parser: ArgumentParser) -> None:
     parser.add_argument("-o", "--output", type=Path, required=True, metavar="FILE", help="the file for the network")
+    parser.add_argument("--offload", action="store_true", help="measure for workers that attach with offload=True")
 
 
 GROUPS = {

@@ -18,8 +18,10 @@ START = (
 )
 
 
-def probe(output: Path) -> int:
+def probe(output: Path, offload: bool = False) -> int:
     """Measure together with the other workers. Rank 0 prints the network and writes it to `output`.
+
+    `offload` measures the codecs on the CPU and the copies from the GPU, as `attach(offload=True)` uses them.
 
     Return the exit status. Raises UsageError if torchrun did not start this process, or `output` can't be written.
     """
@@ -35,7 +37,7 @@ def probe(output: Path) -> int:
 
     plan = _codec_plan()
     with run.process_group():
-        result = run.probe(plan, _print_progress if is_first else _print_nothing)
+        result = run.probe(plan, _print_progress if is_first else _print_nothing, offload)
     if is_first:
         _show(result, workers)
         write_network(output, result.network)

@@ -59,7 +59,7 @@ class Measured:
     """All measured times: seconds by bytes, or by elements for codecs.
 
     `reduce` are all-reduces, and `wire` the processor time of messages. `codings` has (encode, decode) of each codec,
-    for each worker.
+    for each worker. `copies` are between a device and its host, for each worker that offloads.
     """
 
     workers: int
@@ -70,6 +70,7 @@ class Measured:
     codings: Sequence[Mapping[str, tuple[Times, Times]]]
     loss: float = 0.0
     connections: Mapping[int, float] = field(default_factory=dict)
+    copies: Sequence[Times] = ()
 
 
 @dataclass(frozen=True)
@@ -98,6 +99,8 @@ def assemble(measured: Measured) -> MeasuredNetwork:
         encode, decode = (fit(medians([worker[text][i] for worker in measured.codings])) for i in (0, 1))
         fits |= {f"encode {text}": encode, f"decode {text}": decode}
         codings[text] = CodecCost(encode.line, decode.line)
+    copy = fit(medians(measured.copies)) if measured.copies else None
+    fits |= {} if copy is None else {"copy for offload": copy}
     lines = {pair: link_fit.line for pair, link_fit in pairs.items()}
     within_node = inner.line if inner is not None and measured.per_machine > 1 else None
     network = Network(
@@ -111,6 +114,7 @@ def assemble(measured: Measured) -> MeasuredNetwork:
         wire=wire.line,
         loss=measured.loss,
         connections=measured.connections,
+        offload=None if copy is None else copy.line,
     )
     return MeasuredNetwork(network, fits)
 

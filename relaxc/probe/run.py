@@ -12,7 +12,7 @@ from typing import Any
 import torch.distributed as dist
 
 from relaxc.probe import links
-from relaxc.probe.codecs import coding_times
+from relaxc.probe.codecs import worker_times
 from relaxc.probe.network import Measured, MeasuredNetwork, assemble
 from relaxc.probe.pairs import Pair, rounds
 
@@ -33,11 +33,11 @@ def process_group() -> Iterator[None]:
     dist.destroy_process_group()
 
 
-def probe(folder: Path | None, report: Progress = lambda step: None) -> MeasuredNetwork:
+def probe(folder: Path | None, report: Progress = lambda step: None, offload: bool = False) -> MeasuredNetwork:
     """Measure links and codecs, together with the other workers of the process group.
 
     `folder` has the plan of codecs.SPEC. Codecs are not measured if it is None on one of the workers. `report` is
-    called with the name of each step.
+    called with the name of each step. Codecs run on the worker's GPU, unless it has none or `offload` is set.
     """
     rank, count = dist.get_rank(), dist.get_world_size()
     local_size = _local_size(count)
@@ -59,11 +59,11 @@ def probe(folder: Path | None, report: Progress = lambda step: None) -> Measured
     report("processor time of messages")
     wire = links.cpu_seconds_per_message(WIRE_SECONDS)
     report("codecs" if folder is not None else "codecs: not measured")
-    results = _gather((own, {} if folder is None else _codings(folder)))
-    pairs = {pair: times for of_worker, _ in results for pair, times in of_worker.items()}
-    codings = [times for _, times in results]
+    results = _gather((own, *(({}, {}) if folder is None else _codings(folder, offload))))
+    pairs = {pair: times for of_worker, _, _ in results for pair, times in of_worker.items()}
+    codings, copies = [times for _, times, _ in results], [times for _, _, times in results if times]
     codings = codings if all(codings) else [{}]
-    network = assemble(Measured(count, local_size, pairs, reduce, wire, codings, loss, connections))
+    network = assemble(Measured(count, local_size, pairs, reduce, wire, codings, loss, connections, copies))
     return _from_rank_0(network)
 
 
@@ -84,8 +84,9 @@ def _local_size(count: int) -> int:
     return size if size >= 1 and count % size == 0 else 1
 
 
-def _codings(folder: Path) -> dict[str, tuple[links.Times, links.Times]]:
-    return {text: (times.encode, times.decode) for text, times in coding_times(folder).items()}
+def _codings(folder: Path, offload: bool) -> tuple[dict[str, tuple[links.Times, links.Times]], links.Times]:
+    codings, copies = worker_times(folder, offload)
+    return {text: (times.encode, times.decode) for text, times in codings.items()}, copies
 
 
 def _gather(value: Any) -> list[Any]:

@@ -55,6 +55,8 @@ class Network:
     connections: Mapping[int, float] = field(default_factory=dict)
     """Maps a number of TCP connections between two workers to the time of a byte, relative to one connection. Empty
     where it is unknown; other costs assume one connection."""
+    offload: LinearCost | None = None
+    """A copy between a worker's device and its host, in one direction. None unless the workers offload."""
 
     def between(self, sender: int, receiver: int) -> LinearCost:
         if (sender, receiver) in self.pairs:

@@ -38,6 +38,7 @@ class NetworkFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     wire: LinearCost = LinearCost(0.0, 0.0)
     loss: float = 0.0
     connections: dict[int, float] = {}
+    offload: LinearCost | None = None
 
 
 def encode_network(network: Network) -> bytes:
@@ -45,7 +46,7 @@ def encode_network(network: Network) -> bytes:
         network.link, FORMAT, network.workers, network.per_machine, network.inner,
         tuple(PairFile(sender, receiver, cost) for (sender, receiver), cost in sorted(network.pairs.items())),
         network.reduce, dict(sorted(network.codec_costs.items())), network.wire,
-        network.loss, dict(sorted(network.connections.items())),
+        network.loss, dict(sorted(network.connections.items())), network.offload,
     )  # fmt: skip
     return msgspec.json.format(msgspec.json.encode(file), indent=2) + b"\n"
 
@@ -95,6 +96,7 @@ def decode_network(raw: bytes, path: Path) -> Network:
         file.wire,
         file.loss,
         file.connections,
+        file.offload,
     )
 
 
@@ -139,7 +141,7 @@ def _problems(file: NetworkFile) -> Iterator[tuple[str, str]]:
 def _costs(file: NetworkFile) -> Iterator[tuple[str, LinearCost]]:
     yield "link", file.link
     yield "wire", file.wire
-    for key, cost in (("inner", file.inner), ("reduce", file.reduce)):
+    for key, cost in (("inner", file.inner), ("reduce", file.reduce), ("offload", file.offload)):
         if cost is not None:
             yield key, cost
     for pair in file.pairs:

@@ -3,6 +3,7 @@ and networks as text."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from relaxc.compiler.spec.spec import Cluster
@@ -30,7 +31,7 @@ DEFAULT_LATENCY = 50e-6
 
 BITS = 8
 COUNTS = ("workers", "per_machine")
-RATES = ("bandwidth", "inner")
+RATES = ("bandwidth", "inner", "offload")
 KEYS = (*RATES, "latency", "loss", *COUNTS)
 EXAMPLE = "write it as --network '10Gbps, 50us, per_machine=4, workers=16', or name a file that `relaxc probe` wrote"
 
@@ -39,7 +40,8 @@ def parse_network(text: str) -> Network:
     """Read a network from text or from the file that the text names.
 
     In "10Gbps, 50us, 0.02%, inner=100Gbps, per_machine=4, workers=16" only the bandwidth is required. The second value
-    is the latency, the third one the share of lost packets. `inner` is the bandwidth within a node.
+    is the latency, the third one the share of lost packets. `inner` is the bandwidth within a node. For workers that
+    offload, `offload=12GB/s` is the rate of copies between a device and its host.
 
     Raises ModelError: RX0440 where the text is wrong, RX0441 where the file is.
     """
@@ -47,7 +49,7 @@ def parse_network(text: str) -> Network:
     if name.endswith(".json") or (name and Path(name).exists()):
         return read_network(Path(name))
     values = parse_measures(text)
-    return network_from_rates(
+    network = network_from_rates(
         values["bandwidth"],
         values.get("latency"),
         int(values["workers"]) if "workers" in values else None,
@@ -56,6 +58,7 @@ def parse_network(text: str) -> Network:
         f"--network {name}",
         values.get("loss", 0.0),
     )
+    return replace(network, offload=LinearCost(0.0, BITS / values["offload"])) if "offload" in values else network
 
 
 def parse_measures(text: str) -> dict[str, float]:
@@ -147,7 +150,8 @@ def describe_network(network: Network) -> str:
     loss = f", {100 * network.loss:g} % loss" if network.loss else ""
     if network.loss:
         bandwidth += " a connection"
-    return f"{bandwidth}, {format_seconds(network.link.fixed)}{loss}{workers}{per_node}"
+    offload = ", with offload" if network.offload is not None else ""
+    return f"{bandwidth}, {format_seconds(network.link.fixed)}{loss}{workers}{per_node}{offload}"
 
 
 def network_of(cluster: Cluster) -> Network:

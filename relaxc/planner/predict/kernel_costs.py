@@ -9,6 +9,7 @@ from relaxc.manifest import CodecPlan
 from relaxc.planner.cost.network import CodecCost, LinearCost, Network
 from relaxc.protocol.collectives.operations import Kernel
 from relaxc.protocol.message_layout import Layout
+from relaxc.schedule.plan_schedule import ScheduledBucket
 
 MEMORY_RATE = 4e9
 """Bytes per second that a kernel reads and writes, where no codec was measured. About the copy rate of one core."""
@@ -52,6 +53,11 @@ class KernelCosts:
         """
         copy = self.network.codec_costs.get(UNCOMPRESSED, ESTIMATED_COPY).encode
         return copy.fixed + elements * operands * real_bytes * copy.each / 8
+
+    def offload_copies(self, bucket: ScheduledBucket, operands: int = 1) -> float:
+        """The cost of copying so many operands of a bucket to the host or to the device; 0 without offload."""
+        cost = self.network.offload
+        return 0.0 if cost is None else operands * sum(cost.at(p.bytes) for p in bucket.members)
 
 
 ESTIMATED_COPY = CodecCost(LinearCost(CALL_SECONDS, 8 / MEMORY_RATE), LinearCost(CALL_SECONDS, 8 / MEMORY_RATE))

@@ -14,6 +14,7 @@ from relaxc.planner.predict.queue import Queue, Work, queued_pieces
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.schedule.buckets import StaggerOffsets
 from relaxc.schedule.control_flow import Control, IterationControl, LazyScalars, set_finite
+from relaxc.schedule.copies import early_operands, stage_operands, stored_operands
 from relaxc.schedule.peers import Peers, PeerSchedule
 from relaxc.schedule.plan_schedule import ScheduledBucket
 from relaxc.schedule.stages import StagePart, early_parts, stage_parts
@@ -190,20 +191,31 @@ class Programs:
 
     def stage(self, name: Stage) -> Thread:
         started = [group for group in self.groups if group.path.overlap == name]
+        for group in self.groups if self._costs.network.offload is not None else ():
+            for bucket in group.buckets:
+                yield from self.copies(bucket, len(stage_operands(group, name, group in started)))
         for starting in stage_parts(self.groups, name, self._exchange_key, started):
             for _, operations in self._by_bucket(starting):
                 yield from operations
 
-    def early_buckets(self) -> Iterator[tuple[ScheduledBucket, Thread]]:
-        """Start the exchanges that overlap with the backward pass. Yield each bucket with the work that sends it.
+    def copies(self, bucket: ScheduledBucket, operands: int) -> Thread:
+        """With offload, wait until so many operands of a bucket are copied to the host or to the device."""
+        if seconds := self._costs.offload_copies(bucket, operands):
+            yield Compute(seconds, "compute", "offload", bucket.number)
+
+    def early_buckets(self) -> Iterator[tuple[ScheduledBucket, int, Thread]]:
+        """Start the exchanges that overlap with the backward pass. Yield each bucket, the number of its operands that
+        offload copies to the host first, and the work that sends it.
 
         The loop is assumed to leave the gradients unchanged, so that tentative exchanges are not repeated.
         """
         for starting in early_parts(self.groups, self._exchange_key):
-            yield from self._by_bucket(starting)
+            fetched = {b.number: len(early_operands(part.group)) for part in starting for b in part.group.buckets}
+            yield from ((bucket, fetched[bucket.number], send) for bucket, send in self._by_bucket(starting))
 
     def bucket_stage(self, group: SimulatedGroup, bucket: ScheduledBucket, name: Stage) -> Thread:
         """Run a stage that starts no exchange, for one bucket."""
+        yield from self.copies(bucket, len(stage_operands(group, name)))
         for operation in group.stage(name):
             yield from self._operation(group, bucket, operation)
 
@@ -248,7 +260,9 @@ class Programs:
 
     def _operation(self, group: SimulatedGroup, bucket: ScheduledBucket, operation: OperationPlan) -> Thread:
         if operation.kind == OperationKind.COMPUTE:
-            yield from self._fused_kernel(group, bucket, group.program.fused_kernels[operation.number])
+            fused_kernel = group.program.fused_kernels[operation.number]
+            yield from self._fused_kernel(group, bucket, fused_kernel)
+            yield from self.copies(bucket, len(stored_operands(fused_kernel)))
         elif operation.kind == OperationKind.START:
             yield self._matrix_products(group, bucket, operation.number, "encode", 2)
         elif operation.kind == OperationKind.FINISH:

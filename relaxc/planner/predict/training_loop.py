@@ -95,22 +95,30 @@ class TrainingLoop:
         ]
         work = Work([*pieces, QueuedPiece(flags.bucket, flags, None)])
         self._queue.push(work)
-        yield from self._send_when_ready([(_ready(self._profile, b.parameters), self._send(b, work)) for b in buckets])
+        yield from self._send_when_ready([(b, self._send(b, work)) for b in buckets])
         self._simulator.set(work.ready[flags.bucket])
         self._in_flight.append(work)
         yield from self._complete(buckets, flags.bucket)
 
-    def _send_when_ready(self, of_gradients: Sequence[tuple[float, Thread]]) -> Thread:
-        """Run the backward pass, and the work for each bucket at its time. Buckets of programs keep their order."""
-        sends, ready, done = list(of_gradients), 0.0, 0.0
-        for bucket, send in self._programs.early_buckets():
+    def _send_when_ready(self, of_gradients: Sequence[tuple[ScheduledBucket, Thread]]) -> Thread:
+        """Run the backward pass, and the work for each bucket at its time. Buckets of programs keep their order.
+
+        With offload, the buckets are copied to the host one after the other while the backward pass goes on.
+        """
+        backward, copy_seconds = self._profile.backward, self._costs.offload_copies
+        sends = [(_ready(self._profile, b.parameters), copy_seconds(b), send) for b, send in of_gradients]
+        ready = done = 0.0
+        for bucket, operands, send in self._programs.early_buckets():
             ready = max(ready, _ready(self._profile, bucket.parameters))
-            sends.append((ready, send))
-        for ready, send in sorted(sends, key=lambda item: item[0]):
-            yield Compute(ready - done, "compute", "backward")
-            done = ready
+            sends.append((ready, copy_seconds(bucket, operands), send))
+        for ready, copy, send in sorted(sends, key=lambda item: item[0]):
+            arrived = max(ready, done) + copy
+            yield Compute(min(arrived, backward) - min(done, backward), "compute", "backward")
+            if arrived > backward:
+                yield Compute(arrived - max(done, backward), "compute", "offload")
+            done = arrived
             yield from send
-        yield Compute(self._profile.backward - done, "compute", "backward")
+        yield Compute(max(backward - done, 0.0), "compute", "backward")
 
     def _send(self, bucket: ScheduledBucket, work: Work) -> Thread:
         if bucket.program.transfers[0].has_buffer:
@@ -128,6 +136,7 @@ class TrainingLoop:
             yield from (work.completed[number] for number in (bucket.number, flags) if number in work.completed)
             if delay:
                 yield self._copy(bucket, "apply")
+            yield from self._programs.copies(bucket, 1)
         while len(self._in_flight) > max(delays):
             self._in_flight.popleft()
 

@@ -12,8 +12,15 @@ from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.model.plain_tensors import plain_parts
 
 ELEMENTS_PER_MESSAGE = 1 << 22
-ELEMENTS_PER_CHECKSUM = 1 << 20
-"""A fingerprint reads this many elements at a time, which limits its temporary memory on the device."""
+SMALLEST_PART, LARGEST_PART = 1 << 14, 1 << 20
+"""The limits of `part_elements`."""
+PARTS = 64
+"""Temporaries of 16 bytes for each element of one of so many parts take a quarter byte for each element of all."""
+
+
+def part_elements(tensors: Iterable[torch.Tensor]) -> int:
+    """Return how many elements of `tensors` to read at a time, so that temporaries on the device stay small."""
+    return min(max(sum(t.numel() for t in tensors) // PARTS, SMALLEST_PART), LARGEST_PART)
 
 
 def average(tensors: Sequence[torch.Tensor], groups: ProcessGroups) -> None:
@@ -104,7 +111,11 @@ INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 def checksum(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """The sum of the bits of all tensors as integers, modulo 2^64: i64, on the CPU."""
-    return torch.stack([_integers(t.detach()).sum(dtype=torch.int64) for t in tensors]).sum().cpu()
+    size = part_elements(tensors)  # the sum makes a copy in i64
+    total = torch.zeros((), dtype=torch.int64, device=tensors[0].device)
+    for part in (part for t in tensors for part in torch.split(_integers(t.detach()), size)):
+        total += part.sum(dtype=torch.int64)
+    return total.cpu()
 
 
 def _integers(tensor: torch.Tensor) -> torch.Tensor:
@@ -114,14 +125,15 @@ def _integers(tensor: torch.Tensor) -> torch.Tensor:
 
 def fingerprint(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Two checksums of the bits of each plain tensor: i64[tensors, 2], on the CPU."""
-    checksums = [_fingerprint(t.detach()).tolist() for t in tensors]
+    size = part_elements(tensors)
+    checksums = [_fingerprint(t.detach(), size).tolist() for t in tensors]
     return torch.tensor(checksums, dtype=torch.int64, device="cpu").view(len(tensors), 2)
 
 
-def _fingerprint(tensor: torch.Tensor) -> torch.Tensor:
+def _fingerprint(tensor: torch.Tensor, part_size: int) -> torch.Tensor:
     """The sum of the elements as integers, and their sum weighted by position, both modulo 2^64."""
     total, first = torch.zeros(2, dtype=torch.int64, device=tensor.device), 1
-    for part in torch.split(_integers(tensor), ELEMENTS_PER_CHECKSUM):
+    for part in torch.split(_integers(tensor), part_size):
         positions = torch.arange(first, first + part.numel(), dtype=torch.int64, device=part.device)
         total += torch.stack([part.sum(dtype=torch.int64), positions.mul_(part).sum()])
         first += part.numel()

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.comm.averaging import part_elements
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.detection.poller import Poller
 
@@ -24,8 +25,6 @@ SECONDS_BETWEEN_SKETCHES = 20.0
 """For asynchronous plans, whose workers are in different iterations at the same time."""
 SUMS = 251
 """The length of a sketch, which gives an error of about 5 %. It is prime, so that a sum doesn't follow a column."""
-ROWS_AT_A_TIME = 4096
-"""Limits the temporary memory on the device."""
 MOST_WORKERS = 8
 """At most this many evenly spaced ranks write a sketch. This limits the work of the store."""
 PAUSES = (0.02, 0.1, 0.3, 1.0, 2.0, 4.0, 8.0)
@@ -46,8 +45,9 @@ def make_sketch(weights: Sequence[torch.Tensor], moment: int) -> Sketch:
     """Cut the weights into rows of SUMS elements, and add up the rows with random signs."""
     random, device = np.random.default_rng(moment), weights[0].device
     sums, norms = torch.zeros(SUMS, dtype=torch.float32, device=device), []
+    size = part_elements(weights) // SUMS * SUMS
     for weight in weights:
-        for part in torch.split(weight.detach().as_strided((weight.numel(),), (1,)), SUMS * ROWS_AT_A_TIME):
+        for part in torch.split(weight.detach().as_strided((weight.numel(),), (1,)), size):
             rows = torch.nn.functional.pad(part.float(), (0, -part.numel() % SUMS)).view(-1, SUMS)
             signs = torch.from_numpy(random.choice(np.array([-1, 1], np.float32), (len(rows), 1)))
             sums += (rows * signs.to(device, non_blocking=True)).sum(0)

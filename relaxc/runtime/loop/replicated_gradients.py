@@ -77,5 +77,7 @@ class ReplicatedGradients:
 
 
 def _overflows(sources: list[native.GradientSource]) -> bool:
-    finite = [source.grad.isfinite().all() for source in sources if source.grad is not None]
+    gradients = (source.grad for source in sources)
+    # The extremes are NaN if any element is. Unlike isfinite(), they need no temporary of the gradient's size.
+    finite = [torch.stack(g.aminmax()).isfinite().all() for g in gradients if g is not None and g.numel()]
     return bool(finite) and not bool(torch.stack(finite).all())

@@ -80,6 +80,7 @@ def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
         "version of relaxc": version.__version__,
         "plan": checked.compiled.hash[:12],
         "argument of attach": [f"check_every = {check_every}", f"scaler = {training.scaler is not None}"],
+        "the device of low-rank exchanges (pass offload=True on all workers or on none)": _low_rank_device(checked),
         PART: part_facts(parameters),
         "parameter": [
             f"{p.name} {p.dtype}{list(p.shape)} stride {list(t.stride())}"
@@ -88,6 +89,12 @@ def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
         "frozen parameter": [f"{name} {t.dtype}{list(t.shape)}" for name, t in parameters.frozen],
         "buffer": [f"{name} {b.dtype}{list(b.shape)}" for name, b in training.model.named_buffers()],
     }
+
+
+def _low_rank_device(checked: CheckedModel) -> str:
+    """Each worker multiplies the factors itself, and a CPU rounds the products differently from a GPU."""
+    has_low_rank = any(exchange.rank for body in checked.compiled.bodies for exchange in body.exchanges)
+    return checked.device.type if has_low_rank else ""
 
 
 def _schedule_facts(scheduled: ScheduledPlan) -> dict[str, Any]:

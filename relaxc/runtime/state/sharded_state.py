@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from math import prod
 from typing import Any
 
@@ -109,10 +110,9 @@ def _name(key: str) -> str:
 def _distributed(source: native.GradientSource, flat: torch.Tensor) -> torch.Tensor:
     parameter: Any = source.parameter
     part = flat.as_strided(source.local.shape, source.local.stride()).contiguous()
-    result: torch.Tensor = type(parameter).from_local(
-        part, parameter.device_mesh, parameter.placements, run_check=False, shape=parameter.shape,
-        stride=parameter.stride(),
-    )  # fmt: skip
+    spec = parameter._spec  # noqa: SLF001 - DTensor.from_local() would move a part in host memory to the device
+    spec = replace(spec, tensor_meta=spec.tensor_meta._replace(dtype=part.dtype))
+    result: torch.Tensor = type(parameter)(part, spec, requires_grad=False)
     return result
 
 
