@@ -46,9 +46,11 @@ class HostCopy:
 
     def is_idle(self, wait: bool) -> bool:
         """Return whether the latest copy has ended, so that the host may use the tensor."""
+        if self._copied.query():
+            return True
         if wait:
             self._copied.synchronize()
-        return wait or self._copied.query()
+        return wait
 
 
 class HostGradient:
@@ -90,8 +92,8 @@ class OffloadedBucket:
         self, bucket: ScheduledBucket, on_device: Mapping[int, native.GradientSource],
         optimizer: torch.optim.Optimizer | None, stream: torch.Stream,
     ) -> None:  # fmt: skip
-        """`stream` copies gradients while the backward pass runs."""
-        self._on_device, self._optimizer = on_device, optimizer
+        """`stream` copies while the backward pass runs."""
+        self._on_device, self._optimizer, self._stream = on_device, optimizer, stream
         weights = [source.local for source in on_device.values()]
         self.copies = {o: dict(zip(on_device, _pinned_like(weights), strict=True)) for o in bucket_operands(bucket)}
         """By operand and parameter."""
@@ -109,15 +111,16 @@ class OffloadedBucket:
 
     def fetch(self, operands: Iterable[Operand], in_backward: bool = False) -> None:
         """Start to copy these operands to the host."""
+        stream = self._stream if in_backward else None
         for operand in operands:
             for p, copy in self.copies[operand].items():
                 source = self._on_device[p]
                 if operand == GRAD:
                     self.sources[p].grad = self._gradients[p].fetch(in_backward)
                 elif operand.kind != OperandKind.OPTIMIZER:
-                    copy.fetch(source.local)
+                    copy.fetch(source.local, stream)
                 elif (state := optimizer_state(self._optimizer, source.parameter, operand.name)) is not None:
-                    copy.fetch(state)
+                    copy.fetch(state, stream)
                 else:
                     copy.is_idle(wait=True)
                     copy.tensor.zero_()

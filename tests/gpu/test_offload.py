@@ -1,0 +1,222 @@
+"""attach(offload=True): the same bits, no waits in backward(), and next to no memory on the device."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import gpu
+import loops
+import pytest
+import sharded
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from fixed_gradients import LOW_RANK, SPECS, gradient, model_of, plan_of
+from pool import Pool
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+
+import relaxc
+from relaxc.cli.probe import _codec_plan
+from relaxc.probe import codecs
+from relaxc.runtime.loop.drift import make_sketch
+
+SHAPES = {"a": (9, 37), "b": (1,), "images": (4, 3, 2, 2), "empty": (0,), "sometimes": (130,)}
+FAMILIES = {
+    "exact": "relax gradients",
+    "compressed": "relax gradients for ndim < 2\nrelax gradients { compress = 4bit }",
+    "delayed": "relax gradients { compress = 4bit, delay = 1 }",
+    "local steps": "relax weights { every = 2 }",
+    "DiLoCo": "relax updates { every = 2, compress = 4bit, delay = 1 }",
+    "gossip": SPECS["choco"],
+    "asynchronous": SPECS["asynchronous"],
+    "in backward": "algorithm a { grad = mean(2 * grad, compress = 8bit)  step }\nrelax with a",
+    "tentative": "algorithm a { weight -= lr * mean(grad, compress = 8bit) }\nrelax with a",
+    "optimizer state": "algorithm a { step  weight = mean(weight - optimizer.momentum_buffer / 64) }\nrelax with a",
+}
+
+
+def as_bytes(tensors: Any) -> bytes:
+    return b"".join(t.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().tobytes() for t in tensors)
+
+
+def train(rank: int, spec: str, device: Any, offload: bool, scaled: bool = False) -> list[bytes]:
+    """Accumulate, leave a parameter unused, and load a checkpoint. All factors are powers of two, so that the optimizer
+    rounds alike on all devices. With a GradScaler, one gradient overflows."""
+    model = model_of(SHAPES).to(device, memory_format=torch.channels_last)
+    optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6, momentum=0.5 * ("momentum" in spec))
+    scaler = torch.amp.GradScaler(torch.device(device).type, growth_interval=2, enabled=scaled)
+    relaxed = plan_of(spec, SHAPES).attach(model, optimizer, timeout=120, offload=offload, scaler=scaler)
+
+    def backward(iteration: int, factor: float = 1.0) -> None:
+        used = [p for name, p in model.items() if name != "sometimes" or iteration % 3 == rank]
+        loss = sum((p * gradient(rank, iteration, p, n)).sum() for n, p in enumerate(used))
+        scaler.scale(loss * factor).backward()
+
+    found = []
+    for iteration in range(6):
+        optimizer.zero_grad(set_to_none=iteration != 4)
+        with relaxed.no_sync():
+            backward(iteration + 30)
+        backward(iteration, torch.inf if scaled and (rank, iteration) == (1, 2) else 1.0)
+        scaler.step(optimizer)
+        scaler.update()
+        relaxed.complete()
+        found.append(as_bytes(model.values()))
+        if iteration == 3 and "async" not in spec:
+            relaxed.load_state_dict(relaxed.state_dict())
+    with relaxed.consensus():
+        found.append(as_bytes(model.values()))
+    relaxed.detach()
+    return found
+
+
+def compare(rank: int, _workers: int, spec: str, scaled: bool) -> None:
+    device, wanted = gpu.use_device(rank), train(rank, spec, "cpu", False, scaled)
+    with gpu.counting() as counts:
+        assert train(rank, spec, device, True, scaled) == wanted
+    assert counts.launches == 0
+    assert train(rank, spec, device, rank == 1, scaled) == wanted
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_all_workers_or_one_offload_with_the_bits_of_the_cpu(family: str, pool: Pool) -> None:
+    pool.run(compare, 2, FAMILIES[family], False, timeout=300)
+
+
+@pytest.mark.parametrize("family", ["delayed", "DiLoCo", "in backward"])
+def test_offload_with_a_grad_scaler(family: str, pool: Pool) -> None:
+    pool.run(compare, 2, FAMILIES[family], True, timeout=300)
+
+
+def low_rank(rank: int, _workers: int) -> None:
+    device = gpu.use_device(rank)
+    assert train(rank, LOW_RANK, device, True) == train(rank, LOW_RANK, "cpu", False)
+    said = loops.refused("RX0601", lambda: train(rank, LOW_RANK, device, rank == 1))
+    assert "offload=True on all workers or on none" in said
+
+
+def test_a_low_rank_exchange_needs_offload_on_all_workers_or_on_none(pool: Pool) -> None:
+    pool.run(low_rank, 2, timeout=300)
+
+
+def counts_in_hooks(rank: int, _workers: int, spec: str) -> list[gpu.Counts]:
+    """Return the counts from the start of each backward pass to its last hook."""
+    device = gpu.use_device(rank)
+    model = nn.Sequential(*(nn.Linear(520, 520) for _ in range(6))).to(device)  # several buckets
+    optimizer, found = loops.sgd(model), []
+    relaxed = relaxc.compile(spec, model=model).attach(model, optimizer, timeout=120, offload=True)
+    for _ in range(3):
+        optimizer.zero_grad()
+        x = torch.ones(1, 520, device=device, requires_grad=True)
+        loss = model(x * 1).sum()  # the product delays the hook of x until all parameters have their gradients
+        with ExitStack() as hooks:
+            x.register_hook(lambda _gradient, hooks=hooks: hooks.close())
+            found.append(hooks.enter_context(gpu.counting()))
+            loss.backward()
+        optimizer.step()
+    relaxed.detach()
+    return found
+
+
+@gpu.only_stand_in
+@pytest.mark.parametrize("family", ["exact", "compressed", "delayed", "in backward", "tentative", "DiLoCo"])
+def test_gradients_are_copied_on_a_side_stream_and_no_hook_waits(family: str, pool: Pool) -> None:
+    """DiLoCo reads no gradient, so it copies none."""
+    parameters, elements = (0, 0) if family == "DiLoCo" else (12, 6 * 521 * 520)
+    for counts in pool.run(counts_in_hooks, 2, FAMILIES[family], timeout=300)[0]:
+        assert (counts.host_waits, counts.bytes_to_host) == (0, 4 * elements)
+        assert counts.stream_waits >= parameters
+
+
+def peak_of(work: Callable[[], object]) -> int:
+    torch.cuda.reset_peak_memory_stats()
+    work()
+    return torch.cuda.max_memory_allocated()
+
+
+def added_bytes(rank: int, _workers: int, spec: str, folder: Path) -> dict[str, float]:
+    """Return the bytes for each parameter that each use of the plan adds on the device. One tensor has most of them."""
+    shapes, device = {"large": (2000, 1000), "small": (7,)}, gpu.use_device(rank)
+    model = model_of(shapes).to(device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6, foreach=False)
+    given = [gradient(rank, 0, p, 0) for p in model.values()]
+
+    def steps() -> None:
+        for _ in range(4):
+            optimizer.zero_grad(set_to_none=False)
+            torch.autograd.backward(list(model.values()), given)
+            optimizer.step()
+
+    def consensus() -> None:
+        with plans[0].consensus():
+            pass
+
+    alone, plans = peak_of(steps), []
+    uses: dict[str, Callable[[], object]] = {
+        "attach": lambda: plans.append(plan_of(spec, shapes).attach(model, optimizer, timeout=120, offload=True)),
+        "steps": steps,
+        "consensus": consensus,
+        "metrics": lambda: (make_sketch(list(model.values()), 0), plans[0].metrics()),
+        "checkpoint": lambda: plans[0].load_state_dict(plans[0].state_dict()),
+        "detach": lambda: plans[0].detach(),
+    }
+    at_rest = torch.cuda.memory_allocated()
+    return {name: (peak_of(use) - (alone if use is steps else at_rest)) / 2e6 for name, use in uses.items()}
+
+
+@pytest.mark.parametrize("family", ["exact", "delayed", "DiLoCo", "asynchronous", "tentative"])
+def test_offload_adds_at_most_half_a_byte_for_each_parameter(family: str, pool: Pool, tmp_path: Path) -> None:
+    for added in pool.run(added_bytes, 2, FAMILIES[family], tmp_path, timeout=300):
+        print(added)
+        assert max(added.values()) <= 0.5, added
+
+
+def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
+    device = gpu.use_nccl("cpu:gloo,cuda:nccl")
+    mesh, weights = init_device_mesh("cuda", (2, 2), mesh_dim_names=("replicate", "shard")), []
+    for offload in (False, True):
+        torch.manual_seed(3)
+        model = sharded.shard(sharded.Net(width=15).to(device), mesh["shard"])
+        optimizer, plan = loops.sgd(model), relaxc.compile(spec, model=model)
+        relaxed = plan.attach(model, optimizer, group=mesh["replicate"], timeout=120, offload=offload)
+        for iteration in range(5):
+            optimizer.zero_grad()
+            sharded.loss(model, sharded.batch(rank, iteration).to(device)).backward()
+            optimizer.step()
+            if offload and iteration == 2:
+                state = relaxed.state_dict()
+                assert all(value.is_cpu for value in state.values() if isinstance(value, torch.Tensor))
+                dcp.save({"plan": state}, checkpoint_id=folder)
+                relaxed.load_checkpoint(folder)
+        relaxed.detach()
+        weights.append(sharded.full_weights(model))
+    loops.same(*weights)
+    dist.barrier()
+
+
+@pytest.mark.parametrize("family", ["compressed", "DiLoCo"])
+def test_a_sharded_model_offloads_with_the_same_bits(family: str, pool: Pool, tmp_path: Path) -> None:
+    gpu.needs_devices(4)
+    pool.run(sharded_replicas, 4, FAMILIES[family], tmp_path, timeout=300)
+
+
+def probed(rank: int, _workers: int, offload: bool) -> tuple[int, list[int]]:
+    gpu.use_device(rank)
+    folder = _codec_plan()
+    assert folder is not None
+    with patch.multiple(codecs, ELEMENTS=(64, 512), REPETITIONS=2), gpu.counting() as counts:
+        codings, copies = codecs.worker_times(folder, offload)
+    assert len(codings) == 4
+    return counts.launches, list(copies)
+
+
+@gpu.only_stand_in
+def test_the_probe_times_the_codecs_on_the_gpu_or_the_copies_of_offload(pool: Pool) -> None:
+    ((launches, copies),) = pool.run(probed, 1, False, timeout=300)
+    assert launches >= 4 * 2 * 2 * 2 and not copies
+    assert pool.run(probed, 1, True, timeout=300) == [(0, [256, 2048])]

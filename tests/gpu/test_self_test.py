@@ -1,0 +1,119 @@
+"""A worker whose GPU can't run the plan's kernels, or gives wrong results, warns and goes on with offload."""
+
+from __future__ import annotations
+
+import shutil
+import warnings
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import gpu
+import pytest
+import torch
+from fixed_gradients import SPECS, backward, model_of, plan_of
+from pool import Pool
+
+import relaxc
+from relaxc.build import nvrtc
+from relaxc.build.cuda_kernels import CUDA_SOURCE
+from relaxc.cli.doctor import Level, examine
+from relaxc.runtime.setup.kernel_choice import KernelFiles
+
+SHAPES = {"a": (9, 37), "b": (1,)}
+SPEC = "relax gradients { compress = 8bit }"
+OUT_OF_MEMORY, INVALID_IMAGE, OUT_OF_RESOURCES = 2, 200, 701
+"""Values of CUresult."""
+
+
+def with_wrong_kernel(plan: Any, folder: Path) -> Any:
+    """Return a copy of the plan in which the GPU's kernels multiply where they should divide by the workers."""
+    shutil.copytree(plan.folder, folder / "plan")
+    source = folder / "plan" / CUDA_SOURCE
+    right = source.read_text()
+    source.write_text(right.replace("call.workers", "(call.workers + 1)"))
+    assert source.read_text() != right
+    return replace(plan, folder=source.parent)
+
+
+def fault(name: str) -> AbstractContextManager[Any]:
+    return {
+        "no NVRTC": lambda: patch.object(nvrtc, "_candidates", lambda: iter(())),
+        "old card": lambda: patch.object(nvrtc, "_installed", lambda _: (nvrtc.Nvrtc("", (13, 0), (999,)),)),
+        "not loaded": lambda: gpu.settings(load_error=INVALID_IMAGE),
+        "no memory": lambda: gpu.settings(load_error=OUT_OF_MEMORY),
+        "not launched": lambda: gpu.settings(launch_error=OUT_OF_RESOURCES),
+        "ROCm": lambda: patch.object(torch.version, "hip", "7.0"),
+    }.get(name, nullcontext)()
+
+
+def train(rank: int, plan: Any, device: Any) -> tuple[list[float], str]:
+    model = model_of(SHAPES).to(device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
+    relaxed = plan.attach(model, optimizer, timeout=120)
+    for iteration in range(2):
+        optimizer.zero_grad()
+        backward(model, rank, iteration)
+        optimizer.step()
+    transport = relaxed.stats()["transport"]
+    relaxed.detach()
+    return model["a"].flatten().tolist(), transport
+
+
+def with_fault_on_rank_1(rank: int, _workers: int, name: str, folder: Path) -> tuple[list[str], str]:
+    plan = plan_of(SPEC, SHAPES)
+    wanted, _ = train(rank, plan, "cpu")
+    device, name = gpu.use_nccl(), name if rank == 1 else ""
+    with fault(name), warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        found, transport = train(rank, with_wrong_kernel(plan, folder) if name == "wrong" else plan, device)
+    assert found == wanted
+    return [str(w.message) for w in caught if "offload" in str(w.message)], transport
+
+
+@gpu.only_stand_in
+@pytest.mark.parametrize(
+    ("name", "said"),
+    [
+        ("wrong", "RX0596: these kernels give other results on cuda:1 than on the CPU"),
+        ("not launched", "RX0596: the self-test of the kernels failed on cuda:1"),
+        ("no NVRTC", "RX0534"),
+        ("old card", "RX0531"),
+        ("not loaded", "RX0536"),
+        ("no memory", "RX0425"),
+        ("ROCm", "RX0597: the model is on a GPU of AMD (ROCm)"),
+    ],
+)
+def test_one_worker_falls_back_to_offload_and_all_take_gloo(name: str, said: str, pool: Pool, tmp_path: Path) -> None:
+    healthy, ((warning,), transport) = pool.run(with_fault_on_rank_1, 2, name, tmp_path, timeout=300)
+    assert healthy == ([], "gloo") and transport == "gloo"
+    assert warning.startswith("rank 1: this worker goes on with offload=True") and said in warning
+
+
+def launches_of_self_test(rank: int, _workers: int, spec: str) -> tuple[int, int]:
+    plan = relaxc.compile(spec)
+    files = KernelFiles(plan.manifest, plan.folder, plan.library)
+    with gpu.counting() as counts:
+        files.for_device(gpu.use_device(rank), {"f16", "bf16", "f32", "f64"})
+    return counts.launches, len(plan.manifest.launches)
+
+
+@pytest.mark.parametrize("spec", ["hierarchical", "relaysgd", "dgc", SPECS["modulo"]])
+def test_each_right_kernel_runs_once_and_passes(spec: str, pool: Pool) -> None:
+    ((launches, kernels),) = pool.run(launches_of_self_test, 1, spec, timeout=300)
+    assert launches == kernels or not gpu.IS_STAND_IN
+
+
+def test_the_doctor_runs_the_self_test() -> None:
+    found = {finding.name: finding for finding in examine()}
+    assert [found[name].level for name in ("GPU", "driver", "NVRTC", "self-test")] == [Level.OK] * 4, found
+    assert "sm_" in found["GPU"].detail and "kernels give the results of the CPU" in found["self-test"].detail
+
+
+@gpu.only_stand_in
+def test_the_doctor_reports_a_failed_self_test(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("STAND_IN_SKIP_KERNELS", "1")
+    (found,) = (finding for finding in examine() if finding.name == "self-test")
+    assert found.level is Level.WARN and "RX0596" in found.detail and "offload=True" in found.help
