@@ -108,7 +108,7 @@ def counts_in_hooks(rank: int, _workers: int, spec: str) -> list[gpu.Counts]:
     """Return the counts from the start of each backward pass to its last hook."""
     device = gpu.use_device(rank)
     model = nn.Sequential(*(nn.Linear(520, 520) for _ in range(6))).to(device)  # several buckets
-    optimizer, found = loops.sgd(model), []
+    optimizer, found = torch.optim.SGD(model.parameters(), lr=0.01), []
     relaxed = relaxc.compile(spec, model=model).attach(model, optimizer, timeout=120, offload=True)
     for _ in range(3):
         optimizer.zero_grad()
@@ -191,7 +191,7 @@ def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
             if offload and iteration == 2:
                 state = relaxed.state_dict()
                 assert all(value.is_cpu for value in state.values() if isinstance(value, torch.Tensor))
-                dcp.save({"plan": state}, checkpoint_id=folder)
+                dcp.save({"relaxed": state}, checkpoint_id=folder)
                 relaxed.load_checkpoint(folder)
         relaxed.detach()
         weights.append(sharded.full_weights(model))

@@ -100,6 +100,13 @@ def test_more_connections_do_not_exceed_the_bandwidth() -> None:
     assert advice(parse_network("50Mbps, 25ms")) == []
 
 
+def test_the_rate_of_offload_is_kept_in_a_file(tmp_path: Path) -> None:
+    (tmp_path / "cluster.json").write_bytes(encode_network(parse_network("1Gbps, offload=10GB/s")))
+    network = parse_network(str(tmp_path / "cluster.json"))
+    assert network.offload == LinearCost(0.0, pytest.approx(1e-10))
+    assert describe_network(network) == "1 Gbit/s, 50 us, with offload"
+
+
 def test_a_file(tmp_path: Path) -> None:
     path = tmp_path / "cluster.json"
     network = parse_network("1Gbps, 200us, workers=4")

@@ -295,3 +295,19 @@ def test_the_exchange_of_a_program_overlaps_with_the_backward_pass(statements: s
     early, late = (profile_of([10, MILLION], ready=[2.0, ready]) for ready in (0.5, 2.0))
     exposed = [predict(manifest, profile, free_network(EACH), 2).exposed for profile in (early, late)]
     assert exposed[1] - exposed[0] == pytest.approx(4 * MILLION * EACH, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("spec", "ready", "copies"),
+    [
+        ("relax gradients", 2.0, 2),
+        ("relax gradients", 0.5, 1),  # the copy to the host overlaps with the backward pass
+        ("algorithm a { grad = mean(2 * grad)  step }\nrelax with a", 2.0, 2),
+        ("algorithm a { step  every 4 { weight = weight / 2 } }\nrelax with a", 2.0, 2 / 4),
+    ],
+)
+def test_offload_adds_the_copies_of_an_iteration(spec: str, ready: float, copies: float) -> None:
+    manifest, profile, network = manifest_of(spec), profile_of([MILLION], ready=[ready]), free_network(1e-12)
+    offloaded = replace(network, offload=LinearCost(0.0, EACH))
+    added = predict(manifest, profile, offloaded, 2).iteration - predict(manifest, profile, network, 2).iteration
+    assert added == near(copies * 4 * MILLION * EACH)
