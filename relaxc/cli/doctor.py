@@ -15,8 +15,6 @@ import sys
 import sysconfig
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
-from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +25,7 @@ from rich.table import Table
 import relaxc
 from relaxc.build import cache
 from relaxc.build.compiler import INSTALL, cpu_from_system, find
+from relaxc.cli.finding import Finding, Level
 from relaxc.errors import BuildError
 from relaxc.resources import FOLDERS, MissingResource, folder
 from relaxc.units import format_bytes
@@ -40,25 +39,6 @@ TORCH_SECONDS = 120
 """The time limit for importing torch, which takes long when the disk has not cached it."""
 SELF_TEST_SECONDS = 900
 """The time limit for the self-test on a GPU, which may have to build the runtime first."""
-
-
-class Level(StrEnum):
-    OK = "ok"
-    WARN = "warn"
-    """relaxc works, with a limitation."""
-    MISSING = "missing"
-    """relaxc can't compile or attach plans without it."""
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """`detail` describes the result of the check. `help` says how to improve it, and is empty if there is nothing to
-    do."""
-
-    name: str
-    level: Level
-    detail: str
-    help: str = ""
 
 
 def examine(network: Network | None = None) -> list[Finding]:

@@ -16,7 +16,7 @@ from torch import nn
 import relaxc
 from relaxc.build import native, nvrtc
 from relaxc.build.runtime_library import load_runtime
-from relaxc.cli.doctor import Finding, Level
+from relaxc.cli.finding import Finding, Level
 from relaxc.errors import RelaxError
 from relaxc.runtime.setup.kernel_choice import KernelFiles
 from relaxc.units import format_bytes

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from ipaddress import ip_address
 
 from relaxc.cli import call_back
-from relaxc.cli.doctor import Finding, Level
+from relaxc.cli.finding import Finding, Level
 from relaxc.errors import UsageError
 from relaxc.runtime.detection.liveness import interface_addresses, listen_as_gloo
 

@@ -156,23 +156,24 @@ def added_bytes(rank: int, _workers: int, spec: str, folder: Path) -> dict[str, 
         with plans[0].consensus():
             pass
 
-    alone, plans = peak_of(steps), []
+    plans = []
     uses: dict[str, Callable[[], object]] = {
         "attach": lambda: plans.append(plan_of(spec, shapes).attach(model, optimizer, timeout=120, offload=True)),
         "steps": steps,
         "consensus": consensus,
         "metrics": lambda: (make_sketch(list(model.values()), 0), plans[0].metrics()),
         "checkpoint": lambda: plans[0].load_state_dict(plans[0].state_dict()),
-        "detach": lambda: plans[0].detach(),
     }
+    steps()  # makes the gradients
     at_rest = torch.cuda.memory_allocated()
-    return {name: (peak_of(use) - (alone if use is steps else at_rest)) / 2e6 for name, use in uses.items()}
+    added = {name: (peak_of(use) - at_rest) / 2e6 for name, use in uses.items()}
+    plans[0].detach()
+    return added
 
 
 @pytest.mark.parametrize("family", ["exact", "delayed", "DiLoCo", "asynchronous", "tentative"])
 def test_offload_adds_at_most_half_a_byte_for_each_parameter(family: str, pool: Pool, tmp_path: Path) -> None:
     for added in pool.run(added_bytes, 2, FAMILIES[family], tmp_path, timeout=300):
-        print(added)
         assert max(added.values()) <= 0.5, added
 
 

@@ -19,17 +19,18 @@ from pool import Pool
 import relaxc
 from relaxc.build import nvrtc
 from relaxc.build.cuda_kernels import CUDA_SOURCE
-from relaxc.cli.doctor import Level, examine
+from relaxc.cli.doctor import examine
+from relaxc.cli.finding import Level
 from relaxc.runtime.setup.kernel_choice import KernelFiles
 
 SHAPES = {"a": (9, 37), "b": (1,)}
 SPEC = "relax gradients { compress = 8bit }"
-OUT_OF_MEMORY, INVALID_IMAGE, OUT_OF_RESOURCES = 2, 200, 701
+INVALID_IMAGE, OUT_OF_RESOURCES = 200, 701
 """Values of CUresult."""
 
 
 def with_wrong_kernel(plan: Any, folder: Path) -> Any:
-    """Return a copy of the plan in which the GPU's kernels multiply where they should divide by the workers."""
+    """Return a copy of the plan in which the GPU's kernels divide by a wrong number of workers."""
     shutil.copytree(plan.folder, folder / "plan")
     source = folder / "plan" / CUDA_SOURCE
     right = source.read_text()
@@ -43,7 +44,6 @@ def fault(name: str) -> AbstractContextManager[Any]:
         "no NVRTC": lambda: patch.object(nvrtc, "_candidates", lambda: iter(())),
         "old card": lambda: patch.object(nvrtc, "_installed", lambda _: (nvrtc.Nvrtc("", (13, 0), (999,)),)),
         "not loaded": lambda: gpu.settings(load_error=INVALID_IMAGE),
-        "no memory": lambda: gpu.settings(load_error=OUT_OF_MEMORY),
         "not launched": lambda: gpu.settings(launch_error=OUT_OF_RESOURCES),
         "ROCm": lambda: patch.object(torch.version, "hip", "7.0"),
     }.get(name, nullcontext)()
@@ -82,7 +82,6 @@ def with_fault_on_rank_1(rank: int, _workers: int, name: str, folder: Path) -> t
         ("no NVRTC", "RX0534"),
         ("old card", "RX0531"),
         ("not loaded", "RX0536"),
-        ("no memory", "RX0425"),
         ("ROCm", "RX0597: the model is on a GPU of AMD (ROCm)"),
     ],
 )

@@ -29,5 +29,6 @@ def no_room(needed: int, free: int, device: torch.device) -> ModelError:
     return ModelError(
         "RX0425",
         f"the plan needs {format_bytes(needed)} on {device} beside the model, and {format_bytes(free)} are free",
-        "take a smaller model, or a spec that stores less: `relaxc explain` shows the bytes of each parameter",
+        "attach with offload=True, which keeps this memory on the host, or take a spec that stores less: `relaxc "
+        "explain` shows the bytes of each parameter",
     )

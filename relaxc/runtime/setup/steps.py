@@ -27,6 +27,7 @@ from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.binding import bind_bucket, make_engine
 from relaxc.runtime.setup.consistency import compare_workers
+from relaxc.runtime.setup.host_memory import check_host_memory
 from relaxc.runtime.setup.kernel_choice import KernelFiles, load_kernels
 from relaxc.runtime.setup.large_blocks import large_block_warnings
 from relaxc.runtime.setup.make_programs import make_programs
@@ -78,6 +79,8 @@ def prepare(checked: CheckedModel, rank: int, workers: int, group: dist.ProcessG
     )
     scheduled = ScheduledPlan(manifest, parameters, schedule, optimizer_groups, warnings)
     check_memory(scheduled, checked.device)
+    if checked.offloads:
+        check_host_memory(schedule)
     return scheduled
 
 

@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 
 from relaxc.cli import doctor
-from relaxc.cli.doctor import Level, examine
+from relaxc.cli.doctor import examine
+from relaxc.cli.finding import Finding, Level
 
 
-def by_name() -> dict[str, doctor.Finding]:
+def by_name() -> dict[str, Finding]:
     return {finding.name: finding for finding in examine()}
 
 

@@ -1,0 +1,57 @@
+"""Checks that the host has room for a plan that is offloaded, before any buffer is allocated."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+
+from relaxc.errors import ModelError
+from relaxc.runtime.exchange.buffers import make_memory
+from relaxc.schedule.copies import bucket_operands
+from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket
+from relaxc.units import format_bytes
+
+MEMINFO, CGROUP = Path("/proc/meminfo"), Path("/sys/fs/cgroup")
+
+
+def check_host_memory(schedule: Schedule) -> None:
+    """Raises ModelError (RX0425) if the host has too little memory. Linux would end the process without a message."""
+    needed, available = sum(map(host_bytes, schedule.buckets)), available_bytes()
+    if available is not None and needed > available:
+        raise ModelError(
+            "RX0425",
+            f"with offload the plan needs {format_bytes(needed)} of host memory for each worker, and "
+            f"{format_bytes(available)} are available",
+            "give the machine or the container more memory, or take a spec that stores less",
+        )
+
+
+def host_bytes(bucket: ScheduledBucket) -> int:
+    """Return the bytes of a bucket's states, residuals, buffers and messages, and of its copies in pinned memory."""
+    memory = make_memory(bucket, torch.device("meta"))
+    kept = sum(named.flat.tensor.nbytes for named in memory.named())
+    if any(path.is_tentative for path in bucket.program.paths):  # a copy of the residuals can undo the exchange
+        kept += sum(residual.worker.tensor.nbytes + residual.owner.tensor.nbytes for residual in memory.residuals)
+    messages = sum(sum(piece.buffers) for transfer in bucket.first_round for piece in transfer.pieces)
+    pinned = 1 << (sum(p.bytes for p in bucket.members) - 1).bit_length()  # torch rounds up to a power of two
+    return kept + messages + pinned * len(bucket_operands(bucket))
+
+
+def available_bytes() -> int | None:
+    """Return the bytes that the machine and this process's container can still give, or None if they don't say."""
+    limits = []
+    with suppress(OSError, ValueError):
+        limits.append(1024 * _number(MEMINFO, "MemAvailable:"))
+    with suppress(OSError, ValueError):  # the limit may be "max"
+        used = sum(_number(CGROUP / "memory.stat", name) for name in ("anon", "shmem"))  # cached files can be dropped
+        limits.append(int((CGROUP / "memory.max").read_text()) - used)
+    return min(limits, default=None)
+
+
+def _number(path: Path, name: str) -> int:
+    """Read the number in the line that starts with `name`. Raises ValueError if there is no such line."""
+    (number,) = re.findall(rf"^{name}\s+(\d+)", path.read_text(), re.MULTILINE)
+    return int(number)
