@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from relaxc.kinds import OperandKind, OperationKind, Stage
-from relaxc.manifest import GRAD, FusedKernelPlan, Operand, OperationPlan, ProgramPlan
+from relaxc.manifest import GRAD, Operand, OperationPlan, ProgramPlan
 from relaxc.schedule.plan_schedule import ScheduledBucket
 from relaxc.schedule.stages import LockstepParameters, early_operations
 
@@ -40,9 +40,10 @@ def stage_operands(group: LockstepParameters, stage: Stage, has_started: bool = 
     return [operand for operand in _operands(group.program, group.stage(stage)) if operand not in fetched]
 
 
-def stored_operands(fused_kernel: FusedKernelPlan) -> list[Operand]:
-    """Return the operands that are copied to the device after a fused kernel."""
-    return [operand for operand in fused_kernel.writes if operand.kind in ON_DEVICE]
+def stored_operands(program: ProgramPlan, operations: Iterable[OperationPlan]) -> set[Operand]:
+    """Return the operands that are copied to the device after these operations of a bucket."""
+    kernels = (program.fused_kernels[o.number] for o in operations if o.kind == OperationKind.COMPUTE)
+    return {operand for kernel in kernels for operand in kernel.writes if operand.kind in ON_DEVICE}
 
 
 def _operands(program: ProgramPlan, operations: Iterable[OperationPlan]) -> list[Operand]:

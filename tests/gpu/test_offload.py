@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -14,7 +15,6 @@ import pytest
 import sharded
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
 from fixed_gradients import LOW_RANK, SPECS, gradient, model_of, plan_of
 from pool import Pool
 from torch import nn
@@ -26,6 +26,8 @@ from relaxc.probe import codecs
 from relaxc.runtime.loop.drift import make_sketch
 
 SHAPES = {"a": (9, 37), "b": (1,), "images": (4, 3, 2, 2), "empty": (0,), "sometimes": (130,)}
+BLOCK = 512
+"""The bytes to which torch rounds each allocation on the device."""
 FAMILIES = {
     "exact": "relax gradients",
     "compressed": "relax gradients for ndim < 2\nrelax gradients { compress = 4bit }",
@@ -91,6 +93,32 @@ def test_all_workers_or_one_offload_with_the_bits_of_the_cpu(family: str, pool: 
 @pytest.mark.parametrize("family", ["delayed", "DiLoCo", "in backward"])
 def test_offload_with_a_grad_scaler(family: str, pool: Pool) -> None:
     pool.run(compare, 2, FAMILIES[family], True, timeout=300)
+
+
+def unusual_loop(rank: int, spec: str, device: torch.device, offload: bool) -> bytes:
+    """Train in bf16, keep the graph of the gradients, and clip them, which undoes a tentative exchange."""
+    model = loops.mlp().to(device, torch.bfloat16)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    relaxed = relaxc.compile(spec, model=model).attach(model, optimizer, timeout=120, offload=offload)
+    for iteration in range(4):
+        optimizer.zero_grad()
+        x = loops.batch(rank, iteration)[0].to(device, torch.bfloat16)
+        model(x).square().sum().backward(create_graph=iteration == 1)
+        if iteration >= 2:
+            nn.utils.clip_grad_norm_(model.parameters(), 0.1, foreach=False)
+        optimizer.step()
+    relaxed.detach()
+    return as_bytes(model.parameters())
+
+
+def compare_unusual_loops(rank: int, _workers: int, spec: str) -> None:
+    device = gpu.use_device(rank)
+    assert unusual_loop(rank, spec, device, True) == unusual_loop(rank, spec, device, False)
+
+
+@pytest.mark.parametrize("family", ["compressed", "tentative"])
+def test_offload_with_bf16_clipping_and_a_graph_of_the_gradients(family: str, pool: Pool) -> None:
+    pool.run(compare_unusual_loops, 2, FAMILIES[family], timeout=300)
 
 
 def low_rank(rank: int, _workers: int) -> None:
@@ -162,7 +190,8 @@ def added_bytes(rank: int, _workers: int, spec: str, folder: Path) -> dict[str, 
         "steps": steps,
         "consensus": consensus,
         "metrics": lambda: (make_sketch(list(model.values()), 0), plans[0].metrics()),
-        "checkpoint": lambda: plans[0].load_state_dict(plans[0].state_dict()),
+        "save": lambda: plans[0].save(folder),
+        "resume": lambda: plans[0].resume(folder),
     }
     steps()  # makes the gradients
     at_rest = torch.cuda.memory_allocated()
@@ -190,10 +219,9 @@ def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
             sharded.loss(model, sharded.batch(rank, iteration).to(device)).backward()
             optimizer.step()
             if offload and iteration == 2:
-                state = relaxed.state_dict()
-                assert all(value.is_cpu for value in state.values() if isinstance(value, torch.Tensor))
-                dcp.save({"relaxed": state}, checkpoint_id=folder)
-                relaxed.load_checkpoint(folder)
+                assert all(value.is_cpu for value in relaxed.state_dict().values() if isinstance(value, torch.Tensor))
+                relaxed.save(folder)
+                assert peak_of(partial(relaxed.resume, folder)) <= torch.cuda.memory_allocated() + 4 * BLOCK
         relaxed.detach()
         weights.append(sharded.full_weights(model))
     loops.same(*weights)

@@ -216,8 +216,7 @@ class Programs:
     def bucket_stage(self, group: SimulatedGroup, bucket: ScheduledBucket, name: Stage) -> Thread:
         """Run a stage that starts no exchange, for one bucket."""
         yield from self.copies(bucket, len(stage_operands(group, name)))
-        for operation in group.stage(name):
-            yield from self._operation(group, bucket, operation)
+        yield from self._operations(group, bucket, group.stage(name))
 
     def _exchange_key(self, group: SimulatedGroup, number: int) -> Hashable:
         """Equal for transfers of several groups that are sent as one exchange."""
@@ -233,8 +232,7 @@ class Programs:
             yield bucket, self._run_part(part, bucket, work)
 
     def _run_part(self, part: StagePart[SimulatedGroup], bucket: ScheduledBucket, work: Work | None) -> Thread:
-        for operation in part.operations:
-            yield from self._operation(part.group, bucket, operation)
+        yield from self._operations(part.group, bucket, part.operations)
         if work is not None and bucket.number in work.ready:
             self._simulator.set(work.ready[bucket.number])
 
@@ -258,11 +256,17 @@ class Programs:
     def _schedule(self, group: SimulatedGroup, number: int, bucket: ScheduledBucket) -> TransferSchedule:
         return self._schedules(bucket, number, group.peers(number))
 
+    def _operations(
+        self, group: SimulatedGroup, bucket: ScheduledBucket, operations: Sequence[OperationPlan]
+    ) -> Thread:
+        for operation in operations:
+            yield from self._operation(group, bucket, operation)
+        if self._costs.network.offload is not None:
+            yield from self.copies(bucket, len(stored_operands(group.program, operations)))
+
     def _operation(self, group: SimulatedGroup, bucket: ScheduledBucket, operation: OperationPlan) -> Thread:
         if operation.kind == OperationKind.COMPUTE:
-            fused_kernel = group.program.fused_kernels[operation.number]
-            yield from self._fused_kernel(group, bucket, fused_kernel)
-            yield from self.copies(bucket, len(stored_operands(fused_kernel)))
+            yield from self._fused_kernel(group, bucket, group.program.fused_kernels[operation.number])
         elif operation.kind == OperationKind.START:
             yield self._matrix_products(group, bucket, operation.number, "encode", 2)
         elif operation.kind == OperationKind.FINISH:

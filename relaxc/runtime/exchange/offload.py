@@ -7,7 +7,7 @@ starts. Only torch's device-neutral calls are used, so any accelerator will do.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import torch
 
@@ -129,7 +129,7 @@ class OffloadedBucket:
         """Return whether kernels may use these operands. Operands that stay on the host are ignored."""
         return all(copy.is_idle(wait) for operand in operands for copy in self.copies.get(operand, {}).values())
 
-    def store(self, written: Sequence[Operand]) -> None:
+    def store(self, written: Collection[Operand]) -> None:
         """Start to copy the weights and gradients among `written` to the device."""
         for p, source in self.sources.items():
             if WEIGHT in written:

@@ -18,7 +18,7 @@ from relaxc.runtime.exchange.on_demand import release
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.temporary_memory import TemporaryMemory
-from relaxc.schedule.copies import kernel_operands, stage_operands
+from relaxc.schedule.copies import kernel_operands, stage_operands, stored_operands
 from relaxc.schedule.message_memory import reads_by_chunk
 from relaxc.schedule.stages import StagePart, early_parts, stage_parts
 
@@ -102,8 +102,14 @@ class Executor:
         return lambda bucket: self._transfers.release_bucket(job, bucket)
 
     def _run_operations(self, group: LockstepGroup, bucket: BoundBucket, operations: Sequence[OperationPlan]) -> None:
-        for operation in operations:
-            self._run_operation(group, bucket, operation)
+        done = 0
+        try:
+            for operation in operations:
+                self._run_operation(group, bucket, operation)
+                done += 1
+        finally:  # if an exchange fails, the weights must still agree with the states that the kernels have written
+            if bucket.offloaded is not None:
+                bucket.offloaded.store(stored_operands(group.program, operations[:done]))
         self.memory.after_operations(group, bucket, operations)
 
     def _run_operation(self, group: LockstepGroup, bucket: BoundBucket, operation: OperationPlan) -> None:
@@ -129,8 +135,6 @@ class Executor:
         if bucket.offloaded is not None:
             bucket.offloaded.has_arrived(bucket.typed_kernel(fused_kernel).operands, wait=True)
         self._engine.run(calls, key, scalars, weights)
-        if bucket.offloaded is not None:
-            bucket.offloaded.store(fused_kernel.writes)
         for operand in encoded:
             release(bucket.memory.of(operand, versions[operand]).tensor)
 

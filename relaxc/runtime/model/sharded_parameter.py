@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import prod
 from typing import Any
 
@@ -25,6 +25,19 @@ def is_sharded(tensor: Any) -> bool:
 def local_part(tensor: torch.Tensor) -> torch.Tensor:
     """This rank's part of a DTensor, which shares its memory. Other tensors are returned as they are."""
     return tensor._local_tensor if is_sharded(tensor) else tensor  # type: ignore[attr-defined]  # noqa: SLF001 - to_local() takes longer
+
+
+def as_dtensor(part: torch.Tensor, like: Any, placements: Any = None, shape: Sequence[int] | None = None) -> Any:
+    """Return a DTensor whose local part is `part`, on the mesh of `like`. The other defaults come from `like`, too.
+
+    Unlike `DTensor.from_local`, it leaves a part in host memory there.
+    """
+    whole = torch.empty(tuple(like.shape if shape is None else shape), device="meta")
+    described = type(like).from_local(
+        part.to("meta"), like.device_mesh, like.placements if placements is None else placements, run_check=False,
+        shape=whole.shape, stride=whole.stride(),
+    )  # fmt: skip
+    return type(like)(part, described._spec, requires_grad=False)  # noqa: SLF001
 
 
 def part_of(parameter: Any) -> tuple[int, int]:

@@ -15,16 +15,16 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch.distributed import tensor as dtensor
 from torch.distributed.checkpoint import default_planner, state_dict_loader, state_dict_saver
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import Metadata
 from torch.distributed.checkpoint.planner import SavePlan
+from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 from torch.utils._pytree import tree_map_with_path
 
 from relaxc.runtime.model.plain_tensors import is_plain
-from relaxc.runtime.model.sharded_parameter import is_sharded
+from relaxc.runtime.model.sharded_parameter import as_dtensor, is_sharded
 
 OBJECTS = "objects"
 Layout = Callable[[Sequence[Any], bool], Any]
@@ -69,7 +69,7 @@ def write_state(state: Mapping[str, Any], folder: Path) -> None:
 
 
 def read_states(folders: Sequence[Path], sections: Sequence[str] | None, layout: Layout) -> list[dict[str, Any]]:
-    """Return the state in each folder, or only its `sections`. Plain tensors are on the CPU. Raises OSError.
+    """Return the state in each folder, or only its `sections`. All tensors are on the CPU. Raises OSError.
 
     The folders belong to shards of one worker. Their states share the tensors that were saved sharded, which each
     folder fills in part.
@@ -107,7 +107,11 @@ def _empty(stored: StoredTensor, like: Any) -> torch.Tensor:
     if like is None or (stored.placements is None and stored.shape != like.shape):
         return torch.empty(stored.shape, dtype=stored.dtype, device="cpu")
     placements = like.placements if stored.shape == like.shape else stored.placements
-    return dtensor.empty(stored.shape, dtype=stored.dtype, device_mesh=like.device_mesh, placements=placements)
+    shape, _ = compute_local_shape_and_global_offset(stored.shape, like.device_mesh, placements)
+    empty: torch.Tensor = as_dtensor(
+        torch.empty(shape, dtype=stored.dtype, device="cpu"), like, placements, stored.shape
+    )
+    return empty
 
 
 def _names(path: Sequence[Any]) -> list[Any]:

@@ -155,8 +155,8 @@ def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]
     states, and its weights would drift away from the weights of the others.
     """
     parameters, states = list(parameters_of(optimizer)), state_dict["state"]
-    states = {n: tree_map(partial(wrap, parameters[n]), state, is_leaf=is_unwrapped) for n, state in states.items()}
     optimizer.state.clear()  # else the old and the new states would be on the device together
+    states = {n: tree_map(partial(wrap, parameters[n]), state, is_leaf=is_unwrapped) for n, state in states.items()}
     optimizer.load_state_dict({**state_dict, "state": states})
     for position, parameter in enumerate(parameters):
         for key, sent in states.get(position, {}).items():

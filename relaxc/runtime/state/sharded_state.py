@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from math import prod
 from typing import Any
 
@@ -19,7 +18,7 @@ import torch
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.protocol.parameters import Parameter
-from relaxc.runtime.model.sharded_parameter import is_sharded, local_part, part_of
+from relaxc.runtime.model.sharded_parameter import as_dtensor, is_sharded, local_part, part_of
 
 KINDS_OF_BLOCKS = frozenset({"owner", "codec", "factor"})
 """The kinds of keys whose values belong to the blocks of a part."""
@@ -108,11 +107,8 @@ def _name(key: str) -> str:
 
 
 def _distributed(source: native.GradientSource, flat: torch.Tensor) -> torch.Tensor:
-    parameter: Any = source.parameter
     part = flat.as_strided(source.local.shape, source.local.stride()).contiguous()
-    spec = parameter._spec  # noqa: SLF001 - DTensor.from_local() would move a part in host memory to the device
-    spec = replace(spec, tensor_meta=spec.tensor_meta._replace(dtype=part.dtype))
-    result: torch.Tensor = type(parameter)(part, spec, requires_grad=False)
+    result: torch.Tensor = as_dtensor(part, source.parameter)
     return result
 
 
