@@ -33,8 +33,8 @@ RELAXRT_INLINE Real round_to_bf16(Real v) {
 // Below 2^-14 an f16 is a multiple of 2^-24, the distance of floats near 0.5. So adding 0.5 rounds to such a multiple.
 RELAXRT_INLINE float round_to_f16(float v) {
   const float size = abs(v);
-  const int32_t b = bits_of(size);
-  const float normal = from_bits((b + 0xFFF + (b >> 13 & 1)) & ~0x1FFF);
+  const uint32_t b = uint32_t(bits_of(size));  // the sum below would overflow a signed integer for some NaNs
+  const float normal = from_bits(int32_t((b + 0xFFF + (b >> 13 & 1)) & ~0x1FFFu));
   const float small = (size + 0.5f) - 0.5f;
   float rounded = size < 0x1p-14f ? small : normal;
   rounded = rounded > 65504.0f ? infinity<float>() : rounded;
@@ -46,7 +46,8 @@ RELAXRT_INLINE double round_to_f16(double v) { return double(round_to_f16(round_
 RELAXRT_INLINE uint16_t f16_bits_of_rounded(float v) {
   const float size = abs(v);
   const int32_t b = bits_of(size);
-  const int32_t small = int32_t(size * 0x1p24f), normal = (b >> 13) - (112 << 10);
+  const int32_t small = int32_t((size < 0x1p-14f ? size : 0.0f) * 0x1p24f);  // a NaN or a large number has no integer
+  const int32_t normal = (b >> 13) - (112 << 10);
   int32_t h = size < 0x1p-14f ? small : normal;
   h = size < infinity<float>() ? h : 0x7C00;
   h |= bits_of(v) >> 16 & 0x8000;

@@ -6,6 +6,7 @@
 # router 1 forwards one UDP port. A stranger has the address 198.51.100.254.
 set -eu
 mount -t tmpfs tmpfs /run
+[ ! -e /etc/resolv.conf ] || mount --bind /dev/null /etc/resolv.conf # torch would wait for a name server
 ip link set lo up
 ip link add internet type bridge
 ip address add 198.51.100.254/24 dev internet

@@ -188,7 +188,7 @@ RELAXRT_SHARED void run_on_values(relaxrt_kernel kernel, const relaxrt_segment& 
 // Decodes the field: the k values at their positions, and 0 elsewhere. `values` are at any address.
 template <class Real>
 RELAXRT_SHARED void scatter_top_k(const uint8_t* positions, const void* at, int32_t k, int32_t n, Real* out) {
-  const auto* const values = static_cast<const typename unaligned<Real>::type*>(at);
+  const uint8_t* const values = static_cast<const uint8_t*>(at);
   const position_strings strings = positions_of(k, n);
   const uint8_t* const high = positions + strings.low_bytes;
   const uint8_t* const end = high + strings.high_bytes;
@@ -205,7 +205,7 @@ RELAXRT_SHARED void scatter_top_k(const uint8_t* positions, const void* at, int3
       else
         RELAXRT_C(memcpy)(&lower, from, uint64_t(end - from));
       const int64_t position = upper << strings.low_bits | int64_t(lower >> bit % 8 & mask);
-      if (position < n) out[position] = values[j];
+      if (position < n) RELAXRT_C(memcpy)(out + position, values + j * sizeof(Real), sizeof(Real));
     }
 }
 
