@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -236,6 +237,7 @@ def features_of_accelerate(folder: str) -> dict[str, Any]:
     from torch.distributed.fsdp import fully_shard
 
     from relaxc.integrations.accelerate import prepare
+    from relaxc.runtime.loop.uneven.pace import Pace
 
     def prepared(spec: str | None, model: torch.nn.Module | None = None) -> Accelerator:
         accelerator, model = Accelerator(cpu=True, mixed_precision="bf16"), model or torch.nn.Linear(4, 4)
@@ -252,8 +254,25 @@ def features_of_accelerate(folder: str) -> dict[str, Any]:
             code = code_of(lambda: prepared(loading_spec).load_state(path))
         return code or ["starts anew" if "starts anew" in text else text for text in texts]
 
+    def paced() -> list[int]:
+        """Rank 1 skips all iterations but the first. Return the position of the scheduler, and the steps of Adam."""
+        accelerator, model = Accelerator(cpu=True, mixed_precision="bf16"), torch.nn.Linear(4, 4)
+        adam = torch.optim.Adam(model.parameters())
+        plain = torch.optim.lr_scheduler.LinearLR(adam)
+        model, optimizer, relaxed = prepare(accelerator, model, adam, DILOCO)
+        scheduler = accelerator.prepare(plain)
+        with patch.object(Pace, "should_compute", lambda _pace: accelerator.is_main_process):
+            for _ in relaxed.paced(4, scheduler):
+                accelerator.backward(model(torch.ones(4)).sum())
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+        relaxed.detach()
+        return [plain.last_epoch, int(next(iter(adam.state.values()))["step"])]
+
     numbers = iter(range(9))
     return {
+        "paced": paced(),
         "saved_alone": resumed("quickstart", "quickstart", alone=True),
         "own_weights_saved_alone": resumed(DILOCO, DILOCO, alone=True),
         "from_ddp": resumed(None, "quickstart", alone=False),

@@ -6,6 +6,7 @@ import itertools
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -142,6 +143,29 @@ def evaluate(rank: int, _workers: int) -> list[tuple[int, float]]:
 def test_no_worker_skips_the_iteration_of_an_evaluation(pool: Pool) -> None:
     first, second = pool.run(evaluate, 2)
     assert first == second and [t for t, _ in first] == [4, 9]
+
+
+def save_and_resume(rank: int, _workers: int, folder: Path) -> None:
+    results = []
+    for _ in range(2):  # the second run resumes after iteration 7
+        model = loops.mlp()
+        optimizer = loops.sgd(model)
+        scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, total_iters=ITERATIONS)
+        relaxed = loops.plan(STREAMING).attach(model, optimizer, timeout=60)
+        assert relaxed.resume(folder, scheduler=scheduler) == 7 * len(results)
+        with skipping(relaxed, lambda t: rank == 1 and t != 7):
+            for t in relaxed.paced(ITERATIONS, scheduler):
+                loops.step(model, optimizer, rank, t)
+                scheduler.step()
+                if relaxed.every(7):
+                    relaxed.save(folder, scheduler=scheduler)
+        relaxed.detach()
+        results.append(loops.weights(model))
+    loops.same(*results)
+
+
+def test_a_paced_run_resumes_from_a_checkpoint(pool: Pool, tmp_path: Path) -> None:
+    pool.run(save_and_resume, 2, tmp_path)
 
 
 def train_sharded(rank: int, _workers: int) -> tuple[list[int], list[float]]:
