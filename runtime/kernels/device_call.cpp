@@ -1,6 +1,7 @@
 #include "kernels/device_call.h"
 
 #include <ATen/ATen.h>
+#include <c10/core/InferenceMode.h>
 #include <dlfcn.h>
 
 #include <algorithm>
@@ -40,6 +41,8 @@ constexpr int64_t scratch_rounding = 16;           // elements: SCRATCH_ROUNDED 
 // array can hold device addresses of another.
 class ArgumentBuffer {
  public:
+  explicit ArgumentBuffer(LastArguments& last) : last_(last) {}
+
   template <typename Item>
   size_t reserve(size_t items) {
     static_assert(std::is_trivially_copyable_v<Item>);
@@ -48,37 +51,45 @@ class ArgumentBuffer {
     return offset;
   }
 
-  void allocate(c10::Device device) {
-    auto bytes = at::TensorOptions().dtype(at::kByte);
-    const auto size = static_cast<int64_t>(std::max<size_t>(bytes_, 1));
-    device_buffer_ = at::empty({size}, bytes.device(device));
-    host_buffer_ = is_asynchronous(device) ? at::empty({size}, bytes.pinned_memory(true)) : at::empty({size}, bytes);
+  void allocate(c10::Device device, void* stream) {
+    host_.resize(std::max<size_t>(bytes_, 1));
+    if (last_.bytes.size() == host_.size() && last_.stream == stream) return;
+    c10::InferenceMode outside(false);  // an evaluation may run the kernel first, and training writes the tensor later
+    last_ = {{}, at::empty({static_cast<int64_t>(host_.size())}, at::TensorOptions().dtype(at::kByte).device(device)), stream};
   }
 
   template <typename Item>
-  Item* on_host(size_t offset) const {
-    return reinterpret_cast<Item*>(static_cast<char*>(host_buffer_.mutable_data_ptr()) + offset);
+  Item* on_host(size_t offset) {
+    return reinterpret_cast<Item*>(host_.data() + offset);
   }
 
   template <typename Item>
   Item* on_device(size_t offset) const {
-    return reinterpret_cast<Item*>(static_cast<char*>(device_buffer_.mutable_data_ptr()) + offset);
+    return reinterpret_cast<Item*>(static_cast<char*>(last_.on_device.mutable_data_ptr()) + offset);
   }
 
   // Returns the address that the array will have on the device. Null stays null.
   template <typename Item>
-  const Item* put(size_t offset, const Item* items, size_t count) const {
+  const Item* put(size_t offset, const Item* items, size_t count) {
     if (items == nullptr) return nullptr;
     std::memcpy(on_host<Item>(offset), items, count * sizeof(Item));
     return on_device<Item>(offset);
   }
 
   // torch's allocator does not reuse the pinned memory before the copy has finished.
-  void copy_to_device() { device_buffer_.copy_(host_buffer_, /*non_blocking=*/true); }
+  void copy_to_device() {
+    if (host_ == last_.bytes) return;
+    const auto options = at::TensorOptions().dtype(at::kByte).pinned_memory(is_asynchronous(last_.on_device.device()));
+    const at::Tensor pinned = at::empty(last_.on_device.sizes(), options);
+    std::memcpy(pinned.mutable_data_ptr(), host_.data(), host_.size());
+    last_.on_device.copy_(pinned, /*non_blocking=*/true);
+    last_.bytes = std::move(host_);
+  }
 
  private:
+  LastArguments& last_;
   size_t bytes_ = 0;
-  at::Tensor host_buffer_, device_buffer_;
+  std::vector<char> host_;
 };
 
 struct Totals {
@@ -91,9 +102,14 @@ Totals convert_segments(const LaunchPlan& plan, const std::vector<relaxrt_segmen
                         void* const* host_operands, void* const* device_operands) {
   Totals totals;
   for (const relaxrt_segment& segment : segments) {
-    void* const* operands = device_operands + (segment.operands - host_operands);
-    *converted++ = {operands,      segment.elements, segment.first,  segment.parameter,
-                    totals.blocks, totals.bytes,     totals.elements};
+    relaxrt_cuda_segment& to = *converted++;  // field by field, so that its padding stays zero
+    to.operands = device_operands + (segment.operands - host_operands);
+    to.elements = segment.elements;
+    to.first = segment.first;
+    to.parameter = segment.parameter;
+    to.first_block = totals.blocks;
+    to.message_offset = totals.bytes;
+    to.element_offset = totals.elements;
     totals.blocks += plan.blocks(segment.elements);
     totals.bytes += plan.message(segment.elements);
     totals.elements += segment.elements;
@@ -164,14 +180,15 @@ void DeviceKernel::run(const std::vector<relaxrt_segment>& segments, const std::
   if (segments.empty()) return;
   const c10::Device device = library_->device_;
   const auto inputs = static_cast<size_t>(call.number_of_inputs);
-  ArgumentBuffer buffer;
+  void* const stream = current_stream_handle(device);
+  ArgumentBuffer buffer(last_);
   const size_t segments_offset = buffer.reserve<relaxrt_cuda_segment>(segments.size());
   const size_t operands_offset = buffer.reserve<void*>(operands.size());
   const size_t inputs_offset = buffer.reserve<const uint8_t*>(inputs);
   const size_t references_offset = buffer.reserve<const void*>(call.references ? inputs : 0);
   const size_t weights_offset = buffer.reserve<double>(call.weights ? inputs : 0);
   const size_t scalars_offset = buffer.reserve<double>(scalars);
-  buffer.allocate(device);
+  buffer.allocate(device, stream);
   buffer.put<void*>(operands_offset, operands.data(), operands.size());
   const Totals totals = convert_segments(plan_, segments, buffer.on_host<relaxrt_cuda_segment>(segments_offset),
                                          operands.data(), buffer.on_device<void*>(operands_offset));
@@ -201,9 +218,8 @@ void DeviceKernel::run(const std::vector<relaxrt_segment>& segments, const std::
     scratch = at::empty({grid * device_call.scratch_bytes}, at::TensorOptions().dtype(at::kByte).device(device));
     device_call.scratch = scratch.mutable_data_ptr<uint8_t>();
   }
-  // The buffers are freed when this function returns. Their memory is reused only by later work of the same stream.
-  library_->module_->launch(function_, plan_.symbol, static_cast<unsigned>(grid), plan_.threads, current_stream_handle(device),
-                            &device_call);
+  // The scratch is freed when this function returns. Its memory is reused only by later work of the same stream.
+  library_->module_->launch(function_, plan_.symbol, static_cast<unsigned>(grid), plan_.threads, stream, &device_call);
 }
 
 }  // namespace relaxc

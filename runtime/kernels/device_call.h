@@ -57,6 +57,14 @@ class DeviceLibrary {
   std::map<std::string, LaunchPlan> launches_;
 };
 
+// The arrays of a kernel's last launch. They hold addresses and sizes, which seldom change, so most launches need no copy.
+struct LastArguments {
+  std::vector<char> bytes;
+  at::Tensor on_device;
+  void* stream = nullptr;  // only later work of this stream is ordered after the copy
+};
+
+// One call of a kernel. Only one thread at a time may run it.
 class DeviceKernel {
  public:
   DeviceKernel(std::shared_ptr<const DeviceLibrary> library, const std::string& symbol);  // throws DriverError
@@ -69,6 +77,7 @@ class DeviceKernel {
   const std::shared_ptr<const DeviceLibrary> library_;
   const LaunchPlan& plan_;
   void* const function_;
+  mutable LastArguments last_;
 };
 
 }  // namespace relaxc

@@ -39,8 +39,10 @@ class Pool:
         self._folder = Path(self._holder.name)
         self._count = itertools.count()
 
-    def run(self, function: Callable[..., Any], workers: int, *arguments: Any, timeout: float = 90) -> list[Any]:
-        answers = self.answers(function, workers, *arguments, timeout=timeout)
+    def run(
+        self, function: Callable[..., Any], workers: int, *arguments: Any, timeout: float = 90, failing: int = 0
+    ) -> list[Any]:
+        answers = self.answers(function, workers, *arguments, timeout=timeout, failing=failing)
         for rank, (good, value) in enumerate(answers):
             if not good:
                 self.close()  # the next test gets new workers, since these may be in different states
@@ -48,21 +50,26 @@ class Pool:
         return [value for _good, value in answers]
 
     def answers(
-        self, function: Callable[..., Any], workers: int, *arguments: Any, timeout: float = 90
+        self, function: Callable[..., Any], workers: int, *arguments: Any, timeout: float = 90, failing: int = 0
     ) -> list[tuple[bool, Any]]:
-        """Like `run`, but return (True, result) or (False, (class name, traceback)) for each rank."""
+        """Like `run`, but return (True, result) or (False, (class name, traceback)) for each rank.
+
+        The last `failing` ranks end or stop instead of answering. All workers are replaced afterwards.
+        """
         self._grow(workers)
         store = self._folder / str(next(self._count))
         where = (inspect.getsourcefile(function), function.__qualname__)
         for rank in range(workers):
             self._workers[rank][1].send((rank, workers, str(store), where, arguments))
         answers = []
-        for rank in range(workers):
+        for rank in range(workers - failing):
             connection = self._workers[rank][1]
             if not connection.poll(timeout):
                 self.close()
                 raise WorkerError(rank, "TimeoutError", f"no answer within {timeout} s")
             answers.append(self._receive(rank, connection))
+        if failing:
+            self.close()
         return answers
 
     def _receive(self, rank: int, connection: Any) -> tuple[bool, Any]:

@@ -1,0 +1,161 @@
+"""The last of three workers is killed or falls silent. The stand-in reports any race that the others are left with,
+and fills the buffers of an aborted NCCL call with NaN."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import nullcontext
+from typing import Any
+from unittest.mock import patch
+
+import gpu
+import pytest
+import torch
+import torch.distributed as dist
+from fixed_gradients import backward, model_of, plan_of
+from pool import Pool
+
+import relaxc
+from relaxc.errors import ExchangeError
+
+SHAPES = {"a": (9, 37), "b": (1,), "c": (130,)}
+SPECS = {
+    "exact": "relax gradients",
+    "compressed": "relax gradients { compress = 8bit }",
+    "delayed": "relax gradients { compress = 8bit, delay = 1, compensate = none }",
+    "DiLoCo": "relax updates { every = 2 }",
+    "gossip": "relax weights { topology = ring }",
+    "asynchronous": "swarm",
+}
+WORKERS, FAILS_IN = 3, 3
+TIMEOUT = 8
+"""Seconds."""
+
+
+@pytest.fixture
+def store() -> dist.TCPStore:
+    return dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+
+
+def fail(how: str) -> None:
+    """`killed` closes the sockets, `stopped` leaves them open, and `hangs` even answers the failure detector."""
+    if how == "hangs":
+        time.sleep(1000)
+    os.kill(os.getpid(), signal.SIGKILL if how == "killed" else signal.SIGSTOP)
+
+
+def prepared(rank: int, spec: str) -> tuple[Any, torch.optim.Optimizer, Any]:
+    """Return a model, its optimizer and a plan whose kernels are built, so that a short timeout suffices."""
+    plan, model = plan_of(spec, SHAPES), model_of(SHAPES).to(gpu.use_device(rank))
+    model.forward = lambda: None
+    optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
+    plan.attach(model, optimizer, timeout=200).detach()
+    return model, optimizer, plan
+
+
+def weights_of(model: Any) -> torch.Tensor:
+    return torch.cat([p.detach().flatten() for p in model.values()]).cpu()
+
+
+def train_until_the_error(rank: int, _workers: int, spec: str, transport: str, how: str) -> str:
+    model, optimizer, plan = prepared(rank, spec)
+    os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "1"  # as torchrun does; the pool replaces this process
+    relaxed = plan.attach(model, optimizer, timeout=TIMEOUT, transport=transport)
+    assert relaxed.stats()["transport"] == transport
+    with pytest.raises(ExchangeError) as raised:  # noqa: PT012 - the iteration of the error depends on the spec
+        for iteration in range(FAILS_IN + 4):
+            before = weights_of(model)
+            if (rank, iteration) == (WORKERS - 1, FAILS_IN):
+                fail(how)
+            optimizer.zero_grad(set_to_none=False)
+            backward(model, rank, iteration)
+            optimizer.step()
+    optimizer.zero_grad(set_to_none=False)
+    torch.cuda.synchronize()  # no kernel of NCCL still waits for the lost worker
+    time.sleep(1.5)  # torch's watchdog looks once a second
+    assert weights_of(model).isfinite().all()
+    assert "gradients" not in spec or torch.equal(weights_of(model), before)
+    return str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("family", "transport", "how"),
+    [
+        ("exact", "nccl", "killed"),
+        ("delayed", "nccl", "killed"),
+        ("DiLoCo", "nccl", "killed"),
+        ("compressed", "nccl", "stopped"),
+        ("gossip", "nccl", "hangs"),
+        ("compressed", "gloo", "killed"),
+        ("DiLoCo", "gloo", "stopped"),
+    ],
+)
+def test_the_others_name_the_lost_worker_and_keep_their_weights(
+    pool: Pool, family: str, transport: str, how: str
+) -> None:
+    gpu.needs_devices(WORKERS)
+    for error in pool.run(train_until_the_error, WORKERS, SPECS[family], transport, how, timeout=200, failing=1):
+        assert "RX0603" in error and "rank 2" in error, error
+
+
+def connect_until_the_error(rank: int, _workers: int, how: str) -> str:
+    model, optimizer, plan = prepared(rank, SPECS["exact"])
+    failing = patch("relaxc.runtime.comm.nccl._make_group", lambda *_: fail(how))
+    with failing if rank == WORKERS - 1 else nullcontext(), pytest.raises(ExchangeError) as raised:
+        plan.attach(model, optimizer, timeout=TIMEOUT, transport="nccl")
+    return str(raised.value)
+
+
+@pytest.mark.parametrize(("how", "said"), [("killed", "rank 2 is lost"), ("hangs", f"within {TIMEOUT} s")])
+def test_connecting_over_nccl_ends_if_a_worker_stays_away(pool: Pool, how: str, said: str) -> None:
+    gpu.needs_devices(WORKERS)
+    for error in pool.run(connect_until_the_error, WORKERS, how, timeout=200, failing=1):
+        assert "RX0691" in error and said in error, error
+
+
+def train_as_a_member(rank: int, _workers: int, spec: str, backend: str, how: str, port: int) -> bytes:
+    """Return the average of the weights, some iterations after the others have gone on alone."""
+    model, optimizer, plan = prepared(rank, spec)
+    dist.barrier()
+    dist.destroy_process_group()
+    membership = relaxc.membership(f"127.0.0.1:{port}", min_workers=2, silent=4, timeout=60, backend=backend)
+    relaxed = plan.attach(model, optimizer, membership=membership)
+    assert relaxed.stats()["transport"] == "gloo"
+    together = alone = 0
+    while alone < 4:
+        optimizer.zero_grad()
+        model()  # a forward starts the iteration
+        if rank == WORKERS - 1 and together == FAILS_IN:
+            fail(how)
+        backward(model, rank, relaxed.iterations)
+        optimizer.step()
+        together += membership.workers == WORKERS
+        alone += together > 0 and membership.workers < WORKERS
+    with relaxed.consensus():
+        weights = weights_of(model)
+    relaxed.detach()
+    assert weights.isfinite().all()
+    return weights.numpy().tobytes()
+
+
+@pytest.mark.parametrize(
+    ("family", "backend", "how"),
+    [
+        ("compressed", "gloo", "killed"),
+        ("compressed", "nccl", "stopped"),
+        ("delayed", "nccl", "killed"),
+        ("DiLoCo", "gloo", "killed"),
+        ("asynchronous", "nccl", "killed"),
+    ],
+)
+def test_an_iteration_that_is_left_out_leaves_no_race(
+    pool: Pool, store: dist.TCPStore, family: str, backend: str, how: str
+) -> None:
+    """A membership uses Gloo, whatever the backend of the user's group is."""
+    gpu.needs_devices(WORKERS)
+    first, second = pool.run(
+        train_as_a_member, WORKERS, SPECS[family], backend, how, store.port, timeout=200, failing=1
+    )
+    assert first == second

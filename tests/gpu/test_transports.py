@@ -1,0 +1,186 @@
+"""Which transport attach takes, and what each transport does while no worker fails."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from logging.handlers import BufferingHandler
+from typing import Any
+from unittest.mock import patch
+
+import gpu
+import pytest
+import torch
+import torch.distributed as dist
+from fixed_gradients import backward, model_of, plan_of
+from pool import Pool
+
+from relaxc.errors import ExchangeError
+from relaxc.log import logger
+
+SHAPES = {"a": (9, 37), "b": (1,), "c": (130,)}
+COMPRESSED = "relax gradients { compress = 8bit }"
+DELAYED = "relax gradients { compress = 8bit, delay = 1, compensate = none }"
+FAMILIES = {
+    "exact": "relax gradients",
+    "compressed": COMPRESSED,
+    "delayed": DELAYED,
+    "local steps": "relax weights { every = 2 }",
+    "DiLoCo": "relax updates { every = 2, delay = 1 }",
+    "gossip": "relax weights { topology = random_pairs }",
+    "two groups": "relax weights for ndim < 2 { topology = ring }\n" + COMPRESSED,
+}
+
+
+def attach(spec: str, device: torch.device | str, **options: Any) -> tuple[Any, torch.optim.Optimizer, Any]:
+    model = model_of(SHAPES).to(device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
+    return model, optimizer, plan_of(spec, SHAPES).attach(model, optimizer, timeout=120, **options)
+
+
+def step(model: Any, optimizer: torch.optim.Optimizer, iteration: int) -> None:
+    optimizer.zero_grad()
+    backward(model, dist.get_rank(), iteration)
+    optimizer.step()
+
+
+@contextmanager
+def log_lines() -> Iterator[list[logging.LogRecord]]:
+    handler, level = BufferingHandler(1000), logger.level
+    logger.addHandler(handler)
+    logger.setLevel(logging.INFO)
+    try:
+        yield handler.buffer
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(level)
+
+
+def chosen(rank: int, _workers: int, backend: str, spec: str, of_last_rank: dict[str, Any]) -> tuple[str, str, int]:
+    """Return the transport of the stats, the line of the log, and NCCL's launches in two steps."""
+    device, options = gpu.use_nccl(backend), dict(of_last_rank) if rank == 1 else {}
+    with ExitStack() as stack:
+        if options.pop("far", False):  # each answer of the store takes 20 ms
+            stack.enter_context(patch("timeit.Timer.timeit", return_value=0.02))
+        lines = stack.enter_context(log_lines())
+        model, optimizer, relaxed = attach(spec, device, **options)
+    with gpu.counting() as counts:
+        for iteration in range(2):
+            step(model, optimizer, iteration)
+        relaxed.detach()
+    return relaxed.stats()["transport"], "".join(line.getMessage() for line in lines), counts.nccl_launches
+
+
+@pytest.mark.parametrize(
+    ("backend", "spec", "of_last_rank", "said"),
+    [
+        ("nccl", COMPRESSED, {}, "NCCL, since the process group has it and the link has a short delay"),
+        ("cpu:gloo,cuda:nccl", COMPRESSED, {}, "NCCL, since the process group has it"),
+        ("gloo", COMPRESSED, {}, "Gloo, since the process group has no NCCL"),
+        ("gloo", COMPRESSED, {"transport": "nccl"}, 'NCCL, since attach got transport="nccl"'),
+        ("nccl", COMPRESSED, {"transport": "gloo"}, 'Gloo, since attach got transport="gloo" on rank 1'),
+        ("nccl", COMPRESSED, {"far": True}, "Gloo, since the link has a delay of 10 ms on rank 1"),
+        ("nccl", COMPRESSED, {"offload": True}, "Gloo, since the plan is offloaded to the host on rank 1"),
+        ("nccl", "swarm", {}, "Gloo, since the plan has asynchronous exchanges"),
+    ],
+    ids=["nccl", "both backends", "gloo", "asked for nccl", "asked for gloo", "long link", "offload", "swarm"],
+)
+def test_all_workers_take_the_transport_that_the_log_names(
+    pool: Pool, backend: str, spec: str, of_last_rank: dict[str, Any], said: str
+) -> None:
+    gpu.needs_devices(2)
+    results = pool.run(chosen, 2, backend, spec, of_last_rank, timeout=200)
+    assert f" on 2 workers over {said}" in results[0][1]
+    for transport, _, nccl_launches in results:
+        assert transport == said[:4].lower()
+        assert not gpu.IS_STAND_IN or (nccl_launches > 0) == (transport == "nccl")
+
+
+def refused(_rank: int, _workers: int) -> None:
+    with pytest.raises(ExchangeError, match=r"RX0625.*since the plan has asynchronous exchanges"):
+        attach("swarm", gpu.use_nccl(), transport="nccl")
+
+
+def test_nccl_is_refused_where_it_is_unsafe(pool: Pool) -> None:
+    gpu.needs_devices(2)
+    pool.run(refused, 2, timeout=200)
+
+
+def among_own_collectives(rank: int, _workers: int, spec: str) -> list[bytes]:
+    """Return the weights over both transports. The loop all-reduces in backward(), as SyncBatchNorm does, and after
+    the step. Rank 1 pauses before each call, so an exchange thread that launched on its own would overtake it there."""
+    device, weights = gpu.use_nccl(), []
+
+    def all_reduce(_gradient: torch.Tensor | None = None) -> None:
+        time.sleep(0.03 * rank)
+        dist.all_reduce(one)
+
+    one = torch.zeros(1, device=device)
+    for transport in ("nccl", "gloo"):
+        model, optimizer, relaxed = attach(spec, device, transport=transport)
+        for parameter in model.values():
+            parameter.register_hook(all_reduce)
+        for iteration in range(4):
+            step(model, optimizer, iteration)
+            all_reduce()
+        relaxed.detach()
+        assert relaxed.stats()["transport"] == transport
+        weights.append(b"".join(p.detach().cpu().numpy().tobytes() for p in model.values()))
+    return weights
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_nccl_launches_in_one_order_with_the_collectives_of_the_loop(pool: Pool, family: str) -> None:
+    """The stand-in reports launches whose order differs between ranks. A sum of two values has the same bits in any
+    order."""
+    gpu.needs_devices(2)
+    for over_nccl, over_gloo in pool.run(among_own_collectives, 2, FAMILIES[family], timeout=200):
+        assert over_nccl == over_gloo
+
+
+def life_of_the_groups(rank: int, _workers: int) -> tuple[gpu.Counts, list[str]]:
+    """Return the counts from attach to detach, and the mode of torch's error handling for each group."""
+    device, modes, make = gpu.use_device(rank), [], dist.ProcessGroupNCCL
+    variable = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+
+    def watched(*arguments: Any) -> Any:
+        modes.append(os.environ[variable])
+        return make(*arguments)
+
+    with patch.dict(os.environ, {variable: "1"}), gpu.counting() as counts:  # torchrun sets 1, which ends the process
+        with patch.object(dist, "ProcessGroupNCCL", side_effect=watched, Options=make.Options):
+            model, optimizer, relaxed = attach(FAMILIES["two groups"], device, transport="nccl")
+        assert os.environ[variable] == "1"
+        step(model, optimizer, 0)
+        relaxed.detach()
+    return counts, modes
+
+
+@gpu.only_stand_in
+def test_the_groups_of_nccl_never_end_the_process_and_are_shut_down(pool: Pool) -> None:
+    for counts, modes in pool.run(life_of_the_groups, 2, timeout=200):
+        assert (counts.nccl_created, counts.nccl_destroyed, counts.nccl_aborted) == (2, 2, 0)
+        assert modes == ["2", "2"]
+
+
+def one_exchange(rank: int, _workers: int, spec: str) -> gpu.Counts:
+    """Return the counts of the third step. The gradients stay where they are, and the loop itself copies nothing."""
+    model, optimizer, relaxed = attach(spec, gpu.use_device(rank), transport="gloo")
+    for _ in range(3):
+        with gpu.counting() as counts:
+            optimizer.zero_grad(set_to_none=False)
+            torch.stack([p.sum() for p in model.values()]).sum().backward()
+            optimizer.step()
+    relaxed.detach()
+    return counts
+
+
+@gpu.only_stand_in
+def test_the_path_through_the_host_copies_a_buffer_once_and_waits_once_for_a_phase(pool: Pool) -> None:
+    """The one piece has two phases that send: a chunk to each of the two peers, and then the mean to both. Four
+    messages arrive, and the arguments of the kernels are on the device already."""
+    for counts in pool.run(one_exchange, 3, COMPRESSED, timeout=200):
+        assert (counts.copies_to_host, counts.host_waits, counts.copies_to_device) == (3, 2, 4)
