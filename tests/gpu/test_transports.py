@@ -19,7 +19,6 @@ from fixed_gradients import backward, model_of, plan_of
 from pool import Pool
 
 from relaxc.errors import ExchangeError
-from relaxc.log import logger
 
 SHAPES = {"a": (9, 37), "b": (1,), "c": (130,)}
 COMPRESSED = "relax gradients { compress = 8bit }"
@@ -49,6 +48,7 @@ def step(model: Any, optimizer: torch.optim.Optimizer, iteration: int) -> None:
 
 @contextmanager
 def log_lines() -> Iterator[list[logging.LogRecord]]:
+    logger = logging.getLogger("relaxc")
     handler, level = BufferingHandler(1000), logger.level
     logger.addHandler(handler)
     logger.setLevel(logging.INFO)
