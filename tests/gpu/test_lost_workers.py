@@ -14,7 +14,7 @@ import gpu
 import pytest
 import torch
 import torch.distributed as dist
-from fixed_gradients import backward, model_of, plan_of
+from fixed_gradients import gradient, model_of
 from pool import Pool
 
 import relaxc
@@ -34,6 +34,17 @@ TIMEOUT = 8
 """Seconds."""
 
 
+class Model(torch.nn.Module):
+    """Parameters with a forward pass, which starts an iteration."""
+
+    def __init__(self, weights: torch.nn.ParameterDict) -> None:
+        super().__init__()
+        self.weights = weights
+
+    def forward(self, rank: int, iteration: int) -> torch.Tensor:
+        return torch.stack([(p * gradient(rank, iteration, p, n)).sum() for n, p in enumerate(self.parameters())]).sum()
+
+
 @pytest.fixture
 def store() -> dist.TCPStore:
     return dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -48,15 +59,15 @@ def fail(how: str) -> None:
 
 def prepared(rank: int, spec: str) -> tuple[Any, torch.optim.Optimizer, Any]:
     """Return a model, its optimizer and a plan whose kernels are built, so that a short timeout suffices."""
-    plan, model = plan_of(spec, SHAPES), model_of(SHAPES).to(gpu.use_device(rank))
-    model.forward = lambda: None
+    model = Model(model_of(SHAPES)).to(gpu.use_device(rank))
+    plan = relaxc.compile(spec)
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
     plan.attach(model, optimizer, timeout=200).detach()
     return model, optimizer, plan
 
 
 def weights_of(model: Any) -> torch.Tensor:
-    return torch.cat([p.detach().flatten() for p in model.values()]).cpu()
+    return torch.cat([p.detach().flatten() for p in model.parameters()]).cpu()
 
 
 def train_until_the_error(rank: int, _workers: int, spec: str, transport: str, how: str) -> str:
@@ -70,7 +81,7 @@ def train_until_the_error(rank: int, _workers: int, spec: str, transport: str, h
             if (rank, iteration) == (WORKERS - 1, FAILS_IN):
                 fail(how)
             optimizer.zero_grad(set_to_none=False)
-            backward(model, rank, iteration)
+            model(rank, iteration).backward()
             optimizer.step()
     optimizer.zero_grad(set_to_none=False)
     torch.cuda.synchronize()  # no kernel of NCCL still waits for the lost worker
@@ -96,7 +107,7 @@ def test_the_others_name_the_lost_worker_and_keep_their_weights(
     pool: Pool, family: str, transport: str, how: str
 ) -> None:
     gpu.needs_devices(WORKERS)
-    for error in pool.run(train_until_the_error, WORKERS, SPECS[family], transport, how, timeout=200, failing=1):
+    for error in pool.run(train_until_the_error, WORKERS, SPECS[family], transport, how, timeout=90, failing=1):
         assert "RX0603" in error and "rank 2" in error, error
 
 
@@ -111,7 +122,7 @@ def connect_until_the_error(rank: int, _workers: int, how: str) -> str:
 @pytest.mark.parametrize(("how", "said"), [("killed", "rank 2 is lost"), ("hangs", f"within {TIMEOUT} s")])
 def test_connecting_over_nccl_ends_if_a_worker_stays_away(pool: Pool, how: str, said: str) -> None:
     gpu.needs_devices(WORKERS)
-    for error in pool.run(connect_until_the_error, WORKERS, how, timeout=200, failing=1):
+    for error in pool.run(connect_until_the_error, WORKERS, how, timeout=90, failing=1):
         assert "RX0691" in error and said in error, error
 
 
@@ -126,10 +137,10 @@ def train_as_a_member(rank: int, _workers: int, spec: str, backend: str, how: st
     together = alone = 0
     while alone < 4:
         optimizer.zero_grad()
-        model()  # a forward starts the iteration
+        loss = model(rank, relaxed.iterations)
         if rank == WORKERS - 1 and together == FAILS_IN:
             fail(how)
-        backward(model, rank, relaxed.iterations)
+        loss.backward()
         optimizer.step()
         together += membership.workers == WORKERS
         alone += together > 0 and membership.workers < WORKERS
@@ -155,7 +166,5 @@ def test_an_iteration_that_is_left_out_leaves_no_race(
 ) -> None:
     """A membership uses Gloo, whatever the backend of the user's group is."""
     gpu.needs_devices(WORKERS)
-    first, second = pool.run(
-        train_as_a_member, WORKERS, SPECS[family], backend, how, store.port, timeout=200, failing=1
-    )
+    first, second = pool.run(train_as_a_member, WORKERS, SPECS[family], backend, how, store.port, timeout=90, failing=1)
     assert first == second

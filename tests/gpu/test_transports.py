@@ -19,6 +19,7 @@ from fixed_gradients import backward, model_of, plan_of
 from pool import Pool
 
 from relaxc.errors import ExchangeError
+from relaxc.runtime.comm import nccl
 
 SHAPES = {"a": (9, 37), "b": (1,), "c": (130,)}
 COMPRESSED = "relax gradients { compress = 8bit }"
@@ -143,7 +144,7 @@ def test_nccl_launches_in_one_order_with_the_collectives_of_the_loop(pool: Pool,
 
 def life_of_the_groups(rank: int, _workers: int) -> tuple[gpu.Counts, list[str]]:
     """Return the counts from attach to detach, and the mode of torch's error handling for each group."""
-    device, modes, make = gpu.use_device(rank), [], dist.ProcessGroupNCCL
+    device, modes, make = gpu.use_device(1 - rank), [], nccl._make_group  # not the GPU that torch would guess
     variable = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 
     def watched(*arguments: Any) -> Any:
@@ -151,7 +152,7 @@ def life_of_the_groups(rank: int, _workers: int) -> tuple[gpu.Counts, list[str]]
         return make(*arguments)
 
     with patch.dict(os.environ, {variable: "1"}), gpu.counting() as counts:  # torchrun sets 1, which ends the process
-        with patch.object(dist, "ProcessGroupNCCL", side_effect=watched, Options=make.Options):
+        with patch.object(nccl, "_make_group", watched):
             model, optimizer, relaxed = attach(FAMILIES["two groups"], device, transport="nccl")
         assert os.environ[variable] == "1"
         step(model, optimizer, 0)

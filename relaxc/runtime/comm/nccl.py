@@ -62,31 +62,38 @@ def nccl_channels(schedule: Schedule, groups: ProcessGroups, device: torch.devic
 def _connect(name: str, groups: ProcessGroups, device: torch.device) -> dist.ProcessGroup:
     """Return a group over which a sum has succeeded. Raises RuntimeError otherwise.
 
-    NCCL connects in the first collective call, which blocks and can't be aborted. So a thread makes that call, and the
-    thread is left behind if the other workers don't come.
+    NCCL connects when the group is made, or in its first collective call. That blocks and can't be aborted. So a thread
+    does both, and is left behind if the other workers don't come.
     """
     store, limit = PrefixStore(f"nccl/{name}", groups.store), BACKEND_TIMEOUT_FACTOR * groups.timeout
-    group, ones = _make_group(store, groups.rank, groups.workers, limit), torch.ones(1, device=device)
-    stream, launched = torch.cuda.current_stream(device), Future[dist.Work]()
+    ones, stream = torch.ones(1, device=device), torch.cuda.current_stream(device)
+    made, launched = Future[dist.ProcessGroup](), Future[dist.Work]()
 
     def launch() -> None:
         try:
             with torch.cuda.device(device), torch.cuda.stream(stream):
-                launched.set_result(group.allreduce([ones]))
+                made.set_result(_make_group(store, groups.rank, groups.workers, limit, device))
+                launched.set_result(made.result().allreduce([ones]))
         except RuntimeError as error:
             launched.set_exception(error)
 
-    threading.Thread(target=launch, name="relaxc nccl", daemon=True).start()
+    def abort(_launched: object = None) -> None:
+        if made.done():
+            with suppress(RuntimeError):  # the error of connecting is reported
+                made.result().abort()
+
     try:
-        _wait_until(lambda: launched.done() and launched.result().is_completed(), groups)
+        with _environment(TORCH_SETTINGS):
+            threading.Thread(target=launch, name="relaxc nccl", daemon=True).start()
+            _wait_until(lambda: launched.done() and launched.result().is_completed(), groups)
         launched.result().wait()
     except BaseException:
-        launched.add_done_callback(lambda _: _abort(group))
+        launched.add_done_callback(abort)
         raise
     if ones.item() != groups.workers:
-        _abort(group)
+        abort()
         raise RuntimeError(f"a sum of ones over {groups.workers} workers is {ones.item():g}")
-    return group
+    return made.result()
 
 
 def _wait_until(condition: Callable[[], bool], groups: ProcessGroups) -> None:
@@ -102,18 +109,14 @@ def _wait_until(condition: Callable[[], bool], groups: ProcessGroups) -> None:
         time.sleep(POLL_INTERVAL)
 
 
-def _abort(group: dist.ProcessGroup) -> None:
-    with suppress(RuntimeError):  # the error of connecting is reported
-        group.abort()
-
-
-def _make_group(store: Store, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:
-    """Make an NCCL group that is not yet connected. torch's watchdog aborts a call that takes longer than `limit`."""
+def _make_group(store: Store, rank: int, workers: int, limit: timedelta, device: torch.device) -> dist.ProcessGroup:
+    """Make an NCCL group. torch's watchdog aborts a call that takes longer than `limit`."""
     options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
     options._timeout = limit  # noqa: SLF001 - as new_group does
     group = dist.ProcessGroup(store, rank, workers)
-    with _environment(TORCH_SETTINGS):
-        backend = dist.ProcessGroupNCCL(store, rank, workers, options)
+    # The backend `nccl2` would guess its GPU from the rank. The older backend takes the GPU of the first tensor.
+    is_nccl2 = dist.ProcessGroupNCCL is getattr(dist.distributed_c10d, "ProcessGroupNCCL2", None)
+    backend = dist.ProcessGroupNCCL(store, rank, workers, options, *([device] if is_nccl2 else []))
     group._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.NCCL, backend)  # noqa: SLF001 - as new_group
     return group
 
