@@ -27,7 +27,10 @@ class Run:
             "address": f"127.0.0.1:{self._store.port}", "end": str(folder / "end"), "armed": str(folder / "armed"),
             "brisk": True, "silent": 1000, "uses_extra": True,
         }  # fmt: skip
-        self._write("end", 10**9)
+        self.end_after(10**9)
+
+    def end_after(self, iteration: int) -> None:
+        self._write("end", iteration)
 
     def _write(self, name: str, iteration: int) -> None:
         (self._folder / "new").write_text(str(iteration))
@@ -62,7 +65,7 @@ class Run:
 
     def end(self, *replicas: list[Worker]) -> None:
         """End the run, and check that the shards of each replica have made the same iterations."""
-        self._write("end", self._soon())
+        self.end_after(self._soon())
         workers = [worker for replica in replicas for worker in replica]
         self.until(lambda: all(w.status is not None for w in workers))
         assert not any(w.status for w in workers), [w.stderr for w in workers]
@@ -159,6 +162,22 @@ def test_the_shards_of_a_slow_replica_skip_the_same_iterations(run: Run) -> None
     run.until_members(fast, slow, steps=8)
     run.end(fast, slow)
     assert slow[0].event("result")["skipped"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", ["late", "late updates"])
+def test_a_resumed_run_has_the_bits_of_the_uninterrupted_one(run: Run, tmp_path: Path, spec: str) -> None:
+    """A result is in flight when the checkpoint is saved."""
+    run.job |= {"spec": spec, "min_workers": 2, "checkpoint": str(tmp_path / "checkpoint")}
+    run.end_after(20)
+    weights = []
+    for job in ({"run": "first", "saves_at": 7}, {"run": "second"}):
+        workers = run.start(**job) + run.start(**job)
+        run.until(lambda workers=workers: all(w.status is not None for w in workers))  # type: ignore[misc]
+        assert not any(w.status for w in workers), [w.stderr for w in workers]
+        weights.append(sorted(w.events("step")[-1]["weights"] for w in workers))
+    assert [w.event("attached")["iteration"] for w in workers] == [7] * 4
+    assert weights[0] == weights[1]
 
 
 def test_members_that_do_not_suit_the_run_end_alone(run: Run) -> None:

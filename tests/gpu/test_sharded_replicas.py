@@ -26,6 +26,7 @@ def join_late(rank: int, _workers: int, spec: str, address: str, ports: list[int
     store = dist.distributed_c10d._get_default_store()
     dist.destroy_process_group()
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(ports[replica]), RANK=str(shard), WORLD_SIZE="2")
+    os.environ["LOCAL_RANK"] = str(rank)  # torch binds NCCL to this device
     device = gpu.use_device(rank)
     membership = relaxc.membership(address, sharded=True, silent=100)
     assert "cuda:nccl" in dist.get_backend_config()

@@ -26,6 +26,7 @@ from relaxc.runtime.detection.liveness import own_socket
 from relaxc.runtime.detection.poller import Poller
 from relaxc.runtime.detection.tracker import Tracker
 from relaxc.runtime.membership.back_off import MAX_WAIT
+from relaxc.runtime.membership.current_view import StaleViewError
 from relaxc.runtime.membership.view import Member, View
 
 ASK_INTERVAL = 0.5
@@ -109,7 +110,7 @@ class ShardedReplica(Replica):
     def together(self) -> Iterator[None]:
         try:
             yield
-        except (RelaxError, CollectiveError) as error:
+        except (RelaxError, CollectiveError, StaleViewError) as error:
             own = error if isinstance(error, RelaxError) else ExchangeError("RX0603", first_line(str(error)))
             self.gather([own.code, own.message, own.help])
             raise

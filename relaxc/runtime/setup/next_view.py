@@ -87,7 +87,11 @@ def _connect_in_next_view(
                 raise
             if failures >= MAX_FAILURES + (0 if carried is None else membership.workers - membership.rank):
                 raise _not_connected(membership, error) from error
-            if connection is not None and carried is not None:  # only another shard has failed
+            # If only another shard has failed, this shard has completed its handover.
+            has_moved = connection is not None and progress.iterations != membership.iteration
+            if membership.replica.any(has_moved and carried is None):
+                membership.iteration = 0  # the weights that were loaded before attach are partly replaced
+            if connection is not None and carried is not None and (has_moved or carried.saved is None):
                 carried = collect(scheduled, connection)
         else:
             align_shards(membership.replica, checked.training, progress, connection)

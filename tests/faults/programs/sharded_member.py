@@ -14,7 +14,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import relaxc
-from relaxc.runtime.comm.process_groups import CollectiveError
+from relaxc.runtime.membership.current_view import StaleViewError
 from relaxc.runtime.setup import next_view
 
 
@@ -53,7 +53,7 @@ def lose_links(connection):
     def fail(*arguments):
         next_view.connect = connect
         connect(*arguments)
-        raise CollectiveError("a broken link")
+        raise StaleViewError("a broken link")
 
     next_view.connect = fail
     connection.groups.abort()
@@ -71,7 +71,10 @@ def train_shard(plan, job, log):
     """Train until the run has as many iterations as the file `job["end"]` says."""
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=job["store"].rpartition(":")[2], LOCAL_RANK=job["name"])
     os.environ.update(RANK=str(job["rank"]), WORLD_SIZE=str(job["workers"]), LOCAL_WORLD_SIZE=str(job["workers"]))
-    membership = relaxc.membership(job["address"], silent=job["silent"], timeout=1000, sharded=True)
+    membership = relaxc.membership(
+        job["address"], min_workers=job.get("min_workers", 1), run=job.get("run", ""), silent=job["silent"],
+        timeout=1000, sharded=True,
+    )  # fmt: skip
     torch.manual_seed(int(job["name"]))
     model, mesh = Net(job["uses_extra"]), init_device_mesh("cpu", (dist.get_world_size(),))
     for module in (model.first, model.extra, model):
@@ -79,6 +82,8 @@ def train_shard(plan, job, log):
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
     relaxed = plan.attach(model, optimizer, membership=membership, state=[scheduler])
+    if "checkpoint" in job:
+        relaxed.resume(job["checkpoint"])
     log("attached", iteration=relaxed.iterations)
     data = torch.randn(600, 6, generator=torch.Generator().manual_seed(0))
     fault = job.get("fault")
@@ -100,6 +105,8 @@ def train_shard(plan, job, log):
             left_out=membership.left_out_count, rate=scheduler.get_last_lr(), samples=samples,
             weights=digest(model.parameters()), moments=digest(moments),
         )  # fmt: skip
+        if relaxed.iterations == job.get("saves_at"):
+            assert relaxed.save(job["checkpoint"])
         if relaxed.every(5):
             with relaxed.consensus(), torch.no_grad():
                 model(data[:2])  # FSDP keeps the gathered weights of the outermost module
