@@ -50,7 +50,7 @@ class Gpu:
         architecture = "sm_{}{}".format(*torch.cuda.get_device_capability(0))
         image = build_cubin(source, architecture).read_bytes()
         plans = [self.runtime.LaunchPlan(**_launch(launch)) for launch in launches]
-        library = self.runtime.DeviceLibrary(self.runtime.Driver(), self.device, 0, image, plans)
+        library = self.runtime.DeviceLibrary(self.runtime.Driver(), self.device, image, plans)
         self.operations = self.runtime.Engine(self.runtime.Channel(), 0, 1, 1, None, _Callbacks(), device=library)
         self.message_bytes = [lowered.layout.bytes_of(elements) for _, lowered, _ in rows]
         self.tensor, self.residual = torch.randn(2, elements, device=self.device)

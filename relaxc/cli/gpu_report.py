@@ -43,7 +43,7 @@ def findings() -> Iterator[Finding]:
     yield Finding("GPU", Level.OK, f"{cards}, {architecture}, {memory}")
     try:
         load_runtime()
-        version = native.Driver("").version
+        version = native.Driver().version
         yield Finding("driver", Level.OK, f"CUDA {version // 1000}.{version % 1000 // 10}")
         compiler = nvrtc.find(version // 1000, architecture)
         yield Finding("NVRTC", Level.OK, f"{compiler.version[0]}.{compiler.version[1]} ({compiler.path})")

@@ -43,9 +43,8 @@ void define_devices(py::module_& module) {
     }
   });
   py::class_<Driver, std::shared_ptr<Driver>>(module, "Driver")
-      .def(py::init<const std::string&>(), py::arg("path") = "")
+      .def(py::init<>())
       .def_property_readonly("version", &Driver::version)
-      .def_property_readonly("devices", &Driver::devices)
       .def("capability", [](const Driver& driver, int device) {
         Driver::Capability capability = driver.capability(device);
         return std::make_pair(capability.major, capability.minor);
@@ -56,11 +55,10 @@ void define_devices(py::module_& module) {
       .def("blocks", &LaunchPlan::blocks)
       .def("message", &LaunchPlan::message);
   py::class_<DeviceLibrary, std::shared_ptr<DeviceLibrary>>(module, "DeviceLibrary")
-      .def(py::init([](std::shared_ptr<Driver> driver, c10::Device device, int index, const py::bytes& image,
-                       std::vector<LaunchPlan> launches) {
-             return std::make_shared<DeviceLibrary>(std::move(driver), device, index, std::string(image), std::move(launches));
+      .def(py::init([](std::shared_ptr<Driver> driver, c10::Device device, const py::bytes& image, std::vector<LaunchPlan> launches) {
+             return std::make_shared<DeviceLibrary>(std::move(driver), device, std::string(image), std::move(launches));
            }),
-           py::arg("driver").none(true), py::arg("device"), py::arg("index"), py::arg("image"), py::arg("launches"));
+           py::arg("driver").none(true), py::arg("device"), py::arg("image"), py::arg("launches"));
 }
 
 }  // namespace relaxc

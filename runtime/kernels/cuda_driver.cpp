@@ -20,7 +20,6 @@ void load_symbol(void* handle, const char* name, Function& function) {
 struct DriverCalls {
   int (*init)(unsigned);
   int (*version)(int*);
-  int (*count)(int*);
   int (*device)(int*, int);
   int (*attribute)(int*, int, int);
   int (*retain)(void**, int);
@@ -35,12 +34,10 @@ struct DriverCalls {
   int (*text)(int, const char**);
 };
 
-Driver::Driver(const std::string& path)
-    : handle_(dlopen(path.empty() ? library : path.c_str(), RTLD_NOW | RTLD_LOCAL)), calls_(std::make_unique<DriverCalls>()) {
+Driver::Driver() : handle_(dlopen(library, RTLD_NOW | RTLD_LOCAL)), calls_(std::make_unique<DriverCalls>()) {
   if (handle_ == nullptr) throw DriverError(std::string("CUDA's driver can't be loaded: ") + dlerror(), -1);
   load_symbol(handle_, "cuInit", calls_->init);
   load_symbol(handle_, "cuDriverGetVersion", calls_->version);
-  load_symbol(handle_, "cuDeviceGetCount", calls_->count);
   load_symbol(handle_, "cuDeviceGet", calls_->device);
   load_symbol(handle_, "cuDeviceGetAttribute", calls_->attribute);
   load_symbol(handle_, "cuDevicePrimaryCtxRetain", calls_->retain);
@@ -72,12 +69,6 @@ int Driver::version() const {
   int version = 0;
   check(calls_->version(&version), "the driver does not tell its version");
   return version;
-}
-
-int Driver::devices() const {
-  int count = 0;
-  check(calls_->count(&count), "the driver does not tell its number of devices");
-  return count;
 }
 
 Driver::Capability Driver::capability(int device) const {

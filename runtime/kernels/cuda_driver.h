@@ -17,14 +17,13 @@ struct DriverCalls;
 
 class Driver {
  public:
-  // Loads libcuda.so.1, or `path`. Throws DriverError.
-  explicit Driver(const std::string& path = "");
+  // Loads libcuda.so.1. Throws DriverError.
+  Driver();
   ~Driver();
   Driver(const Driver&) = delete;
   Driver& operator=(const Driver&) = delete;
 
   int version() const;  // for example 12040 for CUDA 12.4
-  int devices() const;
   struct Capability {
     int major, minor, multiprocessors;
   };

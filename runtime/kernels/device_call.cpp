@@ -9,19 +9,17 @@
 #include <stdexcept>
 #include <type_traits>
 
-#include "kernels/streams.h"
 #include "relaxrt/cuda/abi.h"
 #include "relaxrt/top_k_bytes.h"
 
 namespace relaxc {
 namespace {
 
-// The handle of the current stream for the driver (a CUstream). Null on the CPU.
+// The handle of the current stream for the driver (a CUstream).
 //
 // c10::Stream has no such handle in older versions of torch, and the headers of c10::cuda need a CUDA toolkit. All versions
 // have this function in their stable C interface. It is looked up at run time, since a torch for CPUs lacks its library.
 void* current_stream_handle(c10::Device device) {
-  if (!is_asynchronous(device)) return nullptr;
   using GetStream = int32_t (*)(int32_t device_index, void** stream);  // returns 0 for success
   static const auto get_stream = [] {
     void* library = dlopen("libtorch_cuda.so", RTLD_LAZY | RTLD_NOLOAD);
@@ -79,7 +77,7 @@ class ArgumentBuffer {
   // torch's allocator does not reuse the pinned memory before the copy has finished.
   void copy_to_device() {
     if (host_ == last_.bytes) return;
-    const auto options = at::TensorOptions().dtype(at::kByte).pinned_memory(is_asynchronous(last_.on_device.device()));
+    const auto options = at::TensorOptions().dtype(at::kByte).pinned_memory(true);
     const at::Tensor pinned = at::empty(last_.on_device.sizes(), options);
     std::memcpy(pinned.mutable_data_ptr(), host_.data(), host_.size());
     last_.on_device.copy_(pinned, /*non_blocking=*/true);
@@ -160,10 +158,10 @@ int64_t LaunchPlan::message(int64_t elements) const {
   return message_bytes(fields, per_block, elements);
 }
 
-DeviceLibrary::DeviceLibrary(std::shared_ptr<const Driver> driver, c10::Device device, int index, const std::string& image,
+DeviceLibrary::DeviceLibrary(std::shared_ptr<const Driver> driver, c10::Device device, const std::string& image,
                              std::vector<LaunchPlan> launches)
     : device_(device),
-      module_(image.empty() ? nullptr : std::make_shared<DeviceModule>(std::move(driver), index, image)) {
+      module_(image.empty() ? nullptr : std::make_shared<DeviceModule>(std::move(driver), device.index(), image)) {
   for (LaunchPlan& launch : launches) {
     std::string symbol = launch.symbol;
     launches_.emplace(std::move(symbol), std::move(launch));

@@ -43,10 +43,8 @@ struct LaunchPlan {
 // The kernels of a plan on one device.
 class DeviceLibrary {
  public:
-  // `device` is torch's device, `index` the number by which the driver knows it. Without an image there are no kernels, and
-  // no driver is needed. Throws DriverError.
-  DeviceLibrary(std::shared_ptr<const Driver> driver, c10::Device device, int index, const std::string& image,
-                std::vector<LaunchPlan> launches);
+  // Without an image there are no kernels, and no driver is needed. Throws DriverError.
+  DeviceLibrary(std::shared_ptr<const Driver> driver, c10::Device device, const std::string& image, std::vector<LaunchPlan> launches);
 
   c10::Device device() const { return device_; }
 

@@ -27,7 +27,7 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], dict
     sources = [emit_cuda(ALL[n::CHUNKS]) for n in range(CHUNKS)]
     with ThreadPoolExecutor(CHUNKS) as compilers:
         images = list(compilers.map(lambda s: build_cubin(s[0], architecture).read_bytes(), sources))
-    device = Device("libcuda.so.1", "cuda:0")
+    device = Device()
     cuda = [device.loaded(image, launches) for image, (_, launches) in zip(images, sources, strict=True)]
     return compile_for_cpu(ALL, tmp_path_factory.mktemp("cpu")), {s: one for found in cuda for s, one in found.items()}
 

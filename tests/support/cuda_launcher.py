@@ -1,5 +1,4 @@
-"""Launch generated CUDA kernels one by one through a driver: a real one, or the fake one of the tests
-(tests/kernels/cuda/fake_driver.cpp). kernel_inputs.run_emulated does the same under the emulation."""
+"""Launch generated CUDA kernels one by one through the driver. kernel_inputs.run_emulated does the same under the emulation."""
 
 from __future__ import annotations
 
@@ -27,11 +26,11 @@ ULPS = 64
 
 
 class Device:
-    """A driver and its device. `where` is torch's name of the device's memory."""
+    """The first GPU and its driver."""
 
-    def __init__(self, driver: str, where: str) -> None:
-        self._driver, self.where = ctypes.CDLL(driver), torch.device(where)
-        self._memory = torch.empty(ROOM, dtype=torch.uint8, device=self.where)
+    def __init__(self) -> None:
+        self._driver = ctypes.CDLL("libcuda.so.1")
+        self._memory = torch.empty(ROOM, dtype=torch.uint8, device="cuda:0")
         device, context = ctypes.c_int(), ctypes.c_void_p()
         self._do("cuInit", 0)
         self._do("cuDeviceGet", ctypes.byref(device), 0)
@@ -50,8 +49,7 @@ class Device:
     def run(self, function: Any, launch: LaunchPlan, grid: int, call: CudaCall) -> None:
         parameters = (ctypes.c_void_p * 1)(ctypes.addressof(call))
         self._do("cuLaunchKernel", function, grid, 1, 1, launch.threads, 1, 1, 0, None, parameters, None)
-        if self.where.type == "cuda":
-            torch.cuda.synchronize()
+        torch.cuda.synchronize()
 
     def _function(self, module: Any, symbol: str) -> Any:
         function = ctypes.c_void_p()
@@ -141,12 +139,12 @@ class Launched:
     def assert_matches(self, function: Any, kernel: BlockKernel, seed: int, hows: Sequence[tuple[int, int]]) -> None:
         """Check that the kernel gives the same bits as the CPU `function`, for each (grid, skew) in `hows`.
 
-        On a GPU, f64 kernels that use an operation in LIBRARY are compared with a tolerance. Their messages are not
+        f64 kernels that use an operation in LIBRARY are compared with a tolerance. Their messages are not
         compared, because a small difference can change a quantization level.
         """
         given = drawn(kernel, self.launch, seed)
         message, memory = run_on_cpu(function, given)
-        rough = self.device.where.type == "cuda" and kernel.real == "f64" and of_a_library(kernel)
+        rough = kernel.real == "f64" and of_a_library(kernel)
         for grid, skew in hows:
             made, held = self(given, grid, skew)
             assert rough or made == message, (grid, skew)

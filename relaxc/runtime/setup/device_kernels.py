@@ -23,7 +23,7 @@ def device_library(folder: Path | None, plan: Manifest, device: torch.device) ->
     the errors of `usable_cubin`.
     """
     if not plan.launches:
-        return native.DeviceLibrary(None, device, 0, b"", [])
+        return native.DeviceLibrary(None, device, b"", [])
     driver = _driver()
     launches = [native.LaunchPlan(**_launch(launch)) for launch in plan.launches]
     assert folder is not None, "a plan without its files"
@@ -32,7 +32,7 @@ def device_library(folder: Path | None, plan: Manifest, device: torch.device) ->
 
 def _driver() -> native.Driver:
     try:
-        return native.Driver("")
+        return native.Driver()
     except native.DriverError as error:
         raise BuildError("RX0535", f"the model is on a GPU, and {_one_line(error)}", UPDATE) from error
 
@@ -44,7 +44,7 @@ def _load(
     capability: Capability = driver.capability(device.index)
 
     def load(image: Path) -> native.DeviceLibrary:
-        return native.DeviceLibrary(driver, device, device.index, image.read_bytes(), launches)
+        return native.DeviceLibrary(driver, device, image.read_bytes(), launches)
 
     try:
         return load(usable_cubin(folder, plan, capability, None, driver.version // 1000))

@@ -226,6 +226,7 @@ cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) { return cuda
 cudaError_t cudaEventDestroy(cudaEvent_t event) { return delete event, cudaSuccess; }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t handle) {
+  if (const auto error = cudaError_t(setting("event_error"))) return error;
   Stream& stream = stream_of(handle);
   if (device_of(stream) != event->device) return cudaErrorInvalidResourceHandle;
   std::atomic_store(&event->marker, record(stream));

@@ -1,17 +1,13 @@
-"""A plan's kernels on a device: which are chosen, how they are laid out, and all errors. A fake driver replaces the
-GPU."""
+"""A plan's kernels on a device: which are chosen, how they are laid out, and the errors that need no GPU."""
 
 from __future__ import annotations
 
-import os
-from functools import partial
-from pathlib import Path
+import ctypes.util
 from typing import Any
 
 import msgspec
 import pytest
 import torch
-from fake_cuda import fake_driver
 from launch_sizes import blocks_of, message_bytes
 from torch import nn
 
@@ -42,11 +38,6 @@ GPUS = (Parameter(0, "weight", (8, 5), "f32"),)
 def compiled(targets: Targets, text: str = CODED) -> Plan:
     spec = pipeline.to_spec(Source("<text>", text), {})
     return open_plan(plan_builder.build(spec, {}, "text", GPUS, targets=targets))
-
-
-@pytest.fixture(scope="module")
-def driver(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return fake_driver(tmp_path_factory.mktemp("driver"))
 
 
 @pytest.fixture(scope="module")
@@ -126,67 +117,13 @@ def test_a_plan_for_gpus_serves_a_model_on_the_cpu(monkeypatch: pytest.MonkeyPat
 # --- drivers
 
 
-def with_driver(monkeypatch: pytest.MonkeyPatch, driver: str, **settings: object) -> None:
-    runtime = load_runtime(None)
-    monkeypatch.setattr(runtime, "Driver", partial(lambda load, _path: load(driver), runtime.Driver))
-    for name, value in settings.items():
-        monkeypatch.setenv(f"FAKE_CUDA_{name}", str(value))
-
-
-def test_without_a_driver(monkeypatch: pytest.MonkeyPatch, runtime: Any) -> None:
+@pytest.mark.skipif(ctypes.util.find_library("cuda") is not None, reason="this machine has a driver")
+def test_without_a_driver() -> None:
     plan = compiled(Targets())
-    with_driver(monkeypatch, "/nowhere/libcuda.so.1")
     error = refused(lambda: devices.device_library(plan.folder, plan.manifest, CUDA0))
     assert error.code == "RX0535"
-    assert error.message.startswith("the model is on a GPU, and CUDA's driver can't be loaded: /nowhere/libcuda.so.1")
+    assert error.message.startswith("the model is on a GPU, and CUDA's driver can't be loaded: libcuda.so.1")
     assert error.help == devices.UPDATE
-
-
-def test_without_a_device(monkeypatch: pytest.MonkeyPatch, runtime: Any, driver: str) -> None:
-    plan = compiled(Targets())
-    with_driver(monkeypatch, driver, REFUSES="cuInit", ERROR=100)
-    error = refused(lambda: devices.device_library(plan.folder, plan.manifest, CUDA0))
-    assert error.code == "RX0535"
-    assert error.message == (
-        "the model is on a GPU, and CUDA's driver does not start: no CUDA-capable device is detected (CUDA_ERROR_NO_DEVICE)"
-    )
-
-
-def test_a_driver_older_than_the_cubin(monkeypatch: pytest.MonkeyPatch, runtime: Any, driver: str) -> None:
-    """First the driver refuses the cubin of the plan, then the one that NVRTC compiles here."""
-    plan = compiled(Targets(False, ("sm_80",)))
-    assert plan.folder is not None
-    with_driver(monkeypatch, driver, REFUSES="cuModuleLoadData", ERROR=209, VERSION=12040, CAPABILITY=80)
-    found = runtime.Driver(driver)
-    assert found.capability(0) == (8, 0)
-    error = refused(lambda: devices._load(found, CUDA0, [], plan.folder, plan.manifest))
-    assert error.code == "RX0536"
-    assert error.message == (
-        "the driver, which is of CUDA 12.4, does not load the plan's kernels: the plan's kernels can't be loaded: no kernel "
-        "image is available for execution on the device (CUDA_ERROR_NO_BINARY_FOR_GPU)"
-    )
-    assert error.help == "update the driver, or install the NVRTC that matches it: pip install nvidia-cuda-nvrtc-cu12"
-    monkeypatch.setattr(nvrtc, "_candidates", lambda: iter(()))
-    without = refused(lambda: devices._load(found, CUDA0, [], plan.folder, plan.manifest))
-    assert (without.code, without.message) == (error.code, error.message), "the driver's error must be reported"
-
-
-def test_no_memory_for_the_kernels(monkeypatch: pytest.MonkeyPatch, runtime: Any, driver: str) -> None:
-    plan = compiled(Targets(False, ("sm_80",)))
-    assert plan.folder is not None
-    with_driver(monkeypatch, driver, REFUSES="cuModuleLoadData", ERROR=2, CAPABILITY=80)
-    with pytest.raises(ModelError, match=r"RX0425: no room for the plan's kernels on the GPU.*OUT_OF_MEMORY"):
-        devices._load(runtime.Driver(driver), CUDA0, [], plan.folder, plan.manifest)
-
-
-def test_a_library_that_is_not_a_driver(runtime: Any) -> None:
-    with pytest.raises(runtime.DriverError, match="the driver has no cuInit"):
-        runtime.Driver("libm.so.6")
-
-
-def test_a_missing_device(runtime: Any, driver: str) -> None:
-    with pytest.raises(runtime.DriverError, match="the driver has no device 3"):
-        runtime.Driver(driver).capability(3)
 
 
 def test_a_model_on_two_devices_is_refused() -> None:
@@ -247,11 +184,7 @@ def test_a_full_gpu_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         memory_check.refuse_full(1301, CUDA0)
 
 
-def test_the_environment_is_restored() -> None:
-    assert not [name for name in os.environ if name.startswith("FAKE_CUDA")]
-
-
-def test_a_plan_without_kernels_for_a_device(runtime: Any, driver: str, tmp_path: Path) -> None:
+def test_a_plan_without_kernels_for_a_device() -> None:
     """An uncompressed mean uses the streams of the device but no kernels, so no driver is needed."""
     plan = relaxc.compile("relax gradients", model=nn.Linear(2, 2))
     assert not plan.manifest.launches
