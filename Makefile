@@ -1,5 +1,7 @@
 # Each of these targets installs what it needs: `make demo`, `make check`, `make test`, `make test-all`, `make lint`, `make docs`,
-# `make bench`, `make bench-quality`, `make gpu-check` (on a machine with a GPU and a CUDA build of torch).
+# `make bench`, `make bench-quality`.
+# `make test-gpu` runs tests/gpu with the newest CUDA build of torch, which it keeps in $(GPU_VENV): on the machine's GPUs, or
+# on a software stand-in. `make test-gpu-quick` runs a part. `make gpu-check` needs a real GPU, and also measures the kernels.
 # `make test-versions` tries other builds of torch, clang and aarch64. It keeps 12 GB of environments in $(ENVIRONMENTS), and needs
 # micromamba or conda, and on Debian: apt-get install clang g++-aarch64-linux-gnu qemu-user. It uses uv if that is installed.
 # Requirements: python3 (3.11 or newer) with venv and headers, g++, make. On Debian:
@@ -8,12 +10,16 @@
 PYTHON ?= python3
 VENV ?= .venv
 ENVIRONMENTS ?= build/versions
+GPU_VENV ?= build/gpu
 BIN := $(VENV)/bin
+ON_GPU := $(GPU_VENV)/bin/python tests/gpu/run.py
 PIP := $(BIN)/pip --disable-pip-version-check --quiet
 INSTALLED := pyproject.toml constraints.txt
 PYTEST_ARGS ?= -n 4 --dist loadfile --no-loadscope-reorder --durations=30  # for 2 cores: many tests wait. The slowest folders are first
+GPU_PYTEST_ARGS ?= -n 2 --dist loadfile --durations=10
+QUICK_GPU_TESTS := $(addprefix tests/gpu/test_,stand_in.py waits.py transports.py loops.py fully_shard.py)
 
-.PHONY: demo check test test-all test-versions runtime set-up bench bench-quality gpu-check lint docs clean
+.PHONY: demo check test test-all test-gpu test-gpu-quick gpu-runtime test-versions runtime set-up bench bench-quality gpu-check lint docs clean
 .DELETE_ON_ERROR:
 unexport PYTHONDONTWRITEBYTECODE  # if it is set, each of hundreds of test processes compiles the modules of torch again
 
@@ -28,6 +34,16 @@ test: runtime
 
 test-all: runtime
 	$(BIN)/python -m pytest $(PYTEST_ARGS) --all
+
+test-gpu: gpu-runtime
+	$(ON_GPU) -m pytest $(GPU_PYTEST_ARGS) tests/gpu
+
+test-gpu-quick: gpu-runtime
+	$(ON_GPU) -m pytest $(GPU_PYTEST_ARGS) $(QUICK_GPU_TESTS)
+
+gpu-runtime: $(VENV)/.dev
+	@$(BIN)/python tests/gpu/environment.py $(GPU_VENV)
+	$(ON_GPU) -c "from relaxc.build.runtime_library import build_runtime; build_runtime()"
 
 # After a failure or an interruption, the next run goes on with the test that did not pass.
 test-versions: $(VENV)/.dev
@@ -44,8 +60,8 @@ bench: $(VENV)/.dev
 bench-quality: $(VENV)/.dev
 	$(BIN)/python -m benchmarks.quality
 
-gpu-check: $(VENV)/.dev
-	$(BIN)/python benchmarks/gpu_check.py
+gpu-check: gpu-runtime
+	$(GPU_VENV)/bin/python benchmarks/gpu_check.py
 
 lint: $(VENV)/.dev
 	$(BIN)/ruff check .
@@ -57,7 +73,7 @@ docs: $(VENV)/.dev
 	@echo "open build/docs/index.html"
 
 clean:
-	rm -rf $(VENV) dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(GPU_VENV) dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
 
 # --- set-up. A stamp file is older than $(INSTALLED) if packages must be installed again.
 

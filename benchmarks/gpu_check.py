@@ -1,6 +1,6 @@
-"""`make gpu-check` checks relaxc on a GPU within six minutes.
+"""`make gpu-check` checks relaxc's kernels on a real GPU, and gives up after BUDGET seconds.
 
-It builds the runtime, runs the tests with the mark `gpu`, the benchmark of the CUDA kernels and, if it is installed,
+It runs the tests of kernels and exchanges in tests/gpu, the benchmark of the CUDA kernels and, if it is installed,
 compute-sanitizer. Then it prints a table of the checks. The exit status is 1 if one has failed.
 """
 
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-BUDGET = 340.0
+BUDGET = 1200.0
 """Seconds for all checks together."""
 SANITIZED = ("-k", "(one_rank_in_other_types and float64) or (every_kernel and (route_1_ or route_40_ or fused_2))")
 """The tests that run with compute-sanitizer, which makes kernels up to a hundred times slower."""
@@ -39,11 +39,10 @@ class Outcome:
 
 
 def checks() -> list[Check]:
-    python, tests = sys.executable, ("tests/gpu/run.py", "-m", "pytest", "-q", "tests/gpu")
-    runtime = "from relaxc.build.runtime_library import build_runtime; build_runtime()"
+    files = ("tests/gpu/test_kernels.py", "tests/gpu/test_exchanges.py")
+    python, tests = sys.executable, ("tests/gpu/run.py", "-m", "pytest", "-q", *files)
     all_checks = [
-        Check("runtime", (python, "-c", runtime), 240),
-        Check("tests", (python, *tests), 200),
+        Check("tests", (python, *tests), 900),
         Check("kernels", (python, "benchmarks/gpu_kernels.py"), 60),
     ]
     if sanitizer := shutil.which("compute-sanitizer"):
@@ -68,7 +67,7 @@ def run(check: Check, left: float) -> Outcome:
     if check.name == "kernels" or done.returncode:
         print(text[-6000:], flush=True)
     last = (text.strip().splitlines() or ["done"])[-1]
-    message = "done" if check.name in ("kernels", "runtime") and not done.returncode else last
+    message = "done" if check.name == "kernels" and not done.returncode else last
     return Outcome(check.name, message, time.monotonic() - start, failed=done.returncode != 0)
 
 
@@ -90,7 +89,7 @@ def main() -> int:
         print(
             f"{outcome.name:12}{'FAILED' if outcome.failed else 'passed':8}{outcome.seconds:6.0f} s  {outcome.message}"
         )
-    if len(outcomes) == 3:
+    if len(outcomes) == 2:
         print("compute-sanitizer is not installed: memcheck and racecheck were left out")
     return 1 if any(outcome.failed for outcome in outcomes) else 0
 

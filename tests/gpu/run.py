@@ -18,16 +18,27 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
-from building import DRIVER, build_stand_in  # noqa: E402 - it imports relaxc from ROOT
 
-from relaxc.resources import cache_folder  # noqa: E402
-
-
-def has_card() -> bool:
+def uses_card() -> bool:
+    """Whether the machine has a GPU, unless the variable TEST_GPU says "card" or "stand-in"."""
+    if "TEST_GPU" in os.environ:
+        return os.environ["TEST_GPU"] == "card"
     try:
-        return ctypes.CDLL(DRIVER).cuInit(0) == 0
+        return ctypes.CDLL("libcuda.so.1").cuInit(0) == 0
     except OSError:
         return False
+
+
+def use_stand_in() -> None:
+    from building import DRIVER, build_stand_in
+
+    from relaxc.resources import cache_folder
+
+    cache = cache_folder()
+    if "CXX" not in os.environ:  # the unoptimized runtime gets a cache of its own, so that no real run finds it
+        os.environ["CXX"], cache = str(Path(__file__).resolve().with_name("unoptimized-g++")), cache / "unoptimized"
+    os.environ["RELAXC_CACHE"] = str(cache)  # the stand-in finds the PTX of a cubin there
+    prepend("LD_PRELOAD", build_stand_in() / DRIVER)
 
 
 def prepend(variable: str, *paths: Path) -> None:
@@ -37,11 +48,9 @@ def prepend(variable: str, *paths: Path) -> None:
 def main(arguments: list[str]) -> int:
     prepend("PYTHONPATH", ROOT, ROOT / "tests" / "support")
     prepend("PATH", Path(sys.executable).parent)
-    if "TEST_GPU" not in os.environ:
-        os.environ["TEST_GPU"] = "card" if has_card() else "stand-in"
+    os.environ["TEST_GPU"] = "card" if uses_card() else "stand-in"
     if os.environ["TEST_GPU"] == "stand-in":
-        prepend("LD_PRELOAD", build_stand_in() / DRIVER)
-        os.environ["RELAXC_CACHE"] = str(cache_folder())  # the stand-in finds the PTX of a cubin there
+        use_stand_in()
     with tempfile.NamedTemporaryFile("r") as reports:
         status = subprocess.call([sys.executable, *arguments], env={**os.environ, "STAND_IN_REPORTS": reports.name})
         if mistakes := reports.readlines():

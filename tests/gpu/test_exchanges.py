@@ -65,10 +65,6 @@ def test_large_tensors(name: str, pool: Pool) -> None:
     both(pool, 2, SPECS[name], LARGE)
 
 
-def test_sharded_models(pool: Pool) -> None:
-    pool.run(sharded.compare_with_unsharded, 2, "cuda", timeout=200)
-
-
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float64"])
 def test_one_rank_in_other_types(dtype: str, pool: Pool) -> None:
     """A mean over one worker, with error feedback."""

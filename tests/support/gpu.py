@@ -16,6 +16,17 @@ import torch.distributed as dist
 IS_STAND_IN = os.environ.get("TEST_GPU") == "stand-in"
 only_stand_in = pytest.mark.skipif(not IS_STAND_IN, reason="uses the counters, settings or reports of the stand-in")
 
+FAMILIES = {
+    "exact": "relax gradients",
+    "compressed": "relax gradients { compress = 8bit }",
+    "delayed": "relax gradients { compress = 8bit, delay = 1, compensate = none }",
+    "local": "relax weights { every = 2 }",
+    "diloco": "relax updates { every = 2, delay = 1 }",
+    "gossip": "relax weights { topology = random_pairs }",
+    "asynchronous": "swarm",
+}
+"""One spec of each family. Tests that share specs also share the time for compiling their kernels."""
+
 
 def needs_devices(count: int) -> None:
     """Skip the test if the machine has fewer GPUs. NCCL needs one for each rank."""

@@ -28,6 +28,7 @@ import relaxc
 from relaxc.errors import RelaxError
 
 ITERATIONS, SAVED, MICRO_BATCHES = 6, 3, 2
+ON_GPU = "TEST_GPU" in os.environ  # tests/gpu/run.py sets it
 DILOCO = "relax with diloco { period = 2, momentum = 0.5 }"
 
 
@@ -101,7 +102,8 @@ def training_arguments(folder: str, **changes: Any) -> Any:
 
     options = {
         "max_steps": ITERATIONS, "save_steps": SAVED, "per_device_train_batch_size": 2, "learning_rate": 0.01,
-        "gradient_accumulation_steps": MICRO_BATCHES, "use_cpu": True, "ddp_backend": "gloo", "report_to": [],
+        "gradient_accumulation_steps": MICRO_BATCHES, "use_cpu": not ON_GPU, "report_to": [],
+        "ddp_backend": "nccl" if ON_GPU else "gloo",
         "dataloader_pin_memory": False, "disable_tqdm": True, "eval_strategy": "steps", "eval_steps": SAVED,
         "logging_steps": SAVED,
     }  # fmt: skip
@@ -381,6 +383,6 @@ if __name__ == "__main__":
         with warned() as texts_of_warnings:
             results[name] = globals()[f"with_{library}"](spec, f"{folder}/{name}")
         results[name]["warnings"] = texts_of_warnings
-    if features := globals().get(f"features_of_{library}"):
+    if not ON_GPU and (features := globals().get(f"features_of_{library}")):
         results["features"] = features(f"{folder}/features")
     Path(folder, f"rank{dist.get_rank()}.json").write_text(json.dumps(results))

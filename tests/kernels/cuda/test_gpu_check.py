@@ -32,7 +32,7 @@ def test_it_has_both_tools_of_the_sanitizer(
     sanitizer.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     names = [check.name for check in script.checks()]
-    assert names == ["runtime", "tests", "kernels", "memcheck", "racecheck"]
+    assert names == ["tests", "kernels", "memcheck", "racecheck"]
 
 
 def test_a_check_that_fails_or_does_not_end_has_failed(script: ModuleType) -> None:

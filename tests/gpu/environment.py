@@ -1,0 +1,77 @@
+"""Makes the Python environment of `make test-gpu` in the folder that the argument names.
+
+It has the newest CUDA build of torch, and takes all other packages from the environment that runs this file. Without a
+real card it leaves out gigabytes of libraries that the stand-in never calls, such as cuBLAS and cuDNN.
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+from pathlib import Path
+
+from run import uses_card
+
+sys.path.append(str(Path(__file__).parents[1]))
+from versions.environments import NEWEST
+
+UNUSED_FUNCTIONS = ("cublas", "cudnn", "cufft", "cusparse", "cuFile", "nvshmem")
+UNUSED_LIBRARIES = tuple(f"lib{prefix.lower()}" for prefix in UNUSED_FUNCTIONS)
+
+
+def main(folder: Path) -> None:
+    wanted, stamp = f"{NEWEST} for a {'card' if uses_card() else 'stand-in'}", folder / "installed"
+    if stamp.is_file() and stamp.read_text() == wanted:
+        return
+    print(f"installing {wanted} into {folder}; this happens once", flush=True)
+    subprocess.run([sys.executable, "-m", "venv", "--clear", "--without-pip", folder], check=True)
+    packages = Path(sysconfig.get_path("purelib", vars={"base": folder}))
+    if uses_card():
+        install(folder, NEWEST)
+    else:
+        install(folder, "--no-deps", NEWEST)
+        install(folder, *libraries_for_stand_in(packages))
+        replace_unused_libraries(packages / "torch" / "lib")
+    (packages / "development.pth").write_text(sysconfig.get_path("purelib"))
+    stamp.write_text(wanted)
+
+
+def install(folder: Path, *arguments: str) -> None:
+    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--python", folder / "bin" / "python"]
+    subprocess.run([*pip, "install", "--quiet", "--no-compile", "--no-warn-conflicts", *arguments], check=True)
+
+
+def libraries_for_stand_in(packages: Path) -> list[str]:
+    """The requirements for NVRTC, for the headers of the stand-in, and for what torch calls when it is imported."""
+    (torch,) = importlib.metadata.distributions(name="torch", path=[str(packages)])
+    kept = [line for line in torch.requires or [] if line.startswith(("cuda-toolkit", "nvidia-nccl"))]
+    return [re.sub(r"\[.*\]", "[crt,cudart,cupti,nvrtc]", line) for line in kept]
+
+
+def replace_unused_libraries(folder: Path) -> None:
+    """Give the libraries of torch in `folder` one library whose functions all fail, under each name that they need."""
+    libraries = sorted(folder.glob("libtorch*.so"))
+    symbols = set(re.findall(r" U (\w+)@*(\S*)", output_of("nm", "--dynamic", "--undefined-only", *libraries)))
+    unused = {(name, version) for name, version in symbols if name.startswith(UNUSED_FUNCTIONS)}
+    needed = set(re.findall(r"Shared library: \[(.*)\]", output_of("readelf", "--dynamic", *libraries)))
+    with tempfile.TemporaryDirectory() as temporary:
+        source, versions, library = (Path(temporary, name) for name in ("unused.c", "versions", "unused.so"))
+        source.write_text("".join(f"int {name}(void) {{ return 1; }}\n" for name in dict(unused)))
+        versions.write_text("".join(f"{version} {{}};\n" for version in {version for _, version in unused} - {""}))
+        output_of("g++", "-x", "c", "-shared", "-fPIC", source, f"-Wl,--version-script={versions}", "-o", library)
+        for name in needed:
+            if name.startswith(UNUSED_LIBRARIES):
+                shutil.copy(library, folder / name)
+
+
+def output_of(*command: str | Path) -> str:
+    return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]).absolute())

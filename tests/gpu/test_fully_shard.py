@@ -1,0 +1,51 @@
+"""Models that FSDP2 has sharded, with its own streams and NCCL groups: 2 replicas of 2 shards."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import gpu
+import loops
+import pytest
+import sharded
+import torch
+from pool import Pool
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+
+
+def train(spec: str, mesh: DeviceMesh, folder: Path | None = None, **options: str) -> list[torch.Tensor]:
+    """Return the whole weights after four iterations. With a folder, a new model resumes from there after two."""
+    for iterations in (range(2), range(2, 4)) if folder else (range(4),):
+        model, optimizer = sharded.make(sharded.Setting(), mesh["shard"])
+        relaxed = loops.plan(spec).attach(model, optimizer, group=mesh["replicate"], timeout=120, **options)
+        assert relaxed.stats()["transport"] == options.get("transport", "gloo")
+        assert not folder or relaxed.resume(folder) == iterations.start
+        for iteration in iterations:
+            optimizer.zero_grad()
+            sharded.loss(model, sharded.batch(mesh.get_rank(), iteration).to(mesh.device_type)).backward()
+            optimizer.step()
+        if folder and iterations.start == 0:
+            relaxed.save(folder)
+        relaxed.detach()
+    return [weight.cpu() for weight in sharded.full_weights(model)]
+
+
+def compare_with_cpu(_rank: int, _workers: int, family: str, folder: Path) -> None:
+    spec = gpu.FAMILIES[family]
+    wanted = train(spec, sharded.make_mesh())
+    gpu.use_nccl()
+    mesh = init_device_mesh("cuda", (2, 2), mesh_dim_names=("replicate", "shard"))
+    for transport in ("gloo", "nccl"):
+        found = train(spec, mesh, transport=transport)
+        loops.close(found, wanted, 1e-5 if gpu.IS_STAND_IN else 0.01)  # AdamW uses other operators on a GPU
+        loops.same(train(spec, mesh, folder / transport, transport=transport), found)
+
+
+@pytest.mark.parametrize("family", [family for family in gpu.FAMILIES if family != "asynchronous"])
+def test_a_sharded_model_trains_and_resumes_as_on_the_cpu(family: str, pool: Pool, tmp_path: Path) -> None:
+    gpu.needs_devices(4)
+    pool.run(compare_with_cpu, 4, family, tmp_path, timeout=250)
+
+
+def test_replicas_of_one_shard_have_the_bits_of_a_whole_model(pool: Pool) -> None:
+    pool.run(sharded.compare_with_unsharded, 2, "cuda", timeout=250)

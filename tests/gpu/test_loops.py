@@ -1,0 +1,105 @@
+"""The habits of training loops on GPUs: a GradScaler, side streams, checkpoints and more give the CPU's weights."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from pathlib import Path
+
+import gpu
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from pool import Pool
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import relaxc
+
+ITERATIONS = 6
+HABITS = ["scaler", "side stream", "bucket views", "join", "recomputation", "sample", "checkpoint", "monitoring"]
+UNSUITED = {("join", "asynchronous")}
+
+
+def make_model() -> nn.Module:
+    torch.manual_seed(dist.get_rank())  # attach sends the weights of rank 0
+    return nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 3))
+
+
+class Loop:
+    """A model with a plan, and a training loop with one habit."""
+
+    def __init__(self, spec: str, habit: str, device: torch.device, transport: str) -> None:
+        self.habit, self.device, self.model = habit, device, make_model().to(device)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.9)
+        self.scaler = torch.amp.GradScaler(device.type, 1024.0, growth_interval=2, enabled=habit in ("scaler", "fp16"))
+        sample = (torch.ones(4, 6),)
+        plan = relaxc.compile(spec, model=make_model(), sample=sample) if habit == "sample" else loops.plan(spec)
+        self.relaxed = plan.attach(
+            self.model, self.optimizer, timeout=120, transport=transport,
+            scaler=self.scaler if self.scaler.is_enabled() else None, gradient_as_bucket_view=habit == "bucket views",
+        )  # fmt: skip
+
+    def step(self, iteration: int) -> None:
+        x, y = (part.to(self.device, non_blocking=True) for part in loops.batch(dist.get_rank(), iteration))
+        with torch.autocast(self.device.type, torch.float16, enabled=self.habit == "fp16"):
+            recomputes = self.habit == "recomputation"
+            output = checkpoint(self.model, x.requires_grad_(), use_reentrant=True) if recomputes else self.model(x)
+        overflows = self.habit == "scaler" and (dist.get_rank(), iteration) == (1, 2)
+        self.scaler.scale(nn.functional.mse_loss(output.float(), y) * (torch.inf if overflows else 1)).backward()
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+        self.optimizer.zero_grad()
+        if self.habit == "monitoring":
+            self.relaxed.residual_norms(), self.relaxed.metrics(), self.relaxed.stats()
+
+    def run(self, iterations: range) -> None:
+        with self.relaxed.join() if self.habit == "join" else nullcontext():
+            for iteration in iterations[: -2 if self.habit == "join" and dist.get_rank() == 0 else None]:
+                self.step(iteration)
+
+    def finish(self) -> list[torch.Tensor]:
+        self.relaxed.detach()
+        return [weight.cpu() for weight in loops.weights(self.model)]
+
+
+def on_gpu(spec: str, habit: str, device: torch.device, transport: str, folder: Path) -> list[torch.Tensor]:
+    loop = Loop(spec, habit, device, transport)
+    assert loop.relaxed.stats()["transport"] == transport
+    stream = torch.cuda.Stream() if habit == "side stream" else torch.cuda.current_stream()
+    stream.wait_stream(torch.cuda.current_stream())
+    if habit == "checkpoint":
+        loop.run(range(3))
+        loop.relaxed.save(folder)
+        loop.finish()
+        loop = Loop(spec, habit, device, transport)
+        assert loop.relaxed.resume(folder) == 3
+    with torch.cuda.stream(stream):
+        loop.run(range(3 * (habit == "checkpoint"), ITERATIONS))
+    torch.cuda.current_stream().wait_stream(stream)
+    return loop.finish()
+
+
+def compare_with_cpu(rank: int, workers: int, family: str, habit: str, folder: Path) -> None:
+    spec, device = gpu.FAMILIES[family], gpu.use_device(rank)
+    on_cpu = Loop(spec, habit, torch.device("cpu"), "gloo")
+    on_cpu.run(range(ITERATIONS))
+    wanted = on_cpu.finish()
+    can_use_nccl = family != "asynchronous" and torch.cuda.device_count() >= workers
+    for transport in ["gloo", "nccl"] if can_use_nccl else ["gloo"]:
+        found = on_gpu(spec, habit, device, transport, folder / transport)
+        if family == "asynchronous":
+            loops.close(found, wanted, 0.5)  # the timing decides who meets whom
+        elif gpu.IS_STAND_IN and habit != "fp16":
+            loops.same(found, wanted)
+        else:
+            loops.close(found, wanted, 0.01)  # the model's own arithmetic differs
+
+
+@pytest.mark.parametrize(("habit", "family"), [(h, f) for h in HABITS for f in gpu.FAMILIES if (h, f) not in UNSUITED])
+def test_a_loop_gives_the_weights_of_the_cpu(habit: str, family: str, pool: Pool, tmp_path: Path) -> None:
+    pool.run(compare_with_cpu, 2, family, habit, tmp_path, timeout=250)
+
+
+def test_autocast_to_fp16_with_a_scaler(pool: Pool, tmp_path: Path) -> None:
+    pool.run(compare_with_cpu, 2, "compressed", "fp16", tmp_path, timeout=250)

@@ -1,0 +1,82 @@
+"""Every spec of the library trains on GPUs with the bits of the CPU: over Gloo, over NCCL, and with offload."""
+
+from __future__ import annotations
+
+import os
+import re
+from unittest.mock import patch
+
+import gpu
+import pytest
+import torch
+import torch.distributed as dist
+from fixed_gradients import backward, model_of, plan_of
+from pool import Pool
+
+from relaxc.resources import folder
+from relaxc.runtime.plan import Plan
+
+NAMES = sorted(path.stem for path in folder("specs").glob("*.relax"))
+SHAPES = {"weight": (33, 37), "bias": (33,), "head": (5, 33), "scale": ()}
+WORKERS, ITERATIONS = 4, 7
+
+
+def with_short_periods(name: str) -> str:
+    """The text of a spec, changed so that each of its blocks runs within ITERATIONS."""
+    text = re.sub(r"#.*", "", (folder("specs") / f"{name}.relax").read_text())
+    text = re.sub(r"\b(\w*period|warmup|every|start) = \d[\d_]*", r"\1 = 3", text)
+    return re.sub(r"\blate = \d+", "late = 1", text)
+
+
+def train(plan: Plan, uses_adam: bool, device: torch.device | str, **options: object) -> tuple[torch.Tensor, str]:
+    """Return the consensus followed by the worker's weights, and the transport. The loop accumulates gradients, has
+    an unused parameter, and loads a checkpoint."""
+    model = model_of(SHAPES | {"unused": (3, 4)}).to(device)
+    used = torch.nn.ParameterDict({name: model[name] for name in SHAPES})
+    optimizer = (torch.optim.Adam if uses_adam else torch.optim.SGD)(model.parameters(), lr=2.0**-6, foreach=False)
+    relaxed = plan.attach(model, optimizer, timeout=120, **options)
+    for iteration in range(ITERATIONS):
+        with relaxed.no_sync():
+            backward(used, dist.get_rank(), 50 + iteration)
+        backward(used, dist.get_rank(), iteration)
+        optimizer.step()
+        optimizer.zero_grad()
+        if iteration == 4:
+            relaxed.load_state_dict(relaxed.state_dict())
+    with relaxed.consensus():
+        consensus = torch.nn.utils.parameters_to_vector(model.parameters())
+    relaxed.detach()
+    weights = torch.cat([consensus, torch.nn.utils.parameters_to_vector(model.parameters())])
+    return weights.detach().cpu(), relaxed.stats()["transport"]
+
+
+def compare_with_cpu(rank: int, workers: int, name: str) -> None:
+    text, device = with_short_periods(name), gpu.use_device(rank)
+    plan, uses_adam = plan_of(text, SHAPES | {"unused": (3, 4)}), "optimizer." in text
+    exchanges = [exchange for body in plan.manifest.bodies for exchange in body.exchanges]
+    is_asynchronous = any(t.asynchronous for b in plan.manifest.bodies if b.program for t in b.program.transfers)
+    has_guard = any(exchange.codec and exchange.codec.has_decode_check for exchange in exchanges)
+    has_all_reduce = any(exchange.codec is None and exchange.kind == "mean" for exchange in exchanges)
+    uses_arithmetic_of_torch = uses_adam or name == "powersgd"  # a real card rounds it differently
+    ways = [{"transport": "gloo"}, {"offload": True}]
+    if not is_asynchronous and not has_guard and torch.cuda.device_count() >= workers:
+        ways.append({"transport": "nccl"})
+    with patch.dict(os.environ, LOCAL_WORLD_SIZE="2", LOCAL_RANK=str(rank % 2)):
+        wanted, _ = train(plan, uses_adam, "cpu")
+        for options in ways:
+            with gpu.counting() as counts:
+                found, transport = train(plan, uses_adam, device, **options)
+            assert transport == options.get("transport", "gloo")
+            if gpu.IS_STAND_IN:  # a failed self-test would leave the kernels to the CPU
+                assert (counts.launches > 0) == (bool(plan.manifest.launches) and "offload" not in options)
+            tolerance = 0.0
+            if (transport == "nccl" and has_all_reduce) or (uses_arithmetic_of_torch and not gpu.IS_STAND_IN):
+                tolerance = 1e-4  # NCCL sums in another order than Gloo
+            if is_asynchronous:
+                tolerance = 1.0  # the timing decides who meets whom
+            torch.testing.assert_close(found, wanted, rtol=0, atol=tolerance, msg=lambda text, o=options: f"{o}: {text}")
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_spec_gives_the_bits_of_the_cpu(name: str, pool: Pool) -> None:
+    pool.run(compare_with_cpu, WORKERS, name, timeout=250)
