@@ -142,7 +142,6 @@ class PyEngine {
 
   void run(const Calls& calls, uint64_t iteration, std::vector<double> scalars, Weights weights) {
     queue_->run_timed([&] { run_calls(calls, iteration, std::move(scalars), std::move(weights)); });
-    engine->record_kernels();
   }
 
   // The keys are the same as in AttachedPlan.stats().

@@ -30,10 +30,6 @@ void Engine::start(PersistentExchange& exchange, uint64_t iteration, std::vector
   auto work = std::make_shared<Work>(exchange.schedule, iteration);
   work->weights = std::move(weights);
   work->tag = tag.value_or(iteration);
-  {
-    std::lock_guard<std::mutex> lock(mutex_);
-    work->start_event = last_kernels_;
-  }
   std::fill(work->ready.begin(), work->ready.end(), 1);
   if (deferred)
     for (const Piece& piece : exchange.schedule->pieces) work->ready[piece.bucket] = 0;  // buckets without pieces stay ready
@@ -98,12 +94,6 @@ void Engine::abort(const PersistentExchange& exchange) {
 void Engine::drain() {
   wait_until([&](int ms) { return queue_->wait_idle(ms); });
   queue_->stream_wait_idle();
-}
-
-void Engine::record_kernels() {
-  StreamEvent event = record_event(queue_->device());
-  std::lock_guard<std::mutex> lock(mutex_);
-  last_kernels_ = std::move(event);
 }
 
 }  // namespace relaxc

@@ -3,7 +3,6 @@
 #pragma once
 #include <cstdint>
 #include <memory>
-#include <mutex>
 #include <optional>
 #include <vector>
 
@@ -46,17 +45,12 @@ class Engine {
 
   void drain();  // waits until nothing is in flight
 
-  // Makes exchanges that are started later wait for the kernels that this thread has started on a device so far.
-  void record_kernels();
-
  private:
   template <typename Condition>
   void wait_until(Condition condition);
   void wait_launched();
 
   std::shared_ptr<ExchangeQueue> queue_;
-  std::mutex mutex_;
-  StreamEvent last_kernels_;  // guarded by `mutex_`
 };
 
 }  // namespace relaxc

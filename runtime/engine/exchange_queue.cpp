@@ -279,7 +279,6 @@ void ExchangeQueue::run_queue() {
     try {
       at::ThreadLocalStateGuard guard(work->thread_state);
       set_num_threads(work->threads);
-      stream_wait(device_, work->start_event);
       run_work(*work);
     } catch (const std::exception& error) {
       record_failure(*work, {work->iteration, -1, -1, error.what()});

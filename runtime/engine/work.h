@@ -41,7 +41,6 @@ class Work : public OperandResolver {
   std::vector<double> weights;              // of the inputs of kernels that mix; else empty
   at::ThreadLocalState thread_state;        // of the caller, so that its profiler records the exchange thread
   const int threads = at::get_num_threads();  // of the caller; kernels of the exchange use as many
-  StreamEvent start_event;                  // the exchange thread's stream waits for it first
 
   // Guarded by the mutex of the queue. On a device, a flag says that the event beside it was recorded.
   std::vector<char> ready;     // by bucket: can be sent

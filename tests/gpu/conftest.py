@@ -11,13 +11,17 @@ import pytest
 from relaxc.build.runtime_library import build_runtime
 
 
+def pytest_collection_finish() -> None:
+    """Build the runtime outside the time limit of any test."""
+    build_runtime()
+
+
 @pytest.fixture(scope="session", autouse=True)
 def _prepare(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Give each process of xdist its own file of reports, before the pool starts. Workers don't wait for a compiler."""
+    """Give each process of xdist its own file of reports, before the pool starts."""
     reports = tmp_path_factory.mktemp("stand-in") / "reports"
     reports.touch()
     os.environ["STAND_IN_REPORTS"] = str(reports)
-    build_runtime()
 
 
 @pytest.fixture(autouse=True)

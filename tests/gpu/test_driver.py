@@ -10,10 +10,14 @@ import torch
 from fixed_gradients import SHAPES, SPECS, backward, model_of, plan_of, train
 from pool import Pool
 
-import relaxc
+from relaxc import pipeline, plan_builder
 from relaxc.build import native, nvrtc
+from relaxc.build.targets import Targets
+from relaxc.compiler.syntax.source import Source
 from relaxc.errors import RelaxError
+from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange import compression_error
+from relaxc.runtime.plan import open_plan
 from relaxc.runtime.setup.device_kernels import device_library
 
 pytestmark = gpu.only_stand_in
@@ -24,7 +28,7 @@ OUT_OF_MEMORY, NO_BINARY_FOR_GPU, ILLEGAL_ADDRESS = 2, 209, 700
 
 def refusal(**settings: int) -> RelaxError:
     """The error of loading a plan's kernels."""
-    plan = relaxc.compile(SPECS["bytegrad"], model=model_of(SHAPES).cuda())
+    plan = plan_of(SPECS["bytegrad"], SHAPES)
     with gpu.settings(**settings), pytest.raises(RelaxError) as caught:
         device_library(plan.folder, plan.manifest, torch.device("cuda", 0))
     return caught.value
@@ -52,7 +56,9 @@ def test_a_driver_older_than_the_cubin() -> None:
 
 
 def test_without_nvrtc_the_error_of_the_driver_is_reported() -> None:
-    plan = relaxc.compile(SPECS["bytegrad"], model=model_of(SHAPES).cuda())
+    spec = pipeline.to_spec(Source("<text>", "relax gradients { compress = bf16 }"), {})
+    parameters = (Parameter(0, "weight", (8,), "f32"),)
+    plan = open_plan(plan_builder.build(spec, {}, "text", parameters, targets=Targets(False, ("sm_80",))))
     no_nvrtc = patch.object(nvrtc, "_candidates", lambda: iter(()))
     with no_nvrtc, gpu.settings(load_error=NO_BINARY_FOR_GPU), pytest.raises(RelaxError, match="RX0536"):
         device_library(plan.folder, plan.manifest, torch.device("cuda", 0))
@@ -82,23 +88,13 @@ def test_a_kernel_that_is_not_launched_is_named(spec: str, pool: Pool) -> None:
 
 def lose_the_device(rank: int, _workers: int) -> None:
     engine = native.Engine(
-        native.Channel(), 0, 1, 0, None, _RaisingCallbacks(), tolerates_failures=True,
+        native.Channel(), 0, 1, 0, None, gpu.Callbacks(), tolerates_failures=True,
         device=native.DeviceLibrary(None, gpu.use_device(rank), b"", []),
     )  # fmt: skip
     exchange = engine.make_exchange([native.Piece(0, phases=[[]])])
     engine.start(exchange, 0, deferred=True)
     with gpu.settings(event_error=ILLEGAL_ADDRESS):
         engine.stop()
-
-
-class _RaisingCallbacks:
-    slice = 0.1
-
-    def on_wait(self, *_what: object) -> None:
-        pass
-
-    def on_failure(self, *what: object) -> None:
-        raise RuntimeError(what)
 
 
 def test_a_failed_device_does_not_end_the_process(pool: Pool) -> None:

@@ -9,7 +9,6 @@ import time
 import fixed_gradients
 import numpy as np
 import pytest
-import sharded
 import torch
 import torch.distributed as dist
 from fixed_gradients import ITERATIONS, LOW_RANK, SHAPES, SPECS, model_of, train

@@ -74,7 +74,9 @@ def compare_with_cpu(rank: int, workers: int, name: str) -> None:
                 tolerance = 1e-4  # NCCL sums in another order than Gloo
             if is_asynchronous:
                 tolerance = 1.0  # the timing decides who meets whom
-            torch.testing.assert_close(found, wanted, rtol=0, atol=tolerance, msg=lambda text, o=options: f"{o}: {text}")
+            torch.testing.assert_close(
+                found, wanted, rtol=0, atol=tolerance, msg=lambda text, o=options: f"{o}: {text}"
+            )
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -2,34 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any
 
 import gpu
 import loops
 import pytest
 import torch
+import torch.distributed as dist
 from pool import Pool
 from wait_removal import Wait, count_in_source_of_runtime, removed, waits_of_python, waits_of_runtime
 
+from relaxc.build import native
 from relaxc.build.runtime_library import build_runtime
 
 pytestmark = gpu.only_stand_in
-
-
-class Run(NamedTuple):
-    """One worker sends nothing through the host, so its host never waits, and no such wait hides a race."""
-
-    workers: int
-    spec: str
-    options: dict[str, Any]
-
-
-RUNS = [
-    *(Run(1, gpu.FAMILIES[family], {}) for family in ("compressed", "delayed", "diloco")),
-    Run(2, gpu.FAMILIES["compressed"], {"offload": True}),
-    *(Run(2, gpu.FAMILIES[family], {}) for family in ("delayed", "diloco", "gossip", "asynchronous")),
-    *(Run(2, gpu.FAMILIES[family], {"transport": "nccl"}) for family in ("delayed", "diloco")),
-]
 
 
 def train(rank: int, _workers: int, spec: str, options: dict[str, Any], wait: Wait | None) -> set[int]:
@@ -50,15 +37,41 @@ def train(rank: int, _workers: int, spec: str, options: dict[str, Any], wait: Wa
     return reached
 
 
+def drop_a_result(rank: int, workers: int, wait: Wait | None) -> set[int]:
+    """A buffer is written again, and nobody has waited for the result of its exchange."""
+    values = torch.ones(4, device=gpu.use_device(rank))
+    library = native.DeviceLibrary(None, values.device, b"", [])
+    engine = native.Engine(native.Channel(dist.new_group()), rank, workers, 0, None, gpu.Callbacks(), device=library)
+    exchange = engine.make_exchange([native.Piece(0, sums=[values])])
+    with removed(wait) as reached:
+        engine.start(exchange, 0)
+        engine.wait_reusable(exchange)
+        values.zero_()
+    engine.stop()
+    torch.cuda.synchronize()
+    return reached
+
+
+Run = tuple[Callable[..., set[int]], int, *tuple[Any, ...]]
+RUNS: list[Run] = [
+    *((train, 1, gpu.FAMILIES[family], {}) for family in ("compressed", "delayed")),
+    (train, 2, gpu.FAMILIES["compressed"], {"offload": True}),
+    *((train, 2, gpu.FAMILIES[family], {}) for family in ("delayed", "diloco", "gossip", "asynchronous")),
+    (train, 2, gpu.FAMILIES["delayed"], {"transport": "nccl"}),
+    (drop_a_result, 2),
+]
+"""The arguments of `pool.run`. One worker sends nothing through the host, so no wait of the host hides a race."""
+
+
 @pytest.mark.timeout(900)
 def test_removing_any_wait_between_streams_gives_a_race(pool: Pool) -> None:
     waits = waits_of_runtime(build_runtime())
     assert len(waits) == count_in_source_of_runtime(), "the runtime must be built with -O0: leave CXX unset"
-    reached = [set().union(*pool.run(train, *run, None, timeout=250)) for run in RUNS]
+    reached = [set().union(*pool.run(*run, None, timeout=250)) for run in RUNS]
     assert not gpu.take_reports()
 
     def gives_race(wait: Wait, run: Run) -> bool:
-        pool.run(train, *run, wait)
+        pool.run(*run, wait)
         return any(report.startswith("race") for report in gpu.take_reports())
 
     unnoticed = []

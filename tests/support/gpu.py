@@ -54,6 +54,18 @@ def use_nccl(backend: str = "nccl") -> torch.device:
     return device
 
 
+class Callbacks:
+    """The callbacks of a `native.Engine` that a test drives directly."""
+
+    slice = 0.1
+
+    def on_wait(self, *_what: object) -> None:
+        pass
+
+    def on_failure(self, *what: object) -> None:
+        raise RuntimeError(what)
+
+
 @dataclass
 class Counts:
     """What one process has asked of the stand-in.

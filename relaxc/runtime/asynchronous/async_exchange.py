@@ -14,9 +14,12 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
+
+import torch
 
 from relaxc.build import native
 from relaxc.errors import ExchangeError
@@ -58,6 +61,8 @@ class AsyncWork:
     """By transfer."""
     jobs: list[native.PersistentExchange] = field(default_factory=list)
     """The C++ runtime's job of each transfer."""
+    on_stream: AbstractContextManager[object] = field(default_factory=nullcontext)
+    """On a GPU, selects the stream that has encoded the messages. A job waits for the stream that starts it."""
     requested_at: float = 0.0
     deadline: float = 0.0
     """When the transfers are given up, by the monotonic clock."""
@@ -214,6 +219,8 @@ class AsyncExchange:
 
     def _request_match(self, work: AsyncWork) -> None:
         assert not work.not_encoded, "a match is requested before all messages are encoded"
+        if (device := self.buckets[0].device).type == "cuda":
+            work.on_stream = torch.cuda.stream(torch.cuda.current_stream(device))
         work.requested_at, work.status = time.monotonic(), Status.WAITING_FOR_PEERS
         self.matchmaker.request(self._match_request(work))
 
@@ -245,8 +252,9 @@ class AsyncExchange:
         self.matchmaker.add_callback(partial(self._check_progress, work))
 
     def _start(self, work: AsyncWork, transfer: int, peers: Peers, tag: int) -> native.PersistentExchange:
-        job = self._job(transfer, peers)
-        self.engine.start(job, work.number, list(peers.weights) or None, tag=tag)
+        with work.on_stream:
+            job = self._job(transfer, peers)
+            self.engine.start(job, work.number, list(peers.weights) or None, tag=tag)
         return job
 
     def _job(self, transfer: int, peers: Peers) -> native.PersistentExchange:
