@@ -35,6 +35,8 @@ class Command(NamedTuple):
 def _run(parser: ArgumentParser) -> None:
     add_spec(parser, "--spec", required=True)
     arguments.add_settings(parser)
+    parser.add_argument("--transport", choices=("auto", "nccl", "gloo"), default="auto", help="how GPUs exchange")
+    parser.add_argument("--offload", action="store_true", help="keep the plan's memory and kernels on the host")
     arguments.add_command(parser, "the command that starts the workers, such as torchrun or accelerate launch")
 
 

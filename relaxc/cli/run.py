@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -17,7 +18,7 @@ from relaxc.build.progress import on_stderr
 from relaxc.cli import spec_commands
 from relaxc.errors import UsageError
 from relaxc.resources import PACKAGE
-from relaxc.run_environment import MARKER, SPEC
+from relaxc.run_environment import ATTACH, MARKER, SPEC
 
 STARTUP = PACKAGE / "ddp" / "startup"
 """The folder with the sitecustomize.py that replaces torch's class."""
@@ -34,8 +35,8 @@ NOTHING_WRAPPED = (
 )
 
 
-def run(spec: str, settings: dict[str, str], command: list[str]) -> int:
-    """Compile the spec, run the command, and return its exit status.
+def run(spec: str, settings: dict[str, str], command: list[str], transport: str, offload: bool) -> int:
+    """Compile the spec, run the command, and return its exit status. `transport` and `offload` are for attach.
 
     Raises:
         UsageError: The command can't be started.
@@ -47,7 +48,8 @@ def run(spec: str, settings: dict[str, str], command: list[str]) -> int:
         marker = Path(folder, "nothing-wrapped")
         marker.touch()
         search_path = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
-        status = _run(command, {**os.environ, "PYTHONPATH": search_path, SPEC: str(plan), MARKER: str(marker)})
+        own = {SPEC: str(plan), MARKER: str(marker), ATTACH: json.dumps({"transport": transport, "offload": offload})}
+        status = _run(command, {**os.environ, "PYTHONPATH": search_path, **own})
         if status == 0 and marker.exists():
             sys.stderr.write(NOTHING_WRAPPED)
     return status

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -23,7 +24,7 @@ import relaxc
 from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
 from relaxc.ddp.arguments import sort_arguments
 from relaxc.errors import ModelError
-from relaxc.run_environment import MARKER, SPEC
+from relaxc.run_environment import ATTACH, MARKER, SPEC
 
 if TYPE_CHECKING:
     from relaxc.ddp.lazy_attachment import LazyAttachment
@@ -72,7 +73,7 @@ class DistributedDataParallel(TorchDDP):
     ) -> None:  # fmt: skip
         nn.Module.__init__(self)  # DDP's own constructor would make a second reducer.
         Joinable.__init__(self)
-        arguments = sort_arguments(TorchDDP.__init__, module, args, kwargs)
+        arguments = sort_arguments(TorchDDP.__init__, module, args, json.loads(os.environ.get(ATTACH, "{}")) | kwargs)
         self.module = module
         self.plan = _plan_of(spec, settings)
         """The compiled spec."""

@@ -10,11 +10,14 @@ from contextlib import chdir
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import pytest
+import torch
 from ports import free_port
 from torchrun import output_of, start, torchrun
 
+import relaxc
 from relaxc.build.plan_directory import read_plan
 from relaxc.cli.main import status
 
@@ -123,6 +126,17 @@ def test_the_workers_get_a_compiled_plan(capfd: pytest.CaptureFixture[str]) -> N
     for _ in range(2):  # the second run finds the plan in the cache
         assert status(["run", "--spec", "quickstart", "--", "printenv", "RELAXC_SPEC"]) == 0
         assert read_plan(Path(capfd.readouterr().out.strip())).spec == "quickstart"
+
+
+def test_the_wrapper_gets_the_options_of_attach(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = ["--transport", "gloo", "--offload"]
+    assert status(["run", "--spec", "allreduce", *options, "--", "printenv", "RELAXC_RUN_ATTACH"]) == 0
+    monkeypatch.setenv("RELAXC_RUN_ATTACH", capfd.readouterr().out)
+    with patch("relaxc.ddp.wrapper.sort_arguments", side_effect=StopIteration) as sort, pytest.raises(StopIteration):
+        relaxc.DistributedDataParallel(torch.nn.Linear(1, 1), timeout=5)
+    assert sort.call_args.args[-1] == {"transport": "gloo", "offload": True, "timeout": 5}
 
 
 def test_signals_reach_the_command_and_its_status_is_returned() -> None:

@@ -42,7 +42,7 @@ def decode(encoded: torch.Tensor) -> Any:
 
 @contextmanager
 def received_from(rank: int) -> Iterator[None]:
-    """The block reads an object of worker `rank`. Raise CollectiveError, as for a broken connection, if that fails."""
+    """The block reads an object of worker `rank`. If that fails, it raises CollectiveError, as a lost peer does."""
     try:
         yield
     except CollectiveError:
