@@ -22,6 +22,7 @@ SCRIPTS = (
     "slow_worker",
     "uneven",
     "chaos",
+    "member_changes",
     "transports",
     "commands",
     "large",

@@ -523,7 +523,7 @@ class AttachedPlan:
         """Complete the weights, remove all hooks and leave the process groups. The model then trains alone.
 
         Delayed results that are still in flight are dropped. All workers must call it after the same iteration. With a
-        membership, detach() waits until the other members have finished or are lost.
+        membership, a worker may leave earlier, and detach() waits until the other members have finished or go on.
 
         Raises:
             ExchangeError: (RX06) An exchange has failed. The hooks are removed before the error is raised.

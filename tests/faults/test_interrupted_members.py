@@ -7,82 +7,14 @@ from __future__ import annotations
 
 import os
 import re
-import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP
-from typing import Any
 
 import numpy as np
 import pytest
-from cases import pairs
-from worker_processes import Worker, WorkerProcesses, scaled_timeout
-
-from relaxc.runtime.membership.store import serve
-
-
-class Run:
-    def __init__(self, processes: WorkerProcesses, folder: Path) -> None:
-        self._processes, self._folder, self._store = processes, folder, serve(0)
-        self.workers: list[Worker] = []
-        self._job: dict[str, Any] = {
-            "address": f"127.0.0.1:{self._store.port}", "end": str(folder / "end"), "armed": str(folder / "armed"),
-             "brisk": True,
-        }  # fmt: skip
-        self._end_after(10**9)
-
-    def begin(self, spec: str, every: int = 0, **fault: Any) -> tuple[list[Worker], Worker]:
-        """Start two healthy workers and one with a fault, which may happen as soon as all three train."""
-        self._job |= {"spec": spec, "every": every, "silent": 3 if fault.get("signal") == SIGSTOP else 1000}
-        healthy, faulty = [self.start(), self.start()], self.start(**fault)
-        self.until_members(*self.workers)
-        (self._folder / "armed").touch()
-        return healthy, faulty
-
-    def start(self, **job: Any) -> Worker:
-        self.workers += self._processes.start("member", 1, name=str(len(self.workers)), **self._job, **job)
-        return self.workers[-1]
-
-    def until(self, true: Callable[[], object]) -> None:
-        end = time.monotonic() + scaled_timeout(15)
-        while not true():
-            in_order = time.monotonic() < end and all(w.status in (None, 0, -SIGKILL) for w in self.workers)
-            assert in_order, "\n".join(f"{w.status} {w.events('step')[-1:]} {w.stderr}" for w in self.workers)
-            self._processes.look(0.1)
-
-    def has_published_progress(self) -> bool:
-        """Whether the store knows of an iteration. Rank 0 writes the number there about once a second."""
-        return any(key.endswith("/iteration") and int(self._store.get(key)) for key in self._store.list_keys())
-
-    def until_members(self, *workers: Worker) -> None:
-        """Wait until these workers, and no others, make steps together."""
-        now = time.monotonic()
-
-        def trains(worker: Worker) -> bool:
-            return sum(s["time"] > now and s["workers"] == len(workers) for s in worker.events("step")) > 2
-
-        self.until(lambda: all(map(trains, workers)))
-
-    def _end_after(self, iterations: int) -> None:
-        (self._folder / "new").write_text(str(iterations))
-        (self._folder / "new").replace(self._folder / "end")
-
-    def end(self, *workers: Worker, rest: int = 0) -> list[dict[str, Any]]:
-        """End the run `rest` iterations after a round of each spec. Return the last event of each worker."""
-        self._end_after(max(w.events("step")[-1]["iteration"] for w in workers) // 12 * 12 + 36 + rest)
-        self.until(lambda: all(w.status == 0 for w in workers))
-        return [w.event("detached") for w in workers]
-
-    def ends_with_equal_weights(self, *workers: Worker) -> bool:
-        first, *others = self.end(*workers)
-        return all(other["weights"] == first["weights"] for other in others)
-
-
-@pytest.fixture
-def run(processes: WorkerProcesses, tmp_path: Path) -> Iterator[Run]:
-    run = Run(processes, tmp_path)
-    yield run
-    processes.kill(run.workers)
+from cases import one_in, pairs
+from member_runs import Run
+from worker_processes import WorkerProcesses
 
 
 @pytest.mark.parametrize(("place", "signal"), pairs(["agreeing", "connecting", "handover"], [SIGSTOP, SIGKILL]))
@@ -116,14 +48,20 @@ def test_a_member_that_holds_the_gil_for_longer_than_silent_is_not_lost(run: Run
     assert not any("is lost" in worker.stderr for worker in run.workers)
 
 
-def test_a_run_whose_workers_were_all_killed_waits_for_its_weights(run: Run, processes: WorkerProcesses) -> None:
-    """The new processes have never had an answer from the old members, so a refusal alone does not convince them."""
-    healthy, third = run.begin("none", signal=SIGSTOP)
-    run.until(run.has_published_progress)  # until then, the run would rightly begin anew
-    processes.kill([*healthy, third])
-    processes.wait([*healthy, third], 15)
-    new = [run.start(long_wait=1), run.start(long_wait=1)]
-    run.until(lambda: all("in the change of members for a worker that has the weights" in w.stderr for w in new))
+@pytest.mark.parametrize("signal", one_in(2, [SIGKILL, SIGSTOP]))
+def test_a_run_whose_workers_were_all_lost_waits_for_a_checkpoint(run: Run, signal: int, tmp_path: Path) -> None:
+    """The workers are lost right after the first iteration. Stopped workers are silent, as preempted hosts are."""
+    run.job |= {"spec": "none", "silent": 3, "min_workers": 1}
+    first = run.start(saves=str(tmp_path / "checkpoints"), place="step", when=(2, 1), signal=signal)
+    run.arm()
+    run.until(lambda: first.events("fault"))
+    waiting = run.start()
+    run.until(lambda: "no worker has its weights any more; waiting" in waiting.stderr)
+    assert not waiting.events("step")
+    resumed = run.start(resumes=str(tmp_path / "checkpoints"))
+    run.until_members(waiting, resumed)
+    assert waiting.event("step")["iteration"] == 2
+    assert run.ends_with_equal_weights(waiting, resumed)
 
 
 @pytest.mark.parametrize("spec", ["updates", "late", "ready"])

@@ -14,6 +14,7 @@ from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.loop.checks.finite_values import GradientGuard
 from relaxc.runtime.loop.iteration import Closure, Iteration
+from relaxc.runtime.membership.lost_weights import wait_for_weights
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.setup.arguments import AttachOptions
 
@@ -89,6 +90,7 @@ class ElasticIteration(Iteration):
             self._training.set_settings(self._earlier_settings)
         if self._must_change_view():
             self._change_view()
+        wait_for_weights(self._membership, self._change_view)
         if self._pre_iteration_hook is not None:
             self._pre_iteration_hook()
         self._between_iterations, self._stepped, self._earlier_settings = False, [], None

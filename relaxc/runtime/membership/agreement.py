@@ -63,7 +63,7 @@ class Agreement:
         self.has_left = False
         """Whether the log shows the farewell."""
         self._entered, self._run_iteration, self._has_written = View(0), 0, False
-        self._wait_log = WaitLog(member.name)
+        self._wait_log, self._checked_at = WaitLog(member.name), time.monotonic()
         self._follow(View(0))
 
     def _follow(self, view: View) -> None:
@@ -76,7 +76,7 @@ class Agreement:
     def restore(self, iteration: int) -> None:
         """Write back what the store may have lost. Called after each new connection, with this worker's iterations."""
         self._store.set(f"facts/{self._member.facts}", msgspec.json.encode(self._facts))
-        known = max(self._run_iteration, self._iterations_of(self.view, iteration))
+        known = max(self._run_iteration, self.view.lost_iterations, self._iterations_of(self.view, iteration))
         self._store.read_view()
         if known and self._store.published == View(0):
             self._store.set("iteration", b"%d" % known)
@@ -198,7 +198,8 @@ class Agreement:
         if any(is_late or (is_new and history.silence >= self._limits.silent) for history in unreached.values()):
             names = ", ".join(f"{tally.present[id].name} at {tally.present[id].process.address}" for id in unreached)
             raise ExchangeError("RX0652", f"this worker can't connect to {names}", REACH_EACH_OTHER)
-        if own in tally.refused and (is_new or is_late):
+        was_stopped, self._checked_at = time.monotonic() - self._checked_at > FRESH, time.monotonic()
+        if own in tally.refused and (is_new or is_late) and not was_stopped:
             message = f"the members of the run can't connect to this worker at {self._member.process.address}"
             raise ExchangeError("RX0652", message, REACH_EACH_OTHER)
 
@@ -214,18 +215,10 @@ class Agreement:
             raise self._refusal(self.view.members[0])
         obstacle = tally.obstacle if self._member.id in tally.reports else "admission"
         self._wait_log.update("the change of members", request.since, lambda: self._describe(tally, obstacle))
-        waited = {name: self._timers.seconds(name, obstacle == name) for name in ("workers", "state")}
-        lost = "".join(f"; {tally.processes[id].name} is lost: {reason}" for id, reason in tally.lost.items())
-        if waited["workers"] > timeout:
-            raise self._too_few(tally, lost)
-        if waited["state"] > timeout:
-            raise ExchangeError(
-                "RX0651",
-                f"the run has finished {tally.run_iteration} iterations, and no worker has its weights any more{lost}",
-                "resume from a checkpoint, or begin a new run with another `run=`",
-            )  # fmt: skip
+        if self._timers.seconds("too few", obstacle == "workers") > timeout:
+            raise self._too_few(tally)
         is_outside = self.view.rank(self._member.id) is None or obstacle == "admission"
-        if self._timers.seconds("outside", is_outside and obstacle not in waited) > 2 * timeout:
+        if self._timers.seconds("outside", is_outside and obstacle != "workers") > 2 * timeout:
             raise ExchangeError(
                 "RX0721", f"this worker has waited {2 * timeout:g} s to join, for {self._describe(tally, obstacle)}",
                 "end the members that hang, or start the store again",
@@ -234,9 +227,10 @@ class Agreement:
     def _refusal(self, other: Member) -> ExchangeError:
         return refusal(self._member, self._facts, other, self._store.get(f"facts/{other.facts}"))
 
-    def _too_few(self, tally: Tally, lost: str) -> ExchangeError:
+    def _too_few(self, tally: Tally) -> ExchangeError:
         if different := [member for member in tally.present.values() if member.terms != self._member.terms]:
             return self._refusal(different[0])
+        lost = "".join(f"; {tally.processes[id].name} is lost: {reason}" for id, reason in tally.lost.items())
         message = f"{len(tally.reports)} of at least {self._member.min_workers} workers"
         help = "start more workers, or lower `min_workers`"
         return ExchangeError("RX0650", f"{message} within {self._limits.timeout:g} s{lost}", help)
@@ -247,8 +241,6 @@ class Agreement:
         """Say what this process waits for."""
         if self._store.published is None:
             return "a member that repairs the malformed key `view` in the store"
-        if obstacle == "state":
-            return "a worker that has the weights of the run"
         if obstacle == "workers":
             return f"more workers ({len(tally.candidates)} of at least {self._member.min_workers})"
         awaited = {id: h for id, h in self._verdicts.histories(tally).items() if id in tally.awaited or h.no_answer}

@@ -72,6 +72,7 @@ class Membership:
         self._default_store: ViewStore | None = None
         """Keeps the Python store alive. torch holds only its C++ base object, which calls the Python methods."""
         self._iteration_seconds = inf
+        """The time of the fastest recent iterations."""
         self._end = ProcessEnd(self.limits, lambda: self.current.is_excluded, self._give_notice, self._say_farewell)
         atexit.register(self._stop_threads)
         try:
@@ -96,10 +97,10 @@ class Membership:
     @iteration.setter
     def iteration(self, iteration: int) -> None:
         watcher, now = self.watcher, time.monotonic()
-        if iteration and not watcher.iteration and self.current.view.number and not self.current.view.iteration:
+        if iteration and not watcher.iteration and self.current.begun and not self.current.view.iteration:
             # From now on, new processes must not begin the run anew, even if all members are killed at once.
             self._try_store(lambda store: store.set("iteration", str(iteration)))
-        self._iteration_seconds = now - watcher.iteration_ended
+        self._iteration_seconds = min(now - watcher.iteration_ended, 1.1 * self._iteration_seconds + 1e-4)
         watcher.iteration, watcher.iteration_ended = iteration, now
 
     @property
@@ -198,7 +199,7 @@ class Membership:
         Raises:
             ExchangeError: RX0600 if `init_process_group` was called, RX0601, RX0653 or RX0740 if this worker differs
                 from the members, RX0604 if the store is lost until the timeout, RX0650 if there are fewer than
-                `min_workers` until the timeout, RX0651 if no worker has the state of the run any more, RX0652 if this
+                `min_workers` until the timeout, RX0651 if the run has finished, RX0652 if this
                 worker and a member can't reach each other, RX0721 if the members don't answer its request to join.
 
         Example:

@@ -75,7 +75,7 @@ class Tally:
     """The summary of the records in a view's log. Its dictionaries have the ids of processes as keys."""
 
     def __init__(self, view: View, records: Sequence[Record] = ()) -> None:
-        self.view, self.count, self.run_iteration = view, 0, view.iteration
+        self.view, self.count, self.run_iteration = view, 0, max(view.iteration, view.lost_iterations)
         self.processes = {member.id: member for member in view.members}
         """The members of `view`, and the processes that have joined since."""
         self.present = dict(self.processes)
@@ -187,8 +187,6 @@ class Tally:
             return "reports"
         if not (members := self.candidates) or len(members) < members[0].min_workers:
             return "workers"
-        if self.run_iteration > 0 and all(self.reports[member.id] is None for member in members):
-            return "state"  # random weights must not become the weights of the run
         return None
 
     def _form_view(self) -> View:
@@ -196,8 +194,11 @@ class Tally:
         hosts = list(dict.fromkeys(member.process.host for member in members))
         members.sort(key=lambda member: hosts.index(member.process.host))
         iterations = {m.id: iteration for m in members if (iteration := self.reports[m.id]) is not None}
-        finished = [iterations[m.id] for m in self.view.members if m.id in iterations] or iterations.values()
-        return View(self.view.number + 1, tuple(members), max(finished, default=0), self.view.run or members[0].id)
+        finished = [iterations[m.id] for m in self.view.members if iterations.get(m.id)] or iterations.values()
+        # A view forms even without the weights of the run, since a worker resumes from a checkpoint after attach.
+        has_weights = any(iterations.values()) or (bool(iterations) and not self.view.lost_iterations)
+        run, lost = self.view.run or members[0].id, 0 if has_weights else self.run_iteration
+        return View(self.view.number + 1, tuple(members), max(finished, default=0), run, lost)
 
     def worst_connected(self) -> tuple[str, list[str]] | None:
         """The process to exclude because of broken links, and the processes at their other ends.

@@ -44,6 +44,8 @@ class View(msgspec.Struct, frozen=True):
     """How many iterations the run had finished when the view began."""
     run: str = ""
     """The id of the first member of view 1. It tells two runs apart that have the same name."""
+    lost_iterations: int = 0
+    """How many iterations the run had finished, if no member has its weights any more. The members then don't train."""
 
     def __post_init__(self) -> None:
         if bool(self.number) != bool(self.members):  # a malformed view from the store

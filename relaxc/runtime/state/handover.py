@@ -22,7 +22,7 @@ from relaxc.log import logger
 from relaxc.manifest import BodyPlan
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import average, broadcast_model
-from relaxc.runtime.comm.objects import broadcast_object
+from relaxc.runtime.comm.objects import broadcast_object, received_from
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.membership.membership import Membership
@@ -68,6 +68,9 @@ class Handover:
         common = broadcast_object(
             self._common_state(carried) if carried is not None and is_donor else None, self._donor, groups
         )
+        with received_from(self._donor):
+            common = {key: common[key] for key in self._common_state(CarriedState())}
+            Progress(**common["progress"])
         self._sender = None
         if carried is not None and is_donor and behind:
             state = copy_state(training, scheduled.parameters, carried, behind)

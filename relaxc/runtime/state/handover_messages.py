@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from operator import methodcaller
 from typing import Any
@@ -17,7 +16,17 @@ from torch.utils._pytree import tree_flatten, tree_map, tree_map_only, tree_unfl
 
 from relaxc.log import logger
 from relaxc.runtime.comm.averaging import broadcast, bytes_of, digest
-from relaxc.runtime.comm.objects import broadcast_object, decode, encode, receive, receive_object, send, send_object
+from relaxc.runtime.comm.objects import (
+    broadcast_object,
+    decode,
+    encode,
+    receive,
+    receive_object,
+    received_from,
+    refuse_size,
+    send,
+    send_object,
+)
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.membership.progress import Progress
@@ -74,10 +83,12 @@ class StateSender(threading.Thread):
 
     def run(self) -> None:
         state, self._state = self._state, {}  # the copy is freed when the thread ends
-        with suppress(CollectiveError, AttributeError):  # the view has ended, and its groups are closed
+        try:
             for rank in self._ranks:
                 checksum = _send(state, rank, self._groups)
                 send_object([checksum, self._latest], rank, self._groups)
+        except (CollectiveError, AttributeError):  # the view has ended and its groups are closed, or a receiver is sick
+            self._groups.abort()  # so that no other receiver waits
 
 
 def _send(state: Mapping[str, Any], rank: int, groups: ProcessGroups) -> int:
@@ -86,7 +97,8 @@ def _send(state: Mapping[str, Any], rank: int, groups: ProcessGroups) -> int:
     Return the checksum of the tensors.
     """
     known = receive_object(rank, groups)
-    frozen = [None if digest([t]) == other else t for t, other in zip(state["frozen"], known, strict=True)]
+    with received_from(rank):
+        frozen = [None if digest([t]) == other else t for t, other in zip(state["frozen"], known, strict=True)]
     state = {**state, "frozen": frozen}
     send_object(_without_data(state), rank, groups)
     checksum = 0
@@ -105,32 +117,42 @@ def receive_state(
     Return the plan's part of it. The second result has the number of `iterations` that the sender has made meanwhile,
     and its new settings.
 
-    Raises CollectiveError if the view ends before, or the state arrives damaged. Then nothing has changed.
+    Raises CollectiveError if the view ends before, or the state arrives damaged or malformed. Then nothing has changed.
     """
     started = time.monotonic()
     send_object([digest([t]) for t in _frozen(training.model, parameters)], rank, groups)
+    with received_from(rank):
+        state, latest = _receive(rank, groups)
+        targets = _frozen(training.model, parameters) + _trained(parameters)
+        pairs = [(t, v) for t, v in zip(targets, state["frozen"] + state["trained"], strict=True) if v is not None]
+        if any((t.shape, t.dtype) != (v.shape, v.dtype) for t, v in pairs):
+            raise ValueError("a tensor has another shape or dtype")
+        optimizers = list(zip(training.optimizers, map(dict, state["optimizers"]), strict=True))
+        carried = CarriedState(dict(state["plan"]))
+    with torch.no_grad():
+        for tensor, value in pairs:
+            tensor.copy_(value)
+    for optimizer, values in optimizers:
+        load_exactly(optimizer, {**optimizer.state_dict(), "state": values})
+    logger.info("rank %d has received the state of rank %d in %.1f s", groups.rank, rank, time.monotonic() - started)
+    return carried, latest
+
+
+def _receive(rank: int, groups: ProcessGroups) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the state that `_send` sends, and the values that the sender has changed meanwhile."""
     leaves, structure = tree_flatten(receive_object(rank, groups))
+    announced = {n: leaf for n, leaf in enumerate(leaves) if isinstance(leaf, torch.Tensor) and leaf.is_meta}
+    refuse_size(sum(leaf.numel() * leaf.element_size() for leaf in announced.values()), rank)
     checksum = 0
-    for number, leaf in enumerate(leaves):
-        if isinstance(leaf, torch.Tensor) and leaf.is_meta:
-            leaves[number] = torch.empty(leaf.shape, dtype=leaf.dtype, device="cpu")
-            for message in _messages(leaves[number]):
-                checksum = crc32(receive(message, rank, groups).numpy().data, checksum)
+    for number, leaf in announced.items():
+        leaves[number] = torch.empty(leaf.shape, dtype=leaf.dtype, device="cpu")
+        for message in _messages(leaves[number]):
+            checksum = crc32(receive(message, rank, groups).numpy().data, checksum)
     expected, latest = receive_object(rank, groups)
     if checksum != expected:
         logger.warning("the state that rank %d has received from rank %d is damaged", groups.rank, rank)
         raise CollectiveError("the checksum of the received state is wrong")
-    state = tree_unflatten(leaves, structure)
-    with torch.no_grad():
-        for tensor, value in zip(
-            _frozen(training.model, parameters) + _trained(parameters), state["frozen"] + state["trained"], strict=True
-        ):
-            if value is not None:
-                tensor.copy_(value)
-    for optimizer, values in zip(training.optimizers, state["optimizers"], strict=True):
-        load_exactly(optimizer, {**optimizer.state_dict(), "state": values})
-    logger.info("rank %d has received the state of rank %d in %.1f s", groups.rank, rank, time.monotonic() - started)
-    return CarriedState(state["plan"]), latest
+    return tree_unflatten(leaves, structure), latest
 
 
 def broadcast_optimizer_states(

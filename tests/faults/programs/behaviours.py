@@ -33,8 +33,10 @@ from torch import nn  # noqa: E402
 
 import relaxc  # noqa: E402
 from relaxc.build.runtime_library import load_runtime  # noqa: E402
+from relaxc.hosts import in_host  # noqa: E402
 from relaxc.runtime.comm import failure, process_groups  # noqa: E402
 from relaxc.runtime.membership import agreement  # noqa: E402
+from relaxc.runtime.membership.store import serve  # noqa: E402
 
 torch.set_num_threads(1)
 load_runtime()
@@ -358,6 +360,15 @@ def elastic(job, log):
     if "steps" in job:
         relaxed.detach()
         log("detached", weights=digest(model.parameters()))
+
+
+def store(job, log):
+    """Serve the store of a membership, in the network namespace of a host if the job names one."""
+    for path in job.get("namespaces", ()):
+        in_host.enter(path)
+    log("serving", port=(server := serve(job["port"])).port)
+    signal.pause()
+    del server
 
 
 def member(job, log):

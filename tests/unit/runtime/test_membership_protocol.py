@@ -136,15 +136,13 @@ def test_all_workers_that_live_end_in_one_view(data: st.DataObject, min_workers:
         run.start()
     for event in data.draw(st.lists(EVENTS, max_size=60)):
         disturb(run, event, data)
-    has_state = any(run.workers[id].iteration is not None for id in run.alive)
     for _ in range(30):  # nothing fails any more
         for id in sorted(run.alive):
             run.read(run.workers[id])
             run.act(run.workers[id])
     last = run.views[max(run.views)]
-    if has_state or not run.run_iteration:
-        assert {m.id for m in last.members} == run.alive
-        assert all(run.workers[id].entered == last.number for id in run.alive)
+    assert {m.id for m in last.members} == run.alive
+    assert all(run.workers[id].entered == last.number for id in run.alive)
 
 
 @given(st.permutations([Report("A", 5), Report("B", 4), Join(C, 9), Lost("B", "A", "ended"), Join(D)]))
@@ -178,9 +176,11 @@ def test_a_worker_that_was_excluded_for_a_while_joins_again_if_too_few_are_left(
 
 def test_new_processes_do_not_begin_a_run_anew_that_has_made_progress() -> None:
     lost = [Application(C), Lost("A", "C", "ended"), Lost("B", "C", "ended")]
-    assert next_members([A, B], [*lost, Join(C, None, 100), Join(D, None, 100)]) is None
-    assert next_members([A, B], [*lost, Join(C, None, 100), Join(D, 80, 100)]) == "CD"
-    assert next_members([A, B], [*lost, Join(C, None, 0)]) == "C"  # it had done nothing yet
+    without = Tally(View(1, (A, B), 0, "A"), [*lost, Join(C, None, 100)]).next_view
+    assert without == View(2, (C,), 0, "A", lost_iterations=100)
+    assert Tally(without, [Join(D), Report("C", 0)]).next_view == View(3, (C, D), 0, "A", lost_iterations=100)
+    assert Tally(without, [Join(A, 80), Report("C", 0)]).next_view == View(3, (C, A), 80, "A")
+    assert Tally(View(1, (A, B), 0, "A"), [*lost, Join(C)]).next_view == View(2, (C,), 0, "A")  # it had done nothing
 
 
 def test_an_application_and_its_refusal_do_not_end_a_view() -> None:

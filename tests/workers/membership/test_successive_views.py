@@ -92,7 +92,9 @@ def begin_again(rank: int, _workers: int, port: int) -> None:
     """All workers of a run are lost. Its iteration is still in the store."""
     membership = join(rank, port, timeout=2)
     membership.store.set("iteration", "100")
-    membership.change()
+    model = torch.nn.Linear(2, 1)
+    relaxc.compile("relax gradients").attach(model, torch.optim.SGD(model.parameters()), membership=membership)
+    model(torch.ones(2))
 
 
 def test_a_run_does_not_continue_with_random_weights(pool: Pool) -> None:

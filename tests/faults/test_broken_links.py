@@ -1,0 +1,91 @@
+"""Workers on emulated hosts that reach the store, but not all other workers."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from cases import one_in
+from member_runs import Run, last_step, logs
+from worker_processes import Worker
+
+from relaxc.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
+
+STORE_HOST = 4
+
+
+class Network:
+    """Four hosts for workers, and one for the store."""
+
+    def __init__(self, run: Run, hosts: Hosts) -> None:
+        self.run, self.hosts = run, hosts
+        run.job |= {"spec": "none", "silent": 4}
+        run.start_store(host=hosts.address(STORE_HOST), namespaces=hosts.namespaces[STORE_HOST])
+
+    def start(self, host: int, interface: str = "eth0", **job: Any) -> Worker:
+        environment = {"GLOO_SOCKET_IFNAME": interface}
+        return self.run.start(host=host, namespaces=self.hosts.namespaces[host], environment=environment, **job)
+
+    def _firewall(self, host: int, commands: str) -> None:
+        assert self.hosts.spawn(host, ["nft", commands]).wait() == 0
+
+    def block(self, sources: list[int], target: int, rule: str = "drop") -> None:
+        """Apply a rule to the packets from some hosts that arrive at the host `target`."""
+        chain = "add table ip test; add chain ip test input { type filter hook input priority 0; }"
+        addresses = ", ".join(map(self.hosts.address, sources))
+        self._firewall(target, f"{chain}; add rule ip test input ip saddr {{ {addresses} }} {rule}")
+
+    def mend(self, target: int) -> None:
+        self._firewall(target, "flush ruleset")
+
+
+@pytest.fixture
+def network(run: Run) -> Iterator[Network]:
+    if shutil.which("nft") is None:
+        pytest.skip("the firewall nft is not installed")
+    try:
+        with linked_hosts(STORE_HOST + 1, Link(1000)) as hosts:
+            yield Network(run, hosts)
+    except Unavailable as error:
+        pytest.skip(f"hosts cannot be made here: {error}")
+
+
+@pytest.mark.parametrize("rule", one_in(2, ["drop", "reject with tcp reset"]))
+def test_joiners_that_the_members_can_not_reach_end_alone(network: Network, run: Run, rule: str) -> None:
+    """One joiner is behind a firewall or NAT that lets no connection in, and one listens on a loopback address."""
+    healthy = [network.start(0), network.start(1)]
+    run.until_members(*healthy)
+    network.block([0, 1], 2, f"tcp flags & (syn | ack) == syn {rule}")
+    hidden, loopback = network.start(2, may_end=True), network.start(3, "lo", may_end=True)
+    run.until(lambda: hidden.status and loopback.status)
+    address = network.hosts.address(2)
+    assert f"RX0652: the members of the run can't connect to this worker at {address}" in hidden.event("error")["text"]
+    assert loopback.event("error")["code"] == "RX0720" and network.hosts.address(3) in loopback.stderr
+    assert f"/2 can't join: the members can't connect to it at {address}" in logs(*healthy)
+    assert run.ends_with_equal_weights(*healthy)
+    assert {step["view"] for step in healthy[0].events("step")} == {1}
+
+
+@pytest.mark.parametrize(
+    ("sources", "target", "excluded"), [([0], 2, 2), ([1, 2, 3], 0, 0)], ids=["one link", "rank 0 is cut off"]
+)
+def test_a_broken_link_excludes_one_worker_until_it_is_mended(
+    network: Network, run: Run, sources: list[int], target: int, excluded: int
+) -> None:
+    """The arguments are ranks. The timeout is longer than the test."""
+    run.until_members(*(network.start(host) for host in range(4)))
+    workers = sorted(run.workers, key=lambda worker: last_step(worker)["rank"])
+    hosts = [worker.job["host"] for worker in workers]
+    network.block([hosts[rank] for rank in sources], hosts[target])
+    healthy = [worker for worker in workers if worker is not workers[excluded]]
+    run.until_members(*healthy)
+    assert re.search(rf"rank {excluded} on \S+ is lost: it has (had no link to rank|not answered)", logs(*healthy))
+    view = last_step(healthy[0])["view"]
+    run.until(lambda: "can't join: the members can't connect to it" in logs(*healthy))
+    assert last_step(healthy[0])["view"] == view  # its attempts to join stop nobody
+    network.mend(hosts[target])
+    run.until_members(*workers)
+    assert run.ends_with_equal_weights(*workers)

@@ -1,0 +1,91 @@
+"""A worker that differs, hangs, sends bad objects or leaves harms only itself, and the log names it."""
+
+from __future__ import annotations
+
+import os
+import re
+from signal import SIGKILL, SIGTERM
+
+import pytest
+from cases import one_in
+from member_runs import Run, last_step, logs
+
+DIFFERENCES = {
+    "optimizer": "RX0601: this worker differs in optimizer: the run has Adam with groups of [6] parameters, the worker RAdam",
+    "groups": "RX0601: this worker differs in optimizer: the run has Adam with groups of [6] parameters, the worker Adam",
+    "connections": "RX0601: this worker differs in number of connections: the run has 1, the worker 2",
+    "buckets": "RX0601: this worker differs in bucket",
+    "state": "RX0601: this worker differs in object of `state=`: the run has none, the worker LinearLR",
+}  # fmt: skip
+
+
+def test_joiners_that_differ_end_alone_and_never_stop_the_run(run: Run) -> None:
+    run.job["spec"] = "none"
+    healthy = [run.start(), run.start()]
+    run.until_members(*healthy)
+    others = {text: run.start(may_end=True, differs=respect) for respect, text in DIFFERENCES.items()}
+    others["RX0601: this worker differs in plan"] = run.start(may_end=True, spec="late")
+    others["RX0653: min_workers is 3 here and 2 in the run"] = run.start(may_end=True, min_workers=3)
+    run.until(lambda: all(worker.status for worker in others.values()))
+    for text, worker in others.items():
+        assert text in worker.event("error")["text"]
+    run.until(lambda: re.search(r"/\d can't join: it has ended with RX06", logs(*healthy)))
+    assert run.ends_with_equal_weights(*healthy)
+    assert {step["view"] for step in healthy[0].events("step")} == {1}
+
+
+def test_a_worker_that_differs_ends_alone_even_if_it_comes_first(run: Run) -> None:
+    run.job["spec"] = "none"
+    odd, first = run.start(may_end=True, differs="optimizer"), run.start()
+    run.until(lambda: "this worker can't begin a run with" in first.stderr)
+    second = run.start()
+    run.until_members(first, second)
+    run.until(lambda: odd.status)
+    assert odd.event("error")["code"] == "RX0601"
+
+
+@pytest.mark.parametrize("what", one_in(2, ["shapes", "bytes", "large object", "large tensor"]))
+def test_a_malformed_or_oversized_state_ends_nobody(run: Run, what: str) -> None:
+    """The newcomer refuses it, and gets the state in the next view."""
+    run.job |= {"spec": "none", "min_workers": 1}
+    donor = run.start(sends=what)
+    run.until_members(donor)
+    run.arm()
+    newcomer = run.start()
+    run.until_members(donor, newcomer)
+    assert last_step(newcomer)["view"] == 3
+    assert run.ends_with_equal_weights(donor, newcomer)
+
+
+@pytest.mark.parametrize("spec", one_in(2, ["none", "ring weights", "updates", "ready"]))
+def test_a_member_that_hangs_is_excluded_after_one_timeout_and_ends(run: Run, spec: str) -> None:
+    run.job |= {"silent": 3, "timeout": 8, "min_workers": 1}
+    healthy, hanging = run.begin(spec, place="step", hangs=True, may_end=True)
+    run.until(lambda: hanging.status)
+    run.until_members(*healthy)
+    run.end(*healthy)
+    assert "/2 is lost: it hangs, without a forward pass or a step for 8 s" in logs(*healthy)
+    assert hanging.status in (-SIGTERM, -SIGKILL) and "time.sleep(1000)" in hanging.stderr
+
+
+@pytest.mark.parametrize("spec", ["none", *one_in(3, ["updates", "ready", "late", "choco", "late updates", "all"])])
+def test_a_member_leaves_with_detach(run: Run, spec: str) -> None:
+    """`silent` and `timeout` are longer than the test, so nobody waits for either."""
+    healthy, leaver = run.begin(spec, place="step", detaches=True)
+    run.until(lambda: leaver.status == 0)
+    run.until_members(*healthy)
+    run.end(*healthy)
+    assert "/2 has left the run" in logs(*healthy) and "is lost" not in logs(*healthy, leaver)
+
+
+@pytest.mark.parametrize("spec", ["none", *one_in(3, ["updates", "ready", "late"])])
+def test_after_sigterm_a_member_leaves_between_two_iterations(run: Run, spec: str) -> None:
+    """After a kill the others would leave an iteration out."""
+    run.job["pause"] = 0.2
+    healthy, leaver = run.begin(spec, may_end=True)
+    left_out = [last_step(worker)["left_out"] for worker in healthy]
+    os.kill(leaver.pid, SIGTERM)
+    run.until(lambda: leaver.status == -SIGTERM)
+    run.until_members(*healthy)
+    assert "/2 has left the run" in logs(*healthy) and "is lost" not in logs(*healthy, leaver)
+    assert spec == "ready" or [last_step(worker)["left_out"] for worker in healthy] == left_out
