@@ -204,6 +204,8 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
     """Whether the kernel reduces tensors to parameter scalars, for which it needs whole parameters."""
     sends_weight_in_place: bool = False
     """Whether the weight's own memory may serve as the message, since it doesn't change until it has been sent."""
+    sends_saved: int | None = None
+    """The saved value whose memory may serve as the message, since it has the same bytes for as long."""
 
     @property
     def transfer(self) -> int | None:

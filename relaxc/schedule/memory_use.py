@@ -26,6 +26,8 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.buckets import Bucket
 from relaxc.schedule.message_memory import (
     compact,
+    messages_in_saved_value,
+    messages_of,
     reads_by_chunk,
     relayed_messages,
     stays_encoded,
@@ -220,10 +222,10 @@ class _Counter:
         pieces, zero_copy = schedule.pieces, zero_copy_pieces(self._program, number, members[0].dtype, schedule)
         transient = [sum(piece.buffers[buffer] for buffer in piece.transient) for piece in pieces]
         relayed = sum(pieces[piece].buffers[buffer] for piece, buffer in relayed_messages(transfer, schedule))
-        weights = sum(
-            pieces[call.piece].buffers[call.buffers[0]] for call in schedule.encodes if call.piece in zero_copy
-        )
-        kept = sum(sum(piece.buffers) for piece in pieces) - sum(transient) - relayed - weights
+        elsewhere = {position for position in messages_of(schedule.encodes) if position[0] in zero_copy}
+        elsewhere |= messages_in_saved_value(self._program, number, members, schedule).keys()
+        kept = sum(sum(piece.buffers) for piece in pieces) - sum(transient) - relayed
+        kept -= sum(pieces[piece].buffers[buffer] for piece, buffer in elsewhere)
         pipeline = max(transient) * transient_pieces(pieces[0]) if pieces else 0
         chunk = max((sum(r.elements for r in call.ranges) for call in schedule.decodes), default=0)
         return _Messages(relayed, kept, sum(transient), pipeline, chunk * members[0].real_bytes)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from itertools import accumulate, pairwise
 
 from msgspec import structs
 
@@ -87,6 +88,22 @@ def zero_copy_pieces(program: ProgramPlan, number: int, dtype: str, schedule: Tr
     if not encoders or not all(f.sends_weight_in_place for f in encoders) or dtype not in ("f32", "f64"):
         return frozenset()
     return frozenset(call.piece for call in schedule.encodes if len(call.ranges) == 1)
+
+
+def messages_in_saved_value(
+    program: ProgramPlan, number: int, members: Sequence[Parameter], schedule: TransferSchedule
+) -> dict[tuple[int, int], tuple[int, slice]]:
+    """The own messages that are a part of a saved value. By piece and buffer: the saved value, and its elements."""
+    saved = {kernel.sends_saved for kernel in program.fused_kernels if kernel.encodes == number}
+    if len(saved) != 1 or (value := saved.pop()) is None:
+        return {}
+    offsets = dict(zip((p.number for p in members), accumulate((p.elements for p in members), initial=0), strict=False))
+    shared = {}
+    for call in schedule.encodes:
+        spans = [(first := offsets[r.parameter] + r.first, first + r.elements) for r in call.ranges]
+        if all(earlier[1] == later[0] for earlier, later in pairwise(spans)):
+            shared[call.piece, call.buffers[0]] = value, slice(spans[0][0], spans[-1][1])
+    return shared
 
 
 def transient_pieces(piece: Piece) -> int:

@@ -10,7 +10,7 @@ from relaxc.compiler.codegen.program_kernels import build_fused_kernel
 from relaxc.compiler.ir.paths import STORED, FusedKernel, PathBody, Transfer, expressions
 from relaxc.compiler.ir.program import EXACT, Apply, Read, State, subexpressions
 from relaxc.compiler.ir.scalars import plain
-from relaxc.kinds import Endpoint, OperationKind, Stage
+from relaxc.kinds import Endpoint, OperandKind, OperationKind, Stage
 from relaxc.manifest import WEIGHT, FusedKernelPlan, OperationPlan, ProgramPlan, StatePlan, TransferOf, TransferPlan
 
 FUSED = "fused"
@@ -61,7 +61,7 @@ def _fused_kernel(body: PathBody, number: int, kernels: Kernels) -> FusedKernelP
         kernels=tuple(plans), numbers=code.numbers, writes=tuple(dict.fromkeys(s.target for s in fused.stores)),
         encodes=fused.encodes, decodes=fused.decodes, delayed_operands=fused.delayed_operands,
         writes_scalars=fused.writes_scalars, computes_norm=fused.writes_scalars and reads_tensors,
-        sends_weight_in_place=sends_weight_in_place(body, number),
+        sends_weight_in_place=sends_weight_in_place(body, number), sends_saved=_sent_saved_value(body, fused),
     )  # fmt: skip
 
 
@@ -88,6 +88,16 @@ def sends_weight_in_place(body: PathBody, number: int) -> bool:
         for path in body.paths
         if number in path.numbers_of(OperationKind.COMPUTE)
     )
+
+
+def _sent_saved_value(body: PathBody, kernel: FusedKernel) -> int | None:
+    """The saved value in which a kernel keeps the exact value that it sends, until an asynchronous round has ended."""
+    transfer = None if kernel.encodes is None else body.transfers[kernel.encodes]
+    if transfer is None or not transfer.asynchronous or transfer.exchange.codec != EXACT:
+        return None
+    saved = (s.target.number for s in kernel.stores if s.target.kind == OperandKind.SAVED and s.value == kernel.value)
+    is_plain = transfer.exchange.feedback == "none"
+    return next((number for number in saved if is_plain and body.saved_values[number].after == transfer.after), None)
 
 
 def _only_sends_weight(body: PathBody, kernel: FusedKernel) -> bool:

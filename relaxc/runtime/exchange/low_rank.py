@@ -107,7 +107,7 @@ class _Matrix:
         error = self.buffer.clone()
         self._write_product()
         error.sub_(self.buffer)
-        for new, old in zip(error.split(SLICE), self.residual.split(SLICE), strict=True):
+        for new, old in zip(torch.split(error, SLICE), torch.split(self.residual, SLICE), strict=True):
             old.copy_(torch.where(torch.isfinite(new), new, old))
 
 

@@ -2,20 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 import torch
 
 from relaxc.build import native
 from relaxc.manifest import TransferPlan
+from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.on_demand import allocate
-from relaxc.schedule.message_memory import messages_of, relayed_messages
+from relaxc.schedule.message_memory import messages_in_saved_value, messages_of, relayed_messages
 from relaxc.schedule.transfers import TransferSchedule
 
 ALIGNMENT = 64
 """Messages begin at multiples of this many bytes, since kernels read whole vectors where they can."""
 Position = tuple[int, int]
 """The numbers of a piece and of one of its buffers."""
+
+
+def messages_elsewhere(
+    bucket: BoundBucket, number: int, schedule: TransferSchedule, zero_copy: Collection[int]
+) -> dict[Position, torch.Tensor]:
+    """The own messages that need no memory: views of a saved value, and empty ones that become views of a weight."""
+    own = (position for position in messages_of(schedule.encodes) if position[0] in zero_copy)
+    messages = {position: torch.empty(0, dtype=torch.uint8, device=bucket.device) for position in own}
+    shared = messages_in_saved_value(bucket.program, number, bucket.members, schedule)
+    for position, (value, elements) in shared.items() if bucket.memory.on_demand else ():
+        saved = bucket.memory.saved_values[value][0].tensor
+        allocate(saved)
+        messages[position] = saved[elements].view(torch.uint8)
+    return messages
 
 
 class MessageStorage:
@@ -29,18 +44,17 @@ class MessageStorage:
         """The job that used the messages last. It must have ended before they are written again."""
 
     def make_messages(
-        self, transfer: TransferPlan, schedule: TransferSchedule, zero_copy: Collection[int]
+        self, transfer: TransferPlan, schedule: TransferSchedule, given: Mapping[Position, torch.Tensor]
     ) -> tuple[list[list[torch.Tensor]], tuple[torch.Tensor, ...]]:
         """Return the messages by piece, and the flat tensors that they need during an exchange.
 
         The messages that this worker encodes are the same for all peers, since an asynchronous exchange encodes them
-        before it knows its peers. They have no bytes in the pieces `zero_copy`. Transient messages have no memory.
+        before it knows its peers. The messages in `given` are elsewhere. Transient messages have no memory.
         """
         sizes = {(n, b): size for n, piece in enumerate(schedule.pieces) for b, size in enumerate(piece.buffers)}
         transient = {(n, b) for n, piece in enumerate(schedule.pieces) for b in piece.transient}
         encoded, relayed = messages_of(schedule.encodes), relayed_messages(transfer, schedule)
-        messages = {position: self._empty(0) for position in encoded if position[0] in zero_copy}
-        messages |= {position: self._without_memory(sizes[position]) for position in transient}
+        messages = {position: self._without_memory(sizes[position]) for position in transient} | dict(given)
 
         def place(role: str, positions: Iterable[Position]) -> torch.Tensor:
             offsets, total = {}, 0

@@ -21,7 +21,7 @@ from relaxc.runtime.exchange.kernel_calls import (
     zero_copy_send,
 )
 from relaxc.runtime.exchange.low_rank import LowRank
-from relaxc.runtime.exchange.messages import MessageStorage
+from relaxc.runtime.exchange.messages import MessageStorage, messages_elsewhere
 from relaxc.runtime.exchange.route_calls import ChunkCalls, chunk_calls, decode_call, route_kernel_call
 from relaxc.schedule.actions import Action, Piece
 from relaxc.schedule.message_memory import zero_copy_pieces
@@ -294,7 +294,8 @@ class TransferCache:
             return BoundTransfer(schedule, peers, (native.Piece(bucket.number, sums=sums),))
         plan = bucket.program.transfers[number]
         zero_copy = zero_copy_pieces(bucket.program, number, bucket.dtype, schedule)
-        all_messages, storage = self._storage(bucket, number, version).make_messages(plan, schedule, zero_copy)
+        given = messages_elsewhere(bucket, number, schedule, zero_copy)
+        all_messages, storage = self._storage(bucket, number, version).make_messages(plan, schedule, given)
         references, pieces = tuple(native.DecodeReferences() for _ in schedule.pieces), []
         for position, (piece, messages) in enumerate(zip(schedule.pieces, all_messages, strict=True)):
             call = partial(route_kernel_call, bucket, number, version, messages=messages)

@@ -55,7 +55,7 @@ def test_a_spec_needs_at_most_two_bytes_beside_its_states_and_values_in_flight(n
         ("relax updates { compress = 4bit }", 4, 8 + 4 + 1, 1.25 * CODE),
         ("relax with streaming_diloco", 2, 8 + 4 + 2, TURNS * 1.5 * CODE),  # encoded
         ("relax with streaming_diloco { compress = none }", 2, 8, TURNS * 4),
-        ("relax with swarm", 8, 0, 12),  # the weights that were sent, their message, and the result
+        ("relax with swarm", 8, 0, 8),  # the weights that were sent, and the result
         ("relax with post_local_sgd", 2, 0, 4),  # one phase at a time
         ("relax with choco { topology = ring, compress = 8bit }", 4, 8, 3 * (1 + 8 / 512)),
     ],

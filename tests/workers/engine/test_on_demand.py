@@ -42,6 +42,7 @@ SPECS = [
     "relax with moniqua",
     "relax gradients { compress = lowrank(2) }",
     ASYNCHRONOUS,
+    "algorithm a { step  weight += delay(mix(weight, ring) - weight, async(max = 1)) }\nrelax with a",
 ]
 
 
