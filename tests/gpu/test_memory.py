@@ -55,7 +55,7 @@ def test_activations_can_use_the_memory_of_an_exchange_that_has_ended(pool: Pool
 
 
 def resumed(rank: int, workers: int, spec: str, device: str) -> list[bytes]:
-    """Return the weights after each iteration. Each iteration begins with a checkpoint of the previous one."""
+    """Return the weights after each iteration. Every third iteration ends with a checkpoint, which is loaded."""
     model = fixed_gradients.model_of(fixed_gradients.SHAPES).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
     relaxed, found = fixed_gradients.plan_of(spec, fixed_gradients.SHAPES).attach(model, optimizer), []
@@ -64,7 +64,9 @@ def resumed(rank: int, workers: int, spec: str, device: str) -> list[bytes]:
         fixed_gradients.backward(model, rank, iteration)
         optimizer.step()
         if iteration % 3 == 0:
-            relaxed.load_state_dict(relaxed.state_dict())
+            state = relaxed.state_dict()
+            assert not any(isinstance(value, torch.Tensor) and value.is_cuda for value in state.values())
+            relaxed.load_state_dict(state)
         found.append(b"".join(p.detach().cpu().numpy().tobytes() for p in model.values()))
     relaxed.detach()
     return found

@@ -183,9 +183,10 @@ class TransferCache:
             yield read
         on_demand.release(bound.window)
 
-    def forget_encoded(self) -> None:
-        """Forget the results that have stayed encoded, since others are about to be loaded."""
+    def before_load(self) -> None:
+        """Forget which results are encoded and which buffers are unused, since others are about to be loaded."""
         self._encoded.clear()
+        self._retired.clear()
 
     # --- memory on demand
 

@@ -249,7 +249,7 @@ class PlanPrograms:
             self.async_exchanges.quiesce()
             self.async_exchanges.discard_all()
         self.transfers.discard()
-        self.transfers.forget_encoded()
+        self.transfers.before_load()
         for programs in self.per_optimizer:
             programs.reset()
 

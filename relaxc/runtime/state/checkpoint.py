@@ -80,8 +80,9 @@ class Checkpoint:
         }  # fmt: skip
         if local_sizes := local_sizes_of(self._scheduled.manifest):
             common[LOCAL_SIZES] = torch.tensor(local_sizes, device="cpu")
-        own: State = {e.key: e.unscaled().clone() for e in entries(self._connection) if e.elements}
-        own |= {buffer.key: buffer.value() for buffer in self._relay_buffers()}
+        # The copies are on the host, since a device may have no room for a second set of states.
+        own: State = {e.key: e.unscaled().to("cpu", copy=True) for e in entries(self._connection) if e.elements}
+        own |= {buffer.key: buffer.value().cpu() for buffer in self._relay_buffers()}
         for back, (scale, used) in enumerate(reversed(delayed)):
             common[f"delayed/{back}/scale"], own[f"delayed/{back}/used"] = scale, used
         for of_optimizer in () if self._programs is None else self._programs.per_optimizer:
