@@ -6,12 +6,14 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import loops
 import torch
 import torch.distributed as dist
 
 import relaxc
+from relaxc.runtime.membership import agreement
 
 FAMILIES = {
     "exact": "relax gradients",
@@ -54,7 +56,8 @@ class Training:
         self.scaler = options.get("scaler") or torch.amp.GradScaler("cpu", enabled=False)
         if membership is not None:
             options |= {"membership": membership, "state": [self.scheduler]}
-        self.relaxed = loops.plan(FAMILIES[family]).attach(self.model, self.optimizer, timeout=30, **options)
+        with patch.object(agreement, "RETURN_TIME", 0):  # no earlier run can return to the store of a test
+            self.relaxed = loops.plan(FAMILIES[family]).attach(self.model, self.optimizer, timeout=30, **options)
 
     @property
     def rank(self) -> int:

@@ -86,7 +86,8 @@ class Membership:
         """How many iterations this worker has finished. The attached plan sets it after each iteration.
 
         Returns:
-            The number. Set it before attach if the model comes from a checkpoint.
+            The number, which `relaxed.resume()` sets too. Set it before attach only if you have loaded the weights of
+            a later iteration yourself: all members then take them over.
 
         Example:
             >>> membership.iteration

@@ -86,6 +86,8 @@ def _begin_run(statuses: Sequence[MemberStatus], iterations: int) -> DonorChoice
 
 def _continue_run(statuses: Sequence[MemberStatus], trained: Sequence[int]) -> DonorChoice:
     """The members with the latest result vote by their checksums. The winner with the most iterations is the donor."""
+    # The new workers of a run that has lost its weights have been members, but have made no iteration.
+    trained = [rank for rank in trained if statuses[rank].iterations] or trained
     trusted = [rank for rank in trained if not statuses[rank].is_outvoted] or trained
     latest = max(statuses[rank].last_result for rank in trusted)
     voters = [rank for rank in trusted if statuses[rank].last_result == latest]

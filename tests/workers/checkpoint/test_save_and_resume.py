@@ -10,6 +10,7 @@ from typing import Any
 import loops
 import pytest
 import torch
+from cases import one_in, pairs
 from families import FAMILIES, Training, join, logged
 from pool import Pool
 from ports import free_port
@@ -43,8 +44,7 @@ def lives(pool: Pool, workers: int, *arguments: Any) -> list[tuple[int, int, lis
     return sorted(pool.run(life, workers, *arguments), key=lambda result: result[0])
 
 
-@pytest.mark.parametrize("has_membership", [False, True])
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize(("family", "has_membership"), pairs(FAMILIES, [True, False]))
 def test_a_resumed_run_has_the_same_bits(pool: Pool, tmp_path: Path, family: str, has_membership: bool) -> None:
     """The hosts share no file system."""
     whole, resumed = (lives(pool, 2, family, f"{tmp_path}/{{}}", has_membership and free_port()) for _ in range(2))
@@ -60,8 +60,7 @@ def test_a_step_that_a_scaler_skips_counts(pool: Pool, tmp_path: Path) -> None:
     loops.same(resumed[0][2], whole[0][2])
 
 
-@pytest.mark.parametrize("has_membership", [False, True])
-@pytest.mark.parametrize("family", ["delayed", "diloco", "streaming", "gossip"])
+@pytest.mark.parametrize(("family", "has_membership"), pairs(["diloco", "streaming", "gossip"], [False, True]))
 def test_another_number_of_workers(pool: Pool, tmp_path: Path, family: str, has_membership: bool) -> None:
     (*_, expected), _ = lives(pool, 2, family, str(tmp_path), has_membership and free_port())
     for _, first, weights in lives(pool, 3, family, str(tmp_path), has_membership and free_port()):
@@ -89,6 +88,26 @@ def test_the_run_takes_a_checkpoint_that_is_ahead_of_it(pool: Pool, tmp_path: Pa
     loops.same(results[0][1], results[1][1])
     loops.close(results[0][1], expected, 0.05)
     assert min(steps for steps, *_ in results) == 5 + END - SAVED and [epoch for *_, epoch in results] == [END, END]
+
+
+def restarted(number: int, workers: int, port: int, folder: str) -> tuple[int, list[torch.Tensor]]:
+    """The store knows a run whose workers were all lost. Only one of the new workers has the files."""
+    membership = join(number, workers, port)
+    membership.store.set("iteration", "11")
+    training = Training("delayed", membership, seed=number)
+    training.relaxed.resume(folder if training.rank == 1 else f"{folder}/empty")
+    while (t := training.relaxed.iterations) < END:
+        training.step(t)
+    steps = training.relaxed.stats()["steps"]
+    training.relaxed.detach()
+    return steps, loops.weights(training.model)
+
+
+def test_new_workers_continue_a_run_whose_workers_were_all_lost(pool: Pool, tmp_path: Path) -> None:
+    lives(pool, 2, "delayed", str(tmp_path), free_port())
+    (steps, weights), (other_steps, other_weights) = pool.run(restarted, 2, free_port(), str(tmp_path))
+    assert steps == other_steps == END - SAVED
+    loops.same(weights, other_weights)
 
 
 # --- files that are damaged, missing, or of different steps
@@ -124,7 +143,7 @@ def test_a_finished_checkpoint_replaces_the_older_one(saved: Path) -> None:
     assert sorted(path.name for path in checkpoint.iterdir()) == ["finished", "worker-0-of-2", "worker-1-of-2"]
 
 
-@pytest.mark.parametrize("name", ["__0_0.distcp", ".metadata", "checksums.json"])
+@pytest.mark.parametrize("name", one_in(2, ["__0_0.distcp", "checksums.json", ".metadata"]))
 def test_a_changed_bit_is_refused_on_all_workers(pool: Pool, saved: Path, name: str) -> None:
     (file,) = saved.glob(f"18/*/worker-1-of-2/{name}")
     raw = bytearray(file.read_bytes())

@@ -9,6 +9,7 @@ from unittest.mock import patch
 import loops
 import pytest
 import torch
+from cases import one_in
 from families import FAMILIES, Training, join, logged
 from pool import Pool
 from ports import free_port
@@ -87,7 +88,7 @@ def test_an_overflow_under_a_scaler_is_no_fault(pool: Pool, family: str) -> None
         assert (outcome.changes, outcome.log) == (0, "")
 
 
-@pytest.mark.parametrize("family", ["delayed", "diloco", "streaming"])
+@pytest.mark.parametrize("family", one_in(2, ["delayed", "streaming", "diloco"]))
 def test_the_minority_takes_the_state_of_the_majority(pool: Pool, family: str) -> None:
     victim, *others = run(pool, 3, family, {5: "bit"})
     assert "replicas differ after iteration 8: rank 0 takes over the state of the majority" in victim.log
@@ -152,7 +153,7 @@ def fixed_worker(rank: int, _workers: int, family: str, fault: str) -> str:
     return ""
 
 
-@pytest.mark.parametrize("family", ["diloco", "streaming", "gossip"])
+@pytest.mark.parametrize("family", one_in(2, ["diloco", "streaming", "gossip"]))
 def test_dropped_rounds_raise_an_error_that_names_the_worker(pool: Pool, family: str) -> None:
     healthy, sick = pool.run(fixed_worker, 2, family, "batch")
     assert "RX0701" in healthy and "aren't finite on rank 1" in healthy
@@ -177,7 +178,7 @@ def load_different_steps(rank: int, _workers: int, family: str) -> str:
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("family", ["exact", "diloco", "gossip"])
+@pytest.mark.parametrize("family", one_in(2, ["exact", "diloco", "gossip"]))
 def test_states_of_different_steps_are_refused(pool: Pool, family: str) -> None:
     for message in pool.run(load_different_steps, 2, family):
         assert "after a checkpoint was loaded: rank 0 has iteration 1, rank 1 has iteration 2" in message

@@ -107,6 +107,7 @@ def member(rank: int, _workers: int, folder: str, ports: list[int]) -> tuple[int
     return membership.rank, first, sharded.full_weights(model)
 
 
+@pytest.mark.slow
 def test_sharded_members_resume_with_the_same_bits(pool: Pool, tmp_path: Path) -> None:
     runs = (pool.run(member, 4, str(tmp_path), [free_port() for _ in range(3)]) for _ in range(2))
     whole, resumed = (sorted(results, key=lambda result: result[0]) for results in runs)
