@@ -93,7 +93,7 @@ def run(processes: WorkerProcesses, tmp_path: Path) -> Iterator[Run]:
     processes.kill(started.workers)
 
 
-@pytest.mark.parametrize(("spec", "shard"), [("all", 1), *one_in(7, [(s, n % 2) for n, s in enumerate(PERIODS)][1:])])
+@pytest.mark.parametrize(("spec", "shard"), one_in(8, [(spec, 1 - n % 2) for n, spec in enumerate(PERIODS)]))
 def test_a_replica_with_a_killed_rank_is_lost_and_comes_back(run: Run, spec: str, shard: int) -> None:
     run.job["spec"] = spec
     healthy, faulty = run.start(), run.start({shard: "is killed"})
