@@ -17,6 +17,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
+from torch.distributed.rendezvous import rendezvous
 
 from relaxc.errors import ExchangeError, ModelError, RelaxError
 from relaxc.runtime.comm.failure import first_line
@@ -164,7 +165,7 @@ def _init_default_group(timeout: timedelta) -> None:
     """Like `init_process_group` under torchrun, but with new keys after each restart. torchrun keeps its store, in
     which Gloo would find the addresses of the processes that have ended."""
     try:
-        store, rank, shards = next(dist.rendezvous("env://", timeout=timeout))
+        store, rank, shards = next(rendezvous("env://", timeout=timeout))
     except ValueError as error:
         raise ExchangeError(
             "RX0600", f"a membership with sharded=True finds no ranks of its replica ({first_line(str(error))})",
