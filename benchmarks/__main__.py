@@ -21,7 +21,7 @@ SCRIPTS = (
     "sparse",
     "slow_worker",
     "uneven",
-    "chaos",
+    "kills",
     "member_changes",
     "transports",
     "commands",

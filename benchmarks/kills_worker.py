@@ -1,4 +1,4 @@
-"""A worker of chaos.py, with relaxc or with torchft. A step sleeps, as if it waited for an accelerator.
+"""A worker of kills.py, with relaxc or with torchft. A step sleeps, as if it waited for an accelerator.
 
 The arguments are the library, the address of its store or lighthouse, the folder of the run, a seed, and the number of
 the worker. The worker trains until the file `end` in the folder says after which iteration to stop.

@@ -20,8 +20,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-import chaos_worker
-from chaos_worker import Step
+import kills_worker
+from kills_worker import Step
 from on_hosts import Figure, show
 
 from relaxc.hosts.hosts import Hosts, Link, linked_hosts, loopback_hosts
@@ -50,7 +50,7 @@ class Run:
 
     def __init__(self, hosts: Hosts, folder: Path, library: str, address: str, seed: int) -> None:
         self._hosts, self._folder, self._address = hosts, folder, address
-        self._script = [chaos_worker.__file__, library, address, str(folder), str(seed)]
+        self._script = [kills_worker.__file__, library, address, str(folder), str(seed)]
         (folder / "end").touch()
         for number in range(WORKERS):
             (folder / f"{number}.result").touch()
