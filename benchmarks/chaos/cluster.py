@@ -61,6 +61,7 @@ class Cluster:
         self._members: dict[int, list[BaseProcess]] = {}
         self._restart_times: dict[int, float] = {}
         self._ports = itertools.count(PORT + 1)
+        self._hosts_with_rules: set[int] = set()
         self._rows: list[Row] = []
         self._bytes_read: dict[Path, int] = {}
         (self.folder / "end").touch()
@@ -105,18 +106,23 @@ class Cluster:
 
     # --- the network
 
-    def _firewall(self, host: int, commands: str) -> None:
-        assert self.hosts.spawn(host, ["nft", commands]).wait() == 0, "the benchmark needs nft (Debian: nftables)"
+    def _run_nft(self, commands: dict[int, str]) -> None:
+        """Run a command of the firewall on each of some hosts, all at the same time."""
+        processes = [self.hosts.spawn(host, ["nft", command]) for host, command in commands.items()]
+        assert not any(process.wait() for process in processes), "the benchmark needs nft (Debian: nftables)"
 
-    def drop(self, source: int, target: int, condition: str = "") -> None:
-        """Let the host `target` drop the packets from the host `source`, or only the packets that meet a condition."""
+    def drop(self, links: list[tuple[int, int]], condition: str = "") -> None:
+        """Drop the packets from the first to the second host of each link, if they meet the condition."""
         chain = "add table ip chaos; add chain ip chaos input { type filter hook input priority 0; }"
-        rule = f"add rule ip chaos input ip saddr {self.hosts.address(source)} {condition} drop"
-        self._firewall(target, f"{chain}; {rule}")
+        commands = {target: chain for _, target in links}
+        for source, target in links:
+            commands[target] += f"; add rule ip chaos input ip saddr {self.hosts.address(source)} {condition} drop"
+        self._run_nft(commands)
+        self._hosts_with_rules.update(commands)
 
     def mend_network(self) -> None:
-        for host in range(self.hosts.count):
-            self._firewall(host, "flush ruleset")
+        self._run_nft(dict.fromkeys(self._hosts_with_rules, "flush ruleset"))
+        self._hosts_with_rules.clear()
 
     # --- time
 

@@ -178,9 +178,8 @@ def loopback_joiner(fault: Fault) -> None:
 
 def unreachable_joiner(fault: Fault) -> None:
     """The joiner is behind a firewall or NAT that lets no connection in."""
-    for host in range(fault.cluster.hosts.count):
-        if host != fault.victim:
-            fault.cluster.drop(host, fault.victim, "tcp flags & (syn | ack) == syn")
+    links = [(host, fault.victim) for host in range(fault.cluster.hosts.count) if host != fault.victim]
+    fault.cluster.drop(links, "tcp flags & (syn | ack) == syn")
     fault.replace_victim()
     fault.cluster.mend_network()
 
@@ -189,8 +188,7 @@ def unreachable_joiner(fault: Fault) -> None:
 
 
 def _cut(fault: Fault, links: list[tuple[int, int]]) -> None:
-    for source, target in links:
-        fault.cluster.drop(source, target)
+    fault.cluster.drop(links)
     fault.last()
     fault.cluster.mend_network()
 

@@ -85,8 +85,8 @@ class Trial:
         recovered = _recovers(cluster)
         rows = cluster.rows(start)
         self._excused.update(row for row in rows if row.pid in fault.may_differ)
-        ends = [end for end in cluster.ends[earlier_ends:] if end.pid not in fault.may_end]
-        problems = [*fault.problems, *(f"host {end.host} ended with status {end.code}" for end in ends)]
+        ends = sorted({(end.host, end.code) for end in cluster.ends[earlier_ends:] if end.pid not in fault.may_end})
+        problems = [*fault.problems, *(f"host {host} ended with status {code}" for host, code in ends)]
         problems += [] if recovered else ["the run did not recover"]
         pause = invariants.longest_pause(rows, start, time.monotonic())
         self.result.pauses[name].append(round(pause, 2))

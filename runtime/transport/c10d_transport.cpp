@@ -6,6 +6,8 @@
 #include <torch/csrc/distributed/c10d/Work.hpp>
 
 #include <chrono>
+#include <list>
+#include <mutex>
 #include <stdexcept>
 #include <utility>
 #include <vector>
@@ -26,14 +28,40 @@ class Message final : public Request {
   c10::intrusive_ptr<c10d::Work> work_;
 };
 
-// A collective runs on a thread of its process group, and the destructor of the group joins that thread. If the thread still
-// waits for a failed worker, the process could not end before the timeout. Then the group is leaked instead.
+// Keeps the groups of collectives that were given up. A collective runs on a thread of its process group, and the destructor
+// of the group joins that thread, which may wait for a failed worker until the timeout.
+class AbandonedGroups {
+ public:
+  static AbandonedGroups& of_process() {
+    static auto* groups = new AbandonedGroups;  // never destroyed, so that the process can end at once
+    return *groups;
+  }
+  void add(c10::intrusive_ptr<c10d::Work> work, c10::intrusive_ptr<c10d::ProcessGroup> group) {
+    const std::lock_guard<std::mutex> lock(mutex_);
+    entries_.emplace_back(std::move(work), std::move(group));
+  }
+  // Frees the threads and sockets of the groups whose collectives have ended.
+  void release_completed() {
+    std::list<Entry> completed;  // destroyed after the lock is released
+    const std::lock_guard<std::mutex> lock(mutex_);
+    for (auto next = entries_.begin(); next != entries_.end();) {
+      const auto entry = next++;
+      if (entry->first->isCompleted()) completed.splice(completed.end(), entries_, entry);
+    }
+  }
+
+ private:
+  using Entry = std::pair<c10::intrusive_ptr<c10d::Work>, c10::intrusive_ptr<c10d::ProcessGroup>>;
+  std::mutex mutex_;
+  std::list<Entry> entries_;
+};
+
 class Collective final : public Request {
  public:
   Collective(c10::intrusive_ptr<c10d::Work> work, c10::intrusive_ptr<c10d::ProcessGroup> group)
       : work_(std::move(work)), group_(std::move(group)) {}
   ~Collective() override {
-    if (!work_->isCompleted()) group_.release();
+    if (!work_->isCompleted()) AbandonedGroups::of_process().add(work_, group_);
   }
   bool wait(int ms) override {
     try {
@@ -79,6 +107,7 @@ class C10dTransport final : public Transport {
 }  // namespace
 
 std::unique_ptr<Transport> c10d_transport(c10::intrusive_ptr<c10d::ProcessGroup> group) {
+  AbandonedGroups::of_process().release_completed();  // each change of members makes new transports
   return std::make_unique<C10dTransport>(std::move(group));
 }
 
