@@ -1,6 +1,6 @@
 """Trains with faults of all kinds at random moments. It needs nft, and the right to make network namespaces.
 
-Without arguments each case gets each kind of fault once. `--hour` runs one case for an hour with 110 faults, beside
+Without arguments each case gets each kind of fault once. `--hour` runs a case for an hour with 101 faults, beside
 three runs without faults. Results are kept in results.json, and a case that has a result there is not run again.
 """
 
@@ -33,7 +33,9 @@ LEAST_SHARE_OF_STEPS = 0.95
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.chaos", description=__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"some of {', '.join(CASES)}; default: all")
-    parser.add_argument("--hour", action="store_true", help="the long run; its default case is `compressed`")
+    parser.add_argument(
+        "--hour", action="store_true", help="the long run; its default cases are `compressed` and `diloco`"
+    )
     parser.add_argument("--faults", nargs="+", default=[], metavar="KIND", help="only these kinds; keeps no result")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--again", action="store_true", help="replace the results that exist")
@@ -46,7 +48,7 @@ def measure(name: str, arguments: argparse.Namespace) -> Result:
     for spec in (case.spec, "bytegrad"):  # no worker should wait for a compiler
         relaxc.compile(spec)
     count = len(kinds) or len(faults.kinds_for(case)) + 1
-    seconds, count, controls = (3600, 110, 3) if arguments.hour else (SECONDS_PER_FAULT * count, count, 0)
+    seconds, count, controls = (3600, 101, 3) if arguments.hour else (SECONDS_PER_FAULT * count, count, 0)
     folder = Path(tempfile.mkdtemp(prefix=f"chaos-{name}-"))
     print(f"--- {name}: the logs are in {folder}", flush=True)
     result = run_trial(case, folder, seconds=seconds, count=count, kinds=kinds, controls=controls, seed=arguments.seed)
@@ -97,7 +99,7 @@ def keep(title: str, result: Result) -> None:
 def main() -> int:
     arguments, missed = parse_arguments(), False
     build_runtime()
-    for name in arguments.cases or (["compressed"] if arguments.hour else CASES):
+    for name in arguments.cases or (["compressed", "diloco"] if arguments.hour else CASES):
         title = f"{name}, one hour" if arguments.hour else name
         known = None if arguments.again or arguments.faults else read_results().get(title)
         result = Result(**known) if known else measure(name, arguments)

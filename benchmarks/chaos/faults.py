@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from benchmarks.chaos.cluster import Cluster
+from benchmarks.chaos.cluster import RESTART_AFTER, Cluster
 from benchmarks.chaos.task import SILENT, TIMEOUT, Case
 from benchmarks.chaos.worker import SAVE_EVERY
 
@@ -49,11 +49,15 @@ class Fault:
         """Wait for a time that may be shorter or longer than `silent`."""
         self.cluster.wait(self.draw.uniform(0.5, 2) * SILENT)
 
-    def replace_victim(self, **changes: object) -> None:
-        """Kill the victim, and start a member with other settings in its place. That member has to end."""
-        cluster = self.cluster
+    def remove_victim(self) -> None:
+        """Kill the victim, and wait until the others have noticed it, but not until it starts again."""
         self.kill(self.victim)
-        cluster.wait(TIMEOUT, lambda: cluster.has_ended(self.victim))
+        self.cluster.wait(TIMEOUT, lambda: self.cluster.has_ended(self.victim))
+        self.cluster.wait(RESTART_AFTER / 2)
+
+    def start_joiner(self, **changes: object) -> None:
+        """Start a member with other settings in the victim's place. That member has to end."""
+        cluster = self.cluster
         cluster.start(self.victim, **changes)
         self.condemn(self.victim)
         if not cluster.wait(4 * TIMEOUT, lambda: cluster.has_ended(self.victim)):
@@ -106,7 +110,8 @@ def kill_in_change(fault: Fault) -> None:
 
 
 def kill_joiner(fault: Fault) -> None:
-    fault.replace_victim(first_order=("signal", signal.SIGKILL, fault.calls(1000), CHANGE))
+    fault.remove_victim()
+    fault.start_joiner(first_order=("signal", signal.SIGKILL, fault.calls(1000), CHANGE))
 
 
 def stop(fault: Fault) -> None:
@@ -169,18 +174,21 @@ def flipped_bit(fault: Fault) -> None:
 
 
 def different_joiner(fault: Fault) -> None:
-    fault.replace_victim(difference=fault.draw.choice(["spec", "model", "optimizer", "groups"]))
+    fault.remove_victim()
+    fault.start_joiner(difference=fault.draw.choice(["spec", "model", "optimizer", "groups"]))
 
 
 def loopback_joiner(fault: Fault) -> None:
-    fault.replace_victim(difference="loopback")
+    fault.remove_victim()
+    fault.start_joiner(difference="loopback")
 
 
 def unreachable_joiner(fault: Fault) -> None:
     """The joiner is behind a firewall or NAT that lets no connection in."""
+    fault.remove_victim()
     links = [(host, fault.victim) for host in range(fault.cluster.hosts.count) if host != fault.victim]
     fault.cluster.drop(links, "tcp flags & (syn | ack) == syn")
-    fault.replace_victim()
+    fault.start_joiner()
     fault.cluster.mend_network()
 
 
