@@ -126,13 +126,15 @@ def test_connecting_over_nccl_ends_if_a_worker_stays_away(pool: Pool, how: str, 
         assert "RX0691" in error and said in error, error
 
 
-def train_as_a_member(rank: int, _workers: int, spec: str, backend: str, how: str, port: int) -> bytes:
+def train_as_a_member(
+    rank: int, _workers: int, spec: str, backend: str, how: str, port: int, offload: bool = False
+) -> bytes:
     """Return the average of the weights, some iterations after the others have gone on alone."""
     model, optimizer, plan = prepared(rank, spec)
     dist.barrier()
     dist.destroy_process_group()
     membership = relaxc.membership(f"127.0.0.1:{port}", min_workers=2, silent=4, timeout=60, backend=backend)
-    relaxed = plan.attach(model, optimizer, membership=membership)
+    relaxed = plan.attach(model, optimizer, membership=membership, offload=offload)
     assert relaxed.stats()["transport"] == "gloo"
     together = alone = 0
     while alone < 4:
@@ -167,4 +169,11 @@ def test_an_iteration_that_is_left_out_leaves_no_race(
     """A membership uses Gloo, whatever the backend of the user's group is."""
     gpu.needs_devices(WORKERS)
     first, second = pool.run(train_as_a_member, WORKERS, SPECS[family], backend, how, store.port, timeout=90, failing=1)
+    assert first == second
+
+
+@pytest.mark.parametrize("family", ["compressed", "DiLoCo"])
+def test_members_that_offload_go_on_without_a_killed_member(pool: Pool, store: dist.TCPStore, family: str) -> None:
+    arguments = (SPECS[family], "gloo", "killed", store.port, True)
+    first, second = pool.run(train_as_a_member, WORKERS, *arguments, timeout=90, failing=1)
     assert first == second

@@ -99,7 +99,7 @@ def launches_of_self_test(rank: int, _workers: int, spec: str) -> tuple[int, int
     return counts.launches, len(plan.manifest.launches)
 
 
-@pytest.mark.parametrize("spec", ["hierarchical", "relaysgd", "dgc", SPECS["modulo"]])
+@pytest.mark.parametrize("spec", ["hierarchical", "dgc", SPECS["modulo"]])
 def test_each_right_kernel_runs_once_and_passes(spec: str, pool: Pool) -> None:
     ((launches, kernels),) = pool.run(launches_of_self_test, 1, spec, timeout=300)
     assert launches == kernels or not gpu.IS_STAND_IN

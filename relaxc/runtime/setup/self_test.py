@@ -56,7 +56,7 @@ class _Kernel:
 
     def encodes_for(self, other: _Kernel) -> bool:
         """Whether this kernel makes messages that `other` reads, and reads none itself."""
-        mine, theirs = ((k.plan.dtype, k.launch.per_block, k.launch.fields) for k in (self, other))
+        mine, theirs = ((k.launch.real_bytes, k.launch.per_block, k.launch.fields) for k in (self, other))
         return self.launch.encodes and self.launch.inputs == "none" and mine == theirs
 
     def run(

@@ -106,7 +106,7 @@ def _empty(stored: StoredTensor, like: Any) -> torch.Tensor:
     """A tensor into which `stored` can be read. A state of another shape than `like` keeps its saved placements."""
     if like is None or (stored.placements is None and stored.shape != like.shape):
         return torch.empty(stored.shape, dtype=stored.dtype, device="cpu")
-    placements = like.placements if stored.shape == like.shape else stored.placements
+    placements: Any = like.placements if stored.shape == like.shape else stored.placements
     shape, _ = compute_local_shape_and_global_offset(stored.shape, like.device_mesh, placements)
     empty: torch.Tensor = as_dtensor(
         torch.empty(shape, dtype=stored.dtype, device="cpu"), like, placements, stored.shape
