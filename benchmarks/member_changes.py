@@ -5,6 +5,7 @@ iteration in the new view. The time for the join is the longest pause of a membe
 """
 
 import argparse
+import logging
 import multiprocessing
 import os
 import signal
@@ -59,6 +60,7 @@ def hold_store(namespaces: list[str]) -> None:
 
 def train(namespaces: list[str], host: int, plan: relaxc.Plan, address: str, least: int, rows: Any) -> None:
     enter(namespaces)
+    logging.getLogger("relaxc").setLevel(logging.ERROR)
     os.environ |= {"GLOO_SOCKET_IFNAME": "eth0", "LOCAL_RANK": str(host)}
     torch.set_num_threads(1)
     requests, call = [], StoreConnection.call
@@ -135,9 +137,10 @@ def main() -> int:
     parser.add_argument("--workers", type=int, nargs="+", default=[4, 16])
     parser.add_argument("--spec", default="quickstart")
     arguments = parser.parse_args()
+    os.environ["TORCH_CPP_LOG_LEVEL"] = "ERROR"  # the hosts have no names, about which each connection would warn
     build_runtime()
     try:
-        return show([figure for n in arguments.workers for figure in measure(arguments.spec, n)], as_json=False)
+        return max(show(measure(arguments.spec, workers), as_json=False) for workers in arguments.workers)
     except Unavailable as error:
         sys.exit(f"this machine can't create hosts, so nothing was measured: {error}")
 

@@ -92,20 +92,20 @@ class ViewStore(Store):
         return self._call(lambda store: store.multi_get([self._prefix + key for key in keys]))
 
     def add(self, key: str, value: int) -> int:
-        return self._call(lambda store: store.add(self._prefix + key, value))
+        return int(self._call(lambda store: store.add(self._prefix + key, value)))
 
     def compare_set(self, key: str, expected: str, desired: str) -> bytes:
-        return self._call(lambda store: store.compare_set(self._prefix + key, expected, desired))
+        return bytes(self._call(lambda store: store.compare_set(self._prefix + key, expected, desired)))
 
     def check(self, keys: Sequence[str]) -> bool:
         self._check_view()
         return self._has(keys)
 
     def _has(self, keys: Sequence[str]) -> bool:
-        return self._call(lambda store: store.check([self._prefix + key for key in keys]))
+        return bool(self._call(lambda store: store.check([self._prefix + key for key in keys])))
 
     def delete_key(self, key: str) -> bool:
-        return self._call(lambda store: store.delete_key(self._prefix + key))
+        return bool(self._call(lambda store: store.delete_key(self._prefix + key)))
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
         seconds = self._timeout if timeout is None else timeout.total_seconds()
