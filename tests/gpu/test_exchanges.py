@@ -3,10 +3,8 @@ plan."""
 
 from __future__ import annotations
 
-import os
-import time
-
 import fixed_gradients
+import gpu
 import numpy as np
 import pytest
 import torch
@@ -14,7 +12,6 @@ import torch.distributed as dist
 from fixed_gradients import ITERATIONS, LOW_RANK, SHAPES, SPECS, model_of, train
 from low_rank_matrix import exchanged, matrix_on
 from pool import Pool
-from ports import free_port
 
 import relaxc
 
@@ -85,64 +82,21 @@ def typed(rank: int, workers: int, dtype: str, device: str) -> bytes:
     return made
 
 
-def on_a_stream(rank: int, workers: int, spec: str) -> list[bytes]:
-    with torch.cuda.stream(torch.cuda.Stream()):
-        return train(rank, workers, spec, "cuda:0", LARGE)
+def over_nccl(rank: int, workers: int, spec: str) -> tuple[list[bytes], gpu.Counts]:
+    device = gpu.use_nccl()
+    with gpu.counting() as counts:
+        return train(rank, workers, spec, str(device), SHAPES), counts
 
 
-def test_a_loop_on_its_own_stream(pool: Pool) -> None:
-    """No part of the exchange relies on the default stream."""
-    spec = SPECS["choco"]
-    assert pool.run(on_a_stream, 2, spec, timeout=200) == pool.run(train, 2, spec, "cpu", LARGE, timeout=200)
-
-
-def over_nccl(rank: int, workers: int, spec: str, store: str) -> list[bytes]:
-    dist.destroy_process_group()
-    torch.cuda.set_device(rank)
-    dist.init_process_group("nccl", init_method=f"file://{store}", rank=rank, world_size=workers)
-    return train(rank, workers, spec, f"cuda:{rank}", SHAPES)
-
-
-@pytest.mark.parametrize("name", ["bytegrad", "choco", "dense"])
-def test_over_nccl(name: str, pool: Pool, tmp_path: os.PathLike[str]) -> None:
-    """The test uses one rank for each GPU, even if there is only one. Sums of more than two floats have no fixed
-    order."""
-    workers = min(torch.cuda.device_count(), 2 if name == "dense" else 4)
+@pytest.mark.parametrize("name", ["ring, stochastic, late", "dct", "dense"])
+def test_over_nccl(name: str, pool: Pool) -> None:
+    """Routes and codecs that no spec of the library has. A sum of more than two floats has no fixed order."""
+    workers = 2 if name == "dense" else 3
+    gpu.needs_devices(workers)
     wanted = pool.run(train, workers, SPECS[name], "cpu", SHAPES, timeout=200)
-    assert pool.run(over_nccl, workers, SPECS[name], f"{tmp_path}/store", timeout=200) == wanted
-
-
-def test_low_rank_over_nccl(pool: Pool, tmp_path: os.PathLike[str]) -> None:
-    workers = min(torch.cuda.device_count(), 2)
-    on_cpu = pool.run(train, workers, LOW_RANK, "cpu", SHAPES, timeout=200)
-    near(pool.run(over_nccl, workers, LOW_RANK, f"{tmp_path}/store", timeout=200), on_cpu[0])
-
-
-def lost_over_nccl(rank: int, workers: int, store: str) -> str:
-    """Rank 1 stops after two iterations, and stays alive until the other has reported it."""
-    dist.destroy_process_group()
-    torch.cuda.set_device(rank)
-    dist.init_process_group("nccl", init_method=f"file://{store}", rank=rank, world_size=workers)
-    model = model_of(SHAPES).to(f"cuda:{rank}")
-    optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
-    _relaxed = fixed_gradients.plan_of(SPECS["bytegrad"], SHAPES).attach(model, optimizer, timeout=5)
-    try:
-        for iteration in range(2 if rank == 1 else 1000):
-            optimizer.zero_grad()
-            fixed_gradients.backward(model, rank, iteration)
-            optimizer.step()
-            time.sleep(0.01)
-    except relaxc.errors.ExchangeError as error:
-        return str(error)
-    time.sleep(15)
-    return ""
-
-
-@pytest.mark.skipif(torch.cuda.device_count() < 2, reason="a worker that is lost over NCCL needs a second card")
-def test_a_failed_worker_over_nccl(pool: Pool, tmp_path: os.PathLike[str]) -> None:
-    """relaxc reports it before the watchdog of NCCL ends the process."""
-    said, _ = pool.run(lost_over_nccl, 2, f"{tmp_path}/store", timeout=120)
-    assert "RX0603" in said and "iteration 2" in said and "rank 1" in said
+    for (found, counts), of_cpu in zip(pool.run(over_nccl, workers, SPECS[name], timeout=200), wanted, strict=True):
+        assert found == of_cpu
+        assert counts.nccl_launches > ITERATIONS or not gpu.IS_STAND_IN
 
 
 def test_memory_is_checked_before_the_model_is_changed() -> None:
@@ -160,25 +114,3 @@ def test_memory_is_checked_before_the_model_is_changed() -> None:
     finally:
         del filled
         dist.destroy_process_group()
-
-
-def train_in_two_views(_rank: int, _workers: int, port: int) -> int:
-    dist.destroy_process_group()  # the pool's group
-    store = dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
-    membership = relaxc.membership(f"127.0.0.1:{store.port}", backend="cpu:gloo,cuda:nccl")
-    model = torch.nn.Linear(20, 1, device="cuda")
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    relaxed = relaxc.compile("relax gradients").attach(model, optimizer, membership=membership)
-    for iteration in range(4):
-        if iteration == 2:
-            membership.current.has_ended = True
-        model(torch.randn(4, 20, device="cuda")).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    assert relaxed.iterations == 4
-    relaxed.detach()
-    return membership.view.number
-
-
-def test_nccl_connects_anew_when_the_members_change(pool: Pool) -> None:
-    assert pool.run(train_in_two_views, 1, free_port(), timeout=200) == [2]

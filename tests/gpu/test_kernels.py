@@ -5,7 +5,8 @@ This tests the rounding, barriers and shuffles of the GPU itself, which kernels/
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import pytest
@@ -18,23 +19,28 @@ from relaxc.build.cuda_kernels import build_cubin
 from relaxc.compiler.codegen.cuda import emit_cuda
 
 ALL = [*by_routes(), *fused_kernels(), *by_specs()]
-CHUNKS = 8
+TOGETHER = 24
+"""Kernels that are compiled as one source."""
+Compiled = tuple[dict[str, Any], dict[str, Launched]]
 
 
 @pytest.fixture(scope="module")
-def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], dict[str, Launched]]:
-    architecture = "sm_{}{}".format(*torch.cuda.get_device_capability(0))
-    sources = [emit_cuda(ALL[n::CHUNKS]) for n in range(CHUNKS)]
-    with ThreadPoolExecutor(CHUNKS) as compilers:
-        images = list(compilers.map(lambda s: build_cubin(s[0], architecture).read_bytes(), sources))
-    device = Device()
-    cuda = [device.loaded(image, launches) for image, (_, launches) in zip(images, sources, strict=True)]
-    return compile_for_cpu(ALL, tmp_path_factory.mktemp("cpu")), {s: one for found in cuda for s, one in found.items()}
+def compiled(tmp_path_factory: pytest.TempPathFactory) -> Callable[[int], Compiled]:
+    """Return a function that compiles one part of the kernels, for the CPU and for the GPU."""
+    architecture, device = "sm_{}{}".format(*torch.cuda.get_device_capability(0)), Device()
+
+    @cache
+    def compile_part(part: int) -> Compiled:
+        kernels = ALL[part * TOGETHER : (part + 1) * TOGETHER]
+        source, launches = emit_cuda(kernels)
+        on_gpu = device.loaded(build_cubin(source, architecture).read_bytes(), launches)
+        return compile_for_cpu(kernels, tmp_path_factory.mktemp("cpu")), on_gpu
+
+    return compile_part
 
 
-@pytest.mark.timeout(600)  # the first one compiles all
 @pytest.mark.parametrize("number", range(len(ALL)), ids=[k.symbol for k in ALL])
-def test_every_kernel_on_the_gpu(number: int, both: tuple[dict[str, Any], dict[str, Launched]]) -> None:
-    functions, launched = both
+def test_every_kernel_on_the_gpu(number: int, compiled: Callable[[int], Compiled]) -> None:
+    functions, launched = compiled(number // TOGETHER)
     kernel = ALL[number]
     launched[kernel.symbol].assert_matches(functions[kernel.symbol], kernel, number, [(1, 0), (7, 1), (64, 3)])
