@@ -13,12 +13,12 @@ from pool import Pool
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 
-def train(spec: str, mesh: DeviceMesh, folder: Path | None = None, **options: str) -> list[torch.Tensor]:
+def train(spec: str, mesh: DeviceMesh, folder: Path | None = None) -> list[torch.Tensor]:
     """Return the whole weights after four iterations. With a folder, a new model resumes from there after two."""
     for iterations in (range(2), range(2, 4)) if folder else (range(4),):
         model, optimizer = sharded.make(sharded.Setting(), mesh["shard"])
-        relaxed = loops.plan(spec).attach(model, optimizer, group=mesh["replicate"], timeout=120, **options)
-        assert relaxed.stats()["transport"] == options.get("transport", "gloo")
+        relaxed = loops.plan(spec).attach(model, optimizer, group=mesh["replicate"], timeout=120)
+        assert relaxed.stats()["transport"] == "gloo", "NCCL is left to FSDP2"
         assert not folder or relaxed.resume(folder) == iterations.start
         for iteration in iterations:
             optimizer.zero_grad()
@@ -35,10 +35,9 @@ def compare_with_cpu(_rank: int, _workers: int, family: str, folder: Path) -> No
     wanted = train(spec, sharded.make_mesh())
     gpu.use_nccl()
     mesh = init_device_mesh("cuda", (2, 2), mesh_dim_names=("replicate", "shard"))
-    for transport in ("gloo", "nccl"):
-        found = train(spec, mesh, transport=transport)
-        loops.close(found, wanted, 1e-5 if gpu.IS_STAND_IN else 0.01)  # AdamW uses other operators on a GPU
-        loops.same(train(spec, mesh, folder / transport, transport=transport), found)
+    found = train(spec, mesh)
+    loops.close(found, wanted, 1e-5 if gpu.IS_STAND_IN else 0.01)  # AdamW uses other operators on a GPU
+    loops.same(train(spec, mesh, folder), found)
 
 
 @pytest.mark.parametrize("family", [family for family in gpu.FAMILIES if family != "asynchronous"])

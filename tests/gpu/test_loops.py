@@ -18,7 +18,6 @@ import relaxc
 
 ITERATIONS = 6
 HABITS = ["scaler", "side stream", "bucket views", "join", "recomputation", "sample", "checkpoint", "monitoring"]
-UNSUITED = {("join", "asynchronous")}
 
 
 def make_model() -> nn.Module:
@@ -51,7 +50,7 @@ class Loop:
         self.scaler.update()
         self.optimizer.zero_grad()
         if self.habit == "monitoring":
-            self.relaxed.residual_norms(), self.relaxed.metrics(), self.relaxed.stats()
+            self.relaxed.metrics(), self.relaxed.stats()
 
     def run(self, iterations: range) -> None:
         with self.relaxed.join() if self.habit == "join" else nullcontext():
@@ -96,7 +95,9 @@ def compare_with_cpu(rank: int, workers: int, family: str, habit: str, folder: P
             loops.close(found, wanted, 0.01)  # the model's own arithmetic differs
 
 
-@pytest.mark.parametrize(("habit", "family"), [(h, f) for h in HABITS for f in gpu.FAMILIES if (h, f) not in UNSUITED])
+@pytest.mark.parametrize(
+    ("habit", "family"), [(h, f) for h in HABITS for f in gpu.FAMILIES if (h, f) != ("join", "asynchronous")]
+)
 def test_a_loop_gives_the_weights_of_the_cpu(habit: str, family: str, pool: Pool, tmp_path: Path) -> None:
     pool.run(compare_with_cpu, 2, family, habit, tmp_path, timeout=250)
 
