@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import warnings
 from unittest.mock import patch
 
 import gpu
@@ -64,10 +65,11 @@ def compare_with_cpu(rank: int, workers: int, name: str) -> None:
     with patch.dict(os.environ, LOCAL_WORLD_SIZE="2", LOCAL_RANK=str(rank % 2)):
         wanted, _ = train(plan, uses_adam, "cpu")
         for options in ways:
-            with gpu.counting() as counts:
+            with gpu.counting() as counts, warnings.catch_warnings():
+                warnings.filterwarnings("error", ".*goes on with offload")  # the self-test must pass
                 found, transport = train(plan, uses_adam, device, **options)
             assert transport == options.get("transport", "gloo")
-            if gpu.IS_STAND_IN:  # a failed self-test would leave the kernels to the CPU
+            if gpu.IS_STAND_IN:
                 assert (counts.launches > 0) == (bool(plan.manifest.launches) and "offload" not in options)
             tolerance = 0.0
             if (transport == "nccl" and has_all_reduce) or (uses_arithmetic_of_torch and not gpu.IS_STAND_IN):
