@@ -25,7 +25,8 @@ STREAMING = "relax with streaming_diloco { period = 4, late = 1, momentum = 0.5 
 
 
 def measured(rank: int, workers: int, spec: str) -> tuple[float, float]:
-    return added_bytes(rank, workers, spec, MODEL, steps=8)
+    """The largest scratch of topk belongs to the kernel that measures the compression error, in iteration 49."""
+    return added_bytes(rank, workers, spec, MODEL, steps=50 if spec == "topk" else 8)
 
 
 @pytest.mark.parametrize(
