@@ -35,6 +35,7 @@ class Known:
     staleness: int = 2
     min_eigenvalue: float = -1.0
     anchor: str | None = None
+    replicated_states: tuple[str, ...] = ()
 
 
 def emitted(made: PathBody, parameters: list[Parameter] | None = None) -> PlanSources:
