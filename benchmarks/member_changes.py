@@ -43,6 +43,8 @@ class Forward(NamedTuple):
     requests: int
     """How many requests the worker has sent to the store in this change."""
     files: int
+    cpu: float
+    """The seconds of CPU time for this change. The workers share the cores of one machine."""
 
 
 def enter(namespaces: list[str]) -> None:
@@ -71,9 +73,10 @@ def train(namespaces: list[str], host: int, plan: relaxc.Plan, address: str, lea
     plan.attach(model, optimizer, membership=membership)
     while True:
         requests.clear()
+        cpu = time.process_time()
         called, loss = time.monotonic(), model(torch.randn(8, 32)).square().mean()
         begun, files = time.monotonic(), len(list(Path("/proc/self/fd").iterdir()))
-        rows.send(Forward(host, called, begun, membership.workers, len(requests), files))
+        rows.send(Forward(host, called, begun, membership.workers, len(requests), files, time.process_time() - cpu))
         time.sleep(STEP)
         loss.backward()
         optimizer.step()
@@ -124,8 +127,9 @@ def measure(spec: str, workers: int) -> list[Figure]:
             for process in run.processes:
                 process.kill()
     name, requests = f"{spec}, {workers} workers", sum(row.requests for row in after_kill) / len(after_kill)
-    files = min(row.files for row in after_join)
-    print(f"{name}: {requests:.0f} requests of each worker to the store for the kill, {files} open files", flush=True)
+    files, cpu = min(row.files for row in after_join), sum(row.cpu for row in after_kill) / len(after_kill)
+    print(f"{name}: for the kill each worker needs {requests:.0f} requests to the store and {cpu:.2f} s of CPU time")
+    print(f"{name}: each worker has {files} open files", flush=True)
     return [
         Figure(f"{name}: seconds for a kill", TARGET, max(row.begun for row in after_kill) - killed, at_most=True),
         Figure(f"{name}: seconds for a join", TARGET, max(r.begun - r.called for r in after_join), at_most=True),

@@ -23,6 +23,9 @@ from relaxc.errors import ExchangeError
 
 CHECK_INTERVAL = 0.25
 """Seconds between two checks of the store while groups connect."""
+ABORT_DELAY = 10.0
+"""Seconds after which groups that could not connect are aborted. Gloo ends the process if an attempt to connect fails
+after the abort, so the workers that have given up too must have refused their connections by then."""
 LAZY_GLOO = "TORCH_GLOO_LAZY_INIT"
 UNUSED_TAG = 2**31 - 1
 """No worker sends a message with this tag."""
@@ -96,11 +99,18 @@ def connect(
             store.check(keys)  # the store of a view raises an exception when the view has ended
         return [group.result() for group in groups]
     except BaseException:
-        for connecting in filter(None, [group_store.group for group_store in stores]):
-            abort(connecting)
-        wait(groups, CHECK_INTERVAL)
+        later = threading.Timer(ABORT_DELAY, _abort_connecting, [stores])
+        later.daemon = True
+        later.start()
         groups.clear()
         raise
+
+
+def _abort_connecting(stores: Sequence[AddressStore]) -> None:
+    """End the threads that still wait for a worker, and so free their groups."""
+    for store in stores:
+        if (group := store.group) is not None:
+            abort(group)
 
 
 def _in_thread(make_group: Callable[[Store], dist.ProcessGroup], store: AddressStore) -> Future[dist.ProcessGroup]:
