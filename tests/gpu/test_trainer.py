@@ -7,15 +7,15 @@ from typing import Any
 
 import gpu
 import pytest
-from torchrun import GPT2, ROOT, torchrun
+from torchrun import ROOT, torchrun
 
 
 @pytest.fixture(scope="module")
 def results(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
-    """The results of each worker. All specs share one start, whose imports take longest."""
+    """The results of each worker. Each worker imports transformers itself, since a fork after that can't use CUDA."""
     gpu.needs_devices(2)
     folder, specs = tmp_path_factory.mktemp("trainer"), [f"{name}={spec}" for name, spec in gpu.FAMILIES.items()]
-    torchrun(ROOT / "tests" / "support" / "library_loops.py", "transformers", str(folder), *specs, imports=[GPT2])
+    torchrun(ROOT / "tests" / "support" / "library_loops.py", "transformers", str(folder), *specs)
     return [json.loads((folder / f"rank{rank}.json").read_text()) for rank in range(2)]
 
 
