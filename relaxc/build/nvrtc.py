@@ -51,7 +51,7 @@ class CompileError(Exception):
 def find(major: int | None = None, architecture: str | None = None) -> Nvrtc:
     """Choose among the installed NVRTCs that compile for `architecture`, such as sm_80.
 
-    The result is the newest one whose kernels a driver of CUDA version `major` loads, or else the newest.
+    Prefer the newest NVRTC that is not newer than the driver's CUDA version `major`. If there is none, take the newest.
 
     Raises BuildError: RX0530 if there is no NVRTC, RX0531 if none compiles for the architecture.
     """

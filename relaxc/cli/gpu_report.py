@@ -1,7 +1,7 @@
 """Prints facts about the first accelerator as JSON, for `relaxc doctor`: `python -m relaxc.cli.gpu_report`.
 
-`relaxc doctor` runs this in a process of its own, since a wrong kernel or driver may crash. Each line has one finding,
-so that the earlier findings survive a crash.
+`relaxc doctor` runs this module in a separate process, since a faulty kernel or driver may crash. Each line has one
+finding, so that the earlier findings survive a crash.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ from relaxc.build import native, nvrtc
 from relaxc.build.runtime_library import load_runtime
 from relaxc.cli.finding import Finding, Level
 from relaxc.errors import RelaxError
+from relaxc.runtime.setup.device_kernels import cuda_version
 from relaxc.runtime.setup.kernel_choice import KernelFiles
 from relaxc.units import format_bytes
 
 SPECS = ("quickstart", "topk", "diloco")
-"""Their kernels quantize, select the largest elements, and update weights and states."""
+"""The specs of the self-test. Their kernels quantize, select the largest elements, and update weights and states."""
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
 OFFLOADS = "attach goes on with offload=True"
 
@@ -44,7 +45,7 @@ def findings() -> Iterator[Finding]:
     try:
         load_runtime()
         version = native.Driver().version
-        yield Finding("driver", Level.OK, f"CUDA {version // 1000}.{version % 1000 // 10}")
+        yield Finding("driver", Level.OK, f"CUDA {cuda_version(version)}")
         compiler = nvrtc.find(version // 1000, architecture)
         yield Finding("NVRTC", Level.OK, f"{compiler.version[0]}.{compiler.version[1]} ({compiler.path})")
         yield Finding("self-test", Level.OK, f"{_self_test(device)} kernels give the results of the CPU")

@@ -38,7 +38,7 @@ class Piece:
     """The size of each buffer in bytes."""
     phases: tuple[tuple[Action, ...], ...]
     transient: tuple[int, ...] = ()
-    """The buffers that have memory only while the piece is near the pipeline (message_memory.py)."""
+    """The numbers of the buffers that the exchange queue allocates and releases itself (message_memory.py)."""
 
     @property
     def sent(self) -> int:

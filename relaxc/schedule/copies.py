@@ -1,6 +1,6 @@
-"""Which operands are copied from the device to the host, and when, if a worker offloads.
+"""Decides which operands a worker with offload copies between the device and the host, and when.
 
-The runtime (runtime/exchange/offload.py), its check of the memory and the prediction share these rules.
+The runtime (runtime/exchange/offload.py), the check of the host's memory and the planner share these rules.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ def early_operands(group: LockstepParameters) -> list[Operand]:
 
 
 def stage_operands(group: LockstepParameters, stage: Stage, has_started: bool = False) -> list[Operand]:
-    """Return the operands that are fetched when a stage begins. `has_started`: its first part has run early."""
+    """Return the operands that are fetched when a stage begins.
+
+    `has_started` says that the first part of the stage has run during the backward pass, and has fetched its operands.
+    """
     fetched = early_operands(group) if has_started else []
     return [operand for operand in _operands(group.program, group.stage(stage)) if operand not in fetched]
 

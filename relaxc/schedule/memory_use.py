@@ -1,7 +1,7 @@
 """Counts the bytes that a plan needs on a GPU beside the model, its gradients and its optimizer.
 
 `attach` compares this count with the free memory, and `relaxc explain` and the table of the library print it. It is the
-peak over all iterations of a run with a low latency, and doesn't include the rounding of torch's allocator.
+peak over all iterations on a link with a short delay, and doesn't include the rounding of torch's allocator.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from relaxc.protocol.message_layout import EXACT
 from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.buckets import Bucket
 from relaxc.schedule.message_memory import (
-    compact,
+    compact_schedule,
     messages_in_saved_value,
     messages_of,
     reads_by_chunk,
@@ -45,7 +45,7 @@ from relaxc.schedule.transfers import dense_elements, schedule_transfer
 
 @dataclass(frozen=True)
 class MemoryUse:
-    """Bytes on the device of one worker."""
+    """The bytes that a plan needs on the GPU of one worker, by purpose."""
 
     states: int = 0
     """States of programs and codecs, residuals, and the values that relays and low-rank exchanges keep."""
@@ -84,27 +84,30 @@ def count_memory(manifest: Manifest, parameters: Sequence[Parameter], workers: i
     ):
         for body, program in enumerate(programs):
             if program is not None and (own := [bucket for bucket in buckets if bucket.body == body]):
-                counter = _Counter(manifest, program, own, parameters, workers, rank)
+                counter = _ProgramCounter(manifest, program, own, parameters, workers, rank)
                 total += counter.count()
                 scratch = max(scratch, *(_scratch(manifest, body, members) for members in counter.members))
     return total + MemoryUse(workspace=scratch)
 
 
 @dataclass(frozen=True)
-class _Messages:
+class _MessageBytes:
     """The bytes of the messages of one transfer of one bucket (message_memory.py)."""
 
     relayed: int = 0
+    """The messages that a relay holds for its next round."""
     kept: int = 0
+    """The messages that have memory during the whole exchange."""
     transient: int = 0
+    """All transient messages together."""
     pipeline: int = 0
-    """The transient bytes of a pipeline that is full of the bucket's largest piece."""
+    """The transient messages that have memory at the same time, if all pieces are as large as the largest one."""
     chunk: int = 0
     """The bytes of the largest decoded chunk."""
 
 
-class _Counter:
-    """Counts the buckets of one program. The gradient exchange is a program with one transfer and no paths."""
+class _ProgramCounter:
+    """Counts the memory of one program's buckets. The gradient exchange counts as a program without paths."""
 
     def __init__(
         self, manifest: Manifest, program: ProgramPlan, buckets: Sequence[Bucket], parameters: Sequence[Parameter],
@@ -116,7 +119,7 @@ class _Counter:
         self._tensor = [sum(p.elements * p.real_bytes for p in members) for members in self.members]
         """By bucket, the bytes of a state or a temporary."""
         self._messages = [self._count_messages(number) for number in range(len(program.transfers))]
-        """By transfer and bucket."""
+        """The sizes of the messages, by transfer and then by bucket."""
 
     def count(self) -> MemoryUse:
         program = self._program
@@ -131,7 +134,7 @@ class _Counter:
         return total + max(map(self._in_path, program.paths), key=lambda use: use.total, default=MemoryUse())
 
     def _permanent(self, transfer: TransferPlan, parameter: Parameter) -> MemoryUse:
-        """Residuals, states of the codec, low-rank factors and the sums of compression errors."""
+        """Count the residuals, states of the codec, low-rank factors and the sums of compression errors."""
         exchange, codec = transfer.exchange, transfer.exchange.codec
         if transfer.shape != Shape.TENSOR:
             return MemoryUse()
@@ -148,7 +151,7 @@ class _Counter:
         return MemoryUse(states=states * parameter.real_bytes, workspace=workspace * parameter.real_bytes)
 
     def _in_path(self, path: PathPlan) -> MemoryUse:
-        """The memory that only iterations on this path need."""
+        """Count the memory that only iterations on this path need."""
         program = self._program
         local = [saved_tensors(program, path, only_in=part) for part in parts_of(program, path)]
         started = [(n, program.transfers[n]) for n in path.numbers_of(OperationKind.START)]
@@ -163,7 +166,7 @@ class _Counter:
         )
 
     def _decoded(self, kernel: FusedKernelPlan) -> int:
-        """The bytes of the results that stay encoded until this kernel reads them."""
+        """Return the bytes that are needed to decode the encoded results that this kernel reads."""
         buffers = [o for o in kernel.kernels[0].operands if o.kind == OperandKind.BUFFER and self._stays_encoded(o)]
         return max(
             self._messages[buffers[0].number][n].chunk
@@ -176,7 +179,7 @@ class _Counter:
         return stays_encoded(self._program.transfers[buffer.number], self._workers)
 
     def _in_flight(self, operand: Operand) -> int:
-        """The bytes of a saved value, or of the exchange buffer and the messages of a transfer, while they wait."""
+        """Return the bytes of a saved value, or of a transfer's exchange buffer and messages, while in flight."""
         plan = temporaries_of(self._program)[operand]
         if plan.shape != Shape.TENSOR:
             return 0
@@ -188,10 +191,14 @@ class _Counter:
             sizes = [sum(p.bytes for p in m) for m in self.members] if plan.is_gradient_exchange else self._tensor
             pairs = zip(sizes, self._messages[operand.number], strict=True)
             by_bucket = [plan.has_buffer * plan.copies * size + messages.kept for size, messages in pairs]
-        return max(self._turns(by_bucket, plan.block, plan.after))
+        return max(self._bytes_by_turn(by_bucket, plan.block, plan.after))
 
-    def _turns(self, by_bucket: Sequence[int], block: int, after: int) -> Iterator[int]:
-        """The sums over the buckets that are in flight together: all, unless the buckets take turns in `block`."""
+    def _bytes_by_turn(self, by_bucket: Sequence[int], block: int, after: int) -> Iterator[int]:
+        """Yield the bytes of each set of buckets that are in flight together.
+
+        All buckets form one set, unless they take turns in `block`. The delay of the block `after` then determines how
+        many turns overlap.
+        """
         offsets = [
             dict(bucket.group).get(block) if isinstance(bucket.group, tuple) else None for bucket in self._buckets
         ]
@@ -204,13 +211,13 @@ class _Counter:
         for first in set(turns):
             yield sum(size for size, turn in zip(by_bucket, turns, strict=True) if (turn - first) % period <= delay)
 
-    def _count_messages(self, number: int) -> list[_Messages]:
-        """Buckets with equal shapes have messages of about equal sizes, so only one of them is scheduled."""
+    def _count_messages(self, number: int) -> list[_MessageBytes]:
+        """Count the messages of a transfer in each bucket. Of buckets with equal shapes, only one is scheduled."""
         keys = [tuple((p.shape, p.dtype) for p in members) for members in self.members]
         counted = {key: self._messages_of(number, m) for key, m in dict(zip(keys, self.members, strict=True)).items()}
         return [counted[key] for key in keys]
 
-    def _messages_of(self, number: int, members: Sequence[Parameter]) -> _Messages:
+    def _messages_of(self, number: int, members: Sequence[Parameter]) -> _MessageBytes:
         manifest, transfer = self._manifest, self._program.transfers[number]
         rounds = PeerSchedule(transfer.exchange, self._workers, self._rank, manifest.seed)
         peers = (rounds.candidates and rounds.peers_among(0, rounds.candidates[:1])) or rounds.peers_at(0)
@@ -218,21 +225,21 @@ class _Counter:
             with_encoded_result(transfer, self._workers), members, 0, self._workers, self._rank, manifest.piece_bytes,
             targets=peers.send_to, sources=peers.receive_from, few_piece_bytes=manifest.few_piece_bytes,
         )  # fmt: skip
-        schedule = compact(transfer, full)
+        schedule = compact_schedule(transfer, full)
         pieces, zero_copy = schedule.pieces, zero_copy_pieces(self._program, number, members[0].dtype, schedule)
         transient = [sum(piece.buffers[buffer] for buffer in piece.transient) for piece in pieces]
         relayed = sum(pieces[piece].buffers[buffer] for piece, buffer in relayed_messages(transfer, schedule))
-        elsewhere = {position for position in messages_of(schedule.encodes) if position[0] in zero_copy}
-        elsewhere |= messages_in_saved_value(self._program, number, members, schedule).keys()
+        aliased = {position for position in messages_of(schedule.encodes) if position[0] in zero_copy}
+        aliased |= messages_in_saved_value(self._program, number, members, schedule).keys()
         kept = sum(sum(piece.buffers) for piece in pieces) - sum(transient) - relayed
-        kept -= sum(pieces[piece].buffers[buffer] for piece, buffer in elsewhere)
+        kept -= sum(pieces[piece].buffers[buffer] for piece, buffer in aliased)
         pipeline = max(transient) * transient_pieces(pieces[0]) if pieces else 0
         chunk = max((sum(r.elements for r in call.ranges) for call in schedule.decodes), default=0)
-        return _Messages(relayed, kept, sum(transient), pipeline, chunk * members[0].real_bytes)
+        return _MessageBytes(relayed, kept, sum(transient), pipeline, chunk * members[0].real_bytes)
 
 
 def _scratch(manifest: Manifest, body: int, members: Sequence[Parameter]) -> int:
-    """The scratch memory of the kernel that needs most for a bucket: kernels run one after the other.
+    """Return the most scratch bytes that any kernel needs for a bucket. Only one kernel runs at a time.
 
     Each thread block has room for the largest codec block. There are as many thread blocks as codec blocks, as long as
     they need at most SCRATCH_LIMIT bytes.

@@ -1,8 +1,8 @@
-"""Which messages need memory for how long, on a device that allocates them on demand.
+"""Decides how long each message has memory, on a device that allocates messages on demand.
 
-A message is *transient* if only the exchange queue uses it. It has memory while its piece is near the pipeline
-(runtime/engine/piece_memory.cpp). The other messages are encoded or decoded by the training thread, and have memory
-from the start of their exchange until its result is applied.
+A message is *transient* if only the exchange queue uses it. It has memory from shortly before its piece enters the
+pipeline until shortly after the piece has left (runtime/engine/piece_memory.cpp). The other messages are encoded or
+decoded by the training thread, and have memory from the start of their exchange until its result is applied.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from relaxc.schedule.routes import is_gathered, max_peers
 from relaxc.schedule.transfers import MessageCall, TransferSchedule
 
 SAMPLE_ELEMENTS = 1 << 20
-"""The elements for which the sizes of messages and of decoded values are compared."""
+"""The size of the tensor with which `stays_encoded` compares encoded and decoded bytes."""
 LARGEST_DECODED = 1 << 22
 """A result with more elements in one bucket is decoded chunk by chunk, which takes more launches."""
 
 
 def stays_encoded(transfer: TransferPlan, workers: int) -> bool:
-    """Whether the delayed result of a transfer waits in its messages, and is decoded when it is applied.
+    """Return whether the delayed result of a transfer is kept in its messages, and decoded only when it is applied.
 
     The messages must be smaller than the result, and their decoding must not depend on values that change meanwhile.
     """
@@ -46,20 +46,23 @@ def stays_encoded(transfer: TransferPlan, workers: int) -> bool:
 
 
 def reads_by_chunk(kernel: FusedKernelPlan, results: int, members: Sequence[Parameter]) -> bool:
-    """Whether a kernel that reads this many encoded results of a bucket runs for one decoded chunk at a time."""
+    """Return whether a kernel runs on one decoded chunk at a time. `results` counts its encoded inputs."""
     is_elementwise = kernel.transfer is None and not kernel.writes_scalars
     return is_elementwise and results == 1 and sum(p.elements for p in members) > LARGEST_DECODED
 
 
 def with_encoded_result(transfer: TransferPlan, workers: int) -> TransferPlan:
-    """The transfer as it is scheduled: the queue neither encodes nor decodes a value that stays encoded."""
+    """Return the transfer to schedule. If its result stays encoded, the exchange queue neither encodes nor decodes."""
     if not stays_encoded(transfer, workers):
         return transfer
     return structs.replace(transfer, sends_from=Endpoint.MESSAGE, receives_into=Endpoint.MESSAGE)
 
 
-def compact(transfer: TransferPlan, schedule: TransferSchedule) -> TransferSchedule:
-    """Mark the transient messages of a schedule, and let results arrive in the messages that were sent for them."""
+def compact_schedule(transfer: TransferPlan, schedule: TransferSchedule) -> TransferSchedule:
+    """Return a schedule that sends the same messages with less memory.
+
+    Its transient messages are marked. Where possible, a result is received into the buffer of a sent contribution.
+    """
     if not is_gathered(transfer.exchange) and schedule.encodes and schedule.decodes:
         schedule = _reuse_contributions(schedule)
     kept = messages_of((*schedule.encodes, *schedule.decodes)) | relayed_messages(transfer, schedule)
@@ -71,19 +74,19 @@ def compact(transfer: TransferPlan, schedule: TransferSchedule) -> TransferSched
 
 
 def messages_of(calls: Iterable[MessageCall]) -> set[tuple[int, int]]:
-    """The piece and the buffer of each message of these calls."""
+    """Return the numbers of the piece and the buffer of each message of these calls."""
     return {(call.piece, buffer) for call in calls for buffer in call.buffers}
 
 
 def relayed_messages(transfer: TransferPlan, schedule: TransferSchedule) -> set[tuple[int, int]]:
-    """The piece and the buffer of each message that a relay holds for its next round."""
+    """Return the numbers of the piece and the buffer of each message that a relay holds for its next round."""
     pieces = enumerate(schedule.pieces) if transfer.exchange.kind == ExchangeKind.RELAY else ()
     actions = ((n, action) for n, piece in pieces for phase in piece.phases for action in phase)
     return {(n, action.buffer) for n, action in actions if action.kernel is not None and action.kernel.name == "hold"}
 
 
 def zero_copy_pieces(program: ProgramPlan, number: int, dtype: str, schedule: TransferSchedule) -> frozenset[int]:
-    """The pieces whose own message needs no memory: it is the memory of one weight, which is sent as it is."""
+    """Return the pieces in which this worker sends the memory of a weight as it is, without a buffer."""
     encoders = [f for f in program.fused_kernels if f.encodes == number]
     if not encoders or not all(f.sends_weight_in_place for f in encoders) or dtype not in ("f32", "f64"):
         return frozenset()
@@ -93,7 +96,10 @@ def zero_copy_pieces(program: ProgramPlan, number: int, dtype: str, schedule: Tr
 def messages_in_saved_value(
     program: ProgramPlan, number: int, members: Sequence[Parameter], schedule: TransferSchedule
 ) -> dict[tuple[int, int], tuple[int, slice]]:
-    """The own messages that are a part of a saved value. By piece and buffer: the saved value, and its elements."""
+    """Find the messages of this worker that are views of a saved value.
+
+    Returns a mapping from the piece and the buffer of such a message to the saved value's number and a slice of it.
+    """
     saved = {kernel.sends_saved for kernel in program.fused_kernels if kernel.encodes == number}
     if len(saved) != 1 or (value := saved.pop()) is None:
         return {}
@@ -107,27 +113,31 @@ def messages_in_saved_value(
 
 
 def transient_pieces(piece: Piece) -> int:
-    """How many pieces like this one have their transient messages at the same time, in a pipeline of depth 1.
+    """Return how many pieces like this one have their transient messages at the same time, in a pipeline of depth 1.
 
-    Beside a piece in each phase, these are three pieces whose receives are posted and two whose sends may go on.
+    One piece is in each phase, three more have posted their receives, and two finished pieces may still be sending.
     """
     return len(piece.phases) + 5
 
 
 def _reuse_contributions(schedule: TransferSchedule) -> TransferSchedule:
-    """On the route `all`, an owner sends its result only after it has the whole contribution of this worker."""
+    """Receive the result of each chunk into the buffer from which this worker has sent its contribution.
+
+    This is safe on the route `all`, since an owner sends the result only after it has received the whole contribution.
+    """
     reused = [_contribution_of_result(piece) for piece in schedule.pieces]
     decodes = (replace(c, buffers=tuple(reused[c.piece].get(b, b) for b in c.buffers)) for c in schedule.decodes)
     return replace(schedule, pieces=tuple(map(_renumbered, schedule.pieces, reused)), decodes=tuple(decodes))
 
 
 def _contribution_of_result(piece: Piece) -> dict[int, int]:
+    """Map the buffer of each received result to the buffer that was sent to the same owner."""
     sent = {action.peer: action.buffer for action in piece.phases[0] if action.kind == ActionKind.SEND}
     return {action.buffer: sent[action.peer] for action in piece.phases[-1] if action.kind == ActionKind.RECEIVE}
 
 
 def _renumbered(piece: Piece, reused: dict[int, int]) -> Piece:
-    """The buffers that are replaced keep their numbers, and have no bytes."""
+    """Replace the buffers of the last phase as `reused` says. A replaced buffer keeps its number, and gets size 0."""
     last = tuple(replace(action, buffer=reused.get(action.buffer, action.buffer)) for action in piece.phases[-1])
     sizes = tuple(0 if buffer in reused else size for buffer, size in enumerate(piece.buffers))
     return replace(piece, buffers=sizes, phases=(*piece.phases[:-1], last))

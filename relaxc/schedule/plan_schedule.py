@@ -14,7 +14,7 @@ from relaxc.manifest import BodyPlan, Manifest, ProgramPlan, TransferPlan
 from relaxc.protocol.parameters import Parameter, assign, elements_before
 from relaxc.schedule.actions import Piece, used_parameters_piece
 from relaxc.schedule.buckets import Bucket, make_buckets, stagger_offsets
-from relaxc.schedule.message_memory import compact, with_encoded_result
+from relaxc.schedule.message_memory import compact_schedule, with_encoded_result
 from relaxc.schedule.peers import Peers, PeerSchedule
 from relaxc.schedule.transfers import TransferSchedule, schedule_transfer
 
@@ -54,7 +54,9 @@ class ScheduledBucket:
         """Schedule transfer `number` with these peers. With `on_demand`, the same messages need less memory."""
         transfer = self.program.transfers[number]
         if on_demand:
-            return compact(transfer, self._schedule(number, with_encoded_result(transfer, self.workers), peers))
+            return compact_schedule(
+                transfer, self._schedule(number, with_encoded_result(transfer, self.workers), peers)
+            )
         is_first = peers == self._first_peers[number]
         return self.first_round[number] if is_first else self._schedule(number, transfer, peers)
 
@@ -154,7 +156,7 @@ def plan_buckets(
 
 
 def gradient_programs(manifest: Manifest) -> list[ProgramPlan | None]:
-    """By body, its gradient exchange as a program with a single transfer."""
+    """Return the gradient exchange of each body as a program with a single transfer, or None if the body has none."""
     return [ProgramPlan(transfers=(body.gradient,)) if body.gradient else None for body in manifest.bodies]
 
 

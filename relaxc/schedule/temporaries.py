@@ -1,4 +1,4 @@
-"""When the temporaries of a program, its saved values and exchange buffers, hold values that are still needed."""
+"""Finds out how long the temporaries of a program are needed. Temporaries are saved values and exchange buffers."""
 
 from __future__ import annotations
 
@@ -14,13 +14,16 @@ Version = tuple[Operand, int]
 
 
 def temporaries_of(program: ProgramPlan) -> dict[Operand, SavedValuePlan | TransferPlan]:
-    """The plan of each temporary. A transfer is listed even if it has only messages and no exchange buffer."""
+    """Return the plan of each temporary. A transfer is listed even if it has only messages and no exchange buffer."""
     saved = {Operand.saved(number): plan for number, plan in enumerate(program.saved_values)}
     return {**saved, **{Operand.buffer(number): plan for number, plan in enumerate(program.transfers)}}
 
 
 def outlives_iteration(program: ProgramPlan, operand: Operand) -> bool:
-    """Whether a temporary waits for a later iteration at a checkpoint, which completes all asynchronous exchanges."""
+    """Return whether a checkpoint must hold a temporary, because a later iteration reads it.
+
+    The temporaries of asynchronous exchanges don't count, since a checkpoint completes these exchanges first.
+    """
     plan = temporaries_of(program)[operand]
     if isinstance(plan, TransferPlan) and plan.is_gradient_exchange:
         return plan.delay > 0
@@ -30,7 +33,10 @@ def outlives_iteration(program: ProgramPlan, operand: Operand) -> bool:
 def versions_in_flight(
     program: ProgramPlan, queues: Mapping[int, Sequence[DelayedEntry]], async_blocks: Iterable[int] = ()
 ) -> set[Version]:
-    """The temporaries that `after` blocks have yet to read. `async_blocks` are the blocks with a round in flight."""
+    """Return the temporaries that `after` blocks have yet to read.
+
+    `queues` has the waiting rounds of each delayed block. `async_blocks` are the asynchronous blocks that are busy.
+    """
     rounds = {block: [entry.rounds[block] for entry in queue] for block, queue in queues.items()}
     rounds |= {block: [0] for block in async_blocks}
     plans = temporaries_of(program).items()
@@ -40,10 +46,10 @@ def versions_in_flight(
 def saved_tensors(
     program: ProgramPlan, path: PathPlan, only_in: Sequence[OperationPlan] | None = None
 ) -> list[Operand]:
-    """The tensors that a path saves for later kernels of the same iteration.
+    """Return the tensors that a path saves for later kernels of the same iteration.
 
-    With `only_in`, the tensors that no other operations use. If these operations are a part of a stage, which runs
-    bucket by bucket, one bucket at a time needs memory for the tensors.
+    With `only_in`, return only the tensors that no operations outside of `only_in` use. A part of a stage runs bucket
+    by bucket, so only one bucket at a time needs memory for the tensors that only this part uses.
     """
     in_path = _uses(program, (operation for stage in path.stages.values() for operation in stage))
     counted = in_path if only_in is None else _uses(program, only_in)
@@ -52,6 +58,6 @@ def saved_tensors(
 
 
 def _uses(program: ProgramPlan, operations: Iterable[OperationPlan]) -> Counter[Operand]:
-    """How many of the operations use each saved value."""
+    """Count how many of the operations use each saved value."""
     kernels = (program.fused_kernels[o.number].kernels[0] for o in operations if o.kind == OperationKind.COMPUTE)
     return Counter(operand for kernel in kernels for operand in kernel.operands if operand.kind == OperandKind.SAVED)

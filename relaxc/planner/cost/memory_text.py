@@ -1,4 +1,4 @@
-"""The memory of a plan in bytes for each parameter, as `relaxc explain` and the table of the library show it."""
+"""Formats the memory of a plan in bytes per parameter, as `relaxc explain` and the table of the library show it."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from relaxc.schedule.memory_use import MemoryUse, count_memory
 from relaxc.schedule.nodes import manifest_with_local_size
 
 MOST_WORKERS = 1024
-"""The count schedules the messages of a worker, which takes too long for more workers."""
+"""The table leaves out larger runs, since scheduling their messages for the count would take too long."""
 
 
 def gpt2_parameters(layers: int = 12, width: int = 768, tokens: int = 50257, positions: int = 1024) -> list[Parameter]:
-    """The f32 parameters of GPT-2, which has 124 million elements. It stands for a model that is not known."""
+    """Return the f32 parameters of GPT-2, which have 124 million elements. GPT-2 is the default model of the table."""
     outputs = {
         "ln_1": (),
         "attn.c_attn": (1, 3),
@@ -34,7 +34,7 @@ def gpt2_parameters(layers: int = 12, width: int = 768, tokens: int = 50257, pos
 
 
 def bytes_per_parameter(manifest: Manifest, parameters: Sequence[Parameter], workers: int) -> tuple[float, ...]:
-    """The fields of MemoryUse and their total, divided by the elements. Parameters without a statement don't count."""
+    """Return the fields of MemoryUse and their total, in bytes per element of the parameters that the plan governs."""
     bodies = assign([body.selector for body in manifest.bodies], parameters)
     governed = [p for p, body in zip(parameters, bodies, strict=True) if body is not None]
     numbered = [replace(p, number=number) for number, p in enumerate(governed)]
@@ -45,7 +45,7 @@ def bytes_per_parameter(manifest: Manifest, parameters: Sequence[Parameter], wor
 
 
 def describe_memory(manifest: Manifest, parameters: Sequence[Parameter] | None, workers: Sequence[int]) -> str:
-    """A table with a row for each number of workers. Without `parameters` the model is GPT-2."""
+    """Return a table with a row for each number of workers. Without `parameters` the model is GPT-2."""
     model = "a model like GPT-2 in f32" if parameters is None else "this model"
     lines = [
         f"GPU memory that the plan adds to {model}, in bytes per parameter (DDP adds 4 in f32):",

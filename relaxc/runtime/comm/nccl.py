@@ -1,6 +1,6 @@
 """Makes the NCCL groups of a plan. The C++ runtime sends over them, and shuts them down (nccl_transport.cpp).
 
-The small messages about which parameters had a gradient go over Gloo all the same, since the CPU reads them.
+The flags that say which parameters had a gradient always go over Gloo, since the CPU reads them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from relaxc.runtime.comm.process_groups import BACKEND_TIMEOUT_FACTOR, ProcessGr
 from relaxc.schedule.plan_schedule import Schedule
 
 POLL_INTERVAL = 0.002
-"""Seconds."""
+"""The seconds between two checks whether NCCL has connected."""
 TORCH_SETTINGS = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "2",  # After an error, abort the communicator and not the process.
     "TORCH_NCCL_ENABLE_MONITORING": "0",  # The monitor of torch's watchdog would end the process, too.
@@ -60,10 +60,10 @@ def nccl_channels(schedule: Schedule, groups: ProcessGroups, device: torch.devic
 
 
 def _connect(name: str, groups: ProcessGroups, device: torch.device) -> dist.ProcessGroup:
-    """Return a group over which a sum has succeeded. Raises RuntimeError otherwise.
+    """Make an NCCL group, and test it with an all-reduce. Raises RuntimeError if either step fails.
 
-    NCCL connects when the group is made, or in its first collective call. That blocks and can't be aborted. So a thread
-    does both, and is left behind if the other workers don't come.
+    NCCL connects when the group is made, or in its first collective call. Connecting blocks and can't be aborted. So
+    both steps run in a daemon thread, which is abandoned if the other workers don't arrive.
     """
     store, limit = PrefixStore(f"nccl/{name}", groups.store), BACKEND_TIMEOUT_FACTOR * groups.timeout
     ones, stream = torch.ones(1, device=device), torch.cuda.current_stream(device)
@@ -79,7 +79,7 @@ def _connect(name: str, groups: ProcessGroups, device: torch.device) -> dist.Pro
 
     def abort(_launched: object = None) -> None:
         if made.done():
-            with suppress(RuntimeError):  # the error of connecting is reported
+            with suppress(RuntimeError):  # the caller reports the original error
                 made.result().abort()
 
     try:
@@ -97,7 +97,7 @@ def _connect(name: str, groups: ProcessGroups, device: torch.device) -> dist.Pro
 
 
 def _wait_until(condition: Callable[[], bool], groups: ProcessGroups) -> None:
-    """Raises RuntimeError if a worker is lost, or the timeout passes first."""
+    """Wait until `condition` holds. Raises RuntimeError if a worker is lost, or the timeout passes first."""
     seconds = groups.timeout.total_seconds()
     end = time.monotonic() + seconds
     while not condition():

@@ -13,7 +13,7 @@ ASKED_FOR_GLOO = 'attach got transport="gloo"'
 
 
 class Vote(NamedTuple):
-    """One worker's part in the choice. Reasons are clauses for the log, or empty."""
+    """One worker's request, and its reasons against NCCL. A reason is a clause for the log, or empty."""
 
     requested: str
     """The argument `transport` of attach."""
@@ -24,7 +24,7 @@ class Vote(NamedTuple):
 
 
 class TransportChoice(NamedTuple):
-    """`name` is "nccl" or "gloo", and `reason` is a clause for the log."""
+    """The chosen transport. `name` is "nccl" or "gloo", and `reason` is a clause for the log."""
 
     name: str
     reason: str
@@ -45,9 +45,9 @@ def check_transport(transport: object, has_membership: bool) -> None:
 
 
 def choose_transport(votes: Sequence[Vote]) -> TransportChoice:
-    """Take NCCL if no worker objects. `votes` are by rank.
+    """Choose NCCL if no worker has a reason against it, and otherwise Gloo. `votes` has one vote for each rank.
 
-    Raises ExchangeError (RX0625) if a worker has asked for NCCL, and any worker can't use it.
+    Raises ExchangeError (RX0625) if a worker has asked for NCCL, but some worker can't use it.
     """
     if len(votes) == 1:
         return TransportChoice("gloo", "there is one worker")

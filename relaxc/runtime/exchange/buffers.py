@@ -68,7 +68,7 @@ class NamedBuffer(NamedTuple):
     transfer: TransferPlan | None = None
     """The transfer that the buffer belongs to. None for states and saved values."""
     temporary: Version | None = None
-    """Set for a saved value or an exchange buffer."""
+    """The operand and its version, if the buffer is a saved value or an exchange buffer."""
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ class BucketMemory:
     on_demand: bool = False
     """Whether temporaries and messages have memory only while they are needed."""
     encoded: frozenset[int] = frozenset()
-    """The transfers whose delayed result stays encoded."""
+    """The numbers of the transfers whose delayed result stays encoded."""
 
     def of(self, operand: Operand, version: int) -> FlatBuffer:
         """Return the buffer of a kernel's operand."""

@@ -72,7 +72,7 @@ class BoundBucket:
         return next(iter(self.kernel_sources.values())).local.device
 
     def stays_encoded(self, transfer: int) -> bool:
-        """Whether the delayed result of a transfer waits in its messages. On the host the queue decodes it at once."""
+        """Return whether a transfer's delayed result stays encoded until it is applied. It never does on the host."""
         return transfer in self.memory.encoded
 
     def kernel(self, kernels: Iterable[KernelPlan], name: str) -> KernelPlan:
@@ -152,7 +152,10 @@ class BoundBucket:
         return self.buffer_operand(flat, range.parameter, 0 if flat.is_scalar else range.first)
 
     def _optimizer_state(self, operand: Operand, parameter: int) -> torch.Tensor:
-        """A state of the optimizer, flat, in the parameter's memory order and dtype; zeros before its first step."""
+        """Return an optimizer state as a flat tensor in the parameter's memory order and dtype.
+
+        Before the optimizer's first step the tensor has zeros.
+        """
         source = self.sources[parameter]
         weight = source.local
         if self.offloaded is not None:

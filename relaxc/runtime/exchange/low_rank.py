@@ -27,7 +27,7 @@ from relaxc.schedule.pieces import Range
 
 LARGEST_EXPONENT = 120
 SLICE = 1 << 21
-"""The elements that are checked at once. The check needs several temporary tensors of this size."""
+"""The number of elements that are checked for finiteness at once. This limits the size of the temporary tensors."""
 SAFE = 1e30
 """The bound on the elements of Q below which the residual needs no check for non-finite values. P Q' can't overflow
 then, and a NaN or infinity on any worker would have propagated to Q."""

@@ -1,4 +1,4 @@
-"""The memory of the messages of one transfer of one bucket."""
+"""Allocates the messages of one transfer."""
 
 from __future__ import annotations
 
@@ -19,10 +19,13 @@ Position = tuple[int, int]
 """The numbers of a piece and of one of its buffers."""
 
 
-def messages_elsewhere(
+def aliased_messages(
     bucket: BoundBucket, number: int, schedule: TransferSchedule, zero_copy: Collection[int]
 ) -> dict[Position, torch.Tensor]:
-    """The own messages that need no memory: views of a saved value, and empty ones that become views of a weight."""
+    """Return the messages of this worker that share the memory of another tensor.
+
+    Such a message is a view of a saved value, or an empty tensor that later becomes a view of a weight.
+    """
     own = (position for position in messages_of(schedule.encodes) if position[0] in zero_copy)
     messages = {position: torch.empty(0, dtype=torch.uint8, device=bucket.device) for position in own}
     shared = messages_in_saved_value(bucket.program, number, bucket.members, schedule)
@@ -34,27 +37,28 @@ def messages_elsewhere(
 
 
 class MessageStorage:
-    """Flat tensors that the messages are views of. They are used again when the peers change."""
+    """Holds the flat tensors of which the messages are views. The tensors are reused when the peers change."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._flat: dict[tuple[str, int], torch.Tensor] = {}
-        """By the role of its messages, and by its size."""
+        """The flat tensors, by the role of their messages and by their size."""
         self.last_job: native.PersistentExchange | None = None
         """The job that used the messages last. It must have ended before they are written again."""
 
     def make_messages(
-        self, transfer: TransferPlan, schedule: TransferSchedule, given: Mapping[Position, torch.Tensor]
+        self, transfer: TransferPlan, schedule: TransferSchedule, aliased: Mapping[Position, torch.Tensor]
     ) -> tuple[list[list[torch.Tensor]], tuple[torch.Tensor, ...]]:
         """Return the messages by piece, and the flat tensors that they need during an exchange.
 
         The messages that this worker encodes are the same for all peers, since an asynchronous exchange encodes them
-        before it knows its peers. The messages in `given` are elsewhere. Transient messages have no memory.
+        before it knows its peers. The messages in `aliased` are returned as they are. Transient messages get no memory
+        here, since the exchange queue allocates them.
         """
         sizes = {(n, b): size for n, piece in enumerate(schedule.pieces) for b, size in enumerate(piece.buffers)}
         transient = {(n, b) for n, piece in enumerate(schedule.pieces) for b in piece.transient}
         encoded, relayed = messages_of(schedule.encodes), relayed_messages(transfer, schedule)
-        messages = {position: self._without_memory(sizes[position]) for position in transient} | dict(given)
+        messages = {position: self._without_memory(sizes[position]) for position in transient} | dict(aliased)
 
         def place(role: str, positions: Iterable[Position]) -> torch.Tensor:
             offsets, total = {}, 0

@@ -1,8 +1,8 @@
-"""Copies between the device and host memory, where the kernels of `attach(..., offload=True)` run.
+"""Copies tensors between the device and the host, where the kernels of `attach(..., offload=True)` run.
 
-States, residuals and messages never leave the host. Kernels also read weights, gradients and states of the optimizer:
-these are fetched before the kernels run, and stored if a kernel has written them. No copy makes the host wait when it
-starts. Only torch's device-neutral calls are used, so any accelerator will do.
+States, residuals and messages never leave the host. Weights, gradients and states of the optimizer are on the device.
+They are *fetched* to the host before the kernels run, and *stored* on the device if a kernel has written them. All
+copies are asynchronous. The module uses only torch's device-neutral calls, so it works with any accelerator.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from relaxc.schedule.plan_schedule import ScheduledBucket
 
 
 class HostCopy:
-    """A tensor in pinned host memory that stands for a tensor on `device`."""
+    """A tensor in pinned host memory that mirrors a tensor on `device`."""
 
     def __init__(self, tensor: torch.Tensor, device: torch.device) -> None:
         self.tensor, self._device = tensor, device
         self._copied = torch.Event(device)
-        """Follows the latest copy in either direction."""
+        """The event that is recorded after each copy, in either direction."""
 
     def fetch(self, value: torch.Tensor, stream: torch.Stream | None = None) -> None:
-        """Start to copy `value` to the host. On a side `stream`, the current stream goes on without the copy."""
+        """Start to copy `value` to the host. With a side `stream`, the current stream doesn't wait for the copy."""
         current, value = torch.accelerator.current_stream(self._device), value.detach()
         if stream is None:
             stream = current
@@ -45,7 +45,7 @@ class HostCopy:
         self._copied.record(torch.accelerator.current_stream(self._device))
 
     def is_idle(self, wait: bool) -> bool:
-        """Return whether the latest copy has ended, so that the host may use the tensor."""
+        """Return whether the latest copy has ended, so that the host may use the tensor. With `wait`, wait for it."""
         if self._copied.query():
             return True
         if wait:
@@ -60,7 +60,7 @@ class HostGradient:
         self._source, self._copy, self._stream = source, copy, stream
 
     def fetch(self, in_backward: bool = True) -> torch.Tensor | None:
-        """Start to copy the gradient, and return the tensor that will have it, or None without a gradient."""
+        """Start to copy the gradient to the host, and return the destination. Return None if there is no gradient."""
         gradient = self._source.grad
         if gradient is None or gradient.layout != torch.strided or gradient.dtype != self._copy.tensor.dtype:
             return gradient  # the reducer refuses such a gradient
@@ -83,20 +83,20 @@ class HostGradient:
 
 
 class OffloadedBucket:
-    """The copies of the operands that the kernels of one bucket take from the device.
+    """Holds the host copies of the weights, gradients and optimizer states that the kernels of one bucket use.
 
-    Kernels get `sources` in place of the sources on the device. Both are keyed by the number of the parameter.
+    Kernels get `sources` in place of `on_device`. The keys of both mappings are the numbers of the parameters.
     """
 
     def __init__(
         self, bucket: ScheduledBucket, on_device: Mapping[int, native.GradientSource],
         optimizer: torch.optim.Optimizer | None, stream: torch.Stream,
     ) -> None:  # fmt: skip
-        """`stream` copies while the backward pass runs."""
+        """`stream` is the side stream for the copies that overlap with the backward pass."""
         self._on_device, self._optimizer, self._stream = on_device, optimizer, stream
         weights = [source.local for source in on_device.values()]
         self.copies = {o: dict(zip(on_device, _pinned_like(weights), strict=True)) for o in bucket_operands(bucket)}
-        """By operand and parameter."""
+        """The host copies, by operand and then by parameter."""
         self._gradients = {p: HostGradient(on_device[p], copy, stream) for p, copy in self.copies.get(GRAD, {}).items()}
         self.sources = {
             p: native.OffloadedSource(source, self._host_weight(p), self._gradients.get(p))
@@ -139,7 +139,10 @@ class OffloadedBucket:
 
 
 def _pinned_like(weights: Sequence[torch.Tensor]) -> list[HostCopy]:
-    """Return copies with the layouts of `weights`. They share one allocation, which torch rounds to a power of two."""
+    """Return copies with the layouts of `weights`.
+
+    They share one allocation, since torch rounds each pinned allocation up to a power of two.
+    """
     sizes = [weight.numel() for weight in weights]
     flat = torch.empty(sum(sizes), dtype=weights[0].dtype, device="cpu", pin_memory=True)
     parts = zip(torch.split(flat, sizes), weights, strict=True)

@@ -1,7 +1,7 @@
-"""Tensors that have memory only while they are in use, as FSDP's gathered weights do.
+"""Allocates and releases the memory of tensors that are used only at times, as FSDP does for gathered weights.
 
-Such a tensor covers its whole storage, and only the storage is resized. So its views stay valid, and calls stay bound
-to it. runtime/kernels/on_demand.h has the same functions.
+Such a tensor covers its whole storage, and only the storage is resized. So its views, and the kernel calls that are
+bound to it, stay valid. runtime/kernels/on_demand.h is the C++ counterpart.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import torch
 
 
 def allocates_on_demand(device: torch.device) -> bool:
-    """Whether buffers and messages on this device give up their memory between uses.
+    """Return whether buffers and messages on this device release their memory between uses.
 
     On an accelerator the memory returns to torch's caching allocator, where activations can take it. The host has no
     such allocator, so there each use would cost page faults.
@@ -23,13 +23,13 @@ def is_allocated(tensor: torch.Tensor) -> bool:
 
 
 def allocate(tensor: torch.Tensor) -> None:
-    """Give a tensor memory with undefined values, unless it has memory."""
+    """Allocate uninitialized memory for a tensor, unless it has memory already."""
     if not is_allocated(tensor):
         tensor.untyped_storage().resize_(tensor.nbytes)
 
 
 def release(tensor: torch.Tensor) -> torch.Tensor:
-    """Take the memory of a tensor, and return the tensor. The current stream must follow all its uses."""
+    """Free the memory of a tensor, and return the tensor. The current stream must be ordered after all its uses."""
     if tensor.is_cuda and tensor.numel() and is_allocated(tensor):
         tensor.record_stream(torch.cuda.current_stream(tensor.device))  # another stream may have allocated it
     tensor.untyped_storage().resize_(0)

@@ -56,5 +56,5 @@ def make_reducer(
 
 
 def _message_versions(bucket: BoundBucket) -> int:
-    """Each exchange in flight has messages of its own if its result waits there."""
+    """Return the number of sets of messages. If results stay encoded, each exchange in flight needs its own set."""
     return bucket.program.transfers[0].copies if bucket.stays_encoded(0) else 1

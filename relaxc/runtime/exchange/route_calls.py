@@ -1,7 +1,7 @@
 """Binds the kernels of a route to memory.
 
-The exchange thread runs them between messages. For a value that stays encoded, the training thread runs the kernels
-that encode and decode it.
+The exchange thread runs these kernels between messages. For a value that stays encoded, the training thread runs the
+kernels that encode and decode it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Messages = Sequence[Sequence[torch.Tensor]]
 def route_kernel_call(
     bucket: BoundBucket, number: int, version: int, action: Action, messages: Sequence[torch.Tensor]
 ) -> native.Call:
-    """The call of a kernel that belongs to the route, and that the exchange thread runs between messages."""
+    """Return the call of the route's kernel that `action` runs, for transfer `number` of a bucket."""
     exchange, kernel = bucket.program.transfers[number].exchange, action.kernel
     assert kernel is not None
     plan = bucket.kernel(exchange.kernels, kernel.name)
@@ -62,7 +62,7 @@ def route_kernel_call(
 
 
 def encode_call(bucket: BoundBucket, number: int, call: MessageCall, messages: Messages) -> native.Call:
-    """The call that encodes one chunk of a gradient that stays encoded."""
+    """Return the call that encodes one chunk of a gradient that stays encoded."""
     exchange = bucket.program.transfers[number].exchange
     kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded)
     action = Action(ActionKind.RUN, next(k for k in kernels if k.contributes), call.ranges, buffer=call.buffers[0])
@@ -70,7 +70,10 @@ def encode_call(bucket: BoundBucket, number: int, call: MessageCall, messages: M
 
 
 def decode_call(bucket: BoundBucket, number: int, version: int, call: MessageCall, messages: Messages) -> native.Call:
-    """The call that decodes one chunk of a result that stays encoded, to the exchange buffer or to the gradients."""
+    """Return the call that decodes one chunk of a result that stays encoded.
+
+    The call writes to the exchange buffer, or to the gradients for a gradient exchange.
+    """
     exchange = bucket.program.transfers[number].exchange
     kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded)
     action = Action(ActionKind.RUN, next(k for k in kernels if k.decodes), call.ranges, call.buffers)
@@ -79,10 +82,12 @@ def decode_call(bucket: BoundBucket, number: int, version: int, call: MessageCal
 
 @dataclass(frozen=True)
 class ChunkCalls:
-    """For each chunk of a result, the call that decodes it to `window`, and the fused kernel's call that reads it."""
+    """The calls that apply an encoded result chunk by chunk, so that the whole result is never decoded at once."""
 
     window: torch.Tensor
+    """The buffer for one decoded chunk."""
     calls: Sequence[tuple[native.Call, native.Call]]
+    """For each chunk, the call that decodes it to `window`, and the call of the fused kernel that reads it."""
 
 
 def chunk_calls(
@@ -100,7 +105,7 @@ def chunk_calls(
 
 
 def _with_window(bucket: BoundBucket, number: int, window: torch.Tensor, chunk: Chunk) -> BoundBucket:
-    """The bucket with an exchange buffer that has only the elements of one chunk."""
+    """Return a copy of the bucket whose exchange buffer is `window`, which has only the elements of `chunk`."""
     numels = {r.parameter: r.elements for r in chunk}
     offsets = dict(zip(numels, accumulate(numels.values(), initial=0), strict=False))
     flat = FlatBuffer(window, offsets, numels, {r.parameter: r.first for r in chunk})

@@ -21,7 +21,7 @@ from relaxc.runtime.exchange.kernel_calls import (
     zero_copy_send,
 )
 from relaxc.runtime.exchange.low_rank import LowRank
-from relaxc.runtime.exchange.messages import MessageStorage, messages_elsewhere
+from relaxc.runtime.exchange.messages import MessageStorage, aliased_messages
 from relaxc.runtime.exchange.route_calls import ChunkCalls, chunk_calls, decode_call, route_kernel_call
 from relaxc.schedule.actions import Action, Piece
 from relaxc.schedule.message_memory import zero_copy_pieces
@@ -52,9 +52,9 @@ class BoundTransfer:
     calls: dict[Hashable, list[native.Call]] = field(default_factory=dict)
     """Calls of fused kernels that encode or decode the messages."""
     storage: tuple[torch.Tensor, ...] = ()
-    """The flat tensors of the messages that need memory during the whole exchange."""
+    """The flat tensors that hold the messages. They need memory during the whole exchange."""
     by_chunk: dict[Hashable, ChunkCalls] = field(default_factory=dict)
-    """Calls of fused kernels that read a result that stays encoded."""
+    """Calls of fused kernels that read an encoded result chunk by chunk."""
 
 
 class TransferCache:
@@ -68,7 +68,7 @@ class TransferCache:
         self._encoded: dict[Key, tuple[BoundTransfer, int]] = {}
         """The transfers whose result stays encoded, with the iteration or round that their random numbers depend on."""
         self._retired: dict[int, tuple[torch.Tensor, native.PersistentExchange | None]] = {}
-        """By their id, the tensors that are released as soon as their job has ended."""
+        """The tensors that are no longer needed, by `id`. Each is released as soon as its job has ended."""
         self._jobs: OrderedDict[Hashable, native.PersistentExchange] = OrderedDict()
         self._active: dict[Key, tuple[native.PersistentExchange | None, BoundTransfer]] = {}
         """For each key, the job and the transfer that were started last."""
@@ -86,7 +86,7 @@ class TransferCache:
     def start(
         self, buckets: Sequence[BoundBucket], number: int, peers: Peers, version: int, t: int
     ) -> native.PersistentExchange:
-        """Start transfer `number` of these buckets as one job. Each bucket is sent after `release_bucket`."""
+        """Start transfer `number` of these buckets as one job. Each bucket is sent after `send_bucket`."""
         transfers = [self.bound_transfer(bucket, number, peers, version) for bucket in buckets]
         job = self._job(buckets, number, peers, version, transfers)
         for bucket, transfer in zip(buckets, transfers, strict=True):
@@ -105,7 +105,7 @@ class TransferCache:
         self._engine.start(job, t, list(peers.weights) or None, deferred=True)
         return job
 
-    def release_bucket(self, job: native.PersistentExchange, bucket: BoundBucket) -> None:
+    def send_bucket(self, job: native.PersistentExchange, bucket: BoundBucket) -> None:
         """Send a bucket, whose messages are encoded."""
         transfer, t = self._newest[bucket.number]
         if transfer.low_rank is not None:
@@ -154,7 +154,7 @@ class TransferCache:
     # --- results that stay encoded
 
     def is_encoded(self, bucket: BoundBucket, number: int, version: int) -> bool:
-        """Whether the latest result of a transfer is in its messages. A loaded result is in the exchange buffer."""
+        """Return whether the latest result of a transfer is still encoded. A result from a checkpoint never is."""
         return (bucket.number, number, version) in self._encoded
 
     def decode(self, bucket: BoundBucket, number: int, version: int) -> None:
@@ -184,19 +184,22 @@ class TransferCache:
         on_demand.release(bound.window)
 
     def before_load(self) -> None:
-        """Forget which results are encoded and which buffers are unused, since others are about to be loaded."""
+        """Forget the encoded results and the retired tensors, since a checkpoint is about to fill the buffers."""
         self._encoded.clear()
         self._retired.clear()
 
     # --- memory on demand
 
     def allocate(self, tensor: torch.Tensor) -> None:
-        """Give a temporary or a flat tensor of messages memory, and let it keep the memory that it has."""
+        """Allocate memory for a temporary or a flat tensor of messages, and cancel its release if it was retired."""
         self._retired.pop(id(tensor), None)
         on_demand.allocate(tensor)
 
     def retire(self, bucket: BoundBucket, number: int, version: int, in_flight: bool) -> None:
-        """Mark the memory of a transfer that no later iteration reads. `in_flight`: its result is yet to be applied."""
+        """Mark the tensors of a transfer that no later iteration reads, for `release_retired`.
+
+        `in_flight` says that the result has yet to be applied. The tensors that hold the result are then kept.
+        """
         key, storage = (bucket.number, number, version), self._storage(bucket, number, version)
         is_encoded = self.is_encoded(bucket, number, version)
         if not in_flight:
@@ -211,7 +214,7 @@ class TransferCache:
         self._retired.update((id(t), (t, job)) for t in tensors if t.numel() and on_demand.is_allocated(t))
 
     def release_retired(self) -> None:
-        """Release the retired memory whose messages have all been sent. This never waits."""
+        """Release the retired tensors whose jobs have ended, without waiting for the other jobs."""
         for key, (tensor, job) in list(self._retired.items()):
             if job is None or self._engine.is_done(job):
                 on_demand.release(tensor)
@@ -265,7 +268,7 @@ class TransferCache:
     # --- making transfers
 
     def bound_transfer(self, bucket: BoundBucket, number: int, peers: Peers, version: int) -> BoundTransfer:
-        """A transfer with these peers. It gets the memory that an exchange needs.
+        """Return the transfer with these peers, and allocate its exchange buffer and its messages.
 
         The last MAX_CACHED_JOBS transfers are kept.
         """
@@ -295,8 +298,8 @@ class TransferCache:
             return BoundTransfer(schedule, peers, (native.Piece(bucket.number, sums=sums),))
         plan = bucket.program.transfers[number]
         zero_copy = zero_copy_pieces(bucket.program, number, bucket.dtype, schedule)
-        given = messages_elsewhere(bucket, number, schedule, zero_copy)
-        all_messages, storage = self._storage(bucket, number, version).make_messages(plan, schedule, given)
+        aliased = aliased_messages(bucket, number, schedule, zero_copy)
+        all_messages, storage = self._storage(bucket, number, version).make_messages(plan, schedule, aliased)
         references, pieces = tuple(native.DecodeReferences() for _ in schedule.pieces), []
         for position, (piece, messages) in enumerate(zip(schedule.pieces, all_messages, strict=True)):
             call = partial(route_kernel_call, bucket, number, version, messages=messages)
@@ -308,7 +311,7 @@ class TransferCache:
         )
 
     def _storage(self, bucket: BoundBucket, number: int, version: int) -> MessageStorage:
-        """The versions of a transfer share their messages, unless results wait there."""
+        """Return the storage of a transfer's messages. All versions share it, unless the results stay encoded."""
         key = (bucket.number, number, version if bucket.stays_encoded(number) else 0)
         if key not in self._messages:
             self._messages[key] = MessageStorage(bucket.device)

@@ -40,9 +40,9 @@ class BackwardOverlap:
         self.groups: list[LockstepGroup] = []
         """The groups whose first exchange starts early in this iteration, until the stage of that exchange runs."""
         self._unread: deque[GroupBucket] = deque()
-        """The buckets whose gradients have not been taken yet, in the order in which they are sent."""
+        """The buckets whose gradients have not been read yet, in the order in which they are sent."""
         self._unsent: deque[GroupBucket] = deque()
-        """The buckets before them that have not been sent. With offload their gradients are on the way to the host."""
+        """The buckets that have been read but not sent. With offload, their gradients are being copied to the host."""
         self._sends: Iterator[None] = iter(())
         self._tentative: dict[int, TentativeBucket] = {}
         """The buckets that were sent tentatively, by number."""
@@ -58,7 +58,7 @@ class BackwardOverlap:
         """Send the buckets up to number `last`, and return whether there were any.
 
         Gradients that the backward stage reads are first divided by the loss scale `scale`. With offload, a bucket
-        that has not reached the host is left to a later call, and only the call without `last` waits for the device.
+        that has not reached the host is left to a later call. Only a call without `last` waits for the copies.
         """
         sent = False
         while self._unread and self._unread[0][1].number <= last:

@@ -30,7 +30,7 @@ class Executor:
 
     def __init__(self, engine: native.Engine, transfers: TransferCache) -> None:
         self._engine, self._transfers = engine, transfers
-        self.memory = TemporaryMemory(transfers)
+        self.temporaries = TemporaryMemory(transfers)
         self.results = 0
         """Counts the kernels that have changed weights, gradients or states in iterations with a mean or sum over all
         workers. In a handover, the worker with the highest count has the newest state."""
@@ -66,7 +66,7 @@ class Executor:
     def start_early(self, groups: Sequence[LockstepGroup]) -> tuple[list[GroupBucket], Iterator[None]]:
         """Prepare the first exchange of each group.
 
-        Return the buckets in the order in which they are sent, and an iterator whose every step sends the next bucket.
+        Return the buckets in the order in which they are sent, and an iterator that sends one bucket in each step.
         """
         parts = early_parts(groups, _exchange_key)
         order = [(part.group, bucket) for starting in parts for part, bucket in _by_bucket(starting)]
@@ -99,7 +99,7 @@ class Executor:
         peers = group.peer_schedules[number].peers_at(group.flow.rounds[transfer.block])
         version = group.buffer_version(Operand.buffer(number), delayed=False)
         job = self._transfers.start(buckets, number, peers, version, group.t)
-        return lambda bucket: self._transfers.release_bucket(job, bucket)
+        return lambda bucket: self._transfers.send_bucket(job, bucket)
 
     def _run_operations(self, group: LockstepGroup, bucket: BoundBucket, operations: Sequence[OperationPlan]) -> None:
         done = 0
@@ -110,7 +110,7 @@ class Executor:
         finally:  # if an exchange fails, the weights must still agree with the states that the kernels have written
             if bucket.offloaded is not None:
                 bucket.offloaded.store(stored_operands(group.program, operations[:done]))
-        self.memory.after_operations(group, bucket, operations)
+        self.temporaries.after_operations(group, bucket, operations)
 
     def _run_operation(self, group: LockstepGroup, bucket: BoundBucket, operation: OperationPlan) -> None:
         if operation.kind == OperationKind.COMPUTE:
@@ -124,7 +124,7 @@ class Executor:
         fused_kernel = bucket.program.fused_kernels[number]
         versions = group.buffer_versions(bucket.typed_kernel(fused_kernel).operands, fused_kernel.delayed_operands)
         key, scalars = _random_key(group, fused_kernel), group.scalars_of(fused_kernel)
-        encoded = self.memory.prepare(bucket, versions)
+        encoded = self.temporaries.prepare(bucket, versions)
         if encoded and reads_by_chunk(fused_kernel, len(encoded), bucket.members):
             for call in self._transfers.decode_by_chunk(bucket, encoded[0].number, number, versions):
                 self._engine.run([call], key, scalars)

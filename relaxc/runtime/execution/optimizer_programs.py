@@ -89,7 +89,7 @@ class OptimizerPrograms:
         )
 
     def in_flight(self, group: LockstepGroup) -> set[Version]:
-        """The temporaries of a group that delayed exchanges have left for this iteration and for later ones."""
+        """Return the temporaries of a group that delayed blocks will read in this iteration or in a later one."""
         is_between = self.reached is Reached.IDLE
         counters = group.control.counts if is_between else self.snapshots[self.lockstep_groups.index(group)].counters
         return versions_in_flight(group.program, counters.queues)
@@ -146,7 +146,7 @@ class OptimizerPrograms:
             self.reached, self.deferred = Reached.IDLE, None
         for group in self.lockstep_groups:
             group.commit()
-            self.executor.memory.between_iterations(group)
+            self.executor.temporaries.between_iterations(group)
         self.record_versions()
 
     def complete_by_bucket(self) -> None:

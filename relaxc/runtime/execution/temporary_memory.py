@@ -1,7 +1,7 @@
-"""Gives saved values, exchange buffers and messages memory while they are needed, on a device (exchange/on_demand.py).
+"""Allocates and releases saved values, exchange buffers and messages on an accelerator (exchange/on_demand.py).
 
-A temporary gets memory when an operation uses it. It loses the memory after the operations of its bucket if these are
-its only users, and otherwise at the end of the iteration in which it was last needed.
+A temporary is allocated when an operation uses it. If only one part of a stage uses it, it is released as soon as that
+part has run for its bucket. Otherwise it is released at the end of the last iteration that needs it.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ class TemporaryMemory:
     def __init__(self, transfers: TransferCache) -> None:
         self._transfers = transfers
         self._local: dict[Hashable, list[Operand]] = {}
+        """By path and operations, the saved values that no other operations use."""
 
     def prepare(self, bucket: BoundBucket, versions: BufferVersions) -> list[Operand]:
-        """Return the exchange buffers of a kernel whose results are encoded. Its other temporaries get memory."""
+        """Allocate the temporaries of a kernel, except the exchange buffers of encoded results, which are returned."""
         encoded = []
         for operand, version in versions.items() if bucket.memory.on_demand else ():
             if operand.kind == OperandKind.BUFFER and self._transfers.is_encoded(bucket, operand.number, version):

@@ -66,11 +66,16 @@ def refusal(error: Exception, version: int) -> BuildError | ModelError:
             "RX0425", f"no room for the plan's kernels on the GPU: {_one_line(error)}",
             "free memory of the GPU, which other processes may hold, or take a smaller model",
         )  # fmt: skip
-    cuda = f"{version // 1000}.{version % 1000 // 10}"
+    cuda = cuda_version(version)
     return BuildError(
         "RX0536", f"the driver, which is of CUDA {cuda}, does not load the plan's kernels: {_one_line(error)}",
         f"update the driver, or install the NVRTC that matches it: pip install nvidia-cuda-nvrtc-cu{version // 1000}",
     )  # fmt: skip
+
+
+def cuda_version(version: int) -> str:
+    """Format the version number of a driver: 12040 is "12.4"."""
+    return f"{version // 1000}.{version % 1000 // 10}"
 
 
 def _one_line(error: Exception) -> str:

@@ -18,7 +18,10 @@ MEMINFO, CGROUP = Path("/proc/meminfo"), Path("/sys/fs/cgroup")
 
 
 def check_host_memory(schedule: Schedule) -> None:
-    """Raises ModelError (RX0425) if the host has too little memory. Linux would end the process without a message."""
+    """Check the free memory of the host, since Linux would kill the process without a message.
+
+    Raises ModelError (RX0425) if the plan needs more.
+    """
     needed, available = sum(map(host_bytes, schedule.buckets)), available_bytes()
     if available is not None and needed > available:
         raise ModelError(
@@ -41,7 +44,7 @@ def host_bytes(bucket: ScheduledBucket) -> int:
 
 
 def available_bytes() -> int | None:
-    """Return the bytes that the machine and this process's container can still give, or None if they don't say."""
+    """Return the free bytes of the machine or of the container, whichever has fewer, or None if both are unknown."""
     limits = []
     with suppress(OSError, ValueError):
         limits.append(1024 * _number(MEMINFO, "MemAvailable:"))

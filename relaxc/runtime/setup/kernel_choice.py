@@ -23,7 +23,7 @@ REPORT = "please report it, with the output of `relaxc doctor`"
 
 @dataclass(frozen=True)
 class KernelFiles:
-    """The kernels of the plan in `folder`. `library` is the file with its kernels for a CPU, if that is known."""
+    """The kernels of the plan in `folder`. `library` is the file with the CPU's kernels, if it is already known."""
 
     manifest: Manifest
     folder: Path | None
@@ -39,7 +39,7 @@ class KernelFiles:
         return None if self.library is None else str(self.library)
 
     def for_device(self, device: torch.device, dtypes: Collection[str]) -> native.DeviceLibrary:
-        """Load the kernels on an accelerator, and test the kernels for `dtypes`.
+        """Load the kernels on an accelerator, and run the self-test for the kernels of `dtypes`.
 
         Raises BuildError: RX0596 if the self-test fails, RX0597 if the device is not NVIDIA's, and the errors of
         `device_library`.

@@ -10,7 +10,7 @@ from relaxc.schedule.plan_schedule import Schedule
 
 
 def large_block_warnings(manifest: Manifest, schedule: Schedule) -> Iterator[str]:
-    """Yield a warning for each statement with such kernels, which names its largest tensor."""
+    """Yield a warning for each statement with such kernels. The warning names the statement's largest tensor."""
     for number, body in enumerate(manifest.bodies):
         members = (p for bucket in schedule.buckets if bucket.body == number for p in bucket.members)
         largest = max(members, key=lambda p: p.elements, default=None)
@@ -24,7 +24,7 @@ def large_block_warnings(manifest: Manifest, schedule: Schedule) -> Iterator[str
 
 
 def _largest_block(body: BodyPlan, elements: int, workers: int) -> int:
-    """The most elements of a tensor that a kernel treats as one block; 0 if all blocks have a fixed size."""
+    """Return the size of the largest block in a tensor of `elements` elements, or 0 if blocks have a fixed size."""
     units = {exchange.codec.layout.unit for exchange in body.exchanges if exchange.codec is not None}
     has_norm = body.program is not None and any(kernel.computes_norm for kernel in body.program.fused_kernels)
     if has_norm or "tensor" in units:

@@ -11,21 +11,24 @@ from relaxc.units import format_bytes
 
 
 def check_memory(scheduled: ScheduledPlan, device: torch.device) -> None:
-    """Raises ModelError (RX0425) if a GPU has too little free memory for the plan. `device` runs its kernels."""
+    """Check the free memory of `device`, which runs the plan's kernels, if it is a GPU.
+
+    Raises ModelError (RX0425) if the plan needs more.
+    """
     if device.type == "cuda":
         schedule = scheduled.schedule
         use = count_memory(scheduled.manifest, scheduled.parameters.parameters, schedule.workers, schedule.rank)
-        refuse_full(use.total, device)
+        require_free_memory(use.total, device)
 
 
-def refuse_full(needed: int, device: torch.device) -> None:
+def require_free_memory(needed: int, device: torch.device) -> None:
     free, _ = torch.cuda.mem_get_info(device)
     free += torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     if needed > free:
-        raise no_room(needed, free, device)
+        raise memory_error(needed, free, device)
 
 
-def no_room(needed: int, free: int, device: torch.device) -> ModelError:
+def memory_error(needed: int, free: int, device: torch.device) -> ModelError:
     return ModelError(
         "RX0425",
         f"the plan needs {format_bytes(needed)} on {device} beside the model, and {format_bytes(free)} are free",

@@ -1,7 +1,7 @@
 """Runs each kernel of a plan once on the GPU and once on the CPU, on the same bytes, and compares the results.
 
-The test finds a wrong compiler, driver or card before the first step. The model's own values would not do as inputs,
-since some kernels run only after hundreds of steps.
+The test finds a faulty compiler, driver or card before the first step. It uses random inputs instead of the first steps
+of training, since some kernels run only after hundreds of steps.
 """
 
 from __future__ import annotations
@@ -17,18 +17,19 @@ from relaxc.kinds import OperandKind
 from relaxc.manifest import KernelPlan, LaunchPlan, Manifest
 
 WORKERS, ITERATION = 3, 5
+"""Arbitrary arguments for the kernels."""
 LONGEST_BLOCK, REST = 4096, 37
 """A kernel gets one codec block, or at most LONGEST_BLOCK elements of it, and REST further elements."""
 TENSOR_BLOCK = 1024
-"""The elements that stand for the block of a codec `per tensor`."""
+"""The block size that is tested for a codec `per tensor`."""
 SCALARS = 256
-"""More host scalars than any kernel reads."""
+"""The number of host scalars that a kernel gets. No kernel reads more."""
 NOT_NEGATIVE = (OperandKind.CODEC, OperandKind.OPTIMIZER)
-"""The kinds of operands that often hold scales or squares."""
+"""The kinds of operands that get positive inputs, since they often hold scales or squares."""
 F64_TOLERANCE = 1e-11
 """In f64, the last bits of exp, log and powers differ between CUDA's library and the CPU's."""
 F64_MESSAGE_SHARE = 0.25
-"""The share of the bytes of a message that such last bits may change: two of the eight bytes of each number."""
+"""The share of the bytes of an f64 message that may differ for this reason: two of the eight bytes of each number."""
 
 
 class _NoPeers:
@@ -55,14 +56,14 @@ class _Kernel:
         return min(self.launch.per_block or TENSOR_BLOCK, LONGEST_BLOCK) + REST
 
     def encodes_for(self, other: _Kernel) -> bool:
-        """Whether this kernel makes messages that `other` reads, and reads none itself."""
+        """Return whether this kernel writes messages that `other` reads, and reads none itself."""
         mine, theirs = ((k.launch.real_bytes, k.launch.per_block, k.launch.fields) for k in (self, other))
         return self.launch.encodes and self.launch.inputs == "none" and mine == theirs
 
     def run(
         self, engine: native.Engine, device: torch.device, inputs: Sequence[torch.Tensor] = (), seed: int = 0
     ) -> list[torch.Tensor]:
-        """Return the bytes of the message and of each operand after one call."""
+        """Call the kernel once on random operands. Return the bytes of its message and of each operand."""
         random, room = np.random.default_rng(seed), 8 * self.elements  # enough for any type
         operands = [_numbers(random, room, o.kind not in NOT_NEGATIVE).to(device) for o in self.plan.operands]
         output = torch.zeros(2 * room * max(len(self.launch.fields), 1), dtype=torch.uint8, device=device)
@@ -85,7 +86,7 @@ def differing_kernels(
     kernels = [_Kernel(plans[launch.symbol], launch) for launch in manifest.launches if launch.symbol in plans]
     on_cpu, on_device, cpu = kernel_engine(library), kernel_engine(None, device_library), torch.device("cpu")
     for kernel in kernels:
-        # Random bytes are no message: a position of `top` could lie outside of its block.
+        # Inputs come from an encoder. In random bytes, a position of `top` could lie outside of its block.
         encoder = next((other for other in kernels if other.encodes_for(kernel)), None)
         seeds = {"none": (), "one": (1,), "many": (1, 2)}[kernel.launch.inputs]
         if seeds and encoder is None:
@@ -96,7 +97,7 @@ def differing_kernels(
 
 
 def _numbers(random: np.random.Generator, size: int, signed: bool) -> torch.Tensor:
-    """Return `size` bytes that are moderate numbers as f16, bf16, f32 and f64 alike."""
+    """Return `size` random bytes that are finite numbers, whether they are read as f16, bf16, f32 or f64."""
     words = random.integers(0x3E00, 0x4000, size // 2) | random.integers(0, 1 + signed, size // 2) << 15
     return torch.from_numpy(words.astype(np.uint16).view(np.uint8))
 

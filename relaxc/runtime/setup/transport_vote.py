@@ -16,14 +16,14 @@ from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.schedule.pieces import PIECE_SECONDS
 
 LONG_DELAY = PIECE_SECONDS
-"""Seconds, one way. NCCL sends one group of messages after the other, so it waits for the link once for each phase of
-each piece. From this delay on, the waits take longer than the bytes."""
-MEASUREMENTS = 10
-"""A delay counts as long only if it was long so many more times, since a busy machine answers late now and then."""
+"""The one-way delay in seconds above which Gloo is preferred. NCCL sends one group of messages after the other, so each
+phase of each piece waits for the delay. Above this limit, the waits take longer than sending the bytes."""
+DELAY_REPETITIONS = 10
+"""How often a long delay is measured again. The shortest result counts, since a busy machine sometimes answers late."""
 
 
 def transport_vote(checked: CheckedModel, manifest: Manifest, options: AttachOptions, groups: ProcessGroups) -> Vote:
-    """Return this worker's vote. It needs no other worker."""
+    """Return this worker's vote. This is not a collective call."""
     obstacle = _worker_obstacle(checked, options) or plan_obstacle(manifest)
     if obstacle or options.transport != "auto":
         return Vote(options.transport, obstacle)
@@ -36,7 +36,7 @@ def transport_vote(checked: CheckedModel, manifest: Manifest, options: AttachOpt
 def _worker_obstacle(checked: CheckedModel, options: AttachOptions) -> str:
     if checked.parameters.device.type != "cuda":
         return "the model is not on a CUDA device"
-    if options.membership is not None:  # NCCL can't abort safely while it connects, which each change of members needs
+    if options.membership is not None:  # each change of members connects anew, and NCCL can't abort that safely
         return MEMBERSHIP
     if checked.offloads:
         return "the plan is offloaded to the host"
@@ -56,13 +56,13 @@ def plan_obstacle(manifest: Manifest) -> str:
     if any(exchange.codec is not None and exchange.codec.has_decode_check for exchange in exchanges):
         return "the codec has a guard"  # the messages depend on the result of the decode check
     if manifest.exchanges_gradients and any(path.overlap for program in programs for path in program.paths):
-        # The order of the two would follow the order of the gradients, which may differ between workers.
+        # Their launches would interleave in the order in which gradients become ready, which may differ by worker.
         return "the gradient exchange and a program both send during backward()"
     return ""
 
 
 def _has_nccl(group: dist.ProcessGroup | None, device: torch.device) -> bool:
-    """Whether the user's group has one of torch's backends for NCCL, whose names differ: `nccl`, `nccl2` and more."""
+    """Return whether the user's group has an NCCL backend for the device, such as `nccl` or `nccl2`."""
     backends = dist.get_backend_config(group).split(",")  # such as "cpu:gloo,cuda:nccl"
     return any(backend.startswith(f"{device.type}:nccl") for backend in backends)
 
@@ -71,7 +71,7 @@ def _shortest_delay(groups: ProcessGroups) -> float:
     """Return the one-way delay to the store in seconds. One of the workers usually hosts the store."""
     delay = groups.latency
     try:
-        for _ in range(MEASUREMENTS):
+        for _ in range(DELAY_REPETITIONS):
             if delay > LONG_DELAY:
                 delay = min(delay, timeit.timeit(partial(groups.store.check, ["delay"]), number=1) / 2)
     except RuntimeError as error:

@@ -97,7 +97,7 @@ def release_unused(connection: Connection) -> None:
                 on_demand.release(buffer.flat.tensor)
     for programs in () if connection.programs is None else connection.programs.per_optimizer:
         for group in programs.lockstep_groups:
-            programs.executor.memory.between_iterations(group)
+            programs.executor.temporaries.between_iterations(group)
 
 
 def _is_in_flight(connection: Connection, bucket: BoundBucket, temporary: Version) -> bool:

@@ -379,15 +379,15 @@ def die_amid_a_round(job, is_due):
     """End when the first bucket of a program's exchange has been sent, and before the others are."""
     from relaxc.runtime.exchange.transfers import TransferCache
 
-    release = TransferCache.release_bucket
+    send_bucket = TransferCache.send_bucket
 
-    def released(self, sent, bucket):
-        release(self, sent, bucket)
+    def send_and_die(self, sent, bucket):
+        send_bucket(self, sent, bucket)
         if is_due():
             time.sleep(0.5)
             die(job)
 
-    TransferCache.release_bucket = released
+    TransferCache.send_bucket = send_and_die
 
 
 def leave_a_round(_job, is_due):

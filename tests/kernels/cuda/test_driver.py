@@ -169,7 +169,7 @@ def test_the_runtime_and_the_protocol_have_the_same_message_layout(runtime: Any)
 
 
 def test_the_message_about_memory() -> None:
-    error = memory_check.no_room(3_210_000_000, 1_100_000_000, CUDA0)
+    error = memory_check.memory_error(3_210_000_000, 1_100_000_000, CUDA0)
     assert error.code == "RX0425"
     assert error.message == "the plan needs 3.21 GB on cuda:0 beside the model, and 1.10 GB are free"
 
@@ -179,9 +179,9 @@ def test_a_full_gpu_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (1000, 10_000))
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda device: 500)
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda device: 200)
-    memory_check.refuse_full(1300, CUDA0)
+    memory_check.require_free_memory(1300, CUDA0)
     with pytest.raises(ModelError, match="RX0425"):
-        memory_check.refuse_full(1301, CUDA0)
+        memory_check.require_free_memory(1301, CUDA0)
 
 
 def test_a_plan_without_kernels_for_a_device() -> None:
