@@ -11,7 +11,7 @@
 namespace relaxc {
 
 // local() and grad() are copies in host memory. `gradient` is a HostGradient (relaxc/runtime/exchange/offload.py), which
-// copies the gradient in both directions. The hook remains the hook of `on_device`.
+// copies the gradient in both directions. The autograd hook is registered on `on_device`.
 class OffloadedSource final : public GradientSource {
  public:
   OffloadedSource(std::shared_ptr<GradientSource> on_device, at::Tensor local, pybind11::object gradient)

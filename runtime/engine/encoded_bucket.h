@@ -1,5 +1,5 @@
 // The kernels of a delayed bucket of gradients that stays encoded. The reducer runs them itself: it encodes the gradients in
-// their hook, and decodes the result into `.grad` when it is due. So no copy of the gradients waits in between.
+// their hook, and decodes the result into `.grad` when it is due. So it needs no decoded copy during the delay.
 #pragma once
 #include <ATen/core/Tensor.h>
 

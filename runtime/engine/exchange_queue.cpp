@@ -28,8 +28,8 @@ struct NextPhase {
 // An all-reduce needs no help from the exchange thread, so the thread waits for it last.
 constexpr size_t last_slot = std::numeric_limits<size_t>::max();
 
-// The stream of the exchange follows the stream of the training loop, where a collective call of the user may wait for the failed
-// worker. The error must be raised all the same.
+// The longest wait of give_up(). The exchange stream waits for the training stream, where a collective call of the user may be
+// waiting for the failed worker. The error must be raised even then.
 constexpr std::chrono::seconds give_up_limit{5};
 
 uint64_t nanoseconds_since(Clock::time_point start) {
@@ -320,7 +320,7 @@ void ExchangeQueue::finish(const std::shared_ptr<Work>& work) {
 // which comes after phase 1 of piece 1 there, which waits for phase 0 of piece 1 here.
 //
 // If the transport matches messages by their order, no slot runs ahead: the order would depend on when buckets become ready.
-// Messages of the host are then awaited last, so that no launch waits for another worker.
+// Messages in host memory are then awaited last, so that no launch waits for another worker.
 void ExchangeQueue::run_work(Work& work) {
   WorkState state(work);
   const std::vector<Piece>& pieces = state.pieces();
@@ -442,7 +442,8 @@ void ExchangeQueue::mark_complete(Work& work, int bucket) {
 }
 
 void ExchangeQueue::fail(WorkState& state, const std::string& what) {
-  // The caller of a queue that tolerates failures writes the buffers as soon as it sees the failure. Other callers give up first.
+  // If the queue tolerates failures, its caller writes the buffers as soon as it sees the failure, so the stream must be idle by
+  // then. Other callers call give_up() first, which waits for the stream.
   if (tolerates_failures) wait_for_stream();
   record_failure(state.work, {state.work.iteration, state.bucket, state.peer, what});
   completed_.notify_all();

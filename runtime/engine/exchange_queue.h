@@ -50,9 +50,9 @@ class ExchangeQueue {
   bool is_finished(const Work& work) const;
   bool wait_finished(const Work& work, int ms) const;
   bool wait_idle(int ms) const;  // until nothing is in flight, on the host or on a device
-  // NCCL may deadlock unless all workers launch in the same order, over all communicators of a device, including the user's. So
-  // the training loop calls this after push() and mark_ready(), and the launches take their place in the order of its own calls.
-  // Waits until the thread has launched all that is ready, or has failed. Other transports need no wait.
+  // Waits until the thread has launched all buckets that are ready, or has failed. Returns at once unless the transport is NCCL.
+  // NCCL may deadlock unless all workers launch in the same order, over all communicators of a device, including the user's. The
+  // training loop calls this after push() and mark_ready(), so that relaxc's launches are ordered with the loop's own calls.
   bool wait_launched(int ms) const;
 
   // These make the current stream of a device wait as well. Call them after the condition holds on the host.
@@ -151,7 +151,7 @@ class ExchangeQueue {
   // Receives of failed exchanges. Their buffers are kept, because a late message may still be written to them.
   std::vector<std::unique_ptr<Request>> orphaned_requests_;
   bool stopping_ = false;
-  bool thread_ended_ = false;  // and its stream is idle
+  bool thread_ended_ = false;  // the thread has ended, and its stream is idle
   std::thread thread_;
 };
 

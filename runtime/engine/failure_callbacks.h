@@ -27,7 +27,7 @@ struct FailureCallbacks {
   }
 
   // Waits until `condition(ms)` returns true. The condition itself waits, at most `ms`. Returns the seconds that it took.
-  // After a failure the queue is given up, before the exception lets the training loop go on.
+  // After a failure it calls give_up() before it throws, since the training loop may free the gradients afterwards.
   template <typename Condition>
   double wait(ExchangeQueue& queue, Condition condition) const {
     if (condition(0)) return 0;

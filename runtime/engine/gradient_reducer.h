@@ -34,8 +34,8 @@ struct Bucket {
 
 class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
  public:
-  // A schedule has the pieces of all buckets, and as its last piece the exchange of the flags of used parameters. Iterations take
-  // the schedules in turn, which differ in the versions of their messages.
+  // A schedule has the pieces of all buckets, and as its last piece the exchange of the flags of used parameters. Iterations use
+  // the schedules in turn. The schedules differ only in the version of their messages.
   using Schedules = std::vector<std::shared_ptr<const ExchangeSchedule>>;
   GradientReducer(std::shared_ptr<ExchangeQueue> queue, Schedules schedules, Worker worker);
 
@@ -76,7 +76,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   using InFlight = std::pair<double, at::Tensor>;
   std::vector<InFlight> in_flight();  // oldest first
   void restore(uint64_t iterations, const std::vector<InFlight>& in_flight);
-  // Writes the result that waits in this version of a bucket's messages, if any, to the flat buffer, which must have memory.
+  // Decodes the result in this version of a bucket's messages, if there is one, to the flat buffer. The buffer must be allocated.
   void decode_to_buffer(int bucket, size_t version);
 
  private:

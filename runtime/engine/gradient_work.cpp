@@ -32,7 +32,7 @@ void GradientWork::on_complete() {
 }
 
 // The mean of a parameter that no worker used is discarded. It contains the residual of the owner, which is put back.
-// `decoded` has the means of the bucket that was decoded last for this purpose.
+// `decoded` caches the means of one bucket that stays encoded, so that the bucket is not decoded for each parameter.
 void GradientWork::restore_owner_residual(int parameter, Targets& decoded) {
   const Residual& residual = (*residuals_)[parameter];
   if (!residual.owner.defined() || residual.owner.numel() == 0) return;

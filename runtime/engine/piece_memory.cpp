@@ -1,10 +1,12 @@
-// Transient messages have memory only while their piece is near the pipeline, so a few pieces use the same memory in turn.
+// Allocates transient messages shortly before their piece enters the pipeline, and releases them shortly after it has left.
+// So only a few pieces have memory at the same time.
 // `transient_pieces` of relaxc/schedule/message_memory.py counts these pieces.
 #include "engine/work_state.h"
 #include "kernels/on_demand.h"
 
 namespace relaxc {
 
+// Returns whether the receives of `piece` may be posted, which allocates its messages.
 // Another worker starts a piece only after this worker has started the piece `pipeline_depth + 1` before it. So receives that
 // are posted this far ahead delay no message.
 bool ExchangeQueue::may_post(const WorkState& state, size_t piece, size_t started) const {

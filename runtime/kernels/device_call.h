@@ -55,7 +55,7 @@ class DeviceLibrary {
   std::map<std::string, LaunchPlan> launches_;
 };
 
-// The arrays of a kernel's last launch. They hold addresses and sizes, which seldom change, so most launches need no copy.
+// The arguments of a kernel's last launch. These addresses and sizes seldom change, so most launches need no copy to the device.
 struct LastArguments {
   std::vector<char> bytes;
   at::Tensor on_device;

@@ -27,8 +27,8 @@ class GradientSource {
   // Whether `.grad` may be replaced by a view of its bucket, which saves memory and a copy.
   virtual bool grad_as_bucket_view() const = 0;
 
-  // For a source whose grad() is a copy of the user's gradient. fetch_grad() starts to copy, and the values may be used when
-  // they have arrived. store_grad() copies them back.
+  // These functions serve a source whose grad() is a copy of the user's gradient. fetch_grad() starts to update the copy, which
+  // may be used once grad_has_arrived() returns true. store_grad() starts to copy the values back.
   virtual void fetch_grad() {}
   virtual bool grad_has_arrived(bool /*wait*/) { return true; }
   virtual void store_grad() {}

@@ -1,5 +1,5 @@
-// Tensors that have memory only while they are in use. They keep their sizes, so calls stay bound to them.
-// relaxc/runtime/exchange/on_demand.py has the same functions.
+// Allocates and releases the memory of tensors that are used only at times. The tensors keep their sizes, so kernel calls stay
+// bound to them. relaxc/runtime/exchange/on_demand.py is the Python counterpart.
 #pragma once
 #include <ATen/core/Tensor.h>
 #include <c10/core/DeviceGuard.h>
@@ -17,7 +17,7 @@ inline void allocate_memory(const at::Tensor& tensor) {
   storage->set_nbytes(tensor.nbytes());
 }
 
-// Later work of the stream that has allocated the memory may use it again at once.
+// Frees the memory. The stream that allocated it may reuse it at once, so that stream must be ordered after all its uses.
 inline void release_memory(const at::Tensor& tensor) {
   c10::StorageImpl* storage = tensor.storage().unsafeGetStorageImpl();
   storage->set_data_ptr_noswap(at::DataPtr(nullptr, tensor.device()));

@@ -43,7 +43,7 @@ class HostStagedTransport final : public Transport {
  public:
   HostStagedTransport(std::unique_ptr<Transport> inner, c10::Device device) : inner_(std::move(inner)), device_(device) {}
 
-  void begin_group(uint64_t, int) override { sends_.clear(); }  // a group that has failed leaves its messages here
+  void begin_group(uint64_t, int) override { sends_.clear(); }  // drops the messages of a group that has failed
 
   void end_group() override {
     if (sends_.empty()) return;
@@ -84,7 +84,7 @@ class HostStagedTransport final : public Transport {
     return at::empty(like.sizes(), at::TensorOptions().dtype(like.dtype()).pinned_memory(is_asynchronous(device_)));
   }
 
-  // The result may be read after `copied_`.
+  // Starts the copy. The host must wait for `copied_` before it reads the result.
   at::Tensor copy_to_host(const at::Tensor& tensor) {
     at::Tensor host = host_buffer(tensor);
     host.copy_(tensor, /*non_blocking=*/true);
@@ -95,7 +95,7 @@ class HostStagedTransport final : public Transport {
   const std::unique_ptr<Transport> inner_;
   const c10::Device device_;
   std::vector<Send> sends_;  // of the group that has begun
-  StreamEvent copied_;       // follows the last copy to the host
+  StreamEvent copied_;       // recorded after the last copy to the host
 };
 
 }  // namespace

@@ -22,8 +22,8 @@ namespace {
 
 // The shutdown of a communicator waits for the other workers of the machine, which may have failed or may detach much later.
 constexpr std::chrono::seconds shutdown_limit{10};
-// An abort frees the communicator, so it lets a running launch return first. A launch that takes longer waits for a failed
-// worker, and only the abort ends that wait.
+// An abort frees the communicator, so abort() first waits this long for a running launch to return. A launch that takes longer is
+// waiting for a failed worker, and only the abort ends that wait.
 constexpr std::chrono::seconds launch_limit{1};
 
 // A group of messages, or an all-reduce.
@@ -141,7 +141,7 @@ class NcclTransport final : public Transport {
     return std::make_unique<NcclRequest>(launch_);
   }
 
-  // The timeout includes `call`, which blocks while NCCL connects to a peer for the first message.
+  // Launches with `call`. The timeout includes the call itself, which blocks while NCCL connects to a peer for the first message.
   template <typename Call>
   void start(Call call) {
     watchdog_.add({iteration_, bucket_, [launch = launch_, device = device_] {
@@ -154,7 +154,7 @@ class NcclTransport final : public Transport {
     launch_->has_work = true;
   }
 
-  // A shutdown that takes too long goes on in its thread, which keeps the group.
+  // Shuts the communicator down in a thread. After `shutdown_limit` the thread is detached, and keeps the group alive.
   void shut_down() {
     std::packaged_task<void()> task([group = group_, backend = backend_, device = device_] {
       c10::DeviceGuard guard(device);

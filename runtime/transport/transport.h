@@ -34,10 +34,10 @@ class Transport {
   // same order, with matching messages.
   virtual bool matches_by_order() const { return false; }
 
-  // A transport on a device does not make the host wait for a request, so a result may be used only when the launches before it
-  // are confirmed. launches() counts the groups and sums so far. wait_confirmed() returns true as soon as so many have succeeded,
-  // and false after `ms`. If one fails or does not end within the timeout, the transport calls `on_failure`, from any thread,
-  // and aborts.
+  // With NCCL, Request::wait() blocks the stream and not the host. So a result may be used only after the host has confirmed that
+  // all launches before it have succeeded. launches() returns the number of groups and all-reduces so far. wait_confirmed()
+  // returns true as soon as the first `launches` of them have succeeded, and false after `ms`. If a launch fails or does not end
+  // within the timeout, the transport calls `on_failure`, from any thread, and aborts.
   virtual uint64_t launches() const { return 0; }
   virtual bool wait_confirmed(uint64_t /*launches*/, int /*ms*/) { return true; }
   std::function<void(uint64_t iteration, int bucket, const std::string& what)> on_failure;

@@ -30,7 +30,7 @@ class Watchdog {
   }
   ~Watchdog() { join(); }
 
-  // Confirms nothing more. Any thread may call it.
+  // Stops the thread, so that no further entry is confirmed. Any thread may call it.
   void stop() {
     {
       std::lock_guard<std::mutex> lock(mutex_);

@@ -1,4 +1,4 @@
-// What a test sees of the stand-in: its settings, its counters and its reports. tests/support/gpu.py is the other side.
+// The stand-in's interface for tests: its settings, its counters and its reports. tests/support/gpu.py calls it from Python.
 #pragma once
 #include <cstdint>
 #include <string>

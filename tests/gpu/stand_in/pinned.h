@@ -1,5 +1,5 @@
-// Pinned memory of the host. The host's own accesses can't be watched, so copies behave as badly as CUDA allows: a copy to the host
-// arrives only when the host has learned of its end, and the source of a copy to the device must stay unchanged until then.
+// Pinned memory of the host. The stand-in can't see the host's accesses, so it makes copies as late as CUDA allows. A copy to the
+// host arrives only when the host has observed its end, and the source of a copy to the device must stay unchanged until then.
 #pragma once
 #include <cstddef>
 #include <memory>

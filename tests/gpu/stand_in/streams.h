@@ -1,6 +1,6 @@
-// Streams and events. An idle stream runs an operation at once, on the calling thread; behind NCCL a thread of the stream runs it.
-// An operation is ordered after the earlier operations of its stream, after the events that the stream has waited for, and after all
-// that any thread of the host has learned to have ended.
+// Streams and events. An idle stream runs an operation at once, on the calling thread. Operations that follow an NCCL call
+// run on the stream's own thread. An operation is ordered after the earlier operations of its stream, after the events that the
+// stream has waited for, and after all operations whose end any thread of the host has observed.
 #pragma once
 #include <functional>
 #include <memory>
@@ -33,9 +33,9 @@ std::shared_ptr<Marker> record(Stream& stream);
 void stream_wait(Stream& stream, const std::shared_ptr<Marker>& marker, bool orders = true);
 void host_wait(Marker& marker);
 void host_wait_for_device();
-// Whether the stream has passed the marker. The first answers are no, since a quick yes would order operations by luck.
+// Whether the stream has passed the marker. The first queries return false, since an early true would hide a missing wait.
 bool poll(Marker& marker);
-// Waits for the stream for the stand-in's own purposes. The host learns nothing from it.
+// Waits for the stream for the stand-in's own purposes. The race detector does not count this wait.
 void drain(Stream& stream);
 
 }  // namespace stand_in

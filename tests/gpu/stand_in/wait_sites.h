@@ -1,4 +1,4 @@
-// Tells from which places of a library the program makes streams wait, and ignores the waits of some places.
+// Records the call sites from which a library makes streams wait, and hides the waits of chosen sites from the race detector.
 // A test shows with this that each wait of the runtime is needed, without compiling the runtime again.
 #pragma once
 

@@ -30,7 +30,7 @@ class Communicator {
 
   ncclResult_t connect(const std::string& name);
   ncclResult_t launch(std::vector<NcclKernel> kernels);
-  // Returns a number of each rank. Collective, on the host. Returns nothing if the communicator fails.
+  // Gathers one number from each rank. Collective, on the host. Returns nothing if the communicator fails.
   std::vector<int64_t> gather_on_host(int64_t own);
   // A name on which all ranks agree, for the communicators of the next split.
   std::string next_split_name() { return name_ + "/" + std::to_string(++splits_); }

@@ -12,7 +12,7 @@ namespace stand_in {
 
 class LaunchOrder {
  public:
-  // Notes which launch of this process has met which launch of the peer in a completed message.
+  // Records, for a completed message, the launch of this process and the launch of the peer that it belonged to.
   void check(const Message& message, const void* communicator, const std::string& name) {
     std::lock_guard lock(mutex_);
     auto& meetings = by_process_[message.peers.process];
