@@ -42,7 +42,7 @@ def test_training_goes_on_without_the_store_and_an_empty_store_gets_the_run_back
 
 @pytest.mark.parametrize("spec", one_in(2, ["ready", "none"]))
 def test_training_goes_on_while_the_store_is_frozen(run: Run, spec: str) -> None:
-    run.job["patches"] = {f"{STORE}.PATIENCE": 3.0}
+    run.job["patches"] = {f"{STORE}.CALL_TIMEOUT": 3.0}
     server = run.start_store()
     run.begin(spec)
     os.kill(server.pid, SIGSTOP)

@@ -159,7 +159,7 @@ class Matchmaker:
     @property
     def store_is_away(self) -> bool:
         """Whether the store of a membership is lost for now. The thread then waits for it, and matches nobody."""
-        return isinstance(self.store, ViewStore) and self.store.is_away()
+        return isinstance(self.store, ViewStore) and self.store.is_unavailable()
 
     def check(self) -> None:
         """Raises an error if the matchmaker can't work any more.

@@ -52,7 +52,7 @@ class Answer(NamedTuple):
     waits: bool
     """Whether it waits for other workers."""
     stuck: float = 0.0
-    """The seconds in which it has had no event of its loop, and has not waited for other workers either."""
+    """The seconds since the last event of its loop, or since its last wait for other workers if that is later."""
 
 
 class NoAnswer(Enum):

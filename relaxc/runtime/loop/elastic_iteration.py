@@ -82,6 +82,7 @@ class ElasticIteration(Iteration):
             self._run(super().pre_module_forward, module)
 
     def enter_view(self) -> None:
+        """Begin an iteration, in the next view if the current one has ended. Does nothing within an iteration."""
         if not self._between_iterations or self.paused or not torch.is_grad_enabled():
             return
         if self._stepped:
@@ -129,7 +130,7 @@ class ElasticIteration(Iteration):
         self._run(super().backward_done)
 
     def pre_step(self, number: int, optimizer: torch.optim.Optimizer, closure: Closure | None) -> Closure | None:
-        self._leave_if_sick(has_stepped=False)
+        self._end_view_if_not_finite(has_stepped=False)
         replaced: Closure | None = self._run(super().pre_step, number, optimizer, closure)
         if not self.left_out:
             return replaced
@@ -138,8 +139,8 @@ class ElasticIteration(Iteration):
         self._hide_gradients(number, optimizer)
         return None
 
-    def _leave_if_sick(self, has_stepped: bool) -> None:
-        """End the view before this worker sends values that aren't finite. The next handover heals the worker."""
+    def _end_view_if_not_finite(self, has_stepped: bool) -> None:
+        """End the view before this worker sends values that aren't finite. The next handover replaces them."""
         if not self.left_out and not self.guard.is_healthy(has_stepped):
             self._failures.view_ended = True
 
@@ -157,7 +158,7 @@ class ElasticIteration(Iteration):
 
     def post_step(self, number: int) -> None:
         self._restore_gradients(number)
-        self._leave_if_sick(has_stepped=True)
+        self._end_view_if_not_finite(has_stepped=True)
         if self._exchanges_gradients and not self.left_out:
             self._progress.add_results(self._membership.view.number, 1)
         self._run(super().post_step, number)
@@ -165,7 +166,7 @@ class ElasticIteration(Iteration):
 
     def skipped_step(self, number: int) -> None:
         """Count a skipped step too, so that all workers have the same number of iterations."""
-        self._leave_if_sick(has_stepped=False)
+        self._end_view_if_not_finite(has_stepped=False)
         self._run(super().skipped_step, number)
         if not self._between_iterations:
             self._finish_step(number)

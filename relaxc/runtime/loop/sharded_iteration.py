@@ -17,8 +17,10 @@ from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 
 
 class ShardedIteration(ElasticIteration):
-    """An exchange may complete on one shard and fail on another, and each shard notices the end of a view at another
-    moment. So the shards tell each other before a forward pass, after a backward pass, and before and after a step.
+    """Lets the shards of a replica agree on the end of a view.
+
+    An exchange may complete on one shard and fail on another, and each shard notices the end of a view at a different
+    moment. So the shards exchange a flag before a forward pass, after a backward pass, and before and after a step.
 
     A shard that decided alone would wait in a change of the members while the others wait for it in FSDP.
     """
@@ -47,7 +49,7 @@ class ShardedIteration(ElasticIteration):
         super().pre_forward(module)
 
     def gradient_ready(self, _parameter: torch.Tensor) -> None:
-        """Called for each gradient. Unlike the reducer's hooks, it is also called in an iteration that is left out."""
+        """Schedule `_end_backward`. Unlike the reducer's hooks, this hook also runs in a left-out iteration."""
         if not self._is_in_backward:
             self._is_in_backward = True
             _after_backward(lambda: _after_backward(self._end_backward))  # twice, to come after the reducer
@@ -59,7 +61,9 @@ class ShardedIteration(ElasticIteration):
         """
         self._is_in_backward = False
         self._agree()
-        for source in self._sources if self.left_out else ():
+        if not self.left_out:
+            return
+        for source in self._sources:
             if source.grad is None:
                 source.grad = torch.zeros_like(source.local)
 

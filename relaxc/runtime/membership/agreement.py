@@ -1,4 +1,4 @@
-"""Carries out the protocol for one process: compares what it wants with the log, and says which records are missing.
+"""Runs the membership protocol for one process: finds the records that this process still has to write to the log.
 
 The watcher's thread calls `Agreement.step`. Since each step begins from the log, a record that the store has lost is
 written again.
@@ -31,17 +31,17 @@ from relaxc.runtime.membership.protocol import (
     preferred_view,
 )
 from relaxc.runtime.membership.store import RunStore
-from relaxc.runtime.membership.verdicts import FRESH, Limits, Timers, Verdicts
+from relaxc.runtime.membership.verdicts import MAX_ANSWER_AGE, Limits, Timers, Verdicts
 from relaxc.runtime.membership.view import Member, View
 
 RETURN_TIME = 2.0
-"""Seconds in which the members of a run find a store that has started again. No new run begins in a store before."""
+"""Seconds that the members of a run need to find a restarted store. No new run begins in a store during this time."""
 REACH_EACH_OTHER = "let the workers reach each other on all ports, and set GLOO_SOCKET_IFNAME to the network interface"
 
 
 @dataclass
 class Request:
-    """The training thread waits for the next view. `iteration` is the argument of `Membership.change`."""
+    """The training thread's request for the next view. `iteration` is the argument of `Membership.change`."""
 
     iteration: int | None
     since: float = field(default_factory=time.monotonic)
@@ -58,42 +58,47 @@ class Agreement:
         self.last_iteration: int | None = None
         """The number of iterations after which this process leaves."""
         self.is_detaching = self.is_done = False
-        self.farewell: str | None = None
-        """The reason why this process ends its part in the run now."""
+        self.leave_reason: str | None = None
+        """Set to the reason when this process leaves the run at once."""
         self.has_left = False
-        """Whether the log shows the farewell."""
-        self._entered, self._run_iteration, self._has_written = View(0), 0, False
+        """Whether the log shows that this process has left."""
+        self._entered = View(0)
+        """The last view that the training thread has received."""
+        self._run_iteration, self._has_written = 0, False
         self._wait_log, self._checked_at = WaitLog(member.name), time.monotonic()
         self._follow(View(0))
 
     def _follow(self, view: View) -> None:
-        """Go on with the log of `view`."""
+        """Switch to the log of `view`, and reset all timers."""
         self.view, self._timers, self._logged = view, Timers(), set[str]()
         self._verdicts = Verdicts(self._member, self._tracker, self._limits)
 
     # --- the published view
 
     def restore(self, iteration: int) -> None:
-        """Write back what the store may have lost. Called after each new connection, with this worker's iterations."""
+        """Write the keys that the store may have lost. Called after each new connection.
+
+        This worker has finished `iteration` iterations.
+        """
         self._store.set(f"facts/{self._member.facts}", msgspec.json.encode(self._facts))
         known = max(self._run_iteration, self.view.lost_iterations, self._iterations_of(self.view, iteration))
         self._store.read_view()
         if known and self._store.published == View(0):
             self._store.set("iteration", b"%d" % known)
-        self._follow(self.view)  # the times of this view begin anew
+        self._follow(self.view)  # the time without a store must not count against any process
         self.publish(self.view, iteration)
 
     def _iterations_of(self, view: View, iteration: int) -> int:
-        """How many iterations the run of `view` has finished at least, if this worker has finished `iteration`."""
+        """Return a lower bound of the iterations of `view`'s run, given this worker's own `iteration`."""
         return max(view.iteration, iteration if view.run and view.run == self._entered.run else 0)
 
     def publish(self, view: View, iteration: int) -> None:
-        """Publish `view` unless the store has a better one, and follow the view that the store then has."""
+        """Publish `view` unless `preferred_view` chooses the view in the store, and follow the chosen view."""
         while (published := self._store.published) != view:
             found = published or View(0)
             is_other_run = bool(view.number and found.number) and view.run != found.run
-            of_found = max(found.iteration, self._store.read_iteration()) if is_other_run else 0
-            view = preferred_view(view, found, self._iterations_of(view, iteration), of_found)
+            found_iterations = max(found.iteration, self._store.read_iteration()) if is_other_run else 0
+            view = preferred_view(view, found, self._iterations_of(view, iteration), found_iterations)
             if view == found:
                 break
             self._store.replace_view(view)
@@ -104,22 +109,26 @@ class Agreement:
     # --- the log
 
     def to_ask(self, tally: Tally) -> dict[Process, float]:
-        """The processes whose answers the next steps need (Verdicts.to_ask)."""
-        waits_since = request.since if (request := self.request) is not None else 0.0 if self.is_done else None
+        """Return the processes whose liveness sockets to ask, as `Verdicts.to_ask` does."""
+        request, waits_since = self.request, None
+        if request is not None:
+            waits_since = request.since
+        elif self.is_done:
+            waits_since = 0.0
         is_concerned = self._member.id in tally.present or request is not None
         return self._verdicts.to_ask(tally, waits_since) if is_concerned else {}
 
     def step(self, tally: Tally, iteration: int, is_training: bool) -> list[Record]:
         """Act on the log of `self.view`, and return the records to append to it.
 
-        This worker has finished `iteration` iterations. `is_training` tells whether the last one was recent.
+        This worker has finished `iteration` iterations. `is_training` tells whether its last iteration was recent.
         """
         self._log_losses(tally)
         if tally.next_view is not None:
             self.publish(tally.next_view, iteration)
         request, own = self.request, self._member.id
-        if self.farewell is not None:
-            return self._say_farewell(tally, self.farewell) if self.view == tally.view else []
+        if self.leave_reason is not None:
+            return self._departure_records(tally, self.leave_reason) if self.view == tally.view else []
         if request is not None and self.view != self._entered and self.view.rank(own) is not None:
             self._entered, self.request = self.view, None
             request.view.set_result(self.view)
@@ -150,35 +159,38 @@ class Agreement:
             records.append(Done(own))
         return records
 
-    def _say_farewell(self, tally: Tally, reason: str) -> list[Record]:
+    def _departure_records(self, tally: Tally, reason: str) -> list[Record]:
+        """Return the records by which this process declares itself lost. Sets `has_left` once none is needed."""
         own = self._member.id
         is_known = own in tally.present or own in tally.applicants
-        if tally.is_finished or (not is_known and (self._has_written or not self.view.number)):
+        has_nothing_to_report = not is_known and (self._has_written or not self.view.number)
+        if tally.is_finished or has_nothing_to_report:
             self.has_left = True
             return []
         self._has_written = True
-        return [
-            *([] if is_known else [Application(self._member)]),
-            Lost(own, own, reason),
-        ]  # the members log the reason
+        # The members ignore the records of an unknown process, so it applies first. They then log its reason.
+        application = [] if is_known else [Application(self._member)]
+        return [*application, Lost(own, own, reason)]
 
     def _ask_to_join(self, tally: Tally, request: Request) -> list[Record]:
-        """Application, and join when all present processes and this one have reached each other."""
+        """Return an `Application` first, and a `Join` once this process and all present ones reach each other."""
         own, (silent, timeout), now = self._member.id, self._limits, time.monotonic()
         if not self.view.number:
             is_early = now - (self._store.connected_at or now) < RETURN_TIME and not tally.count
             return [] if is_early or self._store.published is None else self._join(request)
         self._refuse_unreachable(tally, request)
-        has_applied = self._timers.seconds("applied", own in tally.applicants)
-        if not 0 <= has_applied < 2 * max(silent, FRESH):  # applying again shows whether the members are still alive
+        since_application = self._timers.seconds("applied", own in tally.applicants)
+        # A repeated application shows whether the members are still alive.
+        if not 0 <= since_application < 2 * max(silent, MAX_ANSWER_AGE):
             self._timers.pop("applied", None)
             self._has_written = True
             return [Application(self._member)]
         for id, history in self._verdicts.histories(tally).items():
-            if tally.owes_links(id) or own in tally.unreached(id) or history.no_answer or history.answer is None:
+            reaches_this_process = not tally.owes_link_report(id) and own not in tally.unreached(id)
+            if not reaches_this_process or history.no_answer or history.answer is None:
                 return list(self._verdicts.of_applicant(tally))
             if history.answer.stuck > silent and now - request.since < timeout:
-                return []  # the other members would have to wait for this one
+                return []  # a join would make all members wait for the member that hangs
         return self._join(request)
 
     def _join(self, request: Request) -> list[Record]:
@@ -194,11 +206,11 @@ class Agreement:
         """
         own, histories, is_new = self._member.id, self._verdicts.histories(tally), not self._entered.number
         is_late = time.monotonic() - request.since > self._limits.timeout
-        unreached = {id: h for id, h in histories.items() if h.no_answer is not None and not tally.owes_links(id)}
+        unreached = {id: h for id, h in histories.items() if h.no_answer is not None and not tally.owes_link_report(id)}
         if any(is_late or (is_new and history.silence >= self._limits.silent) for history in unreached.values()):
             names = ", ".join(f"{tally.present[id].name} at {tally.present[id].process.address}" for id in unreached)
             raise ExchangeError("RX0652", f"this worker can't connect to {names}", REACH_EACH_OTHER)
-        was_stopped, self._checked_at = time.monotonic() - self._checked_at > FRESH, time.monotonic()
+        was_stopped, self._checked_at = time.monotonic() - self._checked_at > MAX_ANSWER_AGE, time.monotonic()
         if own in tally.refused and (is_new or is_late) and not was_stopped:
             message = f"the members of the run can't connect to this worker at {self._member.process.address}"
             raise ExchangeError("RX0652", message, REACH_EACH_OTHER)
@@ -228,17 +240,17 @@ class Agreement:
         return refusal(self._member, self._facts, other, self._store.get(f"facts/{other.facts}"))
 
     def _too_few(self, tally: Tally) -> ExchangeError:
-        if different := [member for member in tally.present.values() if member.terms != self._member.terms]:
+        if different := [member for member in tally.present.values() if member.signature != self._member.signature]:
             return self._refusal(different[0])
         lost = "".join(f"; {tally.processes[id].name} is lost: {reason}" for id, reason in tally.lost.items())
         message = f"{len(tally.reports)} of at least {self._member.min_workers} workers"
         help = "start more workers, or lower `min_workers`"
         return ExchangeError("RX0650", f"{message} within {self._limits.timeout:g} s{lost}", help)
 
-    # --- the lines of the user's log
+    # --- messages for the logger
 
     def _describe(self, tally: Tally, obstacle: str | None) -> str:
-        """Say what this process waits for."""
+        """Return a description of the processes or the event that this process waits for."""
         if self._store.published is None:
             return "a member that repairs the malformed key `view` in the store"
         if obstacle == "workers":
@@ -251,20 +263,23 @@ class Agreement:
         """Log each lost or refused process on the first remaining process, and a lost process also on itself."""
         own, is_first = self._member.id, next(iter(tally.present), None) == self._member.id
         for id, reason in tally.lost.items():
-            if (is_first or (id == own and self.farewell is None)) and self._is_news(f"lost {id}"):
+            if (is_first or (id == own and self.leave_reason is None)) and self._should_log(f"lost {id}"):
                 name = self.view.describe(tally.processes[id])
                 if reason == LEFT:
                     logger.info("%s has left the run", name)
                 else:
                     logger.warning("%s is lost: %s", name, reason)
-        for id, (member, reason) in tally.refused.items() if is_first else ():
-            if self._is_news(f"refused {id}"):
+        for id, (member, reason) in tally.refused.items():
+            if is_first and self._should_log(f"refused {id}"):
                 logger.warning("%s can't join: %s", member.name, reason)
-        for id, member in tally.present.items() if own in tally.present and not self.view.number else ():
-            if member.terms != self._member.terms and self._is_news(f"differs {id}"):
+        if self.view.number or own not in tally.present:
+            return
+        for id, member in tally.present.items():
+            if member.signature != self._member.signature and self._should_log(f"differs {id}"):
                 logger.warning("this worker can't begin a run with %s: %s", member.name, self._refusal(member).message)
 
-    def _is_news(self, event: str) -> bool:
+    def _should_log(self, event: str) -> bool:
+        """Return True the first time that `event` occurs in the current view."""
         is_new = event not in self._logged
         self._logged.add(event)
         return is_new

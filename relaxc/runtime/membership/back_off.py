@@ -1,4 +1,4 @@
-"""How long a process waits before it joins, if the ones before it have failed again and again.
+"""Delays the join of a restarted worker whose previous processes have failed repeatedly.
 
 The other workers stop for each process that joins, and once more when it fails.
 """
@@ -39,13 +39,16 @@ def count_start(previous: Start | None, now: float, process: Process) -> Start:
 
 
 def seconds_to_wait(start: Start) -> float:
-    """0, then 60, 120, 240 and so on."""
+    """Return 0 for the first `FREE_STARTS` starts, and then 60, 120, 240 and so on."""
     extra = start.count - FREE_STARTS
     return min(60.0 * 2.0 ** min(extra - 1, 10), MAX_WAIT) if extra > 0 else 0.0
 
 
 def wait_before_joining(previous: bytes, name: str, process: Process) -> bytes:
-    """Wait if the processes before this one have failed again and again. `previous` and the result are a `Start`."""
+    """Wait if this worker's previous processes have failed repeatedly.
+
+    `previous` is the last `Start` of this worker as JSON, and the result is the new one.
+    """
     try:
         start = count_start(msgspec.json.decode(previous, type=Start), time.time(), process)
     except (msgspec.DecodeError, ValueError):  # there is none, or it is malformed

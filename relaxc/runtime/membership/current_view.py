@@ -15,8 +15,8 @@ from relaxc.runtime.membership.view import View
 
 POLL_INTERVAL = 0.02
 """Seconds."""
-AWAY_AFTER = 2.0
-"""Seconds without an answer after which the store counts as away."""
+UNAVAILABLE_AFTER = 2.0
+"""Seconds without an answer after which the store counts as unavailable."""
 
 T = TypeVar("T")
 
@@ -33,10 +33,13 @@ class CurrentView:
         self.view, self.connection = view, connection
         self.has_ended = self.is_aborted = self.is_excluded = False
         self.last_iteration = inf
-        """The view ends after so many iterations of the run, because a member leaves then."""
+        """The view ends after this many iterations of the run, because a member leaves then."""
         self.last_exchange = inf
-        """The same number, but also if too few members would remain. The view then ends only in a wait for an exchange:
-        a forward pass after the end of the loop must not make this worker wait for new members."""
+        """Exchanges of later iterations than this one fail, because a member has left by then.
+
+        Unlike `last_iteration`, it is also set if fewer than `min_workers` would remain. The view then ends only when
+        an exchange waits, so that a forward pass after the end of the loop doesn't wait for new members.
+        """
         self.begun = 0
         """How many iterations of the run this worker has begun. 0 until its first iteration in this view."""
         self.abort_connections: Callable[[], None] | None = None
@@ -51,30 +54,31 @@ class CurrentView:
 
 
 class ViewStore(Store):
-    """The keys of one view, for torch.distributed and the plan. While the store is away, each call waits for it.
+    """The keys of one view, for torch.distributed and the plan. Calls wait while the store is unavailable.
 
     Every wait ends with StaleViewError when the view does. So a member that fails while process groups connect doesn't
     block them until the timeout.
     """
 
     def __init__(self, current: CurrentView, prefix: str, timeout: float, for_connecting: bool = True) -> None:
-        """Unless the keys are `for_connecting`, they can be used until the view's connections are aborted."""
+        """With `for_connecting`, waits fail when the view ends. Otherwise they fail only when it is aborted."""
         super().__init__()
         self._current, self._timeout, self._for_connecting = current, timeout, for_connecting
         self._prefix = f"view/{current.view.number}/{prefix}/"
 
-    def is_away(self) -> bool:
-        return self._current.connection.is_away(AWAY_AFTER)
+    def is_unavailable(self) -> bool:
+        return self._current.connection.is_unavailable(UNAVAILABLE_AFTER)
 
     def _call(self, function: Callable[[Any], T]) -> T:
         return self._current.connection.call(function, self._check_wait)
 
     def _check_wait(self, seconds: float) -> None:
-        if (self._current.has_ended and self.is_away()) or seconds > self._timeout:
+        if (self._current.has_ended and self.is_unavailable()) or seconds > self._timeout:
             raise StaleViewError(f"the store was lost in view {self._current.view.number}")
 
     def _check_view(self) -> None:
-        if self._current.has_ended if self._for_connecting else self._current.is_aborted:
+        is_stale = self._current.has_ended if self._for_connecting else self._current.is_aborted
+        if is_stale:
             raise StaleViewError(f"view {self._current.view.number} has ended")
 
     def set(self, key: str, value: str) -> None:

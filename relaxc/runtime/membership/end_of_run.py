@@ -1,7 +1,7 @@
 """detach() with a membership: a member stays until no other member needs it.
 
-A member that has left out the last iteration needs the state of the leaver, which then stays for one more view. A
-member that has finished that iteration and goes on needs nothing: it ends the view, and so releases the leaver.
+If another member has left out the last iteration, it needs the state of the leaving member, which then stays for one
+more view. If another member has finished that iteration and trains on, it ends the view, and the leaving member can go.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ def finish(membership: Membership, change_view: Callable[[], None]) -> None:
     try:
         if replica.shard == 0:
             _wait_for_members(membership, change_on_all_shards)
-        while replica.any(False):  # only shard 0 passes True, and only the other shards are here then
+        while replica.any(False):  # the other shards follow each change of shard 0, until it passes False too
             change_view()
     except ExchangeError as error:
-        if error.code != "RX0651":  # else the run has finished, since the member that needed this worker is lost
+        if error.code != "RX0651":  # RX0651: the member that needed this worker is lost, so the run has finished
             raise
 
 
@@ -53,10 +53,10 @@ def _wait_for_members(membership: Membership, change_view: Callable[[], None]) -
     watcher.poller.wake()
     while time.monotonic() - started < limits.timeout:
         current, tally = membership.current, watcher.tally
-        is_read = tally.view == current.view
-        if current.is_excluded or (is_read and (tally.is_finished or own in tally.lost)):
+        is_tally_current = tally.view == current.view
+        if current.is_excluded or (is_tally_current and (tally.is_finished or own in tally.lost)):
             return
-        if is_read and any(member.id in tally.reports for member in current.view.members):
+        if is_tally_current and any(member.id in tally.reports for member in current.view.members):
             change_view()
         elif timers.seconds("in vain", _waits_in_vain(membership, tally)) > limits.silent:
             return
@@ -65,10 +65,10 @@ def _wait_for_members(membership: Membership, change_view: Callable[[], None]) -
 
 
 def _waits_in_vain(membership: Membership, tally: Tally) -> bool:
-    """Whether the store is away, or a member waits in a call that this worker has not made, such as consensus()."""
+    """Whether the store is unavailable, or a member waits in a call that this worker won't make, like consensus()."""
     answers = (membership.tracker[m.process].answer for id, m in tally.present.items() if id not in tally.leaves)
     is_awaited = any(answer and answer.waits and answer.iteration >= membership.iteration for answer in answers)
-    return is_awaited or membership.watcher.store.shared.is_away(1.0)
+    return is_awaited or membership.watcher.store.shared.is_unavailable(1.0)
 
 
 def _describe_awaited(tally: Tally) -> str:

@@ -12,7 +12,7 @@ from relaxc.errors import ExchangeError
 from relaxc.runtime.membership.view import Member
 
 Facts = Mapping[str, str | list[str]]
-"""Facts are compared in their order. The value of a fact is a string, or a list whose first different item is named."""
+"""Facts are compared in their order. If a value is a list, an error names the first item that differs."""
 
 
 def hash_of(facts: Facts) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import ipaddress
 import os
 import socket
 import sys
@@ -34,7 +33,7 @@ from relaxc.runtime.membership.facts import Facts, hash_of
 from relaxc.runtime.membership.process_end import ProcessEnd, terminate
 from relaxc.runtime.membership.protocol import LEFT
 from relaxc.runtime.membership.replica import Replica, ShardedReplica
-from relaxc.runtime.membership.store import RunStore, StoreLostError, open_store
+from relaxc.runtime.membership.store import RunStore, StoreLostError, open_store, refuse_loopback
 from relaxc.runtime.membership.store_connection import read
 from relaxc.runtime.membership.verdicts import Limits, Timers
 from relaxc.runtime.membership.view import View
@@ -44,8 +43,8 @@ from relaxc.runtime.membership.watcher import EXIT_TIMEOUT, Watcher, poll_interv
 class Membership:
     """This process's part in a run whose workers come and go. It replaces `init_process_group`.
 
-    A process isn't a member yet when this object exists: all others have to wait for a process that joins, so it
-    announces itself with its first `change()`, which `attach(membership=)` calls as soon as the model and the plan are
+    Creating this object doesn't make the process a member, because all members have to wait while a process joins. The
+    process joins in its first `change()`, which `attach(membership=)` calls as soon as the model and the plan are
     ready. `view`, `rank`, `workers` and the default process group of torch.distributed exist from then on.
     """
 
@@ -61,7 +60,7 @@ class Membership:
         self.min_workers, self.timeout, self.backend = min_workers, to_timedelta(timeout), backend
         self.limits, self.replica = Limits(silent, self.timeout.total_seconds()), replica or Replica()
         self.facts: Facts = {}
-        """The facts that must be equal on all members. They count when this process first joins."""
+        """The facts that must be equal on all members. They are compared when this process first joins."""
         self._slot = f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '')}"
         self._member = self.replica.member(self._slot + ("" if "LOCAL_RANK" in os.environ else f"pid{os.getpid()}"))
         self.tracker = Tracker()  # shared by all views, so that a silence is not timed anew in each view
@@ -72,8 +71,8 @@ class Membership:
         self._default_store: ViewStore | None = None
         """Keeps the Python store alive. torch holds only its C++ base object, which calls the Python methods."""
         self._iteration_seconds = inf
-        """The time of the fastest recent iterations."""
-        self._end = ProcessEnd(self.limits, lambda: self.current.is_excluded, self._give_notice, self._say_farewell)
+        """The duration of the fastest recent iteration."""
+        self._end = ProcessEnd(self.limits, lambda: self.current.is_excluded, self._announce_leave, self._leave_now)
         atexit.register(self._stop_threads)
         try:
             self._wait(lambda: self._has_store)
@@ -98,7 +97,8 @@ class Membership:
     @iteration.setter
     def iteration(self, iteration: int) -> None:
         watcher, now = self.watcher, time.monotonic()
-        if iteration and not watcher.iteration and self.current.begun and not self.current.view.iteration:
+        is_new_run = not watcher.iteration and not self.current.view.iteration
+        if iteration and is_new_run and self.current.begun:
             # From now on, new processes must not begin the run anew, even if all members are killed at once.
             self._try_store(lambda store: store.set("iteration", str(iteration)))
         self._iteration_seconds = min(now - watcher.iteration_ended, 1.1 * self._iteration_seconds + 1e-4)
@@ -109,7 +109,7 @@ class Membership:
         """The store of the run.
 
         Returns:
-            A `torch.distributed.Store` with the keys of this run only. A new one replaces it when the store was lost.
+            A `torch.distributed.Store` with the keys of this run only. It is replaced after a lost connection.
 
         Example:
             >>> membership.store.set("best_loss", "0.25")
@@ -200,8 +200,8 @@ class Membership:
         Raises:
             ExchangeError: RX0600 if `init_process_group` was called, RX0601, RX0653 or RX0740 if this worker differs
                 from the members, RX0604 if the store is lost until the timeout, RX0650 if there are fewer than
-                `min_workers` until the timeout, RX0651 if the run has finished, RX0652 if this
-                worker and a member can't reach each other, RX0721 if the members don't answer its request to join.
+                `min_workers` until the timeout, RX0651 if the run has finished, RX0652 if this worker and a member
+                can't reach each other, RX0721 if the members don't answer this worker's request to join.
 
         Example:
             >>> membership = relaxc.membership(address, run="without a plan")
@@ -223,7 +223,7 @@ class Membership:
         self._end.catch_sigterm()
         if not self.replica.is_sharded:
             _close_default_group()
-        view = self.replica.on_first(lambda: self._agree(iteration), View)
+        view = self.replica.on_first_shard(lambda: self._agree(iteration), View)
         self._wait(lambda: self._has_store)
         self.current = CurrentView(view, self.watcher.store.shared)
         self.detector = self.replica.make_detector(view, self.rank, self.limits.silent, self.tracker)
@@ -233,7 +233,7 @@ class Membership:
         return view
 
     def _agree(self, iteration: int | None) -> View:
-        """Let the watcher take this process to the next view."""
+        """Ask the watcher's thread for the next view that has this process as a member, and wait for the view."""
         key, start = f"start/{self._member.process.host}/{self._slot}", None
         if (agreement := self.watcher.agreement) is None:
             previous = self._try_store(lambda store: read(store, key))
@@ -265,7 +265,10 @@ class Membership:
             own_socket().record_wait()
             if (error := self.watcher.poller.error) is not None:
                 raise error
-            if timers.seconds("away", store.is_away) > self.limits.timeout or not self.watcher.poller.is_alive():
+            if (
+                timers.seconds("unavailable", store.is_unavailable) > self.limits.timeout
+                or not self.watcher.poller.is_alive()
+            ):
                 raise ExchangeError(
                     "RX0604", f"the store of the membership has not answered for {self.limits.timeout:g} s "
                     f"({store.error})", "start `relaxc store`, or the torchrun that holds the store, at its address",
@@ -288,9 +291,10 @@ class Membership:
             )  # fmt: skip
         sys.excepthook = hook  # torch would add "[rank0]: " to each line of a traceback, once for each view
 
-    def _give_notice(self) -> bool:
-        """Announce an iteration after which this worker leaves. It is so late that all members read the notice before
-        they begin the next one, and then none of them has to leave one out. Return False if this worker isn't training.
+    def _announce_leave(self) -> bool:
+        """Announce an iteration after which this worker leaves. Return False if this worker isn't training.
+
+        The iteration is far enough ahead for all members to read the record in time, so no member leaves one out.
         """
         agreement, current = self.watcher.agreement, self.current
         if agreement is not None and agreement.last_iteration is None and current.begun:
@@ -300,16 +304,16 @@ class Membership:
             self.watcher.poller.wake()
         return current.begun > 0 and not current.is_aborted
 
-    def _say_farewell(self, reason: str = LEFT) -> None:
-        """Write to the log that this worker is gone, so that the members need not find that out."""
+    def _leave_now(self, reason: str = LEFT) -> None:
+        """Write to the log that this worker has left, so that the members need not detect its absence."""
         if (agreement := self.watcher.agreement) is not None:
-            agreement.farewell, end = agreement.farewell or reason, time.monotonic() + EXIT_TIMEOUT
+            agreement.leave_reason, end = agreement.leave_reason or reason, time.monotonic() + EXIT_TIMEOUT
             self.watcher.poller.wake()
             while not agreement.has_left and self._has_store and time.monotonic() < end:
                 time.sleep(0.002)
 
     def _stop_threads(self) -> None:
-        """This also runs when the process ends without `close()`."""
+        """Stop all threads of the membership. It is also called when the process ends without `close()`."""
         atexit.unregister(self._stop_threads)
         if self.detector is not None:
             self.detector.stop()
@@ -326,7 +330,7 @@ class Membership:
             >>> membership = relaxc.membership(address, run="short")
             >>> membership.close()
         """
-        self._say_farewell(reason)
+        self._leave_now(reason)
         self._stop_threads()
         self.replica.close()
         if not self.replica.is_sharded and self.current.view.number:
@@ -334,8 +338,10 @@ class Membership:
 
 
 def _close_default_group() -> threading.Thread:
-    """Close the default process group in another thread. Gloo waits there for exchanges that were given up, until the
-    timeout if the other worker was stopped."""
+    """Close the default process group in a new thread, and return the thread.
+
+    Closing may block until the timeout: Gloo waits for abandoned exchanges with a worker that was stopped.
+    """
     groups = [dist.group.WORLD]
     if dist.is_initialized():
         dist.destroy_process_group()
@@ -384,23 +390,8 @@ def membership(
     if not host or not port.isdecimal():
         raise ExchangeError("RX0653", f"{address!r} is no address of a store", 'write it as "host:port"')
     limit, host = to_timedelta(timeout), host.strip("[]")
-    _refuse_loopback(host, int(port))
+    refuse_loopback(host, int(port))
     return Membership(
         partial(open_store, host, int(port), run, limit), min_workers=min_workers, silent=silent, timeout=limit,
         backend=backend, replica=ShardedReplica(limit) if sharded else None,
     )  # fmt: skip
-
-
-def _refuse_loopback(host: str, port: int) -> None:
-    """Raises ExchangeError RX0720 if this worker listens on a loopback address, and the store is on another host."""
-    own = own_socket().process.host
-    with suppress(OSError):  # the name is unknown or there is no route, so that no store will be found either
-        family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind) as route:
-            route.connect(address)  # it sends nothing
-            local, remote = route.getsockname()[0], route.getpeername()[0]
-        if ipaddress.ip_address(own).is_loopback and local != remote and not ipaddress.ip_address(remote).is_loopback:
-            raise ExchangeError(
-                "RX0720", f"this worker listens on the loopback address {own}, which no other host can reach",
-                f"set GLOO_SOCKET_IFNAME to the network interface with the address {local}, which leads to the store",
-            )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Ends the process of a worker: politely after SIGTERM, when it hangs and was excluded, and when torchrun is gone."""
+"""Ends a worker's process: gracefully after SIGTERM, when it hangs and was excluded, or when torchrun has ended."""
 
 from __future__ import annotations
 
@@ -19,21 +19,24 @@ from relaxc.runtime.membership.verdicts import Limits, Timers
 INTERVAL = 0.1
 """Seconds."""
 HANDLER_TIME = 10.0
-"""Seconds that a handler of the user has to end the process after SIGTERM."""
+"""Seconds to wait for the user's handler of SIGTERM before the process is killed."""
 
 
 class ProcessEnd:
-    """A thread that never uses the store, which may be away."""
+    """Watches for the reasons to end the process, in a thread of its own, since calls of the store may block."""
 
     def __init__(
-        self, limits: Limits, is_excluded: Callable[[], bool], give_notice: Callable[[], bool],
+        self, limits: Limits, is_excluded: Callable[[], bool], announce_leave: Callable[[], bool],
         leave: Callable[[], None],
     ) -> None:  # fmt: skip
-        """`give_notice` tells the members that this worker leaves after one of its next iterations. It returns False
-        if the worker isn't training. `leave` tells them that it leaves now."""
+        """Start the thread.
+
+        `announce_leave` tells the members that this worker leaves after one of its next iterations, and returns False
+        if the worker isn't training. `leave` tells the members that it leaves now.
+        """
         self.terminated_at: float | None = None
         """When this process got SIGTERM, in seconds of the monotonic clock."""
-        self._limits, self._is_excluded, self._give_notice, self._leave = limits, is_excluded, give_notice, leave
+        self._limits, self._is_excluded, self._announce_leave, self._leave = limits, is_excluded, announce_leave, leave
         self._pid, self._timers = os.getpid(), Timers()
         self._launcher = os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None
         self._poller = Poller("relaxc process end", self._poll)
@@ -51,7 +54,7 @@ class ProcessEnd:
         self.terminated_at = time.monotonic()
 
     def stop(self) -> None:
-        """End the thread, and the process too if it has got SIGTERM."""
+        """End the thread. If the process has received SIGTERM, end the process too."""
         self._poller.stop(0)
         if _is_main_thread() and signal.getsignal(signal.SIGTERM) == self._on_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -60,7 +63,7 @@ class ProcessEnd:
 
     def _poll(self) -> float:
         if self.terminated_at is not None:
-            if not self._give_notice() or time.monotonic() - self.terminated_at > self._limits.silent:
+            if not self._announce_leave() or time.monotonic() - self.terminated_at > self._limits.silent:
                 self._leave()
                 terminate()
         elif self._launcher not in {None, os.getppid()}:  # a new torchrun would start another worker
@@ -79,7 +82,7 @@ class ProcessEnd:
 
 def terminate() -> None:
     """End this process as SIGTERM does."""
-    for _ in range(2):  # the first signal may go to the handler above
+    for _ in range(2):  # the first signal may go to ProcessEnd's handler
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(HANDLER_TIME if _has_users_handler() else INTERVAL)
         if _has_users_handler():

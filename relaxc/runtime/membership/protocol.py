@@ -1,7 +1,7 @@
 """How workers agree on the next view. This module is pure: it has no clock, store or socket.
 
 Each view has a log, to which all workers append records. They read the records in the same order, and the first records
-that complete the tally determine the next view. So all workers find the same one, without a vote or a leader.
+that account for all members determine the next view. So all workers find the same view, without a vote or a leader.
 
 A process that wants to join first writes an `Application`. The members then try to reach it, and each writes a
 `LinkReport`, while they train on. A view ends with the first `Join` or `Report`, or when a member is `Lost`. Then each
@@ -56,7 +56,7 @@ class Report(msgspec.Struct, frozen=True, tag=True):
 
 
 class Leave(msgspec.Struct, frozen=True, tag=True):
-    """A member begins no iteration after it has finished `iteration` of them. Members that go on end the view then."""
+    """A member announces that it will leave after `iteration` iterations. The other members end the view then."""
 
     member: str
     iteration: int
@@ -83,7 +83,7 @@ class Tally:
         self.lost: dict[str, str] = {}
         """The reason for each lost process."""
         self.reports: dict[str, int | None] = {}
-        """The iteration of each report or checkpoint."""
+        """The `iteration` of each `Report` or `Join`."""
         self.applicants: dict[str, Member] = {}
         self.refused: dict[str, tuple[Member, str]] = {}
         """The applicants that were turned away or have given up, with the reason."""
@@ -97,6 +97,7 @@ class Tally:
         self._asked_at: dict[str, int] = {}
         """The number of the last record that has named a process as unreached."""
         self._applied_at = 0
+        """The number of the last `Application` record."""
         for record in records:
             self.add(record)
 
@@ -111,7 +112,7 @@ class Tally:
 
     @property
     def awaited(self) -> list[str]:
-        """The members that have not reported."""
+        """The present processes that have not written their `Report` yet."""
         return [id for id in self.present if id not in self.reports]
 
     def unreached(self, id: str) -> set[str]:
@@ -119,10 +120,10 @@ class Tally:
         named = self.links[id].unreached if id in self.links else ()
         return {other for other in named if other in self.present or other in self.applicants}
 
-    def owes_links(self, id: str) -> bool:
-        """Whether a process has to ask all others, since it was named as unreached or a process has applied.
+    def owes_link_report(self, id: str) -> bool:
+        """Whether a process has to write a new `LinkReport`, since it was named as unreached or a process has applied.
 
-        Its record also shows that it is alive: a process that is silent and owes its record is stopped or cut off.
+        The report also shows that the process is alive. A silent process that writes no report is stopped or cut off.
         """
         return (self.links[id].seen if id in self.links else 0) < max(self._asked_at.get(id, 0), self._applied_at)
 
@@ -153,8 +154,9 @@ class Tally:
             case Lost(id, by, reason) if by in self.present or by in self.applicants:
                 self._lose(id, reason)
         self._release_leavers()
-        remaining = {member.id for member in self.view.members} & self.present.keys() if self.done else set()
-        self.is_finished = bool(remaining) and remaining <= self.done
+        if self.done:
+            remaining = {member.id for member in self.view.members} & self.present.keys()
+            self.is_finished = bool(remaining) and remaining <= self.done
         if not self.is_finished and self.has_ended and self.obstacle is None:
             self.next_view = self._form_view()
 
@@ -167,7 +169,7 @@ class Tally:
                 of_process.pop(id, None)
 
     def _release_leavers(self) -> None:
-        """A member that leaves isn't needed any more when a member that goes on has finished its last iteration."""
+        """Remove each member that has announced a `Leave`, once a staying member has finished as many iterations."""
         for leaver in self.leaves.keys() - self.reports.keys():
             staying = (self.reports.get(m.id) for m in self.view.members if m.id not in self.leaves)
             if any(iteration is not None and iteration >= self.leaves[leaver] for iteration in staying):
@@ -175,10 +177,10 @@ class Tally:
 
     @property
     def candidates(self) -> list[Member]:
-        """The members of the next view so far. A run begins with the largest group of processes that don't differ."""
+        """The members of the next view so far: the largest group of reported processes with the same signature."""
         reported = [member for id, member in self.processes.items() if id in self.reports]
-        terms = Counter(member.terms for member in reported)
-        return [member for member in reported if member.terms == terms.most_common(1)[0][0]]
+        signatures = Counter(member.signature for member in reported)
+        return [member for member in reported if member.signature == signatures.most_common(1)[0][0]]
 
     @property
     def obstacle(self) -> str | None:
@@ -194,20 +196,21 @@ class Tally:
         hosts = list(dict.fromkeys(member.process.host for member in members))
         members.sort(key=lambda member: hosts.index(member.process.host))
         iterations = {m.id: iteration for m in members if (iteration := self.reports[m.id]) is not None}
-        finished = [iterations[m.id] for m in self.view.members if iterations.get(m.id)] or iterations.values()
+        of_old_members = [iterations[m.id] for m in self.view.members if iterations.get(m.id)]
+        iteration = max(of_old_members or iterations.values(), default=0)
         # A view forms even without the weights of the run, since a worker resumes from a checkpoint after attach.
         has_weights = any(iterations.values()) or (bool(iterations) and not self.view.lost_iterations)
-        run, lost = self.view.run or members[0].id, 0 if has_weights else self.run_iteration
-        return View(self.view.number + 1, tuple(members), max(finished, default=0), run, lost)
+        lost_iterations = 0 if has_weights else self.run_iteration
+        return View(self.view.number + 1, tuple(members), iteration, self.view.run or members[0].id, lost_iterations)
 
     def worst_connected(self) -> tuple[str, list[str]] | None:
-        """The process to exclude because of broken links, and the processes at their other ends.
+        """Return the process to exclude because of broken links, and the processes at the other ends of these links.
 
-        It is the process with the most broken links, then the one that the fewest can reach, then the last one. None
-        if no link is broken, or while a process that is unreached may simply be stopped.
+        It is the process with the most broken links. A tie goes to the process that the fewest others reach, and then
+        to the last one. The result is None if no link is broken, or while an unreached process may simply be stopped.
         """
         pairs = {(id, other) for id in self.present for other in self.unreached(id) if other in self.present}
-        if not pairs or any(self.owes_links(other) for _, other in pairs):
+        if not pairs or any(self.owes_link_report(other) for _, other in pairs):
             return None
         named, ids = Counter(other for _, other in pairs), list(self.present)
         ends = {id: [other for other in ids if (id, other) in pairs or (other, id) in pairs] for id in ids}
@@ -216,10 +219,10 @@ class Tally:
 
 
 def preferred_view(own: View, published: View, own_iteration: int, published_iteration: int) -> View:
-    """Which of two views the store has to hold: the one that this process knows, or the one that it has found there.
+    """Return the view that the store must hold: this process's `own` view, or the `published` view in the store.
 
-    They belong to different runs if new processes have reached an empty store long before the members. The run with
-    more iterations wins then. The numbers of the views in a store only grow, so that no two views share a log.
+    The two views belong to different runs if new processes have reached an empty store long before the old members.
+    The run with more iterations wins then. View numbers in a store only grow, so that no two views share a log.
     """
     if not own.number or not published.number or own.run == published.run:
         return own if own.number > published.number else published

@@ -37,11 +37,11 @@ T = TypeVar("T")
 
 
 class Replica:
-    """A member that is one process. It has nobody to agree with. All shards call the methods of a subclass together."""
+    """A member that is one process. The methods are trivial here, and collective calls in `ShardedReplica`."""
 
     shard, shards = 0, 1
     own_group: dist.ProcessGroup | None = None
-    """For a sharded replica, a process group of this process alone: torch.distributed knows no other worker."""
+    """For a sharded replica, a process group of this process alone. The other members are in none of torch's groups."""
 
     @property
     def is_sharded(self) -> bool:
@@ -64,7 +64,7 @@ class Replica:
         """If the block raises an error on one shard, raise one on all shards."""
         yield
 
-    def on_first(self, call: Callable[[], T], result_type: type[T]) -> T:
+    def on_first_shard(self, call: Callable[[], T], result_type: type[T]) -> T:
         """Call `call` on shard 0 only. All shards return its result, or raise its error."""
         with self.together():
             result = call() if self.shard == 0 else None

@@ -5,6 +5,7 @@ The store holds nothing that the members can't write again, and no value in it i
 
 from __future__ import annotations
 
+import ipaddress
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -16,11 +17,13 @@ from typing import Any, TypeVar
 import msgspec
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore  # not exported to type checkers
 
+from relaxc.errors import ExchangeError
+from relaxc.runtime.detection.liveness import own_socket
 from relaxc.runtime.membership.protocol import Record
 from relaxc.runtime.membership.store_connection import StoreConnection, read
 from relaxc.runtime.membership.view import View
 
-PATIENCE = 10.0
+CALL_TIMEOUT = 10.0
 """Seconds without an answer after which a connection to the store is given up. Each new attempt waits twice as long."""
 CONNECT_TIMEOUT = 2.0
 """Seconds."""
@@ -30,7 +33,7 @@ T = TypeVar("T")
 
 
 def serve(port: int, listener: socket.socket | None = None) -> TCPStore:
-    """A store that lasts as long as the returned object. Raises RuntimeError if the port is taken.
+    """Start a store, which serves as long as the returned object exists. Raises RuntimeError if the port is taken.
 
     A TCPStore listens on all addresses, unless it takes over a `listener`.
     """
@@ -43,6 +46,22 @@ def open_store(host: str, port: int, run: str, timeout: timedelta) -> Store:
     """Connect to the keys of a run. Raises OSError at once if no store listens, where torch would retry and warn."""
     socket.create_connection((host, port), CONNECT_TIMEOUT).close()
     return PrefixStore(f"relaxc/{run}", TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout))
+
+
+def refuse_loopback(host: str, port: int) -> None:
+    """Raises ExchangeError RX0720 if this worker listens on a loopback address, and the store is on another host."""
+    own = own_socket().process.host
+    with suppress(OSError):  # the name is unknown or there is no route, so that no store will be found either
+        family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, kind) as route:
+            route.connect(address)  # it sends nothing
+            local, remote = route.getsockname()[0], route.getpeername()[0]
+        is_store_remote = local != remote and not ipaddress.ip_address(remote).is_loopback
+        if is_store_remote and ipaddress.ip_address(own).is_loopback:
+            raise ExchangeError(
+                "RX0720", f"this worker listens on the loopback address {own}, which no other host can reach",
+                f"set GLOO_SOCKET_IFNAME to the network interface with the address {local}, which leads to the store",
+            )  # fmt: skip
 
 
 class StoreLostError(RuntimeError):
@@ -63,7 +82,7 @@ class RunStore:
         """Why the last connection has failed."""
         self.published: View | None = View(0)
         """The view that the store had when it was last asked. None if the value was malformed."""
-        self._open_store, self._own, self._patience = open_store, StoreConnection(open_store), PATIENCE
+        self._open_store, self._own, self._call_timeout = open_store, StoreConnection(open_store), CALL_TIMEOUT
         self._published_text, self._is_closed = b"", False
 
     def connect(self) -> None:
@@ -72,7 +91,7 @@ class RunStore:
             self.shared, self._own = StoreConnection(self._open_store), StoreConnection(self._open_store)
         for connection in (self._own, self.shared):
             connection.call(lambda _: None, self._check)
-        self.connected_at, self._patience = time.monotonic(), PATIENCE
+        self.connected_at, self._call_timeout = time.monotonic(), CALL_TIMEOUT
 
     def close(self, seconds: float) -> None:
         """End the connections. Wait `seconds` at most for each call that is under way."""
@@ -81,8 +100,8 @@ class RunStore:
             connection.close("the connection is closed", seconds)
 
     @property
-    def is_away(self) -> bool:
-        return self.connected_at is None or self._own.is_away(1.0)
+    def is_unavailable(self) -> bool:
+        return self.connected_at is None or self._own.is_unavailable(1.0)
 
     def call_shared(self, function: Callable[[Any], T], seconds: float) -> T:
         """Return `function(store)`, or raise StoreLostError after `seconds`. Any thread may call this method."""
@@ -100,8 +119,8 @@ class RunStore:
 
     def _check(self, seconds: float) -> None:
         error = self._own.error or self.shared.error
-        if error is None and seconds > self._patience:
-            error, self._patience = f"no answer within {self._patience:g} s", 2 * self._patience
+        if error is None and seconds > self._call_timeout:
+            error, self._call_timeout = f"no answer within {self._call_timeout:g} s", 2 * self._call_timeout
         if error is not None:
             self.error, self.connected_at = error, None
             self._own.close(error)
@@ -109,7 +128,7 @@ class RunStore:
             raise StoreLostError(error)
 
     def get(self, key: str) -> bytes:
-        """The value of `key`, or nothing."""
+        """Return the value of `key`, or empty bytes if the key is missing."""
         started = time.monotonic()
         value = self._call(lambda store: read(store, key))
         self.latency = min(self.latency, (time.monotonic() - started) / 2)
@@ -130,8 +149,9 @@ class RunStore:
     def replace_view(self, view: View) -> None:
         """Publish `view`, unless another process has replaced `published` meanwhile. Update `published`."""
         old, new = self._published_text, msgspec.json.encode(view)
-        now = self._call(lambda store: store.compare_set("view", old, new))
-        self._set_published(b"" if now == old != new else now)  # the store returns `old` for a missing key
+        stored = self._call(lambda store: store.compare_set("view", old, new))
+        is_missing = stored == old and old != new  # the store returns `old` for a missing key
+        self._set_published(b"" if is_missing else stored)
 
     def _set_published(self, text: bytes) -> None:
         self._published_text = text
@@ -141,7 +161,10 @@ class RunStore:
             self.published = None
 
     def read_iteration(self) -> int:
-        """How many iterations the run has finished, as of about a second ago. A malformed value is not 0 either."""
+        """Return how many iterations the run had finished about a second ago.
+
+        A malformed value counts as 1, since 0 would let new processes begin the run anew.
+        """
         text = self.get("iteration") or b"0"
         return int(text) if text.isdigit() and len(text) < 19 else 1
 

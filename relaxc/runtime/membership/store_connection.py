@@ -1,4 +1,4 @@
-"""A connection to the store that nobody has to wait for.
+"""A connection to the store whose calls can be interrupted.
 
 torch's own calls wait forever if the host of the store has lost its network, and ignore Ctrl-C. So a thread makes them.
 """
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class StoreConnection:
-    """Makes calls of a store, one after the other. After its first error, it completes no call any more."""
+    """Runs calls of a store in a thread, one after the other. No call completes after the first error."""
 
     def __init__(self, open_store: Callable[[], Any]) -> None:
         """Start the thread, which first calls `open_store`."""
@@ -49,7 +49,7 @@ class StoreConnection:
             on_wait(seconds)
         return result.result()
 
-    def is_away(self, seconds: float) -> bool:
+    def is_unavailable(self, seconds: float) -> bool:
         """Whether the connection is broken, or a call has had no answer for `seconds`."""
         since = self._busy_since
         return self.error is not None or (since is not None and time.monotonic() - since > seconds)
@@ -74,6 +74,6 @@ class StoreConnection:
 
 
 def read(store: Any, key: str) -> bytes | None:
-    """The value of `key`, or None. It takes one round trip: `get` takes two, and would wait for a missing key."""
+    """Return the value of `key`, or None, in one round trip. `get` takes two, and would wait for a missing key."""
     value = bytes(store.compare_set(key, ABSENT, ABSENT))
     return None if value == ABSENT else value

@@ -1,8 +1,8 @@
 """Decides which processes are lost, from the answers of their liveness sockets and from the log of the view.
 
-A silent socket alone names nobody for certain, since the process that asks may be the one that is cut off. So a member
-first names the process in its `LinkReport`. A process that still reaches the store then asks all others and writes its
-own `LinkReport`, and the links of all processes show which one to exclude.
+A silent socket doesn't prove that its process is lost, since the asking process may be the one that is cut off. So a
+member first names the silent process in its `LinkReport`. If the named process still reaches the store, it asks all
+others and writes its own `LinkReport`. The reports of all processes then show which process to exclude.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from relaxc.runtime.detection.tracker import ENDED, History, Tracker
 from relaxc.runtime.membership.protocol import LinkReport, Tally
 from relaxc.runtime.membership.view import Member
 
-SETTLE = 2.5
+LINK_REPORT_TIME = 2.5
 """Seconds in which a process that is alive reads that it was named, asks all others and writes its `LinkReport`."""
-FRESH = 3.5
+MAX_ANSWER_AGE = 3.5
 """Seconds for which an answer shows that a link works."""
 
 
 class Limits(NamedTuple):
-    """The user's limits in seconds (membership.py)."""
+    """The arguments `silent` and `timeout` of `relaxc.membership`, in seconds."""
 
     silent: float
     timeout: float
@@ -44,13 +44,13 @@ class Timers(dict[Hashable, float]):
 
 
 class Verdicts:
-    """The judgements of one process in one view."""
+    """Decides for one process in one view which processes to ask, and which to declare lost."""
 
     def __init__(self, member: Member, tracker: Tracker, limits: Limits) -> None:
         self._id, self._tracker, self._limits, self._timers = member.id, tracker, limits, Timers()
 
     def _others(self, tally: Tally) -> dict[str, Member]:
-        """The processes that concern this one. An applicant has to reach only the present processes."""
+        """Return the processes that this process has to reach. An applicant need not reach other applicants."""
         others = tally.present | tally.applicants if self._id in tally.present else tally.present
         return {id: member for id, member in others.items() if id != self._id}
 
@@ -58,25 +58,29 @@ class Verdicts:
         return {id: self._tracker[member.process] for id, member in self._others(tally).items()}
 
     def to_ask(self, tally: Tally, waits_since: float | None) -> dict[Process, float]:
-        """Return the processes to ask, unless they were asked after the given time of the monotonic clock.
+        """Return the processes to ask, each with a time. A process that was asked after its time is not asked again.
 
-        While all is well, each process asks only the next one. `waits_since` is when it began to wait for all others.
+        While all is well, each process asks only the next one. `waits_since` is the time at which this process began
+        to wait for all others, or None. All times are seconds of the monotonic clock.
         """
         ids, now, others = list(tally.present), time.monotonic(), self._others(tally)
         named = {other for id in tally.links for other in tally.unreached(id)}
-        asks_all = waits_since is not None or self._id in named or tally.owes_links(self._id)
-        asks_all = asks_all or not tally.unreached(self._id).isdisjoint(ids)
-        due = max(now - min(max(len(others) / 20, 0.25), 2.0), waits_since or -inf)  # at most 20 questions a second
+        has_broken_link = self._id in named or not tally.unreached(self._id).isdisjoint(ids)
+        asks_all = waits_since is not None or has_broken_link or tally.owes_link_report(self._id)
+        interval = min(max(len(others) / 20, 0.25), 2.0)  # about 20 questions a second
+        due = max(now - interval, waits_since or -inf)
         times = {id: due for id, h in self.histories(tally).items() if asks_all or id in named or not _answers(h)}
         if self._id in ids and len(ids) > 1:
             times[ids[(ids.index(self._id) + 1) % len(ids)]] = max(due, now - 0.25)
         return {others[id].process: since for id, since in times.items()}
 
     def links(self, tally: Tally) -> list[LinkReport]:
-        """Return this process's `LinkReport`, unless the log has them already."""
+        """Return this process's `LinkReport`, unless the log has an up-to-date one."""
         histories, old = self.histories(tally), tally.links.get(self._id)
         unreached = tuple(id for id, history in histories.items() if history.no_answer is not None)
-        if tally.owes_links(self._id) and all(time.monotonic() - h.asked < FRESH for h in histories.values()):
+        if tally.owes_link_report(self._id) and all(
+            time.monotonic() - h.asked < MAX_ANSWER_AGE for h in histories.values()
+        ):
             return [LinkReport(self._id, unreached, tally.count)]
         has_changed = set(unreached) != tally.unreached(self._id)
         return [LinkReport(self._id, unreached, old.seen if old else 0)] if has_changed else []
@@ -84,7 +88,8 @@ class Verdicts:
     def of_present_process(self, tally: Tally, is_active: bool) -> list[Lost]:
         """Return the verdicts of a member, or of a process that has joined.
 
-        `is_active` tells whether this process trains or waits for the next view. If it doesn't, all may have paused.
+        `is_active` tells whether this process trains or waits for the next view. Otherwise it declares no
+        member late, since all members may have paused together.
         """
         reasons = dict(self._unreached(tally))
         if is_active and tally.view.rank(self._id) is not None:
@@ -92,11 +97,13 @@ class Verdicts:
         return [Lost(id, self._id, reason) for id, reason in reasons.items()]
 
     def of_applicant(self, tally: Tally) -> list[Lost]:
-        """An applicant may itself be the one without a network. So it declares the members lost only if none of them
-        answers it or writes to the store, as after a restart of all workers."""
+        """Return the verdicts of an applicant, which may itself be the process without a network.
+
+        It declares the members lost only if none of them answers or writes to the store, as after a restart of all.
+        """
         silent, histories = self._limits.silent, self.histories(tally)
-        are_mute = all(history.no_answer is not None and tally.owes_links(id) for id, history in histories.items())
-        if self._timers.seconds("mute", are_mute) < max(silent, SETTLE):
+        all_unresponsive = all(h.no_answer is not None and tally.owes_link_report(id) for id, h in histories.items())
+        if self._timers.seconds("unresponsive", all_unresponsive) < max(silent, LINK_REPORT_TIME):
             return []
         return [Lost(id, self._id, f"it has not answered for {silent:g} s") for id in histories]
 
@@ -106,32 +113,36 @@ class Verdicts:
         ended = {id for id, history in histories.items() if history.verdict(inf) == ENDED}
         # If most processes refuse connections at once, a firewall of this host may be the cause.
         trusts_refusals = 2 * len(ended & tally.processes.keys()) <= len(tally.processes)
-        worst, other_ends = (tally.worst_connected() if named else None) or ("", [])
+        worst_connected = tally.worst_connected() if named else None
+        worst, other_ends = worst_connected or ("", [])
         for id, history in histories.items():
-            has_settled = self._timers.seconds(("named", id), id in named) >= SETTLE
-            is_mute = self._timers.seconds(("mute", id), id in named and tally.owes_links(id)) >= SETTLE
-            if id in ended and (trusts_refusals or is_mute or id in tally.applicants):
+            had_time_to_report = self._timers.seconds(("named", id), id in named) >= LINK_REPORT_TIME
+            owes_report = id in named and tally.owes_link_report(id)
+            is_report_overdue = self._timers.seconds(("owes report", id), owes_report) >= LINK_REPORT_TIME
+            if id in ended and (trusts_refusals or is_report_overdue or id in tally.applicants):
                 yield id, ENDED
             elif id in tally.applicants:
                 if history.silence >= silent:
                     yield id, f"the members can't connect to it at {tally.applicants[id].process.address}"
-            elif is_mute and (history.silence >= silent or history.no_answer is NoAnswer.REFUSED):
+            elif is_report_overdue and (history.silence >= silent or history.no_answer is NoAnswer.REFUSED):
                 yield id, f"it has not answered for {silent:g} s" if history.no_answer is NoAnswer.SILENT else ENDED
-            elif has_settled and history.silence >= silent and worst in (id, self._id):
+            elif had_time_to_report and history.silence >= silent and worst in (id, self._id):
                 names = ", ".join(tally.view.describe(tally.present[other]) for other in other_ends)
                 yield worst, f"it has had no link to {names} for {silent:g} s"
 
     def _late(self, tally: Tally) -> Iterator[tuple[str, str]]:
         """Yield the members to exclude although they answer, with the reason."""
-        (silent, timeout), waits = self._limits, self._id in tally.reports
+        (silent, timeout), has_reported = self._limits, self._id in tally.reports
         for id, history in self.histories(tally).items():
-            is_fresh = history.no_answer is None and time.monotonic() - history.asked < FRESH
-            answer = history.answer if is_fresh and id in tally.present and id not in tally.reports else None
-            is_awaited = waits and answer is not None
-            also_waits = self._timers.seconds(("waits", id), is_awaited and answer is not None and answer.waits)
-            if answer is not None and answer.stuck > timeout and (waits or id not in tally.leaves):
+            is_fresh = history.no_answer is None and time.monotonic() - history.asked < MAX_ANSWER_AGE
+            is_in_old_view = id in tally.present and id not in tally.reports
+            answer = history.answer if is_fresh and is_in_old_view else None
+            is_awaited = has_reported and answer is not None
+            seconds_waiting = self._timers.seconds(("waits", id), is_awaited and answer is not None and answer.waits)
+            may_be_idle = id in tally.leaves and not has_reported  # it leaves, and nobody waits for it yet
+            if answer is not None and answer.stuck > timeout and not may_be_idle:
                 yield id, f"it hangs, without a forward pass or a step for {timeout:g} s"
-            elif also_waits > max(silent, SETTLE):
+            elif seconds_waiting > max(silent, LINK_REPORT_TIME):
                 yield id, f"it waits for the others, but has not written to the store for {silent:g} s"
             elif self._timers.seconds(("awaited", id), is_awaited) > timeout:
                 yield id, f"it was not ready for the next view within {timeout:g} s"

@@ -11,7 +11,7 @@ class Member(msgspec.Struct, frozen=True):
     """A process of the run."""
 
     name: str
-    """The place that the process was started for, such as `host2/0`. A restarted process has the same name."""
+    """The host and the local rank, such as `host2/0`. A restarted process has the same name."""
     process: Process
     """Its liveness socket."""
     shards: tuple[Process, ...] = ()
@@ -21,13 +21,13 @@ class Member(msgspec.Struct, frozen=True):
     """A hash of its plan, model and optimizers (facts.py)."""
 
     @property
-    def terms(self) -> tuple[int, int, str]:
-        """The values that are equal for all members of a run."""
+    def signature(self) -> tuple[int, int, str]:
+        """The values that must be equal for all members of a run."""
         return len(self.shards), self.min_workers, self.facts
 
     @property
     def id(self) -> str:
-        """Different for each process."""
+        """A random identifier. Unlike `name`, it changes when the process restarts."""
         return self.process.name
 
 
@@ -52,14 +52,14 @@ class View(msgspec.Struct, frozen=True):
             raise ValueError(f"view {self.number} has {len(self.members)} members")
 
     def accepts(self, member: Member) -> bool:
-        """Whether a process doesn't differ from the members."""
-        return not self.members or self.members[0].terms == member.terms
+        """Whether a process has the same signature as the members."""
+        return not self.members or self.members[0].signature == member.signature
 
     def rank(self, id: str) -> int | None:
         """The rank of the process `id`, or None if it isn't a member."""
         return next((r for r, member in enumerate(self.members) if member.id == id), None)
 
     def describe(self, member: Member) -> str:
-        """The name of a process in the log, such as `rank 2 on host2/0`."""
+        """Return the name of a process for messages, such as `rank 2 on host2/0`."""
         rank = self.rank(member.id)
         return member.name if rank is None else f"rank {rank} on {member.name}"

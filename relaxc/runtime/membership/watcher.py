@@ -1,7 +1,7 @@
-"""The threads of a membership, so that the training thread only has to read a flag.
+"""The background threads of a membership. With them the training thread only has to read a flag in each iteration.
 
 One thread reads the log of the view, appends this process's records, and connects again when the store was lost.
-Another one asks the liveness sockets, since a silent socket makes it wait.
+A second thread asks the liveness sockets, because a question to a silent socket blocks.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from relaxc.runtime.membership.view import View
 RETRY_INTERVAL = 0.1
 """Seconds between two attempts to reach the store."""
 CHECKS_PER_VIEW_READ = 10
-"""After so many reads of the log, the published view is read too, and rank 0 writes the iteration."""
-HURRY = 5
-"""The log is read so many times as often while the training thread waits."""
+"""After this many reads of the log, the published view is read too, and rank 0 writes the iteration."""
+SPEEDUP_WHILE_WAITING = 5
+"""The log is read this many times as often while the training thread waits."""
 EXIT_TIMEOUT = 2.0
 """Seconds to wait for a thread before the process ends."""
 
@@ -36,7 +36,7 @@ def poll_interval(workers: int) -> float:
 
 
 class Watcher:
-    """Keeps `current` up to date. On the first shard of a member it also lets the `agreement` take its steps."""
+    """Keeps the `CurrentView` in `watched` up to date. On shard 0 of a member it also runs the `agreement`."""
 
     def __init__(self, store: RunStore, tracker: Tracker, timeout: float) -> None:
         """Start the threads."""
@@ -95,7 +95,10 @@ class Watcher:
         if agreement is not None:
             self._begin_asking(agreement)  # the answers arrive while the store is read
             self._check_published(agreement)
-        if (view := agreement.view if agreement else watched[0].view if watched else None) is None:
+            view = agreement.view
+        elif watched is not None:
+            view = watched[0].view
+        else:
             return 1.0
         tally, records = self._read_log(view), list[Record]()
         if watched is not None:
@@ -108,10 +111,12 @@ class Watcher:
             records += agreement.step(tally, self.iteration, is_training)
         if records:
             self.store.append(view.number, records)
-        waits = agreement is not None and (agreement.request is not None or agreement.is_done or agreement.farewell)
-        if (records and not tally.is_finished and tally.next_view is None) or (agreement and agreement.view != view):
+        waits = agreement is not None and (agreement.request is not None or agreement.is_done or agreement.leave_reason)
+        has_changed_log = bool(records) and not tally.is_finished and tally.next_view is None
+        has_new_view = agreement is not None and agreement.view != view
+        if has_changed_log or has_new_view:
             return 0.001
-        return poll_interval(len(tally.processes)) / (HURRY if waits else 1)
+        return poll_interval(len(tally.processes)) / (SPEEDUP_WHILE_WAITING if waits else 1)
 
     def _begin_asking(self, agreement: Agreement) -> None:
         self._to_ask = agreement.to_ask(self.tally) if agreement.view == self.tally.view else {}
@@ -146,7 +151,7 @@ class Watcher:
         return self.tally
 
     def _update(self, current: CurrentView, detector: FailureDetector, tally: Tally) -> None:
-        """Tell the training thread whether its view has ended, and abort its connections if a member has left them."""
+        """Tell the training thread whether its view has ended, and abort the connections if a member is missing."""
         members, own = current.view.members, current.view.members[detector.rank].id
         if tally.view != current.view:
             current.is_excluded = tally.view.rank(own) is None

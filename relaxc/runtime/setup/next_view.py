@@ -24,8 +24,11 @@ from relaxc.runtime.state.handover import Handover
 from relaxc.runtime.state.sharded_handover import align_shards
 
 MAX_FAILURES = 3
-"""How often attach may fail again with the same members before a process without the state of the run ends. A lost
-worker isn't the cause then. The other members end later, from the highest rank on, so that each time only one ends."""
+"""How often connecting may fail again with the same members before a process without the state of the run ends.
+
+A lost worker can't be the cause of such failures. Members with the state make more attempts, the more the lower their
+rank is, so that only one member ends at a time.
+"""
 
 
 def join_run(checked: CheckedModel, options: AttachOptions, progress: Progress) -> tuple[ScheduledPlan, Connection]:
@@ -85,13 +88,14 @@ def _connect_in_next_view(
         except (CollectiveError, StaleViewError, ExchangeError) as error:
             if isinstance(error, ExchangeError) and error.code not in LOST_WORKER_CODES:
                 raise
-            if failures >= MAX_FAILURES + (0 if carried is None else membership.workers - membership.rank):
+            extra_attempts = 0 if carried is None else membership.workers - membership.rank
+            if failures >= MAX_FAILURES + extra_attempts:
                 raise _not_connected(membership, error) from error
             # If only another shard has failed, this shard has completed its handover.
-            has_moved = connection is not None and progress.iterations != membership.iteration
-            if membership.replica.any(has_moved and carried is None):
+            has_new_state = connection is not None and progress.iterations != membership.iteration
+            if membership.replica.any(has_new_state and carried is None):
                 membership.iteration = 0  # the weights that were loaded before attach are partly replaced
-            if connection is not None and carried is not None and (has_moved or carried.saved is None):
+            if connection is not None and carried is not None and (has_new_state or carried.saved is None):
                 carried = collect(scheduled, connection)
         else:
             align_shards(membership.replica, checked.training, progress, connection)

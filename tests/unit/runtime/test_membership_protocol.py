@@ -185,7 +185,7 @@ def test_new_processes_do_not_begin_a_run_anew_that_has_made_progress() -> None:
 
 def test_an_application_and_its_refusal_do_not_end_a_view() -> None:
     tally = Tally(View(1, (A, B)), [Application(C), LinkReport("A", ("C",), 1)])
-    assert (tally.owes_links("A"), tally.owes_links("B"), tally.worst_connected()) == (False, True, None)
+    assert (tally.owes_link_report("A"), tally.owes_link_report("B"), tally.worst_connected()) == (False, True, None)
     tally.add(Lost("C", "A", "unreachable"))
     assert not tally.has_ended and tally.refused == {"C": (C, "unreachable")}
 
