@@ -74,7 +74,7 @@ def _connect(name: str, groups: ProcessGroups, device: torch.device) -> dist.Pro
             with torch.cuda.device(device), torch.cuda.stream(stream):
                 made.set_result(_make_group(store, groups.rank, groups.workers, limit, device))
                 launched.set_result(made.result().allreduce([ones]))
-        except RuntimeError as error:
+        except Exception as error:  # noqa: BLE001 - the caller raises it
             launched.set_exception(error)
 
     def abort(_launched: object = None) -> None:

@@ -41,7 +41,10 @@ def _load(
     driver: native.Driver, device: torch.device, launches: list[native.LaunchPlan], folder: Path, plan: Manifest
 ) -> native.DeviceLibrary:
     """Load the plan's own cubin. If it has none for this GPU, or the driver refuses it, build one for the driver."""
-    capability: Capability = driver.capability(device.index)
+    try:
+        capability: Capability = driver.capability(device.index)
+    except native.DriverError as error:
+        raise refusal(error, driver.version) from error
 
     def load(image: Path) -> native.DeviceLibrary:
         return native.DeviceLibrary(driver, device, image.read_bytes(), launches)

@@ -14,6 +14,7 @@ from relaxc.errors import BuildError, ModelError
 from relaxc.log import logger
 from relaxc.manifest import Manifest
 from relaxc.runtime.attach_results import LoadedKernels
+from relaxc.runtime.comm.failure import first_line
 from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.setup.device_kernels import device_library
 from relaxc.runtime.setup.self_test import differing_kernels
@@ -91,7 +92,7 @@ def _self_test(
     try:
         differing = list(differing_kernels(manifest, dtypes, library, loaded, device))
     except RuntimeError as error:
-        message = f"the self-test of the kernels failed on {device}: {str(error).splitlines()[0]}"
+        message = f"the self-test of the kernels failed on {device}: {first_line(str(error))}"
         raise BuildError("RX0596", message, REPORT) from error
     if differing:
         message = f"these kernels give other results on {device} than on the CPU: {', '.join(differing)}"
