@@ -152,7 +152,7 @@ def sigterm(fault: Fault) -> None:
     fault.cluster.wait(TIMEOUT, lambda: fault.cluster.has_ended(fault.victim))
 
 
-# --- sick workers
+# --- workers that hang, have wrong values, or can't join
 
 
 def hang(fault: Fault) -> None:
@@ -251,7 +251,7 @@ KINDS: list[Kind] = [
     one_way_link, isolated_host, split_network, restart_store, frozen_store, bad_record,
 ]  # fmt: skip
 NEED_MORE_THAN_TWO = {kill_two, kill_in_change, stop_in_change, split_network, flipped_bit}
-"""These faults leave no healthy member, or no majority, of two members."""
+"""With only two members, these faults would leave no healthy member or no majority."""
 
 
 def kinds_for(case: Case) -> list[Kind]:

@@ -1,4 +1,4 @@
-"""One run with faults, and runs without faults at the same time, so that all runs have the same machine."""
+"""One run with faults, and runs without faults at the same time, so that all runs see the same load."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Trial:
         self._cluster, self._draw = cluster, random.Random(seed)
         self.result = Result(cluster.case.spec)
         self._excused: set[Row] = set()
-        """The rows of processes that were made sick, until they were healed."""
+        """The rows of processes with injected wrong values, until a handover replaced the values."""
 
     def run(self, kinds: Sequence[Kind], first: Sequence[Kind], seconds: float, count: int) -> None:
         """Cause `count` faults, evenly spread over the time. No kind is repeated until all kinds have happened."""

@@ -1,4 +1,4 @@
-"""A worker of the chaos benchmark: an ordinary loop that logs each iteration, and harms itself when it is told to."""
+"""A worker of the chaos benchmark: an ordinary loop that logs each iteration, and injects faults when it is told to."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Settings:
     replica_port: int = 0
     """The port on which the shards of a member meet."""
     difference: str = ""
-    """The respect in which this process differs from the run: `spec`, `model`, `optimizer`, `groups` or `loopback`."""
+    """How this process differs from the run: `spec`, `model`, `optimizer`, `groups` or `loopback`."""
     first_order: tuple[Any, ...] = ()
     """An order that the process carries out before it joins."""
 
@@ -210,7 +210,7 @@ def main(settings: Settings, namespaces: list[str]) -> None:
     enter_host(namespaces, settings.folder / f"{settings.host}.{settings.shard}.log")
     print(f"{time.monotonic():.2f} process {os.getpid()} starts {settings.difference}", flush=True)
     os.environ["GLOO_SOCKET_IFNAME"] = "lo" if settings.difference == "loopback" else "eth0"
-    os.environ["LOCAL_RANK"] = str(os.getpid())  # a new name, since a name that fails often has to wait for minutes
+    os.environ["LOCAL_RANK"] = str(os.getpid())  # a new name avoids the back-off for workers that fail often
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(settings.replica_port))
     os.environ.update(RANK=str(settings.shard), WORLD_SIZE=str(settings.case.shards))
     Worker(settings).train()

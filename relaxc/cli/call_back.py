@@ -1,8 +1,8 @@
-"""`relaxc store` calls back a host that asks for it, so that `relaxc doctor --store` learns whether it can be reached.
+"""The service by which `relaxc store` connects back to a host, so that `relaxc doctor --store` can test its firewall.
 
-The service listens on the port after the port of the store. It sends the address from which the question came, reads a
-port, and connects to this port of that address. So a client can't name a third host. The call carries no data, and the
-client isn't told its result.
+The service listens on the port after the port of the store. It tells a client the address from which the client has
+connected, reads a port number, and connects to that port of the same address. So a client can't name a third host. The
+new connection carries no data, and the client isn't told whether it has succeeded.
 """
 
 from __future__ import annotations
@@ -50,8 +50,9 @@ def _answer(connection: socket.socket, host: str) -> None:
 
 class CallBack(NamedTuple):
     seen_as: str
-    """The address from which the question arrived. It differs from the sender's own address behind NAT."""
+    """The client's address as the service sees it. Behind NAT it differs from the client's own address."""
     has_arrived: bool
+    """Whether the service could connect to the client."""
 
 
 def ask(host: str, store_port: int, listener: socket.socket) -> CallBack:
@@ -63,7 +64,7 @@ def ask(host: str, store_port: int, listener: socket.socket) -> CallBack:
         if not greeting.startswith(GREETING):
             raise OSError("another program has answered")
         seen_as = greeting.removeprefix(GREETING)
-        if seen_as != own:  # the call would go to a router
+        if seen_as != own:  # the service would connect to a NAT router
             return CallBack(seen_as, False)
         connection.sendall(f"{port}\n".encode())
         select.select([listener, connection], [], [], 2 * TIMEOUT)  # the service hangs up after its attempt

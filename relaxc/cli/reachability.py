@@ -36,7 +36,7 @@ def examine_store(address: str) -> Iterator[Finding]:
 
 
 def _own_address(own: str, source: str, store: str) -> Finding:
-    """`own` is the address on which a worker listens, and `source` the address from which it reaches `store`."""
+    """Check the address `own`, on which a worker listens. `source` is the address from which it reaches `store`."""
     interface = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
     if interface and not interface_addresses(interface):
         detail = f"GLOO_SOCKET_IFNAME names {interface}, which doesn't exist or has no address"
@@ -52,11 +52,12 @@ def _own_address(own: str, source: str, store: str) -> Finding:
 
 
 def _incoming(listener: socket.socket, source: str, store: str, port: int) -> Finding:
+    """Check whether the store can connect to `listener`."""
     own = listener.getsockname()[0]
     try:
         answer = call_back.ask(store, port, listener)
     except OSError as error:
-        return _without_call(own, source, store, f"port {port + 1} of the store: {error.strerror or error}")
+        return _without_call_back(own, source, store, f"port {port + 1} of the store: {error.strerror or error}")
     if answer.seen_as != own:
         detail = f"this host is behind NAT: the store sees {answer.seen_as}, not {own}"
         return Finding("incoming", Level.MISSING, detail, f"unless all workers are in this host's network, {TUNNEL}")
@@ -68,8 +69,8 @@ def _incoming(listener: socket.socket, source: str, store: str, port: int) -> Fi
     return Finding("incoming", Level.OK, f"the store has connected to {own}")
 
 
-def _without_call(own: str, source: str, store: str, reason: str) -> Finding:
-    """The finding if nobody calls back, as with the store of torchrun."""
+def _without_call_back(own: str, source: str, store: str, reason: str) -> Finding:
+    """Judge by the addresses alone, for a store that doesn't connect back, such as the store of torchrun."""
     if not ip_address(own).is_global and ip_address(store).is_global:
         detail = f"{own} is a private address, and the store has a public one"
         return Finding("incoming", Level.MISSING, detail, f"unless all workers are in this host's network, {TUNNEL}")

@@ -153,7 +153,7 @@ class Attachment:
         if self.connection.programs is not None:
             self.progress.add_results(membership.view.number, self.connection.programs.results)
         carried = replace(
-            collect(self.scheduled, self.connection), is_finite=self.iteration.finite_values.everywhere(),
+            collect(self.scheduled, self.connection), is_finite=self.iteration.finite_values.all_are_finite(),
             is_outvoted=self.iteration.equal_replicas.is_outvoted,
         )  # fmt: skip
         self.connection.groups.close()

@@ -138,7 +138,7 @@ class Iteration:
         """With a membership, change the view now if the next forward would change it."""
 
     def refuse_if_skippable(self, call: str) -> None:
-        """Raises ExchangeError (RX0751) if the collective `call` is made in an iteration that workers may skip."""
+        """Raises ExchangeError (RX0751) if the collective `call` is in an iteration that other workers may skip."""
         if self.paced is not None and not self.paced.is_common:
             raise collective_call_error(call)
 

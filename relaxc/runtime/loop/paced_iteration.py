@@ -9,7 +9,7 @@ from relaxc.errors import ExchangeError
 
 @dataclass
 class PacedIteration:
-    """The events of the loop's body so far."""
+    """Records the calls that the body of a paced loop has made in one iteration."""
 
     periods: set[int]
     """The periods of `AttachedPlan.every` in the loop's first iteration. No worker skips the end of such a period."""
@@ -19,10 +19,12 @@ class PacedIteration:
     steps: int = 0
 
     def note_period(self, period: int, is_left_out: bool) -> None:
-        """Called by `every`. Raises ExchangeError (RX0751) if a worker could skip the iteration in which it is due."""
+        """Record a call of `every`. Raises ExchangeError (RX0751) if a worker could skip the end of the period."""
         if self.is_first:
             self.periods.add(period)
-        if not (self.steps or is_left_out) or not (self.is_common or period in self.periods):
+        is_after_step = self.steps > 0 or is_left_out
+        is_known_to_all = self.is_common or period in self.periods
+        if not (is_after_step and is_known_to_all):
             raise ExchangeError(
                 "RX0751", f"relaxed.every({period}) precedes the step of a paced loop, or its first iteration lacks it",
                 "call it in each iteration, after optimizer.step()",

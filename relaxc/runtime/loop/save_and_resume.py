@@ -13,7 +13,7 @@ from relaxc.errors import ExchangeError, RelaxError
 from relaxc.log import logger
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.loop.attachment import Attachment
-from relaxc.runtime.loop.uneven.replica import gather_over_replica, shard_of
+from relaxc.runtime.loop.replica_calls import gather_over_replica, shard_of
 from relaxc.runtime.state import checkpoint_folder as files
 from relaxc.runtime.state.carried_state import CarriedState, SavedPart, carry_saved
 from relaxc.runtime.state.checkpoint import Checkpoint, renumbered
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 class FolderAccess:
-    """One call that saves into a folder or resumes from it.
+    """The base class of `Save` and `Resume`. An object serves one call.
 
     Raises ExchangeError: RX0617 if the call is not possible now, RX0653 for an object that other members would lack.
     """
@@ -42,8 +42,8 @@ class FolderAccess:
         attachment.iteration.refuse_if_skippable(call)
         training = attachment.checked.training
         shared = {id(item) for item in (*training.shared, training.scaler, training.model, *training.optimizers)}
-        for name, item in extra.items() if self._membership is not None else ():
-            if id(item) not in shared:
+        for name, item in extra.items():
+            if self._membership is not None and id(item) not in shared:
                 raise ExchangeError(
                     "RX0653", f"{call} got `{name}`, whose state a worker that joins the run would not receive",
                     f"pass it to attach as well: state=[{name}]",
@@ -62,28 +62,29 @@ class FolderAccess:
         return Place(self._groups.rank, self._groups.workers, *shard_of(self._attachment.checked.parameters))
 
     @contextmanager
-    def _with_others(self) -> Iterator[None]:
+    def _collective(self) -> Iterator[None]:
+        """Run a block with collective calls. A lost worker ends the view, or raises an error without a membership."""
         failures, report = self._failures, self._attachment.report_failed_worker
         with failures.collective_call(self._call), failures.suppress_lost_worker(), report():
             yield
 
-    def _over_replica(self, value: T) -> list[T]:
+    def _gather_shards(self, value: T) -> list[T]:
         if self._membership is not None:
             return self._membership.replica.gather(value)
         return gather_over_replica(value, self._attachment.checked.parameters)
 
     def _gather(self, value: T) -> list[T]:
         """Return the `value` of each process, or an empty list if the view has ended."""
-        of_replica, gathered = self._over_replica(value), []
+        of_replica, gathered = self._gather_shards(value), []
         if self._failures.view_ended:
             self._attachment.connection.groups.abort()  # the others would wait until this worker changes the view
         else:
-            with self._with_others():
+            with self._collective():
                 gathered = self._groups.gather(of_replica)
         self._failures.share_end_of_view()
         return [] if self._failures.view_ended else [each for of_worker in gathered for each in of_worker]
 
-    def _on_all(self, action: Callable[[], T], gather: Callable[[Any], list[Any]]) -> T:
+    def _share_errors(self, action: Callable[[], T], gather: Callable[[Any], list[Any]]) -> T:
         """Run an action with files. If it raises an error in one process, raise this error in all processes."""
         try:
             with _file_errors(self._folder):
@@ -98,15 +99,15 @@ class FolderAccess:
 
 class Save(FolderAccess):
     def run(self) -> bool:
-        """Return whether the checkpoint is finished."""
+        """Write a checkpoint, and return whether all workers have finished it."""
         attachment, plan = self._attachment, None
         if not self._failures.view_ended:
-            with self._with_others():
+            with self._collective():
                 plan = Checkpoint(attachment.scheduled, attachment.connection).state()
                 attachment.iteration.equal_replicas.compare_now("before a save")
-        is_finite = attachment.iteration.finite_values.everywhere()
+        is_finite = attachment.iteration.finite_values.all_are_finite()
         if self._membership is not None and not is_finite:
-            self._failures.view_ended = True  # the next handover heals this worker
+            self._failures.view_ended = True  # the next handover replaces this worker's values
         answers = self._gather((attachment.progress.iterations, time.time(), is_finite, self._place.rank))
         if not answers or plan is None:
             return self._not_finished("the members are changing")
@@ -120,7 +121,7 @@ class Save(FolderAccess):
         checkpoint = self._folder / files.checkpoint_name(iteration, seconds)
         write = partial(self._write, checkpoint, plan)
         if self._membership is None:
-            self._on_all(write, self._gather)
+            self._share_errors(write, self._gather)
         elif reason := self._write_as_member(write):
             return self._not_finished(reason)
         with _file_errors(self._folder):
@@ -142,14 +143,18 @@ class Save(FolderAccess):
             write_state(state, part)
 
     def _write_as_member(self, write: Callable[[], None]) -> str:
-        """Return why the checkpoint is not finished, or an empty string. Only a worker that can't write ends."""
+        """Write this member's part. Return why the checkpoint is not finished, or an empty string.
+
+        An error is raised only on the member that can't write.
+        """
         try:
             with _file_errors(self._folder):
                 write()
         except RelaxError:
             self._gather(f"{self._place} could not write its files")
             raise
-        return next(filter(None, self._gather("") or ["the members are changing"]), "")
+        reasons = self._gather("")
+        return next(filter(None, reasons), "") if reasons else "the members are changing"
 
     def _not_finished(self, reason: str) -> bool:
         logger.warning(
@@ -160,7 +165,7 @@ class Save(FolderAccess):
 
 class Resume(FolderAccess):
     def run(self) -> int:
-        """Return the iteration with which the loop continues."""
+        """Load the newest checkpoint, and return the iteration with which the loop continues."""
         if self._membership is None:
             self._resume_together()
         else:
@@ -169,11 +174,11 @@ class Resume(FolderAccess):
 
     def _resume_together(self) -> None:
         attachment, place = self._attachment, self._place
-        stored = self._on_all(partial(files.stored_checkpoints, self._folder), self._gather)
+        stored = self._share_errors(partial(files.stored_checkpoints, self._folder), self._gather)
         usable = {name: [0] if self._ranks_to_read(checkpoint) else [] for name, checkpoint in stored.items()}
         if (choice := self._choose(stored, usable, self._gather)) is None:
             return
-        state = self._on_all(partial(self._read_for_rank, stored[choice[0]]), self._gather)
+        state = self._share_errors(partial(self._read_for_rank, stored[choice[0]]), self._gather)
         Checkpoint(attachment.scheduled, attachment.connection).load(state["plan"])
         self._load(state, place.rank < stored[choice[0]].workers)
         attachment.iteration.state_loaded({})
@@ -183,10 +188,10 @@ class Resume(FolderAccess):
     def _resume_as_member(self) -> None:
         """Load a checkpoint that is ahead of the run, and end the view. The handover gives it to the other members."""
         attachment, place = self._attachment, self._place
-        stored = self._on_all(partial(files.stored_checkpoints, self._folder), self._over_replica)
+        stored = self._share_errors(partial(files.stored_checkpoints, self._folder), self._gather_shards)
         stored = {name: c for name, c in stored.items() if files.iteration_of(name) > attachment.progress.iterations}
         usable = {name: [r for r in range(c.workers) if c.parts_of(r, place)] for name, c in stored.items()}
-        if (choice := self._choose(stored, usable, self._over_replica)) is None:
+        if (choice := self._choose(stored, usable, self._gather_shards)) is None:
             return
         name, ranks = choice
         rank = place.rank if place.rank in ranks else min(ranks)
@@ -196,7 +201,7 @@ class Resume(FolderAccess):
             part = SavedPart(name, rank, stored[name].workers, state["plan"])
             return state, carry_saved(part, attachment.scheduled, attachment.connection)
 
-        state, carried = self._on_all(read, self._over_replica)
+        state, carried = self._share_errors(read, self._gather_shards)
 
         def load() -> CarriedState:
             self._load(state, rank == place.rank)
@@ -210,7 +215,10 @@ class Resume(FolderAccess):
         usable: Mapping[str, list[int]],
         gather: Callable[[Any], list[Any]],
     ) -> tuple[str, Collection[int]] | None:
-        """Return the newest checkpoint that all processes can use, with the numbers that all have in `usable`.
+        """Return the name of the newest checkpoint that all processes can use, and the ranks that all can read.
+
+        `usable` has, for each checkpoint, the saved ranks that this process can read. Without a membership each
+        process reads other ranks, so `usable` has [0] if the process has the files that it needs, and else [].
 
         Raises ExchangeError (RX0703) if a newer checkpoint was finished, and some of its files are missing.
         """
@@ -230,7 +238,7 @@ class Resume(FolderAccess):
         return None
 
     def _ranks_to_read(self, checkpoint: StoredCheckpoint) -> Sequence[int]:
-        """The saved workers whose states this worker needs, or none if files are missing."""
+        """Return the saved ranks whose states this worker needs. The result is empty if files are missing."""
         place, everyone = self._place, range(checkpoint.workers)
         has_all = all(checkpoint.parts_of(rank, place) for rank in everyone)
         # The residuals of a hierarchy are divided anew if the nodes have another size.
@@ -239,7 +247,10 @@ class Resume(FolderAccess):
         return [place.rank] if checkpoint.parts_of(place.rank, place) else ()
 
     def _read_for_rank(self, checkpoint: StoredCheckpoint) -> dict[str, Any]:
-        """With another number of workers, the plan gets the states of all, and the model gets their average."""
+        """Return the state that this worker continues with.
+
+        With another number of workers, it has the plan's states of all saved workers, and the average of their weights.
+        """
         own = self._place.rank % checkpoint.workers
         self._training.check(state := self._read(checkpoint, own))
         names = self._averaged_weights() if checkpoint.workers != self._place.workers else []
@@ -254,6 +265,7 @@ class Resume(FolderAccess):
         return state
 
     def _averaged_weights(self) -> list[str]:
+        """Return the names of the weights that may differ between the saved workers."""
         checked = self._attachment.checked
         trained = set() if checked.compiled.keeps_replicas_equal else set(map(id, checked.parameters.tensors))
         parameters = checked.training.model.named_parameters(remove_duplicate=False)

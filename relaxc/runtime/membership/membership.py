@@ -265,10 +265,8 @@ class Membership:
             own_socket().record_wait()
             if (error := self.watcher.poller.error) is not None:
                 raise error
-            if (
-                timers.seconds("unavailable", store.is_unavailable) > self.limits.timeout
-                or not self.watcher.poller.is_alive()
-            ):
+            is_lost = timers.seconds("unavailable", store.is_unavailable) > self.limits.timeout
+            if is_lost or not self.watcher.poller.is_alive():
                 raise ExchangeError(
                     "RX0604", f"the store of the membership has not answered for {self.limits.timeout:g} s "
                     f"({store.error})", "start `relaxc store`, or the torchrun that holds the store, at its address",

@@ -148,8 +148,11 @@ def run_facts(checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOp
 
 
 def _exclude_minority(answers: Sequence[Mapping[str, Any]], rank: int) -> None:
-    """Raises ExchangeError if the members of a view differ: RX0601 on the members that differ from most, and RX0602 on
-    the others, which go on in the next view. Of two members whose messages don't fit, the higher rank ends."""
+    """Raises ExchangeError if the members of a view differ.
+
+    The members in the minority get RX0601 and end. The others get RX0602, and go on in the next view. If only the
+    sizes of the messages between two members differ, the member with the higher rank ends.
+    """
     facts = [answer["facts"] for answer in answers]
     common = max(facts, key=facts.count)
     different = [r for r, each in enumerate(facts) if each != common] or [max(p) for p in _unequal_messages(answers)]

@@ -84,7 +84,7 @@ def collect(scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
 
 
 def carry_saved(saved: SavedPart, scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
-    """Return the state that the saved worker would have carried into a view with other members.
+    """Convert a saved part into the state that its worker would have after a change of the members.
 
     Raises ExchangeError (RX0606) if it belongs to another plan.
     """

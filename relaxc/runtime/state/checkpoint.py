@@ -39,7 +39,7 @@ USE_RESUME = "with a membership, use relaxed.save() and relaxed.resume()"
 
 
 def renumbered(state: Mapping[str, Any], old_rank: int, rank: int, workers: int) -> State:
-    """The state of an asynchronous plan that has lost workers, as if only the remaining `workers` had attached it."""
+    """Return the state of an asynchronous plan that has lost workers, with the ranks of the remaining `workers`."""
     end = f"/rank{old_rank}"
     renamed = {f"{key.removesuffix(end)}/rank{rank}" if key.endswith(end) else key: v for key, v in state.items()}
     return renamed | {"workers": workers}

@@ -33,7 +33,7 @@ Layout = Callable[[Sequence[Any], bool], Any]
 
 @dataclass(frozen=True)
 class StoredTensor:
-    """Stands for a tensor among the objects."""
+    """A placeholder for a tensor in the pickled `objects`."""
 
     key: str
     shape: tuple[int, ...]
@@ -42,7 +42,7 @@ class StoredTensor:
 
 
 class _PartPlanner(default_planner.DefaultSavePlanner):
-    """Unlike the default planner, it accepts that one process has only its own shard of a DTensor."""
+    """Saves one shard of each DTensor. The default planner would refuse a checkpoint that lacks the other shards."""
 
     def create_global_plan(self, all_plans: list[SavePlan]) -> tuple[list[SavePlan], Metadata]:
         self.global_plan, self.metadata = default_planner.create_default_global_save_plan(all_plans)
@@ -71,8 +71,8 @@ def write_state(state: Mapping[str, Any], folder: Path) -> None:
 def read_states(folders: Sequence[Path], sections: Sequence[str] | None, layout: Layout) -> list[dict[str, Any]]:
     """Return the state in each folder, or only its `sections`. All tensors are on the CPU. Raises OSError.
 
-    The folders belong to shards of one worker. Their states share the tensors that were saved sharded, which each
-    folder fills in part.
+    The folders belong to shards of one worker. A tensor that was saved sharded is the same object in all returned
+    states, and each folder fills a part of it.
     """
     shared: dict[str, torch.Tensor] = {}
     return [_read_state(folder, sections, layout, shared) for folder in folders]
@@ -103,7 +103,7 @@ def _read_state(
 
 
 def _empty(stored: StoredTensor, like: Any) -> torch.Tensor:
-    """A tensor into which `stored` can be read. A state of another shape than `like` keeps its saved placements."""
+    """Return a tensor to read `stored` into. It is sharded as `like` if the shapes are equal, else as it was saved."""
     if like is None or (stored.placements is None and stored.shape != like.shape):
         return torch.empty(stored.shape, dtype=stored.dtype, device="cpu")
     placements: Any = like.placements if stored.shape == like.shape else stored.placements

@@ -17,6 +17,7 @@ class MemberStatus(NamedTuple):
     has_state: bool
     """Whether the worker has trained in the run. False for a new process, and for a worker with a checkpoint."""
     last_result: list[int]
+    """The latest result of an exchange that the worker has applied, as in `Progress`."""
     iterations: int
     has_lost_a_round: bool = False
     checksum: int = 0
@@ -48,7 +49,7 @@ class DonorChoice(NamedTuple):
     behind: list[int]
     """The ranks that take over the donor's state."""
     differing: Sequence[int] = ()
-    """The ranks that are as far as the donor, and whose values differ unexpectedly."""
+    """The ranks that have finished as many iterations as the donor, but have other values."""
     is_exact: bool = False
     """Whether each member has loaded the files that its rank saved, so that the run continues with the same bits."""
 
@@ -75,17 +76,17 @@ def choose_donor(statuses: Sequence[MemberStatus]) -> DonorChoice:
 
 
 def _begin_run(statuses: Sequence[MemberStatus], iterations: int) -> DonorChoice:
-    """The run begins with the weights of rank 0, or with the checkpoint of this many iterations."""
+    """Choose the first member with a checkpoint of `iterations` iterations, or rank 0 for a new run."""
     donor = next(rank for rank, s in enumerate(statuses) if not s.has_state and s.iterations == iterations)
     name = statuses[donor].checkpoint
-    same = [rank for rank, s in enumerate(statuses) if rank == donor or not iterations or s.checkpoint == name != ""]
-    behind = [rank for rank in range(len(statuses)) if rank not in same]
+    has_same_checkpoint = [bool(name) and status.checkpoint == name for status in statuses]
+    behind = [rank for rank, is_same in enumerate(has_same_checkpoint) if iterations and rank != donor and not is_same]
     is_exact = not behind and all(s.place == [rank, len(statuses)] for rank, s in enumerate(statuses))
     return DonorChoice(donor, behind, is_exact=is_exact)
 
 
 def _continue_run(statuses: Sequence[MemberStatus], trained: Sequence[int]) -> DonorChoice:
-    """The members with the latest result vote by their checksums. The winner with the most iterations is the donor."""
+    """Choose among the members with the latest result: the most frequent checksum wins, then the most iterations."""
     # The new workers of a run that has lost its weights have been members, but have made no iteration.
     trained = [rank for rank in trained if statuses[rank].iterations] or trained
     trusted = [rank for rank in trained if not statuses[rank].is_outvoted] or trained

@@ -57,9 +57,9 @@ class Handover:
         choice = choose_donor(statuses)
         self._donor, behind, best = choice.donor, choice.behind, statuses[choice.donor]
         _log_choice(choice, statuses, groups.rank)
-        if not best.has_state and groups.rank not in behind:
+        if not best.has_state and groups.rank not in behind:  # the run begins, or resumes from a checkpoint
             carried = carried or CarriedState()
-            # A checkpoint counts as a result, so that no member that returns later replaces it by an older state.
+            # A checkpoint counts as a result, so a member that returns later can't replace it by an older state.
             last_result = membership.view.number if best.iterations else 0, 0
             progress.take_over(Progress(best.iterations, last_result, progress.asked))
             if best.iterations == 0:

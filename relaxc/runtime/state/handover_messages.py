@@ -39,7 +39,7 @@ from relaxc.runtime.state.sharded_handover import is_unwrapped, unwrap, wrap
 from relaxc.units import format_bytes
 
 MESSAGE_BYTES = 1 << 24
-"""The most bytes of one message. A handover that is given up still completes the message that it has begun."""
+"""The largest size of a message. It limits the bytes that an aborted handover still sends."""
 
 
 def copy_state(
@@ -87,7 +87,7 @@ class StateSender(threading.Thread):
             for rank in self._ranks:
                 checksum = _send(state, rank, self._groups)
                 send_object([checksum, self._latest], rank, self._groups)
-        except (CollectiveError, AttributeError):  # the view has ended and its groups are closed, or a receiver is sick
+        except (CollectiveError, AttributeError):  # the view's groups are closed, or a receiver sent a bad message
             self._groups.abort()  # so that no other receiver waits
 
 
@@ -114,10 +114,10 @@ def receive_state(
 ) -> tuple[CarriedState, dict[str, Any]]:
     """Take over the state of worker `rank`.
 
-    Return the plan's part of it. The second result has the number of `iterations` that the sender has made meanwhile,
-    and its new settings.
+    Return the plan's part of the state, and a dictionary with the sender's new settings and the number of `iterations`
+    that the sender has made meanwhile.
 
-    Raises CollectiveError if the view ends before, or the state arrives damaged or malformed. Then nothing has changed.
+    Raises CollectiveError if the view ends first, or the state arrives damaged. This worker's state is then unchanged.
     """
     started = time.monotonic()
     send_object([digest([t]) for t in _frozen(training.model, parameters)], rank, groups)

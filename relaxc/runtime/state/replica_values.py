@@ -31,7 +31,7 @@ def replicated_values(scheduled: ScheduledPlan, connection: Connection) -> dict[
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
-    """Return the sum of the bytes of each tensor, read as 64-bit integers. It notices any change of a single bit.
+    """Return the sum of the bytes of each tensor, read as 64-bit integers. Any single flipped bit changes the sum.
 
     Each tensor is read once, on its device, and the host waits once for each device.
     """

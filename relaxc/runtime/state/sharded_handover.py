@@ -50,7 +50,7 @@ def align_shards(replica: Replica, training: TrainingObjects, progress: Progress
     """Give all shards the counters and settings of one shard, after their handovers and before the programs start.
 
     If a round has completed on some shards only, all shards repeat it, as the buckets of one worker do. Among shards
-    that agree on the rounds, the shard that has caught up furthest with its donor wins. All replicas choose alike.
+    that agree on the rounds, the shard that has caught up furthest with its donor is chosen, in all replicas.
     """
     if not replica.is_sharded:
         return

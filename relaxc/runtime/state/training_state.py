@@ -57,7 +57,7 @@ class TrainingState:
         ]
 
     def layout(self, path: Sequence[Any], was_sharded: bool) -> Any:
-        """Return the DTensor like which the saved tensor at `path` is sharded in this run, or None."""
+        """Return the DTensor of this run whose sharding the saved tensor at `path` must get, or None."""
         match path:
             case ("model", name):
                 like = self._weights.get(name)
@@ -65,7 +65,7 @@ class TrainingState:
                 like = self._by_position.get((number, position))
             case ("plan", key) if was_sharded:
                 like = self._by_name.get(key.split("/")[-2])
-            case ("extra", *_, name) if was_sharded:  # as the running average of the weights
+            case ("extra", *_, name) if was_sharded:  # for example a running average of the weights
                 ends = (weight for key, weight in self._weights.items() if str(name).endswith(key))
                 like = next(filter(is_sharded, (*ends, *self._weights.values())), None)
             case _:
@@ -94,7 +94,9 @@ class TrainingState:
             load_exactly(optimizer, state)
         for item, names in self._objects.values():
             item.load_state_dict(saved["extra"][_saved_key(names, saved["extra"])])
-        for kind, state in saved["random"].items() if with_random_state else ():
+        if not with_random_state:
+            return
+        for kind, state in saved["random"].items():
             if kind == "cpu":
                 torch.set_rng_state(state)
             elif kind == self._device.type:

@@ -25,12 +25,12 @@ CHECKSUM_TAG = 16
 
 @dataclass
 class PendingComparison:
-    """Checksums that are on their way."""
+    """Checksums that are in flight."""
 
     moment: str
     """When they were computed, for messages."""
     facts: dict[str, list[str]]
-    """This worker's values behind the checksum, by their kind."""
+    """The values from which this worker's checksum was computed, by their kind."""
     totals: torch.Tensor
     """i64[workers, 1]: the checksum of each worker."""
     messages: list[dist.Work]
@@ -39,10 +39,10 @@ class PendingComparison:
 
 
 class EqualReplicas(LoopCheck):
-    """Sends each worker one checksum, in the first iteration with an exchange after each `check_every` iterations.
+    """Sends a checksum to all other workers every `check_every` iterations, in the next iteration with an exchange.
 
-    The checksums are compared when the result of that exchange is due, so the check waits for no worker for whom the
-    plan would not wait. With a membership, a worker in the minority ends the view, and so gets the majority's state.
+    The checksums are compared when the result of that exchange is due, so the check adds no wait for a slow worker.
+    With a membership, a worker in the minority ends the view, and so gets the majority's state.
     """
 
     def __init__(
@@ -57,10 +57,10 @@ class EqualReplicas(LoopCheck):
         is_synchronous = self._programs is None or self._exchanges_gradients or self._programs.is_synchronous
         self._period = options.check_every if is_synchronous and self._groups.workers > 1 else 0
         self._delay = max(0, *(body.staleness for body in scheduled.manifest.bodies))
-        self._heals = options.membership is not None
-        self._interval = None if self._heals else 0
-        """The number of the period with the last checksum. A worker that joins skips iterations, so the members of a
-        view first agree on it in an iteration with an exchange."""
+        self._has_membership = options.membership is not None
+        self._interval = None if self._has_membership else 0
+        """`iteration // check_every` at the last checksum. With a membership it is None until the view's first
+        exchange, because a worker that joins may skip the iterations before that exchange."""
         self._exchanged_in: int | None = None
         """The number of the current iteration, if it has started an exchange."""
         self._pending: PendingComparison | None = None
@@ -95,7 +95,8 @@ class EqualReplicas(LoopCheck):
         Raises ExchangeError (RX0605) if the replicas of a run without a membership differ.
         """
         iteration, self._exchanged_in = self._exchanged_in, None
-        if self._period and self._values and iteration is not None and not is_uneven:
+        is_enabled = bool(self._period and self._values)
+        if is_enabled and iteration is not None and not is_uneven:
             before, self._interval = self._interval, iteration // self._period
             if before not in (None, self._interval):
                 self.finish()
@@ -138,7 +139,7 @@ class EqualReplicas(LoopCheck):
         self._pending = PendingComparison(moment, facts, totals, messages, delay)
 
     def finish(self) -> None:
-        """Wait for the checksums that are on their way, and compare them."""
+        """Wait for the checksums in flight, and compare them."""
         pending, self._pending = self._pending, None
         if pending is None:
             return
@@ -146,11 +147,18 @@ class EqualReplicas(LoopCheck):
             for message in pending.messages:
                 self._groups.collective(partial(_itself, message), sent=0)
             totals = pending.totals.flatten().tolist()
-            if len(set(totals)) > 1:
-                self._leave_if_outvoted(totals, pending.moment) if self._heals else self._refuse(totals, pending)
+            if len(set(totals)) == 1:
+                return
+            if self._has_membership:
+                self._leave_if_outvoted(totals, pending.moment)
+            else:
+                self._refuse(totals, pending)
 
     def _leave_if_outvoted(self, totals: list[int], moment: str) -> None:
-        """Only the minority ends the view, so it knows the verdict even if the others have not got all checksums."""
+        """End the view if this worker is in the minority.
+
+        The majority doesn't end the view, since a worker in the minority may not have received all checksums yet.
+        """
         common, rank = majority(totals), self._groups.rank
         if totals[rank] != common:
             self.is_outvoted = self._failures.view_ended = True

@@ -1,7 +1,7 @@
 """Keeps a worker whose values aren't finite from harming the others.
 
-States of programs never take such a value. That suits a single overflow, but a worker that sends such values again and
-again would stop the progress of all workers, while their losses stay finite.
+A program drops an update of its states that isn't finite. That is right for a single overflow. But a worker that sent
+such values in each round would stop the progress of all workers, while their losses stay finite.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ LARGEST_NORM = 1e18
 """A larger gradient or weight counts as not finite, since its square would soon overflow in an optimizer."""
 DROPPED_ROUNDS = 3
 """Without a membership, a worker raises an error if its weights aren't finite in this many rounds in a row."""
-ITERATIONS_BETWEEN_LOOKS = 10
+ITERATIONS_BETWEEN_CHECKS = 10
 """Without a membership, weights that were finite are not read again for this many iterations."""
-MOST_FAULTS, FAULTS_OF_A_HANDOVER = 100, 25
-"""With a membership, a worker ends if its count of faults exceeds the limit. An iteration with a bad gradient adds 1,
-a handover adds more because all members stop for it, and a good iteration subtracts 1."""
+MAX_FAULTS, FAULTS_PER_HANDOVER = 100, 25
+"""With a membership, a worker ends if its count of faults exceeds `MAX_FAULTS`. An iteration with a bad gradient adds
+1, and a good iteration subtracts 1. A handover adds `FAULTS_PER_HANDOVER`, because all members stop for it."""
 REMEDY = "look at the data and the hardware of this worker, or lower the learning rate"
 
 
@@ -51,7 +51,7 @@ def _all(flags: Sequence[torch.Tensor]) -> bool:
 class FiniteValues:
     """Tells whether the weights, buffers and optimizer states of this worker are finite.
 
-    Weights and buffers that aren't finite at attach, such as masks, don't count.
+    Weights and buffers that already aren't finite at attach, such as masks, are ignored.
     """
 
     def __init__(self, training: TrainingObjects, weights: Sequence[torch.Tensor]) -> None:
@@ -59,15 +59,17 @@ class FiniteValues:
         self._weights = [weight for weight in weights if _is_bounded(weight)]
         self._exempt = {name for name, buffer in self._buffers() if not _has_finite_sum(buffer)}
 
-    def in_weights(self) -> bool:
+    def weights_are_finite(self) -> bool:
         return _all([_is_bounded(weight) for weight in self._weights])
 
-    def everywhere(self) -> bool:
+    def all_are_finite(self) -> bool:
         states = (state for optimizer in self._training.optimizers for state in optimizer.state.values())
         values = [value for state in states if isinstance(state, dict) for value in state.values()]
         tensors = [local_part(value) for value in values if isinstance(value, torch.Tensor)]
         tensors += [buffer for name, buffer in self._buffers() if name not in self._exempt]
-        return self.in_weights() and _all([_has_finite_sum(tensor) for tensor in tensors if _is_summable(tensor)])
+        return self.weights_are_finite() and _all(
+            [_has_finite_sum(tensor) for tensor in tensors if _is_summable(tensor)]
+        )
 
     def _buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
         buffers = ((name, local_part(buffer)) for name, buffer in self._training.model.named_buffers())
@@ -89,7 +91,7 @@ class DroppedRounds(LoopCheck):
 
     @staticmethod
     def is_needed(scheduled: ScheduledPlan) -> bool:
-        """With other plans the loss of all workers becomes NaN, as with DistributedDataParallel."""
+        """Whether the plan has states that can drop a round. With other plans the loss becomes NaN, as with DDP."""
         programs = (b.program for b in scheduled.manifest.bodies if b.program and b.replication != "replicated")
         return any(p.transfers and any(state.shape == Shape.TENSOR for state in p.states) for p in programs)
 
@@ -100,8 +102,8 @@ class DroppedRounds(LoopCheck):
             return
         if not any(group.path.numbers_of(OperationKind.START) for group in programs.lockstep_groups):
             return
-        if self._values.in_weights():
-            self._pause, self._dropped = ITERATIONS_BETWEEN_LOOKS, 0
+        if self._values.weights_are_finite():
+            self._pause, self._dropped = ITERATIONS_BETWEEN_CHECKS, 0
             return
         self._dropped += 1
         if self._dropped == DROPPED_ROUNDS:
@@ -118,13 +120,13 @@ class DroppedRounds(LoopCheck):
 class GradientGuard:
     """With a membership, replaces each gradient that isn't finite by zeros before the plan or the optimizer reads it.
 
-    The overflows of a GradScaler stay as they are, so that it skips the step and lowers its scale, down to 1.
+    With a GradScaler whose scale is at least 1, gradients are kept, so that it skips the step and lowers its scale.
     """
 
     def __init__(self, training: TrainingObjects) -> None:
         self._scaler = training.scaler
         self._flags: list[torch.Tensor] = []
-        """For each gradient since the last look, whether it was finite."""
+        """For each gradient since the last call of `is_healthy`, whether it was finite."""
         self._faults, self._had_fault = 0, False
 
     def connect(self, values: FiniteValues, connection: Connection, name: str) -> None:
@@ -139,7 +141,7 @@ class GradientGuard:
         return self._scaler is not None and self._scaler.is_enabled() and self._reducer.scale >= 1
 
     def check_gradient(self, parameter: torch.Tensor) -> None:
-        """The hook that runs when autograd has written `.grad`, before the reducer's hook. It waits for no device."""
+        """Replace `.grad` by zeros if it isn't finite, without waiting for the GPU. Runs before the reducer's hook."""
         if parameter.grad is None or not is_plain(gradient := local_part(parameter.grad).detach()):
             return
         is_bounded = _is_bounded(gradient)
@@ -156,14 +158,14 @@ class GradientGuard:
         """
         flags, self._flags = self._flags, []
         if not _all(flags):
-            if not self._values.everywhere():
-                return self._found_sick()
+            if not self._values.all_are_finite():
+                return self._request_handover()
             if not self._scaler_skips:
                 if not self._faults:
                     logger.warning("%s has a gradient that isn't finite, and uses zeros instead", self._name)
                 self._count_faults(1)
-        if has_stepped and self._may_send() and not self._values.in_weights():
-            return self._found_sick()
+        if has_stepped and self._may_send() and not self._values.weights_are_finite():
+            return self._request_handover()
         return True
 
     def end_iteration(self) -> None:
@@ -176,14 +178,14 @@ class GradientGuard:
         groups = self._programs.lockstep_groups if self._programs is not None else ()
         return self._sends_at_start or any(group.path.numbers_of(OperationKind.START) for group in groups)
 
-    def _found_sick(self) -> bool:
-        self._count_faults(FAULTS_OF_A_HANDOVER)
+    def _request_handover(self) -> bool:
+        self._count_faults(FAULTS_PER_HANDOVER)
         logger.warning("%s has values that aren't finite, and asks for the state of another member", self._name)
         return False
 
     def _count_faults(self, count: int) -> None:
         self._faults, self._had_fault = self._faults + count, True
-        if self._faults > MOST_FAULTS:
+        if self._faults > MAX_FAULTS:
             raise ExchangeError("RX0701", f"{self._name} has values that aren't finite again and again", REMEDY)
 
 

@@ -1,4 +1,4 @@
-"""Decides which iterations a worker computes, so that it stays level with the fastest worker.
+"""Decides which iterations a worker computes, so that it keeps up with the fastest worker.
 
 The pace of a run is the time of a step of its fastest worker. A slower worker gains a lead over the run when it skips
 an iteration, and computes the next iteration when its lead is long enough to end the step in time. Only durations are
@@ -13,11 +13,11 @@ from collections import deque
 
 MEASURED_STEPS = 32
 """The time of a step is the median of this many steps, so a compilation or a pause doesn't count."""
-FEWEST_STEPS = 3
+MIN_STEPS = 3
 TOLERANCE = 1.03
 """A worker that is slower than the pace by at most this factor skips nothing."""
 ERROR_BOUND = 3.0
-"""A worker counts as slower only by this many standard errors, so that equal workers with uneven steps skip nothing."""
+"""A worker must be slower by this many standard errors, so that equal workers with noisy step times skip nothing."""
 
 
 class Pace:
@@ -35,12 +35,12 @@ class Pace:
     @property
     def step(self) -> float | None:
         """The time of a step of this worker, or None before enough steps were measured."""
-        return statistics.median(self._steps) if len(self._steps) >= FEWEST_STEPS else None
+        return statistics.median(self._steps) if len(self._steps) >= MIN_STEPS else None
 
     @property
     def _slowness(self) -> float:
         """The time of a step as a multiple of the pace. It is 1 unless this worker is clearly slower."""
-        if len(self._steps) < FEWEST_STEPS:
+        if len(self._steps) < MIN_STEPS:
             return 1.0
         low, median, high = statistics.quantiles(self._steps, method="inclusive")
         error = (high - low) / math.sqrt(len(self._steps))  # about the standard error of a median
@@ -52,7 +52,7 @@ class Pace:
         return self._slowness > 1 and self._skipped_with_lead >= 2 * self._slowness
 
     def should_compute(self) -> bool:
-        """Whether to compute the next iteration: it would end at most half an iteration after the fastest worker's."""
+        """Whether the next step would end at most half an iteration after the same step of the fastest worker."""
         slowness = self._slowness
         return slowness == 1 or self._lead / self.fastest + 1.5 >= slowness or self.is_starved
 
@@ -61,8 +61,11 @@ class Pace:
         self._steps.append(seconds)
 
     def advance(self, computed: bool, busy: float, waited: float) -> None:
-        """End an iteration in which this worker was `busy` itself, and has `waited` for other workers."""
-        self._skipped_with_lead = 0 if computed else self._skipped_with_lead + (self._lead >= 0)
+        """Update the lead after an iteration with `busy` seconds of own work and `waited` seconds of waiting."""
+        if computed:
+            self._skipped_with_lead = 0
+        elif self._lead >= 0:
+            self._skipped_with_lead += 1
         self._lead = self._lead + self.fastest - busy if self._slowness > 1 else 0.0
         if self._lead > 0:
             self._lead = max(self._lead - waited, 0.0)

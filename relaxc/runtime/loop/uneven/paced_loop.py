@@ -17,14 +17,14 @@ from relaxc.log import logger
 from relaxc.runtime.attach_results import Connection
 from relaxc.runtime.loop.attachment import Attachment
 from relaxc.runtime.loop.paced_iteration import PacedIteration
+from relaxc.runtime.loop.replica_calls import mean_over_replica
 from relaxc.runtime.loop.uneven.pace import Pace
 from relaxc.runtime.loop.uneven.refusals import BodyChecks, check_plan
-from relaxc.runtime.loop.uneven.replica import mean_over_replica
 from relaxc.runtime.loop.uneven.step_times import StepTimes
 
 
 class PacedLoop:
-    """Raises ExchangeError (RX0750) if the plan can't be paced."""
+    """Runs one call of `paced()`. Raises ExchangeError (RX0750) if the plan can't be paced."""
 
     def __init__(self, attachment: Attachment, schedulers: Sequence[Any]) -> None:
         check_plan(attachment.scheduled.manifest)
@@ -51,6 +51,7 @@ class PacedLoop:
             self._times.poller.stop()
 
     def _follow_view(self) -> None:
+        """Switch to the new connection after a change of the members."""
         if self._connection is not self._attachment.connection:
             self._times.poller.stop(0)
             self._connection = self._attachment.connection
@@ -72,7 +73,7 @@ class PacedLoop:
             self._skip()
         waited = _waited(connection)
         busy = self._now() - started - (waited - waited_before)
-        if computes and not paced.is_common and busy > 0:  # a common iteration may contain an evaluation
+        if computes and not paced.is_common and busy > 0:  # after every(), the body may have run an evaluation
             pace.measure(busy)
         pace.advance(computes, busy, waited - self._waited)
         if ends_round or paced.is_common:
@@ -85,7 +86,7 @@ class PacedLoop:
         return any((t + 1) // period != asked.get(period, 0) // period for period in self._periods)
 
     def _should_compute(self) -> bool:
-        """The ranks of a sharded replica decide by majority, since they all take part in a forward."""
+        """Whether to compute the next iteration. The shards of a replica vote, since a forward pass needs them all."""
         pace = self._pace
         pace.fastest = self._times.fastest or pace.fastest
         if pace.is_starved and not self._has_warned:
@@ -114,7 +115,7 @@ class PacedLoop:
         attachment.skipped_iterations += 1
 
     def _now(self) -> float:
-        """The time at which the device has done its work so far. The host alone would only time its launches."""
+        """Wait for the device, and return the time. Without the wait, only the launches of kernels would be timed."""
         device = self._attachment.checked.parameters.device
         if device.type == "cuda":
             torch.cuda.current_stream(device).synchronize()

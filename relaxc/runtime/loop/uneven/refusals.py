@@ -14,9 +14,9 @@ from relaxc.runtime.model.optimizer_groups import optimizer_settings
 
 
 def check_plan(manifest: Manifest) -> None:
-    """Raises ExchangeError (RX0750) if a worker can't leave out an iteration's gradient, or would gain nothing."""
+    """Raises ExchangeError (RX0750) if the plan needs the gradient of each iteration, or pacing would gain nothing."""
     for body in manifest.bodies:
-        if reason := _why_not(body):
+        if reason := _refusal_reason(body):
             raise ExchangeError(
                 "RX0750", f"`{body.statement}` can't be paced: it {reason}",
                 "use a spec with local steps, such as `relax updates`; or give slow workers smaller batches, and "
@@ -24,7 +24,7 @@ def check_plan(manifest: Manifest) -> None:
             )  # fmt: skip
 
 
-def _why_not(body: BodyPlan) -> str | None:
+def _refusal_reason(body: BodyPlan) -> str | None:
     program = body.program
     if program is None or body.gradient is not None:
         return "exchanges gradients in each iteration"
@@ -46,7 +46,10 @@ class BodyChecks:
         self._settings = optimizer_settings(self._optimizers) if self._needs_fixed_settings() else None
 
     def _needs_fixed_settings(self) -> bool:
-        """Without a scheduler, a loop may compute the learning rate from `t`, unless a program reads the rate."""
+        """Whether the body must leave the settings of the optimizers unchanged.
+
+        A loop without a scheduler may compute the learning rate from `t`, unless a program reads the rate.
+        """
         if self._schedulers:
             return False
         has_scheduler = any("initial_lr" in group for o in self._optimizers for group in o.param_groups)
@@ -54,7 +57,7 @@ class BodyChecks:
         return has_scheduler or any(body.program is not None and body.program.settings for body in bodies)
 
     def check(self, iteration: PacedIteration) -> None:
-        """Raises ExchangeError (RX0751) if a worker that skips the body would differ from this one, or be missed."""
+        """Raises ExchangeError (RX0751) if a worker that skips the body would differ, or would block the others."""
         if iteration.steps != 1:
             raise ExchangeError(
                 "RX0751", f"the body of a paced loop has made {iteration.steps} steps",
@@ -69,7 +72,7 @@ class BodyChecks:
                 "RX0751", "the optimizer's settings change in a paced loop, and would not on a worker that skips",
                 "change them with a scheduler, and pass it: relaxed.paced(n, scheduler)",
             )  # fmt: skip
-        if self._attachment.checked.training.scaler is None:  # a loop may hold its scheduler after an overflow
+        if self._attachment.checked.training.scaler is None:  # after an overflow, a loop may omit scheduler.step()
             self._check_schedulers()
 
     def _check_schedulers(self) -> None:

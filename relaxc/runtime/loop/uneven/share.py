@@ -8,7 +8,7 @@ import torch
 
 from relaxc.errors import ExchangeError
 from relaxc.runtime.loop.attachment import Attachment
-from relaxc.runtime.loop.uneven.replica import mean_over_replica
+from relaxc.runtime.loop.replica_calls import mean_over_replica
 
 
 def share_of(samples: float, attachment: Attachment) -> float:

@@ -1,4 +1,4 @@
-"""Tells the workers each other's time for a step, without a message that the training loop waits for."""
+"""Shares the step times of all workers through the store, so that the training loop never waits for them."""
 
 from __future__ import annotations
 
