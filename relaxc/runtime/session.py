@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.asynchronous.event_log import EventLog
 from relaxc.runtime.comm.failure import FailureMonitor
-from relaxc.runtime.execution.plan_programs import PlanPrograms
-from relaxc.runtime.loop.attachment import Attachment
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import register_module_hooks
-from relaxc.runtime.loop.profiler import profiled
+from relaxc.runtime.loop.monitoring import MonitoredPlan
 from relaxc.runtime.loop.save_and_resume import Resume, Save
 from relaxc.runtime.loop.uneven.paced_loop import PacedLoop
 from relaxc.runtime.loop.uneven.share import share_of
@@ -25,7 +22,7 @@ from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 from relaxc.runtime.state.checkpoint import INCOMPLETE, USE_RESUME, Checkpoint
 
 
-class AttachedPlan:
+class AttachedPlan(MonitoredPlan):
     """A plan that exchanges the gradients and weights of a model while it trains.
 
     When backward() returns, `.grad` has the plan's result. Weights are complete when optimizer.step() returns.
@@ -34,13 +31,6 @@ class AttachedPlan:
 
     The plan stays attached as long as the model exists, also if nobody holds this object.
     """
-
-    def __init__(self, attachment: Attachment) -> None:
-        self._attachment = attachment
-
-    @property
-    def _programs(self) -> PlanPrograms | None:
-        return self._attachment.connection.programs
 
     @property
     def _failures(self) -> FailureMonitor:
@@ -175,7 +165,7 @@ class AttachedPlan:
                 handle.remove()
 
     def paced(self, iterations: int, *schedulers: Any) -> Iterator[int]:
-        """Count the iterations of a loop in which slow workers don't hold up fast workers.
+        """Iterate like `range`, but let slow workers skip iterations, so that they don't hold up fast workers.
 
         A worker that is behind the fastest worker skips iterations: the loop's body doesn't run, and the worker only
         takes part in the plan's exchanges and steps the schedulers. The plan must have local steps, as DiLoCo has.
@@ -202,7 +192,7 @@ class AttachedPlan:
         return PacedLoop(self._attachment, schedulers).iterations(iterations)
 
     def share(self, samples: float | torch.Tensor) -> float:
-        """Return the factor of this worker's loss with which all samples count equally, if batches differ in size.
+        """Return the factor for this worker's loss that weighs all samples equally when batch sizes differ.
 
         All workers must call it once in each iteration, before backward(). It sends one small message and waits for
         the others. The loss must be a mean over the samples.
@@ -324,7 +314,7 @@ class AttachedPlan:
         """Continue from the newest checkpoint that `save()` has written. All workers must call it, after attach.
 
         With the same numbers of workers and shards, a synchronous plan continues with the same bits. With a membership
-        the checkpoint is used only if it is ahead of the run, and all members then take it over.
+        the checkpoint is used only if it is ahead of the run, and all members then receive its state.
 
         Args:
             folder: The folder of `save()`. It need not exist. Its files are unpickled, so you must trust them.
@@ -389,7 +379,7 @@ class AttachedPlan:
             >>> state = relaxed.state_dict()
             >>> relaxed.load_state_dict(state)
         """
-        # A restarted worker would go back alone.
+        # A restarted worker would return to the checkpoint while the other members train on.
         if self._attachment.options.membership is not None and self.iterations:
             message = "with a membership, load_state_dict() can't be called after the run has begun to train"
             raise ExchangeError("RX0606", message, USE_RESUME)
@@ -397,127 +387,6 @@ class AttachedPlan:
         of_plan = {key: value for key, value in state.items() if not key.startswith(CHECKSUM)}
         Checkpoint(scheduled, connection).load(of_plan)
         self._attachment.iteration.state_loaded(state)
-
-    def metrics(self, reader: str = "") -> dict[str, float | str]:
-        """Return figures that show whether the plan works, for the interval since the last call.
-
-        The method sends nothing and waits for nothing, so one worker may call it alone. The guide "Watch a run" defines
-        each figure.
-
-        Args:
-            reader: A name of your choice. Each reader has its own intervals, and the first one begins with attach.
-
-        Returns:
-            This worker's figures by name. A figure that is not known yet, or doesn't apply to the plan, is left out.
-            All values are numbers, except `worst_parameter`.
-
-            - `iterations`, `seconds`, `bytes_sent`: the totals of the interval.
-            - `wait_share`: the share of the time in which the loop waited for exchanges.
-            - `bytes_share`: `bytes_sent` as a share of the bytes that DDP would have sent.
-            - `compression_error`: the norm of the error of an encoding, relative to the norm of the encoded values.
-              `worst_compression_error` is the largest value of one parameter, which `worst_parameter` names.
-            - `drift`: the distance of the replicas from their average, relative to the norm of the weights.
-            - `staleness`: the iterations between the start of an exchange and the use of its result.
-            - `members`: the number of workers that take part now.
-            - `skipped_share`: the share of the iterations that this worker has skipped in `paced()`, if any.
-
-            The compression error and the drift are measured now and then, and have their latest values.
-
-        Example:
-            >>> train_step()
-            >>> metrics = relaxed.metrics()
-            >>> metrics["iterations"], metrics["members"]
-            (1, 2)
-        """
-        return self._attachment.metrics(reader)
-
-    def stats(self) -> dict[str, Any]:
-        """Return counters since attach. Bytes and seconds are this worker's.
-
-        - `iterations`, `workers`, `buckets`.
-        - `transport`: "nccl" or "gloo". It is the only value that is no number.
-        - `steps`: steps of the last optimizer. `ddp_bytes`: the bytes that DDP would have sent for these steps.
-        - `skipped`: how many of these steps this worker has skipped in `paced()`.
-        - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
-        - `bytes_sent`: all messages to other workers. `control_bytes` of them are not exchanges of the plan: they
-          belong to attach, `consensus()`, checks, `join()` and handovers of state.
-        - `predicted_bytes`: the plan's prediction for its exchanges. `predicted_bytes_per_iteration` is the
-          prediction for one gradient exchange.
-        - `exchange_seconds`: an exchange was in flight. `kernel_seconds`: kernels ran. `exposed_seconds`: the training
-          loop waited, of which `control_seconds` for the messages of `control_bytes`. These are times of the host: on a
-          GPU `kernel_seconds` counts only launches, and over NCCL so does `exchange_seconds`.
-        - `resent_blocks`: blocks that failed their decode check and were sent to this worker again, uncompressed.
-        - `staleness`: the largest number of iterations between the start of an exchange and its result.
-
-        A plan with asynchronous exchanges counts them in `started`, `applied` and `dropped`. `matching_seconds` is how
-        long they waited for their peers, and `lost_workers` is the number of lost workers. `summed_staleness` is the
-        sum over the applied results.
-
-        Returns:
-            The counters by name.
-
-        Example:
-            >>> train_step()
-            >>> relaxed.stats()["iterations"]
-            1
-        """
-        return {**self._attachment.stats(), "transport": self._attachment.connection.transport.name}
-
-    @contextmanager
-    def record(self, path: str | Path) -> Iterator[None]:
-        """Record the events of this worker's asynchronous exchanges within the block.
-
-        Each line has the event, the iteration and the peers. `relaxc.reference.replay` reads the files.
-
-        Args:
-            path: The folder in which rank R writes `rankR.jsonl`.
-
-        Raises:
-            ExchangeError: (RX0626) The plan has no asynchronous exchanges, is detached, or is being recorded already.
-            BuildError: (RX0520) The file can't be written.
-
-        Example:
-            >>> relaxed = relaxc.compile("adpsgd").attach(model, optimizer)
-            >>> with relaxed.record("events"):
-            ...     train_step()
-        """
-        exchanges = self._programs.async_exchanges if self._programs is not None else None
-        if exchanges is None:
-            raise ExchangeError("RX0626", "the plan has no asynchronous exchanges, so there is nothing to record")
-        if self._attachment.is_detached:
-            raise ExchangeError("RX0626", "the plan has been detached", "record before detach()")
-        if exchanges.event_log is not None:
-            raise ExchangeError("RX0626", "the exchanges are recorded already", "end that record() first")
-        with closing(EventLog(Path(path), self._attachment.scheduled.schedule.rank)) as log:
-            exchanges.record(log)
-            try:
-                yield
-            finally:
-                exchanges.event_log = None
-
-    def profile(self, path: str | Path, iterations: int = 5, rank: int = 0) -> AbstractContextManager[None]:
-        """Profile the first iterations of the loop within the block, and write their medians to a file.
-
-        The iterations take a little longer than usual, since torch's profiler measures them.
-
-        Args:
-            path: The file to write. `relaxc explain --measured` shows it.
-            iterations: How many iterations to measure.
-            rank: The worker that measures.
-
-        Raises:
-            ExchangeError: (RX0640) The plan is detached, torch's profiler is running, or the block has no complete
-                iteration.
-            BuildError: (RX0520) The file can't be written.
-
-        Example:
-            >>> with relaxed.profile("measured.json", iterations=2):
-            ...     for _ in range(4):
-            ...         train_step()
-        """
-        if self._attachment.is_detached:
-            raise ExchangeError("RX0640", "the plan has been detached", "profile iterations before detach()")
-        return profiled(self._attachment.checked.training, self._attachment.scheduled, Path(path), iterations, rank)
 
     def detach(self) -> None:
         """Complete the weights, remove all hooks and leave the process groups. The model then trains alone.

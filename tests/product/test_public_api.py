@@ -38,7 +38,8 @@ def public_functions() -> Iterator[tuple[str, Any]]:
         elif inspect.isclass(value):
             if "__init__" in vars(value) and name not in MADE_BY_RELAXC:
                 yield name, value
-            for member, function in vars(value).items():
+            bases = [base for base in reversed(value.__mro__) if base.__module__.startswith("relaxc")]
+            for member, function in (item for base in bases for item in vars(base).items()):
                 is_own = not member.startswith("_") and f"{name}.{member}" not in DOCUMENTED_BY_TORCH
                 if is_own and (inspect.isfunction(function) or isinstance(function, property)):
                     yield f"{name}.{member}", function
