@@ -393,7 +393,7 @@ class AsyncExchange:
         request, place = self._match_request(work), (work.number, barrier.reached)
         if work.status is Status.WAITING_FOR_PEERS and (
             self._blocked_by_barrier == place
-            or self.matchmaker.store_is_away
+            or self.matchmaker.store_is_unavailable
             or (self.has_sync_exchanges and not self.matchmaker.members_are_ready(request))
         ):
             return
@@ -405,7 +405,7 @@ class AsyncExchange:
                 self._blocked_by_barrier = place
             return False
 
-        while work.status in (Status.WAITING_FOR_PEERS, Status.IN_FLIGHT) and not self.matchmaker.store_is_away:
+        while work.status in (Status.WAITING_FOR_PEERS, Status.IN_FLIGHT) and not self.matchmaker.store_is_unavailable:
             self._wait_a_moment()
             now = time.monotonic()
             if work.status is Status.WAITING_FOR_PEERS and self._blocked_by_barrier == place:

@@ -157,7 +157,7 @@ class Matchmaker:
         ]
 
     @property
-    def store_is_away(self) -> bool:
+    def store_is_unavailable(self) -> bool:
         """Whether the store of a membership is lost for now. The thread then waits for it, and matches nobody."""
         return isinstance(self.store, ViewStore) and self.store.is_unavailable()
 
