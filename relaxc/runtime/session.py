@@ -132,7 +132,8 @@ class AttachedPlan(MonitoredPlan):
 
         A worker that has run out of batches takes part in the exchanges of the others, without gradients and without
         steps, until all have run out. Then parameters that are equal on all workers by the plan are copied from a
-        worker that trained to the end, with their optimizer states. Schedulers are not copied.
+        worker that trained to the end, with their optimizer states. Schedulers are not copied. `iterations` then
+        counts on from the longest loop.
 
         All workers must call it, even a worker without a batch. Each iteration costs an extra message of a few bytes.
 
@@ -159,6 +160,7 @@ class AttachedPlan(MonitoredPlan):
             with self._attachment.report_failed_worker():
                 yield
                 join.leave()
+                self._attachment.take_longest_progress()
         finally:
             join.active = False
             for handle in handles:

@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from operator import itemgetter
 
 import torch
 from torch import nn
@@ -17,7 +18,7 @@ from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.comm.failure import FailureMonitor
-from relaxc.runtime.comm.process_groups import CollectiveError
+from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.consensus import Tensors
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
@@ -88,6 +89,12 @@ class Attachment:
     @property
     def _failures(self) -> FailureMonitor:
         return self.connection.failures
+
+    @property
+    def remaining_groups(self) -> ProcessGroups:
+        """The groups of the workers that take part. An asynchronous plan may have gone on without some workers."""
+        exchanges = self._programs.async_exchanges if self._programs is not None else None
+        return self.connection.groups if exchanges is None else exchanges.groups
 
     @property
     def is_detached(self) -> bool:
@@ -226,6 +233,13 @@ class Attachment:
             yield
         except CollectiveError as error:
             self._failures.on_failure(self._reducer.iterations, -1, -1, str(error))
+
+    def take_longest_progress(self) -> None:
+        """Count on from the longest loop of join(), so that `every` and `resume` agree on all workers. Collective."""
+        progress = self.progress
+        progress.iterations, progress.asked = max(
+            self.remaining_groups.gather([progress.iterations, progress.asked]), key=itemgetter(0)
+        )
 
     def stats(self) -> dict[str, float | int]:
         """The counters of all views so far."""

@@ -73,7 +73,7 @@ class Iteration:
         self.dropped_gradients = [
             DroppedGradients(scheduled, connection, training.scaler, n) for n in range(len(training.optimizers))
         ]
-        self._forward_checks = ForwardChecks(training, scheduled, connection)
+        self._forward_checks = ForwardChecks(training, scheduled, connection, self._options.membership is not None)
         self._step_checks = [
             StepChecks(training, scheduled, connection, n, self.consensus) for n in range(len(training.optimizers))
         ]
@@ -293,6 +293,8 @@ class Iteration:
         """Called when the plan has loaded `state` from a checkpoint."""
         self._has_begun = False
         self.resumed_replica.expect(state)
+        for step_checks in self._step_checks:
+            step_checks.post_step()  # the number of backward passes may have gone back
         for check in self._checks:
             check.state_loaded()
 

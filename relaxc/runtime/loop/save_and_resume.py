@@ -52,10 +52,7 @@ class FolderAccess:
 
     @property
     def _groups(self) -> ProcessGroups:
-        """The groups of the workers that take part. An asynchronous plan may have gone on without some workers."""
-        programs = self._attachment.connection.programs
-        exchanges = programs.async_exchanges if programs is not None else None
-        return self._attachment.connection.groups if exchanges is None else exchanges.groups
+        return self._attachment.remaining_groups
 
     @property
     def _place(self) -> Place:
@@ -182,6 +179,7 @@ class Resume(FolderAccess):
         Checkpoint(attachment.scheduled, attachment.connection).load(state["plan"])
         self._load(state, place.rank < stored[choice[0]].workers)
         attachment.iteration.state_loaded({})
+        attachment.iteration.equal_replicas.pre_iteration()  # now, since one worker may run the next forward alone
         if place.rank == place.shard == 0:
             logger.info("resumed from %s", stored[choice[0]].path)
 

@@ -81,7 +81,15 @@ def _checkpoint_paths(folder: Path) -> list[Path]:
 
 
 def stored_checkpoints(folder: Path) -> dict[str, StoredCheckpoint]:
-    """Return the checkpoints in a folder by name. The folder need not exist."""
+    """Return the checkpoints in a folder by name. The folder need not exist.
+
+    Raises ExchangeError (RX0703) if the path is a file or a single checkpoint, so that the run doesn't begin anew.
+    """
+    if folder.is_file() or any(PART_NAME.fullmatch(part.name) for part in folder.glob("worker-*-of-*")):
+        raise ExchangeError(
+            "RX0703", f"{folder} is a file or a single checkpoint, and not a folder of checkpoints",
+            "pass the folder that save() was given, which has folders named iteration-*",
+        )  # fmt: skip
     found = {}
     for path in _checkpoint_paths(folder):
         matches = (PART_NAME.fullmatch(part.name) for part in path.glob("worker-*"))

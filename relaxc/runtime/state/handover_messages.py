@@ -174,7 +174,8 @@ def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]
     """Load the state of an optimizer without a change of its values.
 
     `load_state_dict` casts each state to the dtype of its parameter. This worker alone would then train with rounded
-    states, and its weights would drift away from the weights of the others.
+    states, and its weights would drift away from the weights of the others. It also keeps the strides of a state,
+    and a fused optimizer would mix up the elements of a contiguous state and of a parameter with `channels_last`.
     """
     parameters, states = list(parameters_of(optimizer)), state_dict["state"]
     optimizer.state.clear()  # else the old and the new states would be on the device together
@@ -186,6 +187,15 @@ def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]
                 optimizer.state[parameter][key] = tree_map_only(
                     torch.Tensor, methodcaller("to", parameter.device), sent
                 )
+            state: Any = optimizer.state[parameter].get(key)
+            if _has_other_strides(state, parameter):
+                aligned = torch.empty_like(parameter, dtype=state.dtype, device=state.device)
+                optimizer.state[parameter][key] = aligned.copy_(state)
+
+
+def _has_other_strides(state: Any, parameter: torch.Tensor) -> bool:
+    is_dense = isinstance(state, torch.Tensor) and is_plain(state) and is_plain(parameter)
+    return is_dense and state.shape == parameter.shape and state.stride() != parameter.stride()
 
 
 def _dtypes(value: Any) -> list[torch.dtype]:

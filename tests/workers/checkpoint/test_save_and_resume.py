@@ -68,6 +68,60 @@ def test_another_number_of_workers(pool: Pool, tmp_path: Path, family: str, has_
         loops.close(weights, expected, 0.1)
 
 
+def fused_life(rank: int, _workers: int, folder: str) -> list[torch.Tensor]:
+    torch.manual_seed(0)
+    model = torch.nn.Conv2d(3, 4, 3).to(memory_format=torch.channels_last)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    relaxed = loops.plan(FAMILIES["exact"]).attach(model, optimizer, timeout=30)
+    for t in range(relaxed.resume(folder), 3):
+        model(torch.randn(2, 3, 5, 5) + rank).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if t == 1:
+            relaxed.save(folder)
+    relaxed.detach()
+    return loops.weights(model)
+
+
+def test_the_states_of_a_fused_optimizer_keep_their_memory_format(pool: Pool, tmp_path: Path) -> None:
+    whole, resumed = (pool.run(fused_life, 2, str(tmp_path)) for _ in range(2))
+    loops.same(resumed[0], whole[0])
+
+
+def after_uneven_loops(rank: int, _workers: int, family: str, folder: str) -> tuple[bool, int]:
+    model = loops.mlp()
+    relaxed = loops.plan(FAMILIES[family]).attach(model, optimizer := loops.sgd(model), timeout=30)
+    with relaxed.join():
+        for t in range(3 + 2 * rank):
+            loops.step(model, optimizer, rank, t)
+    is_due = relaxed.every(4)
+    relaxed.save(folder)
+    first = relaxed.resume(folder)
+    relaxed.detach()
+    return is_due, first
+
+
+@pytest.mark.parametrize("family", ["exact", "asynchronous"])
+def test_the_workers_count_alike_after_join(pool: Pool, tmp_path: Path, family: str) -> None:
+    assert pool.run(after_uneven_loops, 2, family, str(tmp_path)) == [(True, 5)] * 2
+
+
+def go_back(rank: int, _workers: int, folder: str) -> None:
+    training = Training("exact")
+    training.relaxed.save(folder)
+    training.step(0)
+    training.relaxed.resume(folder)
+    if rank == 0:
+        training.model(loops.batch(0, 0)[0])
+    torch.distributed.barrier()
+    training.step(0)
+    training.relaxed.detach()
+
+
+def test_a_run_goes_back_by_one_step_and_evaluates_on_one_worker(pool: Pool, tmp_path: Path) -> None:
+    pool.run(go_back, 2, str(tmp_path))
+
+
 def only_one_has_files(number: int, workers: int, port: int, folder: str) -> tuple[int, list[torch.Tensor], Any]:
     """The worker with the checkpoint resumes when the other worker has trained without it."""
     training = Training("diloco", join(number, workers, port, run="second"), seed=5)
@@ -167,6 +221,11 @@ def test_a_save_that_was_interrupted_leaves_the_older_checkpoint(pool: Pool, sav
     newer.rename(saved / "9" / newer.name)
     for iteration, log in pool.run(resume, 2, str(saved / "9")):
         assert iteration == 9 and "its save was interrupted" in log
+
+
+@pytest.mark.parametrize("pattern", ["9/*", "9/*/finished"])
+def test_a_path_that_is_no_folder_of_checkpoints_is_refused(pool: Pool, saved: Path, pattern: str) -> None:
+    assert [code for code, _ in pool.run(resume, 2, str(next(saved.glob(pattern))))] == ["RX0703"] * 2
 
 
 def test_a_checkpoint_of_another_plan_is_refused(pool: Pool, saved: Path) -> None:

@@ -123,6 +123,17 @@ def test_a_state_that_arrives_damaged_is_sent_again(pool: Pool) -> None:
     assert "the state that rank 1 has received from rank 0 is damaged" in log + other_log
 
 
+def without_scaler(number: int, workers: int, port: int) -> None:
+    training = Training("exact", join(number, workers, port))
+    with pytest.warns(UserWarning, match="scaler=scaler"), torch.autocast("cpu", dtype=torch.float16):
+        training.step(0)
+    training.relaxed.detach()
+
+
+def test_a_member_warns_of_overflows_that_no_scaler_would_see(pool: Pool) -> None:
+    pool.run(without_scaler, 1, free_port())
+
+
 def always_nan(number: int, workers: int, port: int) -> str:
     training = Training("exact", membership := join(number, 1, port))
     try:

@@ -23,8 +23,12 @@ from relaxc.runtime.remedies import or_plain_delay
 class ForwardChecks:
     """The checks that run before each forward of the whole model."""
 
-    def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
-        self._warn_of_autocast = training.scaler is None and _keeps_scaled_state(scheduled, connection)
+    def __init__(
+        self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection, has_membership: bool
+    ) -> None:
+        # A member replaces gradients that overflow by zeros, so an unknown GradScaler would never lower its scale.
+        needs_scaler = has_membership or _keeps_scaled_state(scheduled, connection)
+        self._warn_of_autocast = training.scaler is None and needs_scaler
         self._reducer, self._places = (
             connection.reducer,
             list(_places(training.model, scheduled.parameters.tensors)),
@@ -46,8 +50,8 @@ class ForwardChecks:
         if self._warn_of_autocast and _uses_fp16_autocast(module):
             self._warn_of_autocast = False
             warnings.warn(
-                "fp16 autocast with a plan that keeps residuals or delays: pass attach(..., scaler=scaler), so that "
-                "they follow the loss scale",
+                "fp16 autocast with residuals, delays or a membership: pass attach(..., scaler=scaler), so that the "
+                "plan follows the loss scale and its overflows",
                 stacklevel=2,
             )
 
