@@ -13,6 +13,7 @@ from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.comm.transport_choice import TransportChoice
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
+from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.model.optimizer_groups import OptimizerGroup
 from relaxc.runtime.model.parameters import ModelParameters
@@ -86,6 +87,7 @@ class Connection:
     """The buckets of gradients and the buckets of programs, with their memory."""
     gradient_engine: native.Engine
     """The engine of the gradient exchange. Programs have their own engines, so they never queue behind it."""
+    gradient_transfers: TransferCache
     reducer: native.GradientReducer
     """Triggers the gradient exchange and reports the end of each backward()."""
     programs: PlanPrograms | None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -27,7 +27,7 @@ from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.session import AttachedPlan
 from relaxc.runtime.setup.arguments import AttachOptions, check_arguments
-from relaxc.runtime.setup.consistency import report_refusal
+from relaxc.runtime.setup.consistency import LowRankDeviceError, report_refusal
 from relaxc.runtime.setup.groups import join_workers
 from relaxc.runtime.setup.kernel_choice import KernelFiles, has_kernels
 from relaxc.runtime.setup.next_view import join_run
@@ -37,6 +37,10 @@ from relaxc.runtime.setup.summary import summary
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
+
+OFFLOADS_FOR_LOW_RANK = (
+    "this worker goes on with offload=True, since another worker computes `lowrank` on a CPU, which rounds differently"
+)
 
 
 @dataclass(frozen=True)
@@ -148,13 +152,23 @@ class Plan:
     ) -> tuple[CheckedModel, ScheduledPlan, Connection]:
         """Run the three steps of attach together with all workers of the user's process group."""
         groups = join_workers(self.manifest, options.group, options.timeout)
-        try:
-            checked = self._check_model(build_error, training, options)
-            scheduled = prepare(checked, groups.rank, groups.workers, options.group)
-        except RelaxError as error:
-            report_refusal(groups, error)
-            raise
-        return checked, scheduled, connect(checked, scheduled, options, groups)
+
+        def run_steps(options: AttachOptions) -> tuple[CheckedModel, ScheduledPlan, Connection]:
+            try:
+                checked = self._check_model(build_error, training, options)
+                scheduled = prepare(checked, groups.rank, groups.workers, options.group)
+            except RelaxError as error:
+                report_refusal(groups, error)
+                raise
+            try:
+                return checked, scheduled, connect(checked, scheduled, options, groups)
+            except LowRankDeviceError:  # on all workers
+                warning = checked.kernels.warning if checked.device.type == "cpu" else OFFLOADS_FOR_LOW_RANK
+                if warning:
+                    warnings.warn(f"rank {groups.rank}: {warning}", stacklevel=4)
+                return run_steps(replace(options, offload=True))
+
+        return run_steps(options)
 
 
 def load(folder: str | Path) -> Plan:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -123,12 +123,12 @@ def test_offload_with_bf16_clipping_and_a_graph_of_the_gradients(family: str, po
 
 def low_rank(rank: int, _workers: int) -> None:
     device = gpu.use_device(rank)
-    assert train(rank, LOW_RANK, device, True) == train(rank, LOW_RANK, "cpu", False)
-    said = loops.refused("RX0601", lambda: train(rank, LOW_RANK, device, rank == 1))
-    assert "offload=True on all workers or on none" in said
+    wanted = train(rank, LOW_RANK, "cpu", False)
+    with nullcontext() if rank == 1 else pytest.warns(match="rank 0: this worker goes on with offload=True"):
+        assert train(rank, LOW_RANK, device, rank == 1) == wanted
 
 
-def test_a_low_rank_exchange_needs_offload_on_all_workers_or_on_none(pool: Pool) -> None:
+def test_all_workers_offload_a_low_rank_exchange_if_one_does(pool: Pool) -> None:
     pool.run(low_rank, 2, timeout=300)
 
 

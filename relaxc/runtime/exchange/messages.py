@@ -9,7 +9,7 @@ import torch
 from relaxc.build import native
 from relaxc.manifest import TransferPlan
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
-from relaxc.runtime.exchange.on_demand import allocate
+from relaxc.runtime.exchange.on_demand import allocate, release
 from relaxc.schedule.message_memory import messages_in_saved_value, messages_of, relayed_messages
 from relaxc.schedule.transfers import TransferSchedule
 
@@ -77,6 +77,10 @@ class MessageStorage:
     def releasable(self) -> list[torch.Tensor]:
         """The flat tensors that no later round reads."""
         return [flat for (role, _), flat in self._flat.copy().items() if role != "relayed"]
+
+    def release_all(self) -> None:
+        for flat in self._flat.values():
+            release(flat)
 
     def _flat_tensor(self, role: str, size: int) -> torch.Tensor:
         if (role, size) not in self._flat:

@@ -34,3 +34,9 @@ def release(tensor: torch.Tensor) -> torch.Tensor:
         tensor.record_stream(torch.cuda.current_stream(tensor.device))  # another stream may have allocated it
     tensor.untyped_storage().resize_(0)
     return tensor
+
+
+def move_to_host(tensor: torch.Tensor) -> None:
+    """Let a tensor keep its values in host memory. Its earlier views lose their memory."""
+    values = tensor.to("cpu", copy=True)
+    release(tensor).data = values

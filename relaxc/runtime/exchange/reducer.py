@@ -18,14 +18,13 @@ from relaxc.schedule.peers import ALL_RANKS
 
 
 def make_reducer(
-    engine: native.Engine, buckets: Sequence[BoundBucket], used_parameters: Piece | None,
+    engine: native.Engine, transfers: TransferCache, buckets: Sequence[BoundBucket], used_parameters: Piece | None,
     parameters: Sequence[Parameter], sources: Sequence[native.GradientSource],
 ) -> native.GradientReducer:  # fmt: skip
     """Make the runtime's GradientReducer, which runs the transfers of `buckets` on `engine` as one job.
 
     The reducer hooks into all `parameters`, also if they are in no bucket: programs need the end of backward(), too.
     """
-    transfers = TransferCache(engine)
     bound = [[transfers.bound_transfer(b, 0, ALL_RANKS, v) for v in range(_message_versions(b))] for b in buckets]
     last = []
     if used_parameters is not None:  # the host reads these flags

@@ -220,6 +220,11 @@ class TransferCache:
                 on_demand.release(tensor)
                 del self._retired[key]
 
+    def release_messages(self) -> None:
+        """Release all messages, after the engine has stopped."""
+        for storage in self._messages.values():
+            storage.release_all()
+
     # --- calls of fused kernels
 
     def active(self, bucket: BoundBucket, number: int, version: int) -> BoundTransfer:

@@ -157,6 +157,7 @@ class Attachment:
                 self._reducer.drain()  # another worker may still wait for a message of the last iteration
         self.connection.groups.abort()
         self._finalizer()
+        self._failures.view_ended = True  # the hooks on the model do nothing from now on
         if self.connection.programs is not None:
             self.progress.add_results(membership.view.number, self.connection.programs.results)
         carried = replace(
@@ -165,7 +166,6 @@ class Attachment:
         )  # fmt: skip
         self.connection.groups.close()
         if load is not None:
-            self._failures.view_ended = True  # the hooks on the model do nothing then
             carried = load()
         for source in self.connection.sources:  # an exchange that was given up may still write to the gradients
             source.grad = None

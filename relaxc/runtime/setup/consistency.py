@@ -24,6 +24,11 @@ from relaxc.schedule.actions import Piece
 from relaxc.schedule.nodes import local_sizes_of
 
 PART = "their part of a parameter"
+LOW_RANK_DEVICE = "the device of low-rank exchanges"
+
+
+class LowRankDeviceError(ExchangeError):
+    """Only some workers compute a low-rank exchange on a GPU. All workers can go on with offload."""
 
 
 class Comparison(NamedTuple):
@@ -80,7 +85,7 @@ def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
         "version of relaxc": version.__version__,
         "plan": checked.compiled.hash[:12],
         "argument of attach": [f"check_every = {check_every}", f"scaler = {training.scaler is not None}"],
-        "the device of low-rank exchanges (pass offload=True on all workers or on none)": _low_rank_device(checked),
+        f"{LOW_RANK_DEVICE} (pass offload=True on all workers or on none)": _low_rank_device(checked),
         PART: part_facts(parameters),
         "parameter": [
             f"{p.name} {p.dtype}{list(p.shape)} stride {list(t.stride())}"
@@ -182,7 +187,7 @@ def _compare_facts(all_facts: Sequence[Facts], specs: Sequence[str]) -> None:
             if items := difference(first[what], facts.get(what, [])):
                 if what == "plan":
                     items = (f"{specs[0]} ({items[0]})", f"{specs[rank]} ({items[1]})")
-                raise ExchangeError(
+                raise (LowRankDeviceError if what.startswith(LOW_RANK_DEVICE) else ExchangeError)(
                     "RX0601",
                     f"the workers differ in {what}: rank 0 has {items[0]}, rank {rank} has {items[1]}",
                     PASS_REPLICAS if what == PART else "give every worker the same plan, model, optimizer and versions",

@@ -19,6 +19,7 @@ from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.comm.nccl import nccl_channels
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
 from relaxc.runtime.exchange.reducer import make_reducer
+from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.membership.view_monitor import ViewMonitor
 from relaxc.runtime.model.parameters import read_parameters, refuse_other_model
 from relaxc.runtime.model.registry import refuse_attached
@@ -114,10 +115,13 @@ def connect(
     sources = _sources(checked.training.model, parameters.tensors, options.gradient_as_bucket_view)
     schedule, engine = scheduled.schedule, make_engine(checked, groups, failures, channels.gradients)
     buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]
-    reducer = make_reducer(engine, buckets, schedule.used_parameters, parameters.parameters, sources)
+    transfers = TransferCache(engine)
+    reducer = make_reducer(engine, transfers, buckets, schedule.used_parameters, parameters.parameters, sources)
     programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, depth, membership)
     buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets] if programs else []
-    connection = Connection(groups, failures, sources, tuple(buckets), engine, reducer, programs, transport, depth)
+    connection = Connection(
+        groups, failures, sources, tuple(buckets), engine, transfers, reducer, programs, transport, depth
+    )
     return connection if handover is None else handover.restore(connection)
 
 

@@ -15,6 +15,7 @@ import torch
 from relaxc.kinds import OperationKind
 from relaxc.manifest import Operand, ProgramPlan
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.exchange import on_demand
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
@@ -68,8 +69,13 @@ class CarriedState:
 
 
 def collect(scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
-    """Return the state of a connection whose engines have stopped. Tensors may share the memory of the old buffers."""
+    """Return the state of a connection that is never used again, in host memory. Its engines must have stopped.
+
+    Tensors may share the memory of the old buffers.
+    """
     checksum = combined(checksums(list(replicated_values(scheduled, connection).values())))
+    if any(bucket.memory.on_demand for bucket in connection.buckets):
+        _free_device(connection)
     state = CarriedState(backwards=connection.reducer.iterations, checksum=checksum)
     for entry in entries(connection):
         if entry.buffer.kind == "owner":
@@ -81,6 +87,19 @@ def collect(scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
     for programs in connection.programs.per_optimizer:
         state.control.update(_control(programs))
     return replace(state, has_lost_a_round=any(map(_has_lost_a_round, connection.programs.per_optimizer)))
+
+
+def _free_device(connection: Connection) -> None:
+    """Make room for the buffers of the next connection, since a device may be too small for both."""
+    connection.gradient_transfers.release_messages()
+    if connection.programs is not None:
+        connection.programs.transfers.release_messages()
+    for bucket in connection.buckets:
+        for buffer in bucket.memory.named():
+            if buffer.temporary is None:
+                on_demand.move_to_host(buffer.flat.tensor)
+            elif not bucket.bucket.holds_gradients or bucket.program.transfers[0].delay:  # else `.grad` may be a view
+                on_demand.release(buffer.flat.tensor)
 
 
 def carry_saved(saved: SavedPart, scheduled: ScheduledPlan, connection: Connection) -> CarriedState:

@@ -15,6 +15,7 @@ from relaxc.manifest import Manifest
 from relaxc.runtime.attach_results import CheckedModel, LoadedKernels
 from relaxc.runtime.comm.process_groups import make_groups, rendezvous_of
 from relaxc.runtime.exchange.reducer import make_reducer
+from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.model.parameters import read_parameters
 from relaxc.runtime.setup.binding import bind_bucket, make_engine
 from relaxc.schedule.plan_schedule import Schedule, schedule_plan
@@ -60,7 +61,8 @@ def engine_for(manifest: Manifest, model: torch.nn.Module) -> tuple[Any, Any, Sc
     engine = make_engine(checked, groups, Watch(), runtime.Channel(groups.gradients))
     sources = [runtime.AutogradSource(tensor) for tensor in read.tensors]
     buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]
-    return make_reducer(engine, buckets, schedule.used_parameters, read.parameters, sources), engine, schedule
+    reducer = make_reducer(engine, TransferCache(engine), buckets, schedule.used_parameters, read.parameters, sources)
+    return reducer, engine, schedule
 
 
 def exchanged(rank: int, workers: int, manifest: Manifest) -> dict[str, Any]:
