@@ -50,7 +50,7 @@ def libraries_for_stand_in(packages: Path) -> list[str]:
     """The requirements for NVRTC, for the headers of the stand-in, and for what torch calls when it is imported."""
     (torch,) = importlib.metadata.distributions(name="torch", path=[str(packages)])
     kept = [line for line in torch.requires or [] if line.startswith(("cuda-toolkit", "nvidia-nccl"))]
-    return [re.sub(r"\[.*\]", "[crt,cudart,cupti,nvrtc]", line) for line in kept]
+    return [re.sub(r"\[.*\]", "[cccl,crt,cudart,cupti,nvrtc]", line) for line in kept]
 
 
 def replace_unused_libraries(folder: Path) -> None:
