@@ -21,9 +21,9 @@ def counted(counts: dict[str, int], name: str) -> Iterator[None]:
     original = ProcessGroups.collective
     counts[name] = 0
 
-    def collective(groups: ProcessGroups, *arguments: Any, sent: int) -> None:
+    def collective(groups: ProcessGroups, *arguments: Any, **options: Any) -> None:
         counts[name] += 1
-        original(groups, *arguments, sent=sent)
+        original(groups, *arguments, **options)
 
     ProcessGroups.collective = collective  # type: ignore[method-assign]
     try:
