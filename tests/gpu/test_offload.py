@@ -213,7 +213,8 @@ def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
         torch.manual_seed(3)
         model = sharded.shard(sharded.Net(width=15).to(device), mesh["shard"])
         optimizer, plan = loops.sgd(model), relaxc.compile(spec, model=model)
-        relaxed = plan.attach(model, optimizer, group=mesh["replicate"], timeout=120, offload=offload)
+        # A checksum takes a BLOCK for each tensor, which is as much as a copy of this small model.
+        relaxed = plan.attach(model, optimizer, group=mesh["replicate"], timeout=120, offload=offload, check_every=0)
         for iteration in range(5):
             optimizer.zero_grad()
             sharded.loss(model, sharded.batch(rank, iteration).to(device)).backward()

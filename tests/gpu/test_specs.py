@@ -16,6 +16,7 @@ from pool import Pool
 
 from relaxc.resources import folder
 from relaxc.runtime.plan import Plan
+from relaxc.runtime.setup.transport_vote import plan_obstacle
 
 NAMES = sorted(path.stem for path in folder("specs").glob("*.relax"))
 SHAPES = {"weight": (33, 37), "bias": (33,), "head": (5, 33), "scale": ()}
@@ -56,11 +57,10 @@ def compare_with_cpu(rank: int, workers: int, name: str) -> None:
     plan, uses_adam = plan_of(text, SHAPES | {"unused": (3, 4)}), "optimizer." in text
     exchanges = [exchange for body in plan.manifest.bodies for exchange in body.exchanges]
     is_asynchronous = any(t.asynchronous for b in plan.manifest.bodies if b.program for t in b.program.transfers)
-    has_guard = any(exchange.codec and exchange.codec.has_decode_check for exchange in exchanges)
     has_all_reduce = any(exchange.codec is None and exchange.kind == "mean" for exchange in exchanges)
     uses_arithmetic_of_torch = uses_adam or name == "powersgd"  # a real card rounds it differently
     ways = [{"transport": "gloo"}, {"offload": True}]
-    if not is_asynchronous and not has_guard and torch.cuda.device_count() >= workers:
+    if not plan_obstacle(plan.manifest) and torch.cuda.device_count() >= workers:
         ways.append({"transport": "nccl"})
     with patch.dict(os.environ, LOCAL_WORLD_SIZE="2", LOCAL_RANK=str(rank % 2)):
         wanted, _ = train(plan, uses_adam, "cpu")

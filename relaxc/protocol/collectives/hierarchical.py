@@ -9,7 +9,6 @@ With a single node nothing is encoded. The leader of a chunk is then its owner, 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from relaxc.protocol.collectives.operations import (
@@ -88,8 +87,8 @@ class _Position:
         return self.workers // self.local_size
 
     def chunks_led_by(self, worker: int) -> list[int]:
-        """The chunks that a worker leads on its node, by the node of their owner."""
-        return [node * self.local_size + worker % self.local_size for node in range(self.nodes)]
+        """The chunks that a worker leads on its node, in the order in which it handles them. Its own chunk is last."""
+        return [(worker + d * self.local_size) % self.workers for d in range(1, self.nodes + 1)]
 
     @property
     def node_ranks(self) -> range:
@@ -175,26 +174,29 @@ def _forward(at: _Position, result: Message, kernel: str) -> list[RouteOperation
 
 
 def _forward_results(at: _Position) -> Phase:
-    """Receive the results of the chunks that this worker leads, and forward them in the node."""
+    """Receive the results of the chunks that this worker leads, and forward them in the node. Then receive the results
+    that the other workers of the node own."""
     operations: list[RouteOperation] = []
     for owner in at.remote_peers:
         result = Message(RESULT, owner)
         operations += [Receive(result, owner, owner, FROM_OWNER), *_forward(at, result, "spread")]
-    return tuple(operations)
+    return (*operations, *_receive_from_leaders(at, "spread", [Message(RESULT, peer) for peer in at.local_peers]))
 
 
 def _receive_results(at: _Position) -> Phase:
-    return _receive_from_leaders(at, "spread", lambda chunk: Message(RESULT, chunk))
+    """Receive the results that the other workers of the node have forwarded."""
+    chunks = [chunk for leader in at.local_peers for chunk in at.chunks_led_by(leader) if chunk != leader]
+    return _receive_from_leaders(at, "spread", [Message(RESULT, chunk) for chunk in chunks])
 
 
-def _receive_from_leaders(at: _Position, kernel: str, result: Callable[[int], Message]) -> Phase:
-    """Receive the results of the chunks that the other workers of the node lead."""
+def _receive_from_leaders(at: _Position, kernel: str, results: list[Message]) -> Phase:
+    """Receive each result from the worker of this node that leads its chunk, and decode it."""
     operations: list[RouteOperation] = []
-    for leader in at.local_peers:
-        for chunk in at.chunks_led_by(leader):
-            message = result(chunk)
-            operations.append(Receive(message, chunk, leader, at.local_tag(chunk, back=True)))
-            operations.append(Run(kernel, chunk, ((chunk, message),)))
+    for result in results:
+        chunk = result.chunk
+        leader = at.node_ranks[chunk % at.local_size]
+        operations.append(Receive(result, chunk, leader, at.local_tag(chunk, back=True)))
+        operations.append(Run(kernel, chunk, ((chunk, result),)))
     return tuple(operations)
 
 
@@ -204,4 +206,4 @@ def _reduce_in_node(at: _Position) -> Phase:
 
 
 def _receive_in_node(at: _Position) -> Phase:
-    return _receive_from_leaders(at, "copy_back", lambda chunk: Message(NODE_SUM, chunk, NUMBERS))
+    return _receive_from_leaders(at, "copy_back", [Message(NODE_SUM, peer, NUMBERS) for peer in at.local_peers])

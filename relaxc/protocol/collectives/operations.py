@@ -5,7 +5,8 @@ number of phases, and a message is received in a later phase than the one in whi
 the phases of several pieces in a pipeline, so this rule keeps workers from waiting for each other in a circle.
 The tests check this rule for every route with tests/support/route_verifier.py.
 
-Two messages between the same two workers in the same direction have different tags.
+Two messages between the same two workers in the same direction have different tags. NCCL has no tags, so each message
+is also received in the very next phase, and in the order in which it was sent.
 """
 
 from __future__ import annotations

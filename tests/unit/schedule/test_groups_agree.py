@@ -30,19 +30,19 @@ PARAMETERS = [
 ]
 WORKERS = (2, 3, 4, 8)
 ROUNDS = 6
-Groups = dict[tuple[int, int, int, int], list[int]]
-"""The sizes of messages by piece, phase, sender and receiver, in order."""
+Groups = dict[tuple[int, int, int, int], list[tuple[int, int]]]
+"""The sizes and tags of messages by piece, phase, sender and receiver, in order."""
 
 
 def messages(pieces: Sequence[Piece], rank: int, sent: Groups, received: Groups) -> list[int]:
     for number, piece in enumerate(pieces):
         for phase, actions in enumerate(piece.phases):
             for action in actions:
-                size = piece.buffers[action.buffer]
+                message = piece.buffers[action.buffer], action.tag
                 if action.kind == "send":
-                    sent[number, phase, rank, action.peer].append(size)
+                    sent[number, phase, rank, action.peer].append(message)
                 if action.kind == "receive":
-                    received[number, phase - 1, action.peer, rank].append(size)
+                    received[number, phase - 1, action.peer, rank].append(message)
     return [len(piece.phases) for piece in pieces]
 
 
@@ -74,3 +74,11 @@ def test_groups_of_messages_agree(name: str) -> None:
                 continue
             for round_ in range(ROUNDS):
                 agree([transfer_pieces(manifest, transfer, workers, rank, round_) for rank in range(workers)])
+
+
+@pytest.mark.parametrize(
+    "route", ["all", "ring", "gather", "hierarchy(inner = 2)", "hierarchy(inner = 4)", "hierarchy(inner = 12)"]
+)
+def test_groups_of_messages_agree_on_each_route(route: str) -> None:
+    manifest = manifest_of(f"relax gradients {{ compress = 8bit, route = {route} }}")
+    assert agree([[*schedule_plan(manifest, PARAMETERS, 12, rank).pieces] for rank in range(12)])
