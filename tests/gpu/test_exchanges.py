@@ -100,7 +100,7 @@ def test_over_nccl(name: str, pool: Pool) -> None:
 
 
 def test_memory_is_checked_before_the_model_is_changed() -> None:
-    model = torch.nn.Linear(1000, 1000, device="cuda")
+    model = torch.nn.Linear(3000, 3000, device="cuda")
     free, _ = torch.cuda.mem_get_info()
     filled = torch.empty(free - (8 << 20), dtype=torch.uint8, device="cuda")
     try:

@@ -16,8 +16,8 @@ from kernel_inputs import WORKERS, KernelInputs, drawn, run_on_cpu, same
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.manifest import LaunchPlan
 
-ROOM = 32 << 20
-"""Bytes on the device for one call: far more than any test's."""
+ROOM = 96 << 20
+"""Bytes on the device for one call. The largest calls need them for the scratch memory of 64 thread blocks."""
 UNWRITTEN = 0xAB
 LIBRARY = frozenset({"exp", "log", "log2", "power"})
 """The operations that call CUDA's math library. In f64 their results may differ from the CPU's in the last bits."""

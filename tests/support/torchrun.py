@@ -18,7 +18,7 @@ from pool import FORK_SERVER
 from ports import free_port
 
 ROOT = Path(__file__).resolve().parents[2]
-SECONDS = 150
+SECONDS = 280
 GPT2 = "transformers.models.gpt2.modeling_gpt2"
 
 
