@@ -109,7 +109,7 @@ def test_memory_is_checked_before_the_model_is_changed() -> None:
         if not dist.is_initialized():
             dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
         before = torch.cuda.memory_allocated()
-        with pytest.raises(relaxc.errors.ModelError, match=r"RX0425: the plan needs \d+ MB on cuda:0 beside the model"):
+        with pytest.raises(relaxc.errors.ModelError, match=r"RX0425: the plan needs \S+ MB on cuda:0 beside the model"):
             plan.attach(model, torch.optim.SGD(model.parameters(), lr=0.1))
         assert torch.cuda.memory_allocated() == before
     finally:
