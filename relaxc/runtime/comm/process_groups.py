@@ -142,6 +142,12 @@ class ProcessGroups:
         # Gloo's own all-gather goes around a ring, which takes a round trip for each worker.
         return list(self.all_to_all(torch.stack([tensor] * self.workers)))
 
+    def gather_in_ring(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """Like `gather_tensors`, but with Gloo's all-gather, which Gloo never pairs with another call of this class."""
+        result = [torch.empty_like(tensor) for _ in range(self.workers)]
+        self.collective(self.control.allgather, [result], [tensor], sent=(self.workers - 1) * tensor.nbytes)
+        return result
+
     def all_to_all(self, rows: torch.Tensor) -> torch.Tensor:
         """Send row r of `rows` to rank r. Return the rows that this worker has received, by rank."""
         result = torch.empty_like(rows)

@@ -77,9 +77,9 @@ class Consensus:
         names = [*self._weights, *self._places]
         own = _describe([tensors.get(name) for name in names])
         has_last = torch.full((1, own.shape[1]), self._last is not None, dtype=own.dtype, device="cpu")
-        # If only some workers call consensus(), the others may be in a gather of their step. Gloo would pair it with a
-        # gather here, and abort the process because the sizes differ.
-        answers = groups.all_to_all(torch.cat([own, has_last]).repeat(groups.workers, 1, 1))
+        # If only some workers call consensus(), the others may be in `gather_tensors` of their step. Gloo would pair
+        # two such calls, and abort the process because the sizes differ.
+        answers = torch.stack(groups.gather_in_ring(torch.cat([own, has_last])))
         replicas = answers[:, :-1]
         if self._last is None or not answers[:, -1].all() or not torch.equal(self._last[0], replicas):
             self._last = None  # frees the memory first

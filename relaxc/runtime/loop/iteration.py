@@ -294,7 +294,7 @@ class Iteration:
         self._has_begun = False
         self.resumed_replica.expect(state)
         for step_checks in self._step_checks:
-            step_checks.post_step()  # the number of backward passes may have gone back
+            step_checks.state_loaded()
         for check in self._checks:
             check.state_loaded()
 

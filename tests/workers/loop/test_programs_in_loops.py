@@ -393,6 +393,7 @@ def told(rank: int, workers: int) -> None:
     stats = relaxed.stats()
     assert stats["bytes_sent"] - stats["control_bytes"] == stats["predicted_bytes"] > 0
     assert stats["iterations"] == 4 and stats["program_exchanges"] == 4
+    assert stats.pop("transport") == "gloo"
     assert all(isinstance(value, (int, float)) for value in stats.values())
     relaxed.detach()
 

@@ -168,6 +168,10 @@ class StepChecks:
     def post_step(self) -> None:
         self._iterations = self._reducer.iterations
 
+    def state_loaded(self) -> None:
+        """The number of backward passes may have gone back."""
+        self._iterations = min(self._iterations, self._reducer.iterations)
+
     def _refuse_converted(self) -> None:
         name = self._reducer.first_lost_hook()
         if name:
