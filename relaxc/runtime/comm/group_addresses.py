@@ -1,7 +1,7 @@
 """Connects several Gloo groups at the same time, in a number of round trips that doesn't depend on the workers.
 
 By itself, a Gloo group asks its store for one worker after the other, and then connects to one worker after the other.
-Here the addresses of all groups travel in one message, and all connections are opened at once.
+Here the addresses of all groups travel in one message, and within `lazy_gloo` all connections are opened at once.
 """
 
 from __future__ import annotations
@@ -58,7 +58,11 @@ class AddressStore(Store):
 
 @contextmanager
 def lazy_gloo() -> Iterator[None]:
-    """Let new Gloo groups connect at their first use. Before torch 2.8 the variable has no effect."""
+    """Let new Gloo groups connect at their first use.
+
+    Abort such a group before it is destroyed. Its destructor never returns if a message has arrived for a receive that
+    was given up.
+    """
     before = os.environ.get(LAZY_GLOO, "0")
     os.environ[LAZY_GLOO] = "1"
     try:
@@ -79,10 +83,9 @@ def connect(
     stores, groups = [AddressStore() for _ in make_groups], list[Future[dist.ProcessGroup]]()
     keys = [f"addresses/{r}" for r in range(workers)]
     try:
-        with lazy_gloo():
-            groups += [_in_thread(make, group_store) for make, group_store in zip(make_groups, stores, strict=True)]
-            for group, group_store in zip(groups, stores, strict=True):
-                wait(list[Future[Any]]([group, group_store.address]), return_when=FIRST_COMPLETED)
+        groups += [_in_thread(make, group_store) for make, group_store in zip(make_groups, stores, strict=True)]
+        for group, group_store in zip(groups, stores, strict=True):
+            wait(list[Future[Any]]([group, group_store.address]), return_when=FIRST_COMPLETED)
         addresses = [s.address.result() if s.address.done() else None for s in stores]
         store.set(keys[rank], msgspec.msgpack.encode(addresses))  # type: ignore[arg-type]  # it takes bytes, too
         wait_for_all(keys)

@@ -286,6 +286,8 @@ class Attachment:
                 finish(membership, self.change_view)
         finally:
             self._finalizer()
+            if membership is not None:
+                self.connection.groups.abort()  # `lazy_gloo` says why
             self.connection.groups.close()
             self._remove_hooks()
             if membership is not None:

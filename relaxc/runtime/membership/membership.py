@@ -317,6 +317,8 @@ class Membership:
             self.detector.stop()
         self.watcher.stop()
         self._end.stop()
+        if own_socket().process == self._member.process:  # a forked child must not break its parent's connections
+            self.current.abort()  # `lazy_gloo` says why
 
     def close(self, reason: str = LEFT) -> None:
         """Leave the run. The others continue without this worker. `relaxed.detach()` calls this method.

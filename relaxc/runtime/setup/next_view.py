@@ -7,6 +7,7 @@ from functools import partial
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.comm.failure import first_line
+from relaxc.runtime.comm.group_addresses import lazy_gloo
 from relaxc.runtime.comm.objects import encode
 from relaxc.runtime.comm.process_groups import CollectiveError
 from relaxc.runtime.membership.agreement import REACH_EACH_OTHER
@@ -79,7 +80,7 @@ def _connect_in_next_view(
         members = membership.view.members
         connection = None
         try:
-            with membership.replica.together():
+            with membership.replica.together(), lazy_gloo():
                 groups = join_members(checked.compiled, membership, options.timeout)
                 membership.current.abort_connections = groups.abort
                 scheduled = prepare(checked, groups.rank, groups.workers)
