@@ -73,6 +73,7 @@ class Membership:
         self._iteration_seconds = inf
         """The duration of the fastest recent iteration."""
         self._end = ProcessEnd(self.limits, lambda: self.current.is_excluded, self._announce_leave, self._leave_now)
+        self._pid = os.getpid()
         atexit.register(self._stop_threads)
         try:
             self._wait(lambda: self._has_store)
@@ -317,7 +318,7 @@ class Membership:
             self.detector.stop()
         self.watcher.stop()
         self._end.stop()
-        if own_socket().process == self._member.process:  # a forked child must not break its parent's connections
+        if os.getpid() == self._pid:  # a forked child must not break its parent's connections
             self.current.abort()  # `lazy_gloo` says why
 
     def close(self, reason: str = LEFT) -> None:
