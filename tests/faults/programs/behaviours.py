@@ -54,7 +54,7 @@ SPECS = {
     "late updates": "relax updates { every = 6, delay = 2 }",
     "staggered updates": "relax with late_updates",
     "updates": "relax updates { every = 4, compress = 8bit }",
-    "momentum": "relax momentum { warmup = 4 }",
+    "momentum": "relax momentum { warmup = 4, eps = 1 }",  # with a small eps, so short a warm-up can diverge
     "mixed": "relax gradients for ndim < 2\nrelax updates { every = 4 }",
     "choco": "relax weights { topology = ring, compress = 8bit }",
     "ready": "relax weights { topology = ready_pairs(complete), delay = async }",
