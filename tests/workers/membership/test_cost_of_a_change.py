@@ -93,11 +93,11 @@ def connects_lazily(_rank: int, workers: int) -> list[bool]:
         return get(store, key)
 
     model = torch.nn.Linear(8, 1)
-    with patch.object(group_addresses.AddressStore, "get", recorded_get):
-        plan("relax gradients").attach(model, torch.optim.SGD(model.parameters(), 0.1)).detach()
+    with same_members(workers) as membership, patch.object(group_addresses.AddressStore, "get", recorded_get):
+        plan("relax gradients").attach(model, torch.optim.SGD(model.parameters(), 0.1), membership=membership).detach()
     return made
 
 
-def test_a_group_opens_all_its_connections_at_once(pool: Pool) -> None:
+def test_a_group_of_members_opens_all_its_connections_at_once(pool: Pool) -> None:
     """Gloo's constructor would connect to one worker after the other."""
     assert all(made and all(made) for made in pool.run(connects_lazily, 3))
