@@ -1,15 +1,14 @@
-"""The explanation of each error code: reads error_reference.md, which the documentation shows as a page."""
+"""The explanation of each error code: reads docs/reference/errors.md, the one page that the wheel ships."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from pathlib import Path
 from textwrap import fill, indent
 
 from relaxc.errors import UsageError
+from relaxc.resources import folder
 
-PATH = Path(__file__).with_suffix(".md")
 ENTRY = re.compile(
     r"^## (?P<code>RX\d{4}): (?P<title>[^\n]+)\n\n(?P<cause>.+?)\n\n"
     r"```(?P<language>\w+)\n(?P<example>.+?)```\n\nRemedy: (?P<remedy>.+?)(?=\n\n## |\s*\Z)",
@@ -37,7 +36,8 @@ class ErrorEntry:
 
 def read_entries() -> dict[str, ErrorEntry]:
     """All entries by code, in the order of the file."""
-    return {entry["code"]: ErrorEntry(**entry.groupdict()) for entry in ENTRY.finditer(PATH.read_text("utf-8"))}
+    page = (folder("docs") / "reference" / "errors.md").read_text("utf-8")
+    return {entry["code"]: ErrorEntry(**entry.groupdict()) for entry in ENTRY.finditer(page)}
 
 
 def find_entry(code: str) -> ErrorEntry:

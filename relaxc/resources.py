@@ -1,4 +1,4 @@
-"""Finds the files of relaxc that are not Python (grammar, templates, runtime sources, specs), the cache and the cores.
+"""Finds the files of relaxc that are not Python (the folders in FOLDERS), the cache and the cores.
 
 An installed package has these files in `relaxc/_share/`. A checkout has them beside the package.
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 from relaxc.errors import UsageError
 
 PACKAGE = Path(__file__).resolve().parent
-FOLDERS = ("grammar", "codegen", "runtime", "specs")
+FOLDERS = ("grammar", "codegen", "runtime", "specs", "docs")
 PLAN_LISTING = "relaxc-plan.json"
 """The listing of a plan's files. A folder is a plan if it has this file, so no other program may use its name."""
 PLAN_SPEC = "spec.relax"

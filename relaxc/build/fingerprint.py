@@ -21,7 +21,7 @@ def fingerprint() -> str:
     The version alone is not enough: the files of a checkout change without it. The hash is computed once, since a
     process goes on with the modules that it has loaded.
     """
-    folders = [resources.PACKAGE, *(resources.folder(name) for name in resources.FOLDERS)]
+    folders = [resources.PACKAGE, *(resources.folder(name) for name in resources.FOLDERS if name != "docs")]
     return key_of([__version__, *(line for folder in folders for line in _describe_files(folder))])
 
 

@@ -40,7 +40,11 @@ from relaxc.protocol.topology.registry import TOPOLOGIES
 
 ROOT = Path(__file__).resolve().parents[2]
 LANGUAGE = ROOT / "docs" / "reference" / "language.md"
-PAGES = [ROOT / "README.md", *sorted(path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "generated")]
+ERRORS = (
+    ROOT / "docs" / "reference" / "errors.md"
+)  # its examples must fail; tests/unit/test_error_reference.py runs them
+WRITTEN = {path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "generated"}
+PAGES = [ROOT / "README.md", *sorted(WRITTEN - {ERRORS})]
 TUTORIAL_RUN = "torchrun --nproc-per-node 4 train.py 20\n"
 """`make test` runs this block with fewer workers and steps."""
 BLOCK = re.compile(

@@ -85,6 +85,7 @@ def test_the_wheel_is_pure_and_complete(dist: Path) -> None:
     assert wheel.name.endswith("-py3-none-any.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
     assert {f"relaxc/_share/{path}" for path in tracked()} <= names
+    assert [n for n in names if n.endswith(".md")] == ["relaxc/_share/docs/reference/errors.md"]
     assert {"relaxc/py.typed", "relaxc/cli/main.py"} <= names
     assert any(n.endswith("/licenses/LICENSE") for n in names)
     assert all(n.startswith(("relaxc/", "relaxc-")) for n in names)
@@ -111,8 +112,8 @@ def test_metadata(dist: Path) -> None:
 
 
 def check_it(python: Path, empty: Path, expected: Path) -> None:
-    """Check in an empty folder that the installed package is imported, that `relaxc check` reads a shipped spec, and
-    that Pygments finds the lexer."""
+    """Check in an empty folder that the installed package is imported, that `relaxc check` reads a shipped spec, that
+    `relaxc explain` reads the error reference, and that Pygments finds the lexer."""
     where = run(
         python, "-c", "import relaxc, sys; print(relaxc.__file__); assert 'torch' not in sys.modules", cwd=empty
     )
@@ -122,6 +123,7 @@ def check_it(python: Path, empty: Path, expected: Path) -> None:
         assert Path(line).is_relative_to(expected)
     specs = run(python, "-c", "from relaxc.resources import folder; print(folder('specs'))", cwd=empty).strip()
     run(python.parent / "relaxc", "check", Path(specs) / "quickstart.relax", cwd=empty)
+    assert "Remedy: " in run(python.parent / "relaxc", "explain", "RX0001", cwd=empty)
     tokens = run(python, "-m", "pygments", "-f", "raw", Path(specs) / "quickstart.relax", cwd=empty)
     assert "Token.Keyword\t'relax'" in tokens
 

@@ -1,4 +1,4 @@
-"""error_reference.md explains each error code, and its examples cause the errors."""
+"""docs/reference/errors.md explains each error code, and its examples cause the errors."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ import pytest
 
 from relaxc.cli import main, spec_commands
 from relaxc.compiler.syntax.source import Source
-from relaxc.error_reference import PATH, ErrorEntry, read_entries
+from relaxc.error_reference import ErrorEntry, read_entries
 from relaxc.resources import PACKAGE, folder
 
+PATH = folder("docs") / "reference" / "errors.md"
 ENTRIES = read_entries()
 SPEC_EXAMPLES = [entry for entry in ENTRIES.values() if entry.language == "relax"]
 EDGE_FILES = {"uneven.arrows": "0 1\n1 2\n2 0\n0 2\n", "pairs.edges": "0 1\n2 3\n"}
