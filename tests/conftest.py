@@ -10,11 +10,14 @@ from pathlib import Path
 import cases
 import pytest
 import quick_kernels
+from hypothesis import HealthCheck, settings
 from pool import Pool
 
 MALLOC_SETTINGS = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=268435456:glibc.malloc.hugetlb=1"
 """Subprocesses keep freed memory and use huge pages, which saves page faults."""
 
+settings.register_profile("any speed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("any speed")
 
 collect_ignore = [] if "TEST_GPU" in os.environ else ["gpu"]  # tests/gpu/run.py sets the variable
 

@@ -57,7 +57,7 @@ def train(workers: int, spec: str, device: Any, offload: bool = False) -> tuple[
 def compare_with_cpu(rank: int, workers: int, spec: str) -> None:
     device = gpu.use_device(rank)
     model = Model().to(device)
-    loops.plan(spec).attach(model, loops.sgd(model), timeout=200).detach()  # a membership waits less long for kernels
+    loops.plan(spec).attach(model, loops.sgd(model)).detach()  # a membership waits less long for kernels
     wanted, _ = train(workers, spec, "cpu")
     found, added = train(workers, spec, device, offload=rank == 1)
     if spec == "swarm":  # the timing decides who meets whom, and whether a round has completed before the changes
@@ -71,4 +71,4 @@ def compare_with_cpu(rank: int, workers: int, spec: str) -> None:
     "spec", [*gpu.FAMILIES.values(), "relax with streaming_diloco { period = 4, late = 2, momentum = 0.5 }"]
 )
 def test_a_change_keeps_the_bits_and_needs_no_more_memory(spec: str, pool: Pool) -> None:
-    pool.run(compare_with_cpu, 2, spec, timeout=250)
+    pool.run(compare_with_cpu, 2, spec)

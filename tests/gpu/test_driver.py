@@ -72,7 +72,7 @@ def test_no_memory_for_the_kernels() -> None:
 def launch_in_vain(rank: int, _workers: int, spec: str) -> None:
     model = model_of(SHAPES).to(gpu.use_device(rank))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    relaxed = plan_of(spec, SHAPES).attach(model, optimizer, timeout=30)
+    relaxed = plan_of(spec, SHAPES).attach(model, optimizer)
     named = pytest.raises(Exception, match=r"kernel relaxc_\w+ was not launched: .*CUDA_ERROR_ILLEGAL_ADDRESS")
     with gpu.settings(launch_error=ILLEGAL_ADDRESS), named:
         backward(model, rank, 0)

@@ -19,8 +19,8 @@ LARGE = {"large": (1_000_003,), "matrix": (1024, 513), "small": (7,)}
 
 
 def both(pool: Pool, workers: int, spec: str, shapes: dict[str, tuple[int, ...]]) -> None:
-    on_cpu = pool.run(train, workers, spec, "cpu", shapes, timeout=200)
-    on_card = pool.run(train, workers, spec, "cuda:0", shapes, timeout=200)
+    on_cpu = pool.run(train, workers, spec, "cpu", shapes)
+    on_card = pool.run(train, workers, spec, "cuda:0", shapes)
     for rank, (wanted, found) in enumerate(zip(on_cpu, on_card, strict=True)):
         assert [w == f for w, f in zip(wanted, found, strict=True)] == [True] * (ITERATIONS + 1), rank
 
@@ -33,8 +33,8 @@ def test_two_ranks_share_a_card_over_gloo(name: str, pool: Pool) -> None:
 def test_low_rank(pool: Pool) -> None:
     """Another library multiplies matrices, so the weights are only close, but equal on both ranks. The decomposition is
     free to choose the signs of the saved factors."""
-    on_cpu = pool.run(train, 2, LOW_RANK, "cpu", SHAPES, timeout=200)
-    near(pool.run(train, 2, LOW_RANK, "cuda:0", SHAPES, timeout=200), on_cpu[0])
+    on_cpu = pool.run(train, 2, LOW_RANK, "cpu", SHAPES)
+    near(pool.run(train, 2, LOW_RANK, "cuda:0", SHAPES), on_cpu[0])
 
 
 def test_low_rank_never_waits_for_the_gpu() -> None:
@@ -64,15 +64,15 @@ def test_large_tensors(name: str, pool: Pool) -> None:
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float64"])
 def test_one_rank_in_other_types(dtype: str, pool: Pool) -> None:
     """A mean over one worker, with error feedback."""
-    found = pool.run(typed, 1, dtype, "cuda:0", timeout=200)
-    assert found == pool.run(typed, 1, dtype, "cpu", timeout=200)
+    found = pool.run(typed, 1, dtype, "cuda:0")
+    assert found == pool.run(typed, 1, dtype, "cpu")
 
 
 def typed(rank: int, workers: int, dtype: str, device: str) -> bytes:
     model = model_of(LARGE).to(device, getattr(torch, dtype))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     spec = "relax gradients { compress = 4bit, feedback = worker }"
-    relaxed = relaxc.compile(spec).attach(model, optimizer, timeout=120)
+    relaxed = relaxc.compile(spec).attach(model, optimizer)
     made = b""
     for iteration in range(2):
         optimizer.zero_grad()
@@ -93,8 +93,8 @@ def test_over_nccl(name: str, pool: Pool) -> None:
     """Routes and codecs that no spec of the library has. A sum of more than two floats has no fixed order."""
     workers = 2 if name == "dense" else 3
     gpu.needs_devices(workers)
-    wanted = pool.run(train, workers, SPECS[name], "cpu", SHAPES, timeout=200)
-    for (found, counts), of_cpu in zip(pool.run(over_nccl, workers, SPECS[name], timeout=200), wanted, strict=True):
+    wanted = pool.run(train, workers, SPECS[name], "cpu", SHAPES)
+    for (found, counts), of_cpu in zip(pool.run(over_nccl, workers, SPECS[name]), wanted, strict=True):
         assert found == of_cpu
         assert counts.nccl_launches > ITERATIONS or not gpu.IS_STAND_IN
 

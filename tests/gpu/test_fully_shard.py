@@ -17,7 +17,7 @@ def train(spec: str, mesh: DeviceMesh, folder: Path | None = None) -> list[torch
     """Return the whole weights after four iterations. With a folder, a new model resumes from there after two."""
     for iterations in (range(2), range(2, 4)) if folder else (range(4),):
         model, optimizer = sharded.make(sharded.Setting(), mesh["shard"])
-        relaxed = loops.plan(spec).attach(model, optimizer, group=mesh["replicate"], timeout=120)
+        relaxed = loops.plan(spec).attach(model, optimizer, group=mesh["replicate"])
         assert relaxed.stats()["transport"] == "gloo", "NCCL is left to FSDP2"
         assert not folder or relaxed.resume(folder) == iterations.start
         for iteration in iterations:
@@ -43,8 +43,8 @@ def compare_with_cpu(_rank: int, _workers: int, family: str, folder: Path) -> No
 @pytest.mark.parametrize("family", [family for family in gpu.FAMILIES if family != "asynchronous"])
 def test_a_sharded_model_trains_and_resumes_as_on_the_cpu(family: str, pool: Pool, tmp_path: Path) -> None:
     gpu.needs_devices(4)
-    pool.run(compare_with_cpu, 4, family, tmp_path, timeout=250)
+    pool.run(compare_with_cpu, 4, family, tmp_path)
 
 
 def test_replicas_of_one_shard_have_the_bits_of_a_whole_model(pool: Pool) -> None:
-    pool.run(sharded.compare_with_unsharded, 2, "cuda", timeout=250)
+    pool.run(sharded.compare_with_unsharded, 2, "cuda")

@@ -35,7 +35,7 @@ class Loop:
         sample = (torch.ones(4, 6),)
         plan = relaxc.compile(spec, model=make_model(), sample=sample) if habit == "sample" else loops.plan(spec)
         self.relaxed = plan.attach(
-            self.model, self.optimizer, timeout=120, transport=transport,
+            self.model, self.optimizer, transport=transport,
             scaler=self.scaler if self.scaler.is_enabled() else None, gradient_as_bucket_view=habit == "bucket views",
         )  # fmt: skip
 
@@ -99,8 +99,8 @@ def compare_with_cpu(rank: int, workers: int, family: str, habit: str, folder: P
     ("habit", "family"), [(h, f) for h in HABITS for f in gpu.FAMILIES if (h, f) != ("join", "asynchronous")]
 )
 def test_a_loop_gives_the_weights_of_the_cpu(habit: str, family: str, pool: Pool, tmp_path: Path) -> None:
-    pool.run(compare_with_cpu, 2, family, habit, tmp_path, timeout=250)
+    pool.run(compare_with_cpu, 2, family, habit, tmp_path)
 
 
 def test_autocast_to_fp16_with_a_scaler(pool: Pool, tmp_path: Path) -> None:
-    pool.run(compare_with_cpu, 2, "compressed", "fp16", tmp_path, timeout=250)
+    pool.run(compare_with_cpu, 2, "compressed", "fp16", tmp_path)

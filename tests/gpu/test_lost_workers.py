@@ -62,7 +62,7 @@ def prepared(rank: int, spec: str) -> tuple[Any, torch.optim.Optimizer, Any]:
     model = Model(model_of(SHAPES)).to(gpu.use_device(rank))
     plan = relaxc.compile(spec)
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
-    plan.attach(model, optimizer, timeout=200).detach()
+    plan.attach(model, optimizer).detach()
     return model, optimizer, plan
 
 
@@ -107,7 +107,7 @@ def test_the_others_name_the_lost_worker_and_keep_their_weights(
     pool: Pool, family: str, transport: str, how: str
 ) -> None:
     gpu.needs_devices(WORKERS)
-    for error in pool.run(train_until_the_error, WORKERS, SPECS[family], transport, how, timeout=90, failing=1):
+    for error in pool.run(train_until_the_error, WORKERS, SPECS[family], transport, how, failing=1):
         assert "RX0603" in error and "rank 2" in error, error
 
 
@@ -122,7 +122,7 @@ def connect_until_the_error(rank: int, _workers: int, how: str) -> str:
 @pytest.mark.parametrize(("how", "said"), [("killed", "rank 2 is lost"), ("hangs", f"within {TIMEOUT} s")])
 def test_connecting_over_nccl_ends_if_a_worker_stays_away(pool: Pool, how: str, said: str) -> None:
     gpu.needs_devices(WORKERS)
-    for error in pool.run(connect_until_the_error, WORKERS, how, timeout=90, failing=1):
+    for error in pool.run(connect_until_the_error, WORKERS, how, failing=1):
         assert "RX0691" in error and said in error, error
 
 
@@ -133,7 +133,7 @@ def train_as_a_member(
     model, optimizer, plan = prepared(rank, spec)
     dist.barrier()
     dist.destroy_process_group()
-    membership = relaxc.membership(f"127.0.0.1:{port}", min_workers=2, silent=4, timeout=60, backend=backend)
+    membership = relaxc.membership(f"127.0.0.1:{port}", min_workers=2, silent=4, backend=backend)
     relaxed = plan.attach(model, optimizer, membership=membership, offload=offload)
     assert relaxed.stats()["transport"] == "gloo"
     together = alone = 0
@@ -168,12 +168,12 @@ def test_an_iteration_that_is_left_out_leaves_no_race(
 ) -> None:
     """A membership uses Gloo, whatever the backend of the user's group is."""
     gpu.needs_devices(WORKERS)
-    first, second = pool.run(train_as_a_member, WORKERS, SPECS[family], backend, how, store.port, timeout=90, failing=1)
+    first, second = pool.run(train_as_a_member, WORKERS, SPECS[family], backend, how, store.port, failing=1)
     assert first == second
 
 
 @pytest.mark.parametrize("family", ["compressed", "DiLoCo"])
 def test_members_that_offload_go_on_without_a_killed_member(pool: Pool, store: dist.TCPStore, family: str) -> None:
     arguments = (SPECS[family], "gloo", "killed", store.port, True)
-    first, second = pool.run(train_as_a_member, WORKERS, *arguments, timeout=90, failing=1)
+    first, second = pool.run(train_as_a_member, WORKERS, *arguments, failing=1)
     assert first == second

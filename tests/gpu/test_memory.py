@@ -46,12 +46,12 @@ def measured(rank: int, workers: int, spec: str) -> tuple[float, float]:
 )
 def test_the_count_agrees_with_the_allocator(pool: Pool, spec: str) -> None:
     manifest = pipeline.manifest_of(pipeline.read_spec(spec), {}, "")
-    peak, _ = pool.run(measured, 2, spec, timeout=300)[0]
+    peak, _ = pool.run(measured, 2, spec)[0]
     assert bytes_per_parameter(manifest, MODEL, 2)[-1] == pytest.approx(peak, rel=0.1)
 
 
 def test_activations_can_use_the_memory_of_an_exchange_that_has_ended(pool: Pool) -> None:
-    peak, in_forward = pool.run(measured, 2, "relax updates { every = 4 }", timeout=300)[0]
+    peak, in_forward = pool.run(measured, 2, "relax updates { every = 4 }")[0]
     assert (peak, in_forward) == pytest.approx((8 + 4, 8), rel=0.05)
 
 
@@ -75,7 +75,7 @@ def resumed(rank: int, workers: int, spec: str, device: str) -> list[bytes]:
 
 @pytest.mark.parametrize("spec", [LATE, STREAMING])
 def test_encoded_results_survive_a_checkpoint(pool: Pool, spec: str) -> None:
-    assert pool.run(resumed, 2, spec, "cuda:0", timeout=300) == pool.run(resumed, 2, spec, "cpu", timeout=300)
+    assert pool.run(resumed, 2, spec, "cuda:0") == pool.run(resumed, 2, spec, "cpu")
 
 
 def attach_to_a_full_card(rank: int, workers: int) -> None:
@@ -96,7 +96,7 @@ def attach_to_a_full_card(rank: int, workers: int) -> None:
 
 
 def test_attach_compares_the_count_with_the_free_memory(pool: Pool) -> None:
-    pool.run(attach_to_a_full_card, 1, timeout=300)
+    pool.run(attach_to_a_full_card, 1)
 
 
 def warnings_of_topk(rank: int, workers: int, device: str, offload: bool) -> list[str]:
@@ -109,6 +109,6 @@ def warnings_of_topk(rank: int, workers: int, device: str, offload: bool) -> lis
 
 
 def test_only_kernels_on_a_gpu_warn_of_a_large_block(pool: Pool) -> None:
-    ((warning,),) = pool.run(warnings_of_topk, 1, "cuda:0", False, timeout=300)
+    ((warning,),) = pool.run(warnings_of_topk, 1, "cuda:0", False)
     assert "524288 elements of embedding" in warning
     assert pool.run(warnings_of_topk, 1, "cuda:0", True) == pool.run(warnings_of_topk, 1, "cpu", False) == [[]]

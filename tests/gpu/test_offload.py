@@ -52,7 +52,7 @@ def train(rank: int, spec: str, device: Any, offload: bool, scaled: bool = False
     model = model_of(SHAPES).to(device, memory_format=torch.channels_last)
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6, momentum=0.5 * ("momentum" in spec))
     scaler = torch.amp.GradScaler(torch.device(device).type, growth_interval=2, enabled=scaled)
-    relaxed = plan_of(spec, SHAPES).attach(model, optimizer, timeout=120, offload=offload, scaler=scaler)
+    relaxed = plan_of(spec, SHAPES).attach(model, optimizer, offload=offload, scaler=scaler)
 
     def backward(iteration: int, factor: float = 1.0) -> None:
         used = [p for name, p in model.items() if name != "sometimes" or iteration % 3 == rank]
@@ -87,19 +87,19 @@ def compare(rank: int, _workers: int, spec: str, scaled: bool) -> None:
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_all_workers_or_one_offload_with_the_bits_of_the_cpu(family: str, pool: Pool) -> None:
-    pool.run(compare, 2, FAMILIES[family], False, timeout=300)
+    pool.run(compare, 2, FAMILIES[family], False)
 
 
 @pytest.mark.parametrize("family", ["delayed", "DiLoCo", "in backward"])
 def test_offload_with_a_grad_scaler(family: str, pool: Pool) -> None:
-    pool.run(compare, 2, FAMILIES[family], True, timeout=300)
+    pool.run(compare, 2, FAMILIES[family], True)
 
 
 def unusual_loop(rank: int, spec: str, device: torch.device, offload: bool) -> bytes:
     """Train in bf16, keep the graph of the gradients, and clip them, which undoes a tentative exchange."""
     model = loops.mlp().to(device, torch.bfloat16)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    relaxed = relaxc.compile(spec, model=model).attach(model, optimizer, timeout=120, offload=offload)
+    relaxed = relaxc.compile(spec, model=model).attach(model, optimizer, offload=offload)
     for iteration in range(4):
         optimizer.zero_grad()
         x = loops.batch(rank, iteration)[0].to(device, torch.bfloat16)
@@ -118,7 +118,7 @@ def compare_unusual_loops(rank: int, _workers: int, spec: str) -> None:
 
 @pytest.mark.parametrize("family", ["compressed", "tentative"])
 def test_offload_with_bf16_clipping_and_a_graph_of_the_gradients(family: str, pool: Pool) -> None:
-    pool.run(compare_unusual_loops, 2, FAMILIES[family], timeout=300)
+    pool.run(compare_unusual_loops, 2, FAMILIES[family])
 
 
 def low_rank(rank: int, _workers: int) -> None:
@@ -129,7 +129,7 @@ def low_rank(rank: int, _workers: int) -> None:
 
 
 def test_all_workers_offload_a_low_rank_exchange_if_one_does(pool: Pool) -> None:
-    pool.run(low_rank, 2, timeout=300)
+    pool.run(low_rank, 2)
 
 
 def counts_in_hooks(rank: int, _workers: int, spec: str) -> list[gpu.Counts]:
@@ -137,7 +137,7 @@ def counts_in_hooks(rank: int, _workers: int, spec: str) -> list[gpu.Counts]:
     device = gpu.use_device(rank)
     model = nn.Sequential(*(nn.Linear(520, 520) for _ in range(6))).to(device)  # several buckets
     optimizer, found = torch.optim.SGD(model.parameters(), lr=0.01), []
-    relaxed = relaxc.compile(spec, model=model).attach(model, optimizer, timeout=120, offload=True)
+    relaxed = relaxc.compile(spec, model=model).attach(model, optimizer, offload=True)
     for _ in range(3):
         optimizer.zero_grad()
         x = torch.ones(1, 520, device=device, requires_grad=True)
@@ -156,7 +156,7 @@ def counts_in_hooks(rank: int, _workers: int, spec: str) -> list[gpu.Counts]:
 def test_gradients_are_copied_on_a_side_stream_and_no_hook_waits(family: str, pool: Pool) -> None:
     """DiLoCo reads no gradient, so it copies none."""
     parameters, elements = (0, 0) if family == "DiLoCo" else (12, 6 * 521 * 520)
-    for counts in pool.run(counts_in_hooks, 2, FAMILIES[family], timeout=300)[0]:
+    for counts in pool.run(counts_in_hooks, 2, FAMILIES[family])[0]:
         assert (counts.host_waits, counts.bytes_to_host) == (0, 4 * elements)
         assert counts.stream_waits >= parameters
 
@@ -186,7 +186,7 @@ def added_bytes(rank: int, _workers: int, spec: str, folder: Path) -> dict[str, 
 
     plans = []
     uses: dict[str, Callable[[], object]] = {
-        "attach": lambda: plans.append(plan_of(spec, shapes).attach(model, optimizer, timeout=120, offload=True)),
+        "attach": lambda: plans.append(plan_of(spec, shapes).attach(model, optimizer, offload=True)),
         "steps": steps,
         "consensus": consensus,
         "metrics": lambda: (make_sketch(list(model.values()), 0), plans[0].metrics()),
@@ -202,7 +202,7 @@ def added_bytes(rank: int, _workers: int, spec: str, folder: Path) -> dict[str, 
 
 @pytest.mark.parametrize("family", ["exact", "delayed", "DiLoCo", "asynchronous", "tentative"])
 def test_offload_adds_at_most_half_a_byte_for_each_parameter(family: str, pool: Pool, tmp_path: Path) -> None:
-    for added in pool.run(added_bytes, 2, FAMILIES[family], tmp_path, timeout=300):
+    for added in pool.run(added_bytes, 2, FAMILIES[family], tmp_path):
         assert max(added.values()) <= 0.5, added
 
 
@@ -214,7 +214,7 @@ def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
         model = sharded.shard(sharded.Net(width=15).to(device), mesh["shard"])
         optimizer, plan = loops.sgd(model), relaxc.compile(spec, model=model)
         # A checksum takes a BLOCK for each tensor, which is as much as a copy of this small model.
-        relaxed = plan.attach(model, optimizer, group=mesh["replicate"], timeout=120, offload=offload, check_every=0)
+        relaxed = plan.attach(model, optimizer, group=mesh["replicate"], offload=offload, check_every=0)
         for iteration in range(5):
             optimizer.zero_grad()
             sharded.loss(model, sharded.batch(rank, iteration).to(device)).backward()
@@ -232,7 +232,7 @@ def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
 @pytest.mark.parametrize("family", ["compressed", "DiLoCo"])
 def test_a_sharded_model_offloads_with_the_same_bits(family: str, pool: Pool, tmp_path: Path) -> None:
     gpu.needs_devices(4)
-    pool.run(sharded_replicas, 4, FAMILIES[family], tmp_path, timeout=300)
+    pool.run(sharded_replicas, 4, FAMILIES[family], tmp_path)
 
 
 def probed(rank: int, _workers: int, offload: bool) -> tuple[int, list[int]]:
@@ -247,6 +247,6 @@ def probed(rank: int, _workers: int, offload: bool) -> tuple[int, list[int]]:
 
 @gpu.only_stand_in
 def test_the_probe_times_the_codecs_on_the_gpu_or_the_copies_of_offload(pool: Pool) -> None:
-    ((launches, copies),) = pool.run(probed, 1, False, timeout=300)
+    ((launches, copies),) = pool.run(probed, 1, False)
     assert launches >= 4 * 2 * 2 * 2 and not copies
-    assert pool.run(probed, 1, True, timeout=300) == [(0, [256, 2048])]
+    assert pool.run(probed, 1, True) == [(0, [256, 2048])]

@@ -37,7 +37,6 @@ def test_a_resumed_run_has_the_same_bits(
     pool: Pool, tmp_path: Path, family: str, has_membership: bool, offload: bool
 ) -> None:
     whole, resumed = (
-        sorted(pool.run(life, 2, family, str(tmp_path), has_membership and free_port(), offload, timeout=300))
-        for _ in range(2)
+        sorted(pool.run(life, 2, family, str(tmp_path), has_membership and free_port(), offload)) for _ in range(2)
     )
     assert resumed == [(rank, 5, weights) for rank, _, weights in whole]

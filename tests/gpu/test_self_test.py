@@ -52,7 +52,7 @@ def fault(name: str) -> AbstractContextManager[Any]:
 def train(rank: int, plan: Any, device: Any) -> tuple[list[float], str]:
     model = model_of(SHAPES).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
-    relaxed = plan.attach(model, optimizer, timeout=120)
+    relaxed = plan.attach(model, optimizer)
     for iteration in range(2):
         optimizer.zero_grad()
         backward(model, rank, iteration)
@@ -86,7 +86,7 @@ def with_fault_on_rank_1(rank: int, _workers: int, name: str, folder: Path) -> t
     ],
 )
 def test_one_worker_falls_back_to_offload_and_all_take_gloo(name: str, said: str, pool: Pool, tmp_path: Path) -> None:
-    healthy, ((warning,), transport) = pool.run(with_fault_on_rank_1, 2, name, tmp_path, timeout=300)
+    healthy, ((warning,), transport) = pool.run(with_fault_on_rank_1, 2, name, tmp_path)
     assert healthy == ([], "gloo") and transport == "gloo"
     assert warning.startswith("rank 1: this worker goes on with offload=True") and said in warning
 
@@ -101,7 +101,7 @@ def launches_of_self_test(rank: int, _workers: int, spec: str) -> tuple[int, int
 
 @pytest.mark.parametrize("spec", ["hierarchical", "dgc", SPECS["modulo"]])
 def test_each_right_kernel_runs_once_and_passes(spec: str, pool: Pool) -> None:
-    ((launches, kernels),) = pool.run(launches_of_self_test, 1, spec, timeout=300)
+    ((launches, kernels),) = pool.run(launches_of_self_test, 1, spec)
     assert launches == kernels or not gpu.IS_STAND_IN
 
 

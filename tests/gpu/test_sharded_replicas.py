@@ -15,6 +15,7 @@ import torch.distributed as dist
 from pool import Pool
 from ports import free_port
 from torch.distributed.device_mesh import init_device_mesh
+from waiting import HANG
 
 import relaxc
 from relaxc.runtime.membership.store import serve
@@ -28,7 +29,7 @@ def join_late(rank: int, _workers: int, spec: str, address: str, ports: list[int
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(ports[replica]), RANK=str(shard), WORLD_SIZE="2")
     os.environ["LOCAL_RANK"] = str(rank)  # torch binds NCCL to this device
     device = gpu.use_device(rank)
-    membership = relaxc.membership(address, sharded=True, silent=100)
+    membership = relaxc.membership(address, sharded=True, silent=HANG)
     assert "cuda:nccl" in dist.get_backend_config()
     torch.manual_seed(replica)
     model = sharded.shard(sharded.Net(15).to(device), init_device_mesh("cuda", (2,)))
@@ -55,5 +56,5 @@ def join_late(rank: int, _workers: int, spec: str, address: str, ports: list[int
 def test_a_replica_receives_the_state_shard_by_shard(pool: Pool, spec: str) -> None:
     gpu.needs_devices(4)
     store = serve(0)
-    weights = pool.run(join_late, 4, spec, f"127.0.0.1:{store.port}", [free_port(), free_port()], timeout=200)
+    weights = pool.run(join_late, 4, spec, f"127.0.0.1:{store.port}", [free_port(), free_port()])
     assert weights[:2] == weights[2:]

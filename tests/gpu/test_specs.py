@@ -36,7 +36,7 @@ def train(plan: Plan, uses_adam: bool, device: torch.device | str, **options: ob
     model = model_of(SHAPES | {"unused": (3, 4)}).to(device)
     used = torch.nn.ParameterDict({name: model[name] for name in SHAPES})
     optimizer = (torch.optim.Adam if uses_adam else torch.optim.SGD)(model.parameters(), lr=2.0**-6, foreach=False)
-    relaxed = plan.attach(model, optimizer, timeout=120, **options)
+    relaxed = plan.attach(model, optimizer, **options)
     for iteration in range(ITERATIONS):
         with relaxed.no_sync():
             backward(used, dist.get_rank(), 50 + iteration)
@@ -83,4 +83,4 @@ def compare_with_cpu(rank: int, workers: int, name: str) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_spec_gives_the_bits_of_the_cpu(name: str, pool: Pool) -> None:
-    pool.run(compare_with_cpu, WORKERS, name, timeout=250)
+    pool.run(compare_with_cpu, WORKERS, name)

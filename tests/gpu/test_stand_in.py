@@ -11,6 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from pool import Pool
+from waiting import HANG
 
 pytestmark = gpu.only_stand_in
 
@@ -113,7 +114,7 @@ def test_ranks_must_launch_on_all_communicators_in_one_order(same_order: bool, p
 
 def lose_a_silent_peer(rank: int, _workers: int) -> None:
     device = gpu.use_nccl("cpu:gloo,cuda:nccl")
-    group, values = dist.new_group(backend="nccl", timeout=timedelta(seconds=60)), torch.ones(2, device=device)
+    group, values = dist.new_group(backend="nccl", timeout=timedelta(seconds=HANG)), torch.ones(2, device=device)
     dist.all_reduce(values, group=group)
     torch.cuda.synchronize()
     if rank == 1:

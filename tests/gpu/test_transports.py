@@ -38,7 +38,7 @@ FAMILIES = {
 def attach(spec: str, device: torch.device | str, **options: Any) -> tuple[Any, torch.optim.Optimizer, Any]:
     model = model_of(SHAPES).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
-    return model, optimizer, plan_of(spec, SHAPES).attach(model, optimizer, timeout=120, **options)
+    return model, optimizer, plan_of(spec, SHAPES).attach(model, optimizer, **options)
 
 
 def step(model: Any, optimizer: torch.optim.Optimizer, iteration: int) -> None:
@@ -93,7 +93,7 @@ def test_all_workers_take_the_transport_that_the_log_names(
     pool: Pool, backend: str, spec: str, of_last_rank: dict[str, Any], said: str
 ) -> None:
     gpu.needs_devices(2)
-    results = pool.run(chosen, 2, backend, spec, of_last_rank, timeout=200)
+    results = pool.run(chosen, 2, backend, spec, of_last_rank)
     assert f" on 2 workers over {said}" in results[0][1]
     for transport, _, nccl_launches in results:
         assert transport == said[:4].lower()
@@ -107,7 +107,7 @@ def refused(_rank: int, _workers: int) -> None:
 
 def test_nccl_is_refused_where_it_is_unsafe(pool: Pool) -> None:
     gpu.needs_devices(2)
-    pool.run(refused, 2, timeout=200)
+    pool.run(refused, 2)
 
 
 def among_own_collectives(rank: int, _workers: int, spec: str) -> list[bytes]:
@@ -138,7 +138,7 @@ def test_nccl_launches_in_one_order_with_the_collectives_of_the_loop(pool: Pool,
     """The stand-in reports launches whose order differs between ranks. A sum of two values has the same bits in any
     order."""
     gpu.needs_devices(2)
-    for over_nccl, over_gloo in pool.run(among_own_collectives, 2, FAMILIES[family], timeout=200):
+    for over_nccl, over_gloo in pool.run(among_own_collectives, 2, FAMILIES[family]):
         assert over_nccl == over_gloo
 
 
@@ -162,7 +162,7 @@ def life_of_the_groups(rank: int, _workers: int) -> tuple[gpu.Counts, list[str]]
 
 @gpu.only_stand_in
 def test_the_groups_of_nccl_never_end_the_process_and_are_shut_down(pool: Pool) -> None:
-    for counts, modes in pool.run(life_of_the_groups, 2, timeout=200):
+    for counts, modes in pool.run(life_of_the_groups, 2):
         assert (counts.nccl_created, counts.nccl_destroyed, counts.nccl_aborted) == (2, 2, 0)
         assert modes == ["2", "2"]
 
@@ -183,5 +183,5 @@ def one_exchange(rank: int, _workers: int, spec: str) -> gpu.Counts:
 def test_the_path_through_the_host_copies_a_buffer_once_and_waits_once_for_a_phase(pool: Pool) -> None:
     """The one piece has two phases that send: a chunk to each of the two peers, and then the mean to both. Four
     messages arrive, and the arguments of the kernels are on the device already."""
-    for counts in pool.run(one_exchange, 3, COMPRESSED, timeout=200):
+    for counts in pool.run(one_exchange, 3, COMPRESSED):
         assert (counts.copies_to_host, counts.host_waits, counts.copies_to_device) == (3, 2, 4)

@@ -39,5 +39,5 @@ def train(rank: int, _workers: int) -> tuple[int, list[float]]:
 
 def test_a_paced_loop_reads_the_clock_only_after_the_device_has_caught_up(pool: Pool) -> None:
     gpu.needs_devices(2)
-    (fast, weights), (slow, others) = pool.run(train, 2, timeout=200)
+    (fast, weights), (slow, others) = pool.run(train, 2)
     assert (fast, slow) == (0, 5) and weights == others

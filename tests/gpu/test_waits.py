@@ -7,7 +7,6 @@ from typing import Any
 
 import gpu
 import loops
-import pytest
 import torch
 import torch.distributed as dist
 from pool import Pool
@@ -24,7 +23,7 @@ def train(rank: int, _workers: int, spec: str, options: dict[str, Any], wait: Wa
     device = gpu.use_device(rank)
     model, data = loops.mlp().to(device), tuple(part.to(device) for part in loops.batch(rank, 0))
     optimizer = loops.sgd(model)
-    relaxed = loops.plan(spec).attach(model, optimizer, timeout=120, **options)
+    relaxed = loops.plan(spec).attach(model, optimizer, **options)
     with removed(wait) as reached:
         for iteration in range(8):
             loops.loss(model, data).backward()
@@ -63,11 +62,10 @@ RUNS: list[Run] = [
 """The arguments of `pool.run`. One worker sends nothing through the host, so no wait of the host hides a race."""
 
 
-@pytest.mark.timeout(900)
 def test_removing_any_wait_between_streams_gives_a_race(pool: Pool) -> None:
     waits = waits_of_runtime(build_runtime())
     assert len(waits) == count_in_source_of_runtime(), "the runtime must be built with -O0: leave CXX unset"
-    reached = [set().union(*pool.run(*run, None, timeout=250)) for run in RUNS]
+    reached = [set().union(*pool.run(*run, None)) for run in RUNS]
     assert not gpu.take_reports()
 
     def gives_race(wait: Wait, run: Run) -> bool:

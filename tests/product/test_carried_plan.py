@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from waiting import HANG
+
 from relaxc.cli.main import status
 
 TRAIN = """
@@ -46,7 +48,7 @@ def train_without_compiler(plan: Path, folder: Path) -> subprocess.CompletedProc
                    "TMPDIR": str(folder)}  # fmt: skip
     environment.pop("CXX", None)
     command = [sys.executable, "-c", TRAIN, str(plan), str(folder / "store")]
-    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=HANG, check=False)
 
 
 def test_a_carried_plan_needs_no_compiler(tmp_path: Path) -> None:

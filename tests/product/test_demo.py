@@ -7,11 +7,11 @@ import sys
 
 import pytest
 from rich.console import Console
+from waiting import HANG
 from worker_processes import exists
 
 from relaxc.demo.session import run
 
-pytestmark = pytest.mark.timeout(600)
 DEMO = "from relaxc.demo.session import run; import sys, signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
 
 
@@ -55,7 +55,7 @@ def test_ctrl_c_ends_it_and_what_it_started() -> None:
         assert len(started) >= 2
         demo.send_signal(signal.SIGINT)
         assert "all processes have been ended" in demo.stdout.read()
-        assert demo.wait(timeout=120) == 130
+        assert demo.wait(timeout=HANG) == 130
     assert not any(map(exists, started))
 
 

@@ -27,6 +27,7 @@ from cases import all_cases
 from pool import Pool
 from ports import free_port
 from torchrun import GPT2, torchrun
+from waiting import HANG
 
 from relaxc import pipeline
 from relaxc.cli.main import status
@@ -93,7 +94,13 @@ def run(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
     command = command.replace("MASTER_PORT=29501", f"MASTER_PORT={free_port()}")  # another test may use it
     command = command.replace("--nproc-per-node 4", "--nproc-per-node 2")  # takes half of the time
     done = subprocess.run(
-        ["bash", "-euc", command], cwd=folder, env=environment, capture_output=True, text=True, timeout=240, check=False
+        ["bash", "-euc", command],
+        cwd=folder,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=HANG,
+        check=False,
     )
     assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
     return done

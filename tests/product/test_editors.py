@@ -71,7 +71,6 @@ def test_the_manifest_of_the_extension_fits_its_files() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.skipif(not shutil.which("npm"), reason="no npm")
 def test_the_extension_highlights_and_can_be_packaged(tmp_path: Path) -> None:
     """It downloads the packages of the extension. The grammar runs in the TextMate engine of VS Code."""

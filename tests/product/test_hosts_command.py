@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from waiting import HANG
 from worker_processes import exists
 
 from relaxc.hosts.hosts import Link, Unavailable, linked_hosts
@@ -38,7 +39,7 @@ def _needs_hosts() -> None:
 
 
 def run(command: list[str]) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run(command, capture_output=True, text=True, timeout=HANG, check=False)
 
 
 @pytest.mark.slow  # test_map.py and test_demo.py train on hosts, too
@@ -81,7 +82,7 @@ def test_ctrl_c_ends_the_command_on_all_hosts() -> None:
     with running:
         started = [int(running.stdout.readline()) for _ in range(2)]
         running.send_signal(signal.SIGINT)
-        assert running.wait(timeout=60) == 130
+        assert running.wait(timeout=HANG) == 130
     assert not any(map(exists, started))
 
 

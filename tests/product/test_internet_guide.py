@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from waiting import HANG
 
 GUIDE = (Path(__file__).resolve().parents[2] / "docs" / "how-to" / "internet.md").read_text()
 COMMANDS = re.findall(r"<!-- not run: on machines? ([^\n]*) -->\n```sh\n(.*?)```", GUIDE, re.DOTALL)
@@ -69,7 +70,7 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     for machine in (1, 2, 3):
         (folder / f"machine{machine}.sh").write_text(script(machine))
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "COLUMNS": "200"}
-    command = ["timeout", "--signal=KILL", "240", *NAMESPACES, "bash", str(Path(__file__).with_name("internet.sh"))]
+    command = ["timeout", "--signal=KILL", str(HANG), *NAMESPACES, "bash", str(Path(__file__).with_name("internet.sh"))]
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     files = {path.name: path.read_text() for path in sorted(folder.iterdir()) if path.is_file()}
     assert done.returncode == 0, "\n".join([done.stderr, *(text for name, text in files.items() if ".sh" not in name)])

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import HANG
 
 from relaxc.cli.main import status
 
@@ -20,7 +21,6 @@ from lsprotocol import types
 from pygls.lsp.client import LanguageClient
 from pygls.uris import to_fs_path
 
-SECONDS = 60
 WIDE = "\U0001f600"
 """One character, which is two units of UTF-16."""
 
@@ -41,7 +41,7 @@ class Editor:
         self.notify("initialized", types.InitializedParams())
 
     def wait(self, awaitable: Any) -> Any:
-        return self.loop.run_until_complete(asyncio.wait_for(awaitable, SECONDS))
+        return self.loop.run_until_complete(asyncio.wait_for(awaitable, HANG))
 
     def notify(self, method: str, params: Any) -> None:
         async def send() -> None:

@@ -16,6 +16,7 @@ import pytest
 import torch
 from ports import free_port
 from torchrun import output_of, start, torchrun
+from waiting import HANG
 
 import relaxc
 from relaxc.build.plan_directory import read_plan
@@ -143,7 +144,7 @@ def test_signals_reach_the_command_and_its_status_is_returned() -> None:
     process = start("-m", "relaxc", "run", "--spec", "allreduce", "--", "sh", "-c", "echo started; exec sleep 100")
     assert "started\n" in iter(process.stdout.readline, "")
     process.terminate()
-    process.communicate(timeout=60)
+    process.communicate(timeout=HANG)
     assert process.returncode == 128 + signal.SIGTERM
 
 

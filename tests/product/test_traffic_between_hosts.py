@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 from cases import all_cases
+from waiting import HANG
 
 import relaxc
 from relaxc import pipeline
@@ -33,7 +34,7 @@ torch.set_num_threads(1)
 dist.init_process_group("gloo")
 model = torch.nn.Linear(1000, 1000, bias=False)
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
-relaxed = relaxc.compile(sys.argv[1]).attach(model, optimizer, timeout=60)
+relaxed = relaxc.compile(sys.argv[1]).attach(model, optimizer)
 
 def step():
     optimizer.zero_grad()
@@ -71,7 +72,7 @@ def crossed(hosts: Hosts, spec: str, port: int) -> list[int]:
         }  # fmt: skip
         command = [sys.executable, "-c", WORKER, spec, str(ITERATIONS)]
         workers.append(hosts.spawn(rank // INNER, command, env=env, stdout=subprocess.PIPE))
-    said = [int(worker.communicate(timeout=120)[0]) for worker in workers]
+    said = [int(worker.communicate(timeout=HANG)[0]) for worker in workers]
     return [max(said[host * INNER : (host + 1) * INNER]) for host in range(HOSTS)]
 
 

@@ -26,19 +26,19 @@ def agree(body: Body, workers: int, seed: int, drops: bool) -> None:
 SLOW = list(HealthCheck)
 
 
-@settings(max_examples=examples(25), deadline=None, suppress_health_check=SLOW)
+@settings(max_examples=examples(25), suppress_health_check=SLOW)
 @given(asynchronous_bodies(), st.integers(1, 4), st.integers(0, 2**20), st.booleans())
 def test_fixed_peers(body: Body, workers: int, seed: int, drops: bool) -> None:
     agree(body, workers, seed, drops)
 
 
-@settings(max_examples=examples(12), deadline=None, suppress_health_check=SLOW)
+@settings(max_examples=examples(12), suppress_health_check=SLOW)
 @given(asynchronous_bodies(bounded=True), st.integers(1, 4), st.integers(0, 2**20))
 def test_bounded_staleness(body: Body, workers: int, seed: int) -> None:
     agree(body, workers, seed, False)
 
 
-@settings(max_examples=examples(16), deadline=None, suppress_health_check=SLOW)
+@settings(max_examples=examples(16), suppress_health_check=SLOW)
 @given(asynchronous_bodies(ready=True), st.integers(2, 4), st.integers(0, 2**20))
 def test_ready_pairs(body: Body, workers: int, seed: int) -> None:
     agree(body, workers, seed, False)

@@ -25,7 +25,7 @@ def test_mutations(seed: int) -> None:
             survives(mutated(text, draw))
 
 
-@settings(max_examples=examples(250), deadline=None, derandomize=True)
+@settings(max_examples=examples(250), derandomize=True)
 @given(st.integers(0, 2**32))
 def test_texts_by_the_grammar(seed: int) -> None:
     survives(written(random.Random(seed)))
@@ -36,7 +36,7 @@ def test_some_texts_by_the_grammar_are_specs() -> None:
     assert sum(survives(written(random.Random(seed))) for seed in range(200)) >= 5
 
 
-@settings(max_examples=examples(150), deadline=None, derandomize=True)
+@settings(max_examples=examples(150), derandomize=True)
 @given(st.lists(st.sampled_from(PIECES), max_size=25).map(" ".join) | st.binary(max_size=60).map(decode))
 def test_random_pieces(text: str) -> None:
     survives(text)

@@ -51,20 +51,20 @@ def blocks(codec: Codec, x: Array) -> list[Array]:
     return [x[start : start + block] for start in range(0, x.size, block)]
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=examples(300))
 @given(CODECS, tensors())
 def test_a_message_is_as_long_as_its_layout_says(codec: Codec, x: Array) -> None:
     assert len(encode(codec, x)) == codec.layout.bytes_of(x.size, x.itemsize)
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=examples(300))
 @given(SCALE_FREE, tensors(), st.integers(-30, 30))
 def test_powers_of_two_scale_exactly(codec: Codec, x: Array, power: int) -> None:
     factor = x.dtype.type(2.0**power)
     assert (through(codec, x * factor) == through(codec, x) * factor).all()
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=examples(300))
 @given(st.integers(1, 8), st.integers(1, 70), st.booleans(), tensors())
 def test_the_error_of_minmax_is_at_most_a_level(bits: int, block: int, stochastic: bool, x: Array) -> None:
     codec = codecs.minmax(bits, block, stochastic)
@@ -74,7 +74,7 @@ def test_the_error_of_minmax_is_at_most_a_level(bits: int, block: int, stochasti
         assert np.abs(after - before).max() <= level * (1 if stochastic else 0.5) + slack
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=examples(300))
 @given(st.integers(2, 8), st.integers(1, 70), tensors())
 def test_qsgd_keeps_signs_and_its_error_is_at_most_a_level(bits: int, block: int, x: Array) -> None:
     codec = codecs.qsgd(bits, block)
@@ -84,7 +84,7 @@ def test_qsgd_keeps_signs_and_its_error_is_at_most_a_level(bits: int, block: int
         assert (after * before >= 0).all()
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=examples(200))
 @given(tensors())
 def test_natural_gives_one_of_two_neighbours(x: Array) -> None:
     after = through(codecs.natural(), x)
@@ -94,7 +94,7 @@ def test_natural_gives_one_of_two_neighbours(x: Array) -> None:
     assert (np.frexp(after[x != 0])[0] == np.copysign(0.5, x[x != 0])).all()
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=examples(300))
 @given(st.integers(2, 8), st.floats(-0.999, 0.999), tensors())
 def test_modulo_decodes_within_a_unit_if_the_reference_is_in_range(bits: int, part: float, x: Array) -> None:
     unit = 0.125
@@ -104,7 +104,7 @@ def test_modulo_decodes_within_a_unit_if_the_reference_is_in_range(bits: int, pa
     assert np.abs(found - x).max(initial=0) <= unit * (1 + 1e-6)
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=examples(200))
 @given(CODECS, st.integers(0, 3000), st.integers(1, 6), st.integers(0, 20))
 def test_shares_cut_no_block(codec: Codec, elements: int, workers: int, number: int) -> None:
     """A tensor that is encoded share by share has the same blocks as the whole tensor."""
@@ -114,7 +114,7 @@ def test_shares_cut_no_block(codec: Codec, elements: int, workers: int, number: 
     assert b"".join(parts) == encode(codec, x, (3, 4))
 
 
-@settings(max_examples=examples(400), deadline=None)
+@settings(max_examples=examples(400))
 @given(st.one_of(st.floats(0.001, 0.999), st.integers(1, 300)), st.integers(0, 3), tensors())
 def test_topk_keeps_the_largest_and_nothing_else(part: float, broken: int, x: Array) -> None:
     """Compared with a sort in plain Python."""
@@ -126,7 +126,7 @@ def test_topk_keeps_the_largest_and_nothing_else(part: float, broken: int, x: Ar
     assert np.array_equal(through(codecs.topk(part), x), wanted, equal_nan=True)
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=examples(200))
 @given(st.integers(1, 70), st.integers(0, 2**64 - 1), tensors())
 def test_randomk_keeps_one_element_of_a_block_as_it_is(block: int, key: int, x: Array) -> None:
     shared = (key & 0xFFFFFFFF, key >> 32)
@@ -138,7 +138,7 @@ def test_randomk_keeps_one_element_of_a_block_as_it_is(block: int, key: int, x: 
     assert again == message, "another encoding chooses the same elements"
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=examples(200))
 @given(st.integers(1, 12), tensors())
 def test_the_cosine_transform_is_orthonormal(side: int, x: Array) -> None:
     whole = through(codecs.dct(side, side**2), x)

@@ -227,7 +227,7 @@ gaps = st.sampled_from(
 )
 
 
-@settings(max_examples=examples(80), deadline=None, derandomize=True)
+@settings(max_examples=examples(80), derandomize=True)
 @given(files)
 def test_formatting_keeps_trees(file: tree.File) -> None:
     text = format(file)
@@ -236,7 +236,7 @@ def test_formatting_keeps_trees(file: tree.File) -> None:
     assert format(again) == text
 
 
-@settings(max_examples=examples(60), deadline=None, derandomize=True)
+@settings(max_examples=examples(60), derandomize=True)
 @given(st.data())
 def test_comments_and_layout(data: st.DataObject) -> None:
     words = [*TOKENS, *ALGORITHM, *CODEC]

@@ -47,7 +47,7 @@ def gradients(draw: np.random.Generator, parameters: list[Parameter], workers: i
     return [[gradient(p) for p in parameters] for _ in range(workers)]
 
 
-@settings(max_examples=examples(60), deadline=None)
+@settings(max_examples=examples(60))
 @given(SPECS, SIZES, st.integers(1, 5), st.integers(0, 2**31))
 def test_a_mean_as_messages_is_the_mean_by_definition(spec: str, sizes: list[int], workers: int, seed: int) -> None:
     program = pipeline.to_program(pipeline.to_spec(Source("spec", spec), {}))
@@ -66,7 +66,7 @@ def test_a_mean_as_messages_is_the_mean_by_definition(spec: str, sizes: list[int
         assert residuals.owner.tobytes() == after.residuals[key].owner.tobytes()
 
 
-@settings(max_examples=examples(40), deadline=None)
+@settings(max_examples=examples(40))
 @given(
     st.one_of(
         st.tuples(st.sampled_from([*CODECS[:4], *CODECS[6:8], CODECS[-1]]), st.sampled_from(["all", "ring", "gather"])),
@@ -100,7 +100,7 @@ def test_paths_give_the_results_of_their_program() -> None:
     """The passes may refuse only a small fraction of the random programs."""
     refused: list[bool] = []
 
-    @settings(max_examples=examples(80), deadline=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=examples(80), suppress_health_check=list(HealthCheck))
     @given(bodies(), st.integers(1, 4), st.sampled_from(["f32", "bf16", "f64"]), st.integers(0, 2**31))
     def run(body: Body, workers: int, dtype: str, seed: int) -> None:
         refused.append(is_refused(body, workers, dtype, seed))

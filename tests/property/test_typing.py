@@ -116,7 +116,7 @@ def typed(text: str) -> CheckedProgram | None:
         return None
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=examples(300))
 @given(st.integers(0, 2**31))
 def test_a_typed_program_is_well_formed_and_printable(seed: int) -> None:
     found = typed(written(seed))
@@ -142,7 +142,7 @@ class Descent:
         return np.ones(parameter.elements, np.float32)
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=examples(300))
 @given(st.integers(0, 2**31))
 def test_replicated_values_have_the_same_bits_on_all_workers(seed: int) -> None:
     found = typed(written(seed))

@@ -27,7 +27,7 @@ class RowDescent(Descent):
         return np.stack(rows)
 
 
-@settings(max_examples=examples(60), deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(60), suppress_health_check=list(HealthCheck))
 @given(bodies(), st.integers(1, 4), st.sampled_from(["f32", "bf16", "f64"]), st.integers(0, 2**31))
 def test_both_interpreters_give_the_same_bits(body: Body, workers: int, dtype: str, seed: int) -> None:
     program = Program((body,))

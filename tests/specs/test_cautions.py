@@ -56,7 +56,7 @@ def attach(rank: int, workers: int, spec: str) -> list[str]:
     plan = relaxc.compile(spec, model=model)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        plan.attach(model, torch.optim.AdamW(model.parameters()), timeout=60).detach()
+        plan.attach(model, torch.optim.AdamW(model.parameters())).detach()
     return [str(warning.message) for warning in caught if "RX0334" in str(warning.message)]
 
 

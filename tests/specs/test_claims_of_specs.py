@@ -22,7 +22,7 @@ def distance(rank: int, workers: int, spec: str, rate: float, falls: bool) -> fl
     number, shape = 0, SHAPES[0]
     model = torch.nn.ParameterList([start(number, shape)])
     optimizer = torch.optim.SGD(model.parameters(), rate)
-    relaxed = relaxc.compile(spec, model=model).attach(model, optimizer, timeout=60)
+    relaxed = relaxc.compile(spec, model=model).attach(model, optimizer)
     a, b = problem(rank, number, shape)
     for step in range(STEPS):
         optimizer.param_groups[0]["lr"] = rate / (1 + step / 10) if falls else rate

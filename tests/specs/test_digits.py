@@ -84,7 +84,7 @@ def train(rank: int, workers: int, digits: Any, spec: str | None, settings: tupl
     mine = (~held_out & (labels % workers == rank)).nonzero().flatten()
     model = torch.nn.Sequential(torch.nn.Linear(64, 96), torch.nn.ReLU(), torch.nn.Linear(96, 10))
     optimizer = torch.optim.SGD(model.parameters(), settings[0], momentum=settings[1])
-    relaxed = relaxc.compile(spec).attach(model, optimizer, timeout=60, check_every=50) if spec else None
+    relaxed = relaxc.compile(spec).attach(model, optimizer, check_every=50) if spec else None
     draw = torch.Generator().manual_seed(rank)
     for _ in range(ITERATIONS):
         batch = mine[torch.randint(len(mine), (32,), generator=draw)]

@@ -49,7 +49,7 @@ def train(rank: int, workers: int) -> list[list[Any]]:
 
     model = torch.nn.ParameterList([start(number) for number in range(len(SHAPES))])
     optimizer = torch.optim.SGD(model.parameters(), rate(0), momentum=MOMENTUM)
-    relaxed = relaxc.compile("powersgd").attach(model, optimizer, timeout=60, check_every=10)
+    relaxed = relaxc.compile("powersgd").attach(model, optimizer, check_every=10)
     problems = [problem(rank, number) for number in range(len(SHAPES))]
     made = []
     for step in range(STEPS):

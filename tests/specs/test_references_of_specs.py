@@ -61,7 +61,7 @@ def attached(spec: str, model: Any, optimizer: Any, inner: int) -> Any:
     told = {"LOCAL_WORLD_SIZE": str(inner)} if inner else {}
     os.environ.update(told)
     try:
-        return relaxc.compile(spec, model=model).attach(model, optimizer, timeout=60)
+        return relaxc.compile(spec, model=model).attach(model, optimizer)
     finally:
         for name in told:
             del os.environ[name]

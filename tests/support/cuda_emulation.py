@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from kernel_calls import KEY, OWN, SHARED, Array, CCall, CSegment, Part
 from launch_sizes import blocks_of, message_bytes
+from waiting import HANG
 
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
@@ -82,7 +83,7 @@ def compiled(source: str, path: Path) -> Any:
     text.write_text(source)
     include = f"-I{folder('runtime')}"
     command = ["g++", *FLAGS, include, "-include", str(EMULATION), "-x", "c++", str(text), "-o", str(path)]
-    made = subprocess.run(command, capture_output=True, text=True, timeout=560, check=False)
+    made = subprocess.run(command, capture_output=True, text=True, timeout=HANG, check=False)
     assert made.returncode == 0, made.stderr[:4000]
     return ctypes.CDLL(str(path))
 

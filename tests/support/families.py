@@ -40,7 +40,7 @@ def join(rank: int, workers: int, port: int, run: str = "") -> relaxc.Membership
     if dist.is_initialized():
         dist.destroy_process_group()
     hold_store(rank, port)
-    return relaxc.membership(f"127.0.0.1:{port}", min_workers=workers, timeout=30, run=run)
+    return relaxc.membership(f"127.0.0.1:{port}", min_workers=workers, run=run)
 
 
 class Training:
@@ -57,7 +57,7 @@ class Training:
         if membership is not None:
             options |= {"membership": membership, "state": [self.scheduler]}
         with patch.object(agreement, "RETURN_TIME", 0):  # no earlier run can return to the store of a test
-            self.relaxed = loops.plan(FAMILIES[family]).attach(self.model, self.optimizer, timeout=30, **options)
+            self.relaxed = loops.plan(FAMILIES[family]).attach(self.model, self.optimizer, **options)
 
     @property
     def rank(self) -> int:

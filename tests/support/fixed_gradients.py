@@ -59,7 +59,7 @@ def train(
     """
     model = model_of(shapes).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
-    relaxed = plan_of(spec, shapes, target).attach(model, optimizer, timeout=120)
+    relaxed = plan_of(spec, shapes, target).attach(model, optimizer)
     found = []
     for iteration in range(ITERATIONS):
         optimizer.zero_grad()

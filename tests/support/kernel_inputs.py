@@ -16,6 +16,7 @@ from cases import short_or_full
 from cuda_emulation import Emulated, LaunchConfig, at_skew, call
 from kernel_calls import Array, Part, to_bits
 from launch_sizes import blocks_of, message_bytes
+from waiting import HANG
 
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.kernel_ir import BlockKernel, TypedOperand
@@ -185,7 +186,7 @@ def compile_for_cpu(kernels: Sequence[BlockKernel], where: Path) -> dict[str, An
         source, library = where / f"cpu_{number}.cpp", where / f"cpu_{number}.so"
         source.write_text(emit_kernels(kernels[number::2]))
         subprocess.run(
-            ["g++", *FLAGS, f"-I{folder('runtime')}", str(source), "-o", str(library)], check=True, timeout=560
+            ["g++", *FLAGS, f"-I{folder('runtime')}", str(source), "-o", str(library)], check=True, timeout=HANG
         )
         loaded = ctypes.CDLL(str(library))
         return {kernel.symbol: loaded[kernel.symbol] for kernel in kernels[number::2]}

@@ -120,7 +120,7 @@ def with_transformers(spec: str, folder: str, lora: bool = False) -> dict[str, A
 
             model = get_peft_model(model, LoraConfig(target_modules=["c_attn"], fan_in_fan_out=True, r=2))
         options = training_arguments(folder, bf16=True)
-        return RelaxTrainer(model, options, train_dataset=texts(64), eval_dataset=texts(4), plan=spec, timeout=100)
+        return RelaxTrainer(model, options, train_dataset=texts(64), eval_dataset=texts(4), plan=spec)
 
     first = trainer()
     before = first.evaluate()["eval_loss"]
@@ -199,9 +199,7 @@ def with_accelerate(spec: str, folder: str) -> dict[str, Any]:
     accelerator = Accelerator(cpu=True, mixed_precision="bf16", gradient_accumulation_steps=MICRO_BATCHES)
     plain = language_model()
     dtypes = dtypes_of(plain.transformer.h[0].mlp)
-    model, optimizer, relaxed = prepare(
-        accelerator, plain, torch.optim.AdamW(plain.parameters(), lr=0.01), spec, timeout=100
-    )
+    model, optimizer, relaxed = prepare(accelerator, plain, torch.optim.AdamW(plain.parameters(), lr=0.01), spec)
     logged: set[str] = set()
     accelerator.trackers = [SimpleNamespace(name="test", log=lambda values, step: logged.update(values))]
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer.optimizer, 2)
@@ -314,7 +312,7 @@ def with_lightning(spec: str, folder: str) -> dict[str, Any]:
 
     def fit(checkpoint: str | None = None) -> Module:
         trainer = lightning.Trainer(
-            accelerator="cpu", devices=2, strategy=RelaxStrategy(spec, timeout=100), max_steps=ITERATIONS,
+            accelerator="cpu", devices=2, strategy=RelaxStrategy(spec), max_steps=ITERATIONS,
             accumulate_grad_batches=MICRO_BATCHES, precision="bf16-mixed", enable_progress_bar=False,
             logger=CSVLogger(folder), log_every_n_steps=2, limit_val_batches=1,
             callbacks=[ModelCheckpoint(folder, "{step}", save_top_k=-1)], use_distributed_sampler=False,

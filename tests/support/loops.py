@@ -50,7 +50,7 @@ def sgd(model: nn.Module, lr: float = 0.1) -> torch.optim.SGD:
 
 def attach(spec: str, model: nn.Module, **settings: Any) -> AttachedPlan:
     """Attach a plan to `model` with an optimizer whose steps change nothing."""
-    return plan(spec).attach(model, torch.optim.SGD(model.parameters(), lr=0.0), timeout=30, **settings)
+    return plan(spec).attach(model, torch.optim.SGD(model.parameters(), lr=0.0), **settings)
 
 
 def batch(rank: int, iteration: int, rows: int = 4) -> Batch:

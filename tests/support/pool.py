@@ -20,6 +20,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from waiting import HANG
+
 FORK_SERVER = mp.get_context("forkserver")
 FORK_SERVER.set_forkserver_preload(["preloaded"])
 
@@ -40,7 +42,7 @@ class Pool:
         self._count = itertools.count()
 
     def run(
-        self, function: Callable[..., Any], workers: int, *arguments: Any, timeout: float = 90, failing: int = 0
+        self, function: Callable[..., Any], workers: int, *arguments: Any, timeout: float = HANG, failing: int = 0
     ) -> list[Any]:
         answers = self.answers(function, workers, *arguments, timeout=timeout, failing=failing)
         for rank, (good, value) in enumerate(answers):
@@ -50,7 +52,7 @@ class Pool:
         return [value for _good, value in answers]
 
     def answers(
-        self, function: Callable[..., Any], workers: int, *arguments: Any, timeout: float = 90, failing: int = 0
+        self, function: Callable[..., Any], workers: int, *arguments: Any, timeout: float = HANG, failing: int = 0
     ) -> list[tuple[bool, Any]]:
         """Like `run`, but return (True, result) or (False, (class name, traceback)) for each rank.
 
@@ -77,7 +79,7 @@ class Pool:
             answer: tuple[bool, Any] = connection.recv()
         except (EOFError, ConnectionResetError):
             process = self._workers[rank][0]
-            process.join(5)
+            process.join(HANG)
             self.close()
             traces = "".join(path.read_text() for path in self._folder.glob("*.trace"))
             raise WorkerError(rank, "EOFError", f"the worker ended with {process.exitcode}\n{traces}") from None

@@ -20,7 +20,7 @@ def same_members(workers: int) -> Iterator[relaxc.Membership]:
     dist.broadcast_object_list(ports)
     dist.barrier()
     dist.destroy_process_group()
-    membership = relaxc.membership(f"127.0.0.1:{ports[0]}", min_workers=workers, timeout=30)
+    membership = relaxc.membership(f"127.0.0.1:{ports[0]}", min_workers=workers)
     try:
         yield membership
     finally:

@@ -93,7 +93,7 @@ def full_weights(model: nn.Module) -> list[torch.Tensor]:
 def train(setting: Setting, mesh: DeviceMesh, spec: str | None) -> list[torch.Tensor]:
     """Train with the plan of `spec`, or with PyTorch's HSDP, and return the weights."""
     model, optimizer = make(setting, mesh if spec is None else mesh["shard"])
-    relaxed = None if spec is None else loops.plan(spec).attach(model, optimizer, group=mesh["replicate"], timeout=30)
+    relaxed = None if spec is None else loops.plan(spec).attach(model, optimizer, group=mesh["replicate"])
     for iteration in range(setting.steps):
         setting.step(model, optimizer, iteration, relaxed)
     if relaxed is not None:
@@ -112,7 +112,7 @@ def compare_with_unsharded(_rank: int, workers: int, device: str) -> None:
             shard(model, mesh["shard"])
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         plan = loops.plan("relax gradients for ndim < 2\nrelax gradients { compress = 4bit }")
-        relaxed = plan.attach(model, optimizer, group=mesh["replicate"], timeout=30)
+        relaxed = plan.attach(model, optimizer, group=mesh["replicate"])
         for iteration in range(3):
             optimizer.zero_grad()
             loss(model, batch(dist.get_rank(), iteration).to(device)).backward()

@@ -16,9 +16,9 @@ import pytest
 from cases import all_cases
 from pool import FORK_SERVER
 from ports import free_port
+from waiting import HANG
 
 ROOT = Path(__file__).resolve().parents[2]
-SECONDS = 280
 GPT2 = "transformers.models.gpt2.modeling_gpt2"
 
 
@@ -34,11 +34,11 @@ def start(*command: str) -> subprocess.Popen[str]:
 def output_of(process: subprocess.Popen[str]) -> str:
     """Return what the process printed. Kill it with its children if it takes too long."""
     try:
-        out, _ = process.communicate(timeout=SECONDS)
+        out, _ = process.communicate(timeout=HANG)
     except subprocess.TimeoutExpired:
         os.killpg(process.pid, signal.SIGKILL)
         out, _ = process.communicate()
-        pytest.fail(f"no end within {SECONDS} s:\n{out}")
+        pytest.fail(f"no end within {HANG} s:\n{out}")
     assert process.returncode == 0, out
     return out
 
@@ -57,7 +57,7 @@ def torchrun(script: Path, *arguments: str, workers: int = 2, imports: Sequence[
         launcher = FORK_SERVER.Process(target=_launch, args=(command, workers, imports, free_port(), log.name))
         launcher.start()
         try:
-            launcher.join(SECONDS)
+            launcher.join(HANG)
         finally:
             if launcher.is_alive():
                 os.killpg(launcher.pid, signal.SIGKILL)

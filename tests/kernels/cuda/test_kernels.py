@@ -36,7 +36,6 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], dict
     return compile_for_cpu(ALL, where), emulated(ALL, where)
 
 
-@pytest.mark.timeout(600)  # the first one compiles all
 @pytest.mark.parametrize("number", range(len(ALL)), ids=[k.symbol for k in ALL])
 def test_both_targets_give_the_same_bytes(number: int, both: tuple[dict[str, Any], dict[str, Emulated]]) -> None:
     kernel, (functions, cuda) = ALL[number], both
@@ -54,7 +53,6 @@ QUICK = [n for n, kernel in enumerate(OF_ROUTES) if all_cases() or kernel.block 
 STARTS = (LaunchConfig(2, FORWARD, 0), LaunchConfig(3, BACKWARD, 1), LaunchConfig(5, SHUFFLED, 3, 11))
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("number", QUICK, ids=[OF_ROUTES[n].symbol for n in QUICK])
 def test_codecs_at_every_length_and_start_with_every_special_number(
     number: int, both: tuple[dict[str, Any], dict[str, Emulated]]

@@ -10,11 +10,11 @@ import nvcc
 import pytest
 from cuda_launcher import of_a_library
 from kernel_cases import by_routes, fused_kernels, of_specs
+from waiting import HANG
 
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.resources import folder
 
-pytestmark = pytest.mark.timeout(600)
 FLAGS = ("-arch=sm_80", "--fmad=false", "-std=c++17", "-Xptxas", "-v", "-diag-suppress", "177")
 SAMPLE = [*by_routes()[::12], *fused_kernels()[::12], *of_specs()[::48]]
 
@@ -27,7 +27,7 @@ def compiled(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
     where = tmp_path_factory.mktemp("nvcc")
     (where / "kernels.cu").write_text(emit_cuda(SAMPLE)[0])
     command = [compiler, "-cubin", "--keep", *FLAGS, f"-I{folder('runtime')}", "kernels.cu"]
-    made = subprocess.run(command, cwd=where, capture_output=True, text=True, timeout=560, check=False)
+    made = subprocess.run(command, cwd=where, capture_output=True, text=True, timeout=HANG, check=False)
     assert made.returncode == 0, made.stderr[:4000]
     return made.stderr, _ptx(where)
 

@@ -11,6 +11,7 @@ from typing import Any
 import nvcc
 import pytest
 from cases import one_in, pairs
+from waiting import HANG
 
 from relaxc import pipeline
 from relaxc.build import cuda_kernels, nvrtc
@@ -75,7 +76,6 @@ def compiled(source: str, architecture: str, log: Path) -> Compiled:
     return cuda_kernels.compile_for(nvrtc.find(), source, architecture, log)
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("name", "architecture"), pairs(one_in(2, list(SAMPLE)), cuda_kernels.ARCHITECTURES))
 def test_every_kernel_compiles_without_spills(
     name: str, architecture: str, sources: dict[str, str], symbols: dict[str, set[str]], tmp_path: Path
@@ -120,7 +120,7 @@ def test_nvcc_compiles_the_same_source(sources: dict[str, str], tmp_path: Path) 
         "-o",
         "kernels.cubin",
     ]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280, check=False)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG, check=False)
     assert done.returncode == 0, done.stderr[:2000]
     assert not [u for u in cuda_kernels.resources_in(done.stderr) if u.spills or u.local]
 

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Iterator
 
 import pytest
+from waiting import HANG
 
 from relaxc.cli import call_back
 from relaxc.cli.main import status
@@ -42,7 +43,7 @@ def test_the_store_calls_back_the_host_that_asks(port: int) -> None:
 @pytest.mark.parametrize("question", ["{port}", "127.0.0.6:{port}", "127.0.0.6 {port}", "99999999999999999999", ""])
 def test_the_store_calls_no_third_host(port: int, question: str) -> None:
     with call_back.listen("127.0.0.6", 0) as third:
-        with socket.create_connection(("127.0.0.1", port + 1), 60, ("127.0.0.5", 0)) as connection:
+        with socket.create_connection(("127.0.0.1", port + 1), HANG, ("127.0.0.5", 0)) as connection:
             connection.sendall(f"{question}\n".format(port=third.getsockname()[1]).encode())
             assert connection.makefile().read() == "relaxc sees 127.0.0.5\n"
         assert not select.select([third], [], [], 0)[0]

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from waiting import HANG
 
 from relaxc.hosts import hosts as hosts_module
 from relaxc.hosts.hosts import (
@@ -74,7 +75,7 @@ def send(hosts: Hosts, count: int) -> float:
         port = server.stdout.readline().decode().strip()
         command = [sys.executable, "-c", CLIENT, hosts.address(0), str(count), port]
         client = hosts.spawn(1, command, stdout=subprocess.PIPE)
-        output, _ = client.communicate(timeout=60)
+        output, _ = client.communicate(timeout=HANG)
         assert int(server.stdout.readline()) == count
     return float(output)
 
@@ -92,7 +93,7 @@ def test_hosts_reach_each_other_and_the_interfaces_count_it(two: Hosts) -> None:
 
 def test_a_host_has_its_link_and_loopback_and_nothing_else(two: Hosts) -> None:
     worker = two.spawn(0, ["cat", "/proc/net/dev"], stdout=subprocess.PIPE)
-    table = worker.communicate(timeout=30)[0].decode()
+    table = worker.communicate(timeout=HANG)[0].decode()
     assert {line.split(":")[0].strip() for line in table.splitlines() if ":" in line} == {"lo", "eth0"}
 
 
@@ -135,7 +136,7 @@ def test_packets_are_delayed_and_lost() -> None:
             assert server.stdout is not None
             server.stdout.readline()
             client = hosts.spawn(1, [sys.executable, "-c", PACKETS, hosts.address(2)], stdout=subprocess.PIPE)
-            seconds = [float(line) for line in client.communicate(timeout=60)[0].splitlines()]
+            seconds = [float(line) for line in client.communicate(timeout=HANG)[0].splitlines()]
             server.stdout.close()
     except Unavailable as error:
         pytest.skip(f"hosts cannot be made here: {error}")
@@ -187,7 +188,7 @@ def test_nothing_outlives_the_parent(number: signal.Signals) -> None:
         pids = [int(pid) for pid in rest]
         assert all(map(alive, pids))
         parent.send_signal(number)
-        parent.wait(timeout=30)
+        parent.wait(timeout=HANG)
     assert gone(pids, namespace if has_links == "True" else "none")
 
 
@@ -229,7 +230,7 @@ def refuse(*_: object) -> None:
 def test_a_command_that_is_not_there_ends_with_a_status() -> None:
     with loopback_hosts(1) as hosts:
         worker = hosts.spawn(0, ["no-such-command-here"], stderr=subprocess.PIPE)
-        _, errors = worker.communicate(timeout=30)
+        _, errors = worker.communicate(timeout=HANG)
     assert worker.returncode == 1
     assert b"No such file" in errors
 

@@ -10,7 +10,8 @@ import sys
 import time
 
 import pytest
-from detectors import answering_socket, silent_socket, until
+from detectors import answering_socket, silent_socket
+from waiting import until
 
 import relaxc
 from relaxc.runtime.detection import liveness, waits

@@ -128,7 +128,7 @@ def disturb(run: Run, event: str, data: st.DataObject) -> None:
             run.train(worker)
 
 
-@settings(max_examples=examples(500), deadline=None)
+@settings(max_examples=examples(500))
 @given(st.data(), st.integers(1, 3))
 def test_all_workers_that_live_end_in_one_view(data: st.DataObject, min_workers: int) -> None:
     run = Run(min_workers)

@@ -49,7 +49,7 @@ def start(rank: int, spec: Any, **settings: Any) -> Any:
     weights = torch.nn.ParameterList([torch.zeros(30), torch.zeros(5, 3)])
     optimizer = torch.optim.SGD(weights.parameters(), 1.0)
     made = spec if not isinstance(spec, str) else plan(spec)
-    return weights, optimizer, made.attach(weights, optimizer, timeout=30, **settings)
+    return weights, optimizer, made.attach(weights, optimizer, **settings)
 
 
 def step(weights: Any, optimizer: Any, rank: int) -> None:

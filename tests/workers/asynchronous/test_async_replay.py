@@ -82,7 +82,7 @@ def train(rank: int, workers: int, spec: str, path: str) -> tuple[list[list[Any]
         {p.name: torch.nn.Parameter(torch.from_numpy(first_weight(p)).reshape(p.shape)) for p in PARAMETERS}
     )
     optimizer = torch.optim.SGD(model.parameters(), RATE)
-    relaxed = relaxc.compile(spec).attach(model, optimizer, timeout=30)
+    relaxed = relaxc.compile(spec).attach(model, optimizer)
     draw, seen = random.Random(rank), []
     tensors = [model[p.name] for p in PARAMETERS]
     with relaxed.record(path):

@@ -41,7 +41,7 @@ def train(rank: int, workers: int, kind: str, topology: Any, steps: list[int], p
 
     weights = model(rank)
     optimizer = torch.optim.SGD(weights.parameters(), 1.0)
-    relaxed = plan(kind, topology).attach(weights, optimizer, timeout=30)
+    relaxed = plan(kind, topology).attach(weights, optimizer)
     with relaxed.record(path):
         for _ in range(steps[rank]):
             step(weights, optimizer, rank)

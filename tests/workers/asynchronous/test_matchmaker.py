@@ -12,8 +12,9 @@ from typing import Any, Self
 import pytest
 import torch.distributed as dist
 from cases import one_in
-from detectors import answering_socket, silent_socket, until
+from detectors import answering_socket, silent_socket
 from torch._C._distributed_c10d import PrefixStore
+from waiting import until
 
 from relaxc.runtime.asynchronous import matchmaking
 from relaxc.runtime.asynchronous.matchmaking import Match, Matchmaker, MatchRequest

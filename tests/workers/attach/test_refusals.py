@@ -64,7 +64,7 @@ def refusal(rank: int, workers: int, case: str) -> None:
     code, make, words = CASES[case]
     model = make()
     optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)
-    sentence = loops.refused(code, lambda: loops.plan(loops.CODED).attach(model, optimizer, timeout=20))
+    sentence = loops.refused(code, lambda: loops.plan(loops.CODED).attach(model, optimizer))
     assert words in sentence, sentence
     assert not optimizer._optimizer_step_pre_hooks
 
@@ -166,9 +166,7 @@ def short_of_memory(rank: int, workers: int) -> str:
 
     model = nn.Module()
     model.weight = nn.Parameter(torch.zeros(1 << 25))
-    relaxed = loops.plan("relax gradients { compress = topk(10) }").attach(
-        model, torch.optim.SGD([model.weight], 0.1), timeout=30
-    )
+    relaxed = loops.plan("relax gradients { compress = topk(10) }").attach(model, torch.optim.SGD([model.weight], 0.1))
     loss = model.weight.sum()
     model.weight.grad = torch.zeros(1 << 25)
     pages = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()  # noqa: SIM115, PTH123
@@ -192,7 +190,7 @@ def test_a_kernel_that_gets_no_memory_ends_in_an_error(pool: Pool) -> None:
 
 def captured(rank: int, workers: int) -> str:
     model = loops.mlp()
-    relaxed = loops.plan(loops.EXACT).attach(model, torch.optim.SGD(model.parameters(), 0.1), timeout=30)
+    relaxed = loops.plan(loops.EXACT).attach(model, torch.optim.SGD(model.parameters(), 0.1))
     x, _ = loops.batch(rank, 0)
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(torch.cuda, "is_initialized", lambda: True)

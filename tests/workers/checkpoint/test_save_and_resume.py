@@ -72,7 +72,7 @@ def fused_life(rank: int, _workers: int, folder: str) -> list[torch.Tensor]:
     torch.manual_seed(0)
     model = torch.nn.Conv2d(3, 4, 3).to(memory_format=torch.channels_last)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-    relaxed = loops.plan(FAMILIES["exact"]).attach(model, optimizer, timeout=30)
+    relaxed = loops.plan(FAMILIES["exact"]).attach(model, optimizer)
     for t in range(relaxed.resume(folder), 3):
         model(torch.randn(2, 3, 5, 5) + rank).square().mean().backward()
         optimizer.step()
@@ -90,7 +90,7 @@ def test_the_states_of_a_fused_optimizer_keep_their_memory_format(pool: Pool, tm
 
 def after_uneven_loops(rank: int, _workers: int, family: str, folder: str) -> tuple[bool, int]:
     model = loops.mlp()
-    relaxed = loops.plan(FAMILIES[family]).attach(model, optimizer := loops.sgd(model), timeout=30)
+    relaxed = loops.plan(FAMILIES[family]).attach(model, optimizer := loops.sgd(model))
     with relaxed.join():
         for t in range(3 + 2 * rank):
             loops.step(model, optimizer, rank, t)

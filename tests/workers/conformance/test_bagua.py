@@ -50,7 +50,7 @@ def exchange(rank: int, workers: int, spec: str) -> list[Any]:
     import relaxc
 
     model = torch.nn.ParameterList([torch.zeros(ELEMENTS)])
-    relaxed = relaxc.compile(spec).attach(model, torch.optim.SGD(model.parameters(), 0.0), timeout=60)
+    relaxed = relaxc.compile(spec).attach(model, torch.optim.SGD(model.parameters(), 0.0))
     found = []
     for made in gradients(rank, torch.float32):
         model.zero_grad()
@@ -69,7 +69,7 @@ def train(rank: int, workers: int, spec: str, momentum: float) -> list[Any]:
 
     model = torch.nn.ParameterList([torch.zeros(ELEMENTS, dtype=torch.float64)])
     optimizer = torch.optim.SGD(model.parameters(), RATE, momentum=momentum)
-    relaxed = relaxc.compile(spec).attach(model, optimizer, timeout=60)
+    relaxed = relaxc.compile(spec).attach(model, optimizer)
     found = []
     for _ in range(STEPS):
         optimizer.zero_grad()

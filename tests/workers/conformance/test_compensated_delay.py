@@ -109,7 +109,7 @@ def one_step_ahead(rank: int, workers: int) -> None:
     """Rank 0 completes its first step before rank 1 begins: the barrier would time out if the step waited."""
     model = loops.mlp()
     optimizer = loops.sgd(model)
-    relaxed = loops.plan(SPEC).attach(model, optimizer, timeout=30)
+    relaxed = loops.plan(SPEC).attach(model, optimizer)
     if rank == 1:
         torch.distributed.barrier()
     loops.step(model, optimizer, rank, 0)
@@ -157,7 +157,7 @@ def with_new_views(rank: int, workers: int) -> None:
 
     optimizer.register_step_post_hook(add_update)
     with same_members(workers) as membership:
-        relaxed = loops.plan(SPEC).attach(model, optimizer, timeout=30, membership=membership)
+        relaxed = loops.plan(SPEC).attach(model, optimizer, membership=membership)
         for t in range(60):
             optimizer.param_groups[0]["lr"] = 0.1 if t < 10 else 0.0
             loops.step(model, optimizer, rank, t)

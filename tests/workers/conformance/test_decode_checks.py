@@ -16,7 +16,7 @@ def moved(rank: int, workers: int) -> None:
     """The weights of rank 0 are far away in one element of block 2 and in all of the short last block."""
     model = torch.nn.ParameterList([torch.zeros(ELEMENTS), torch.zeros(3)])
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    relaxed = loops.plan(SPEC).attach(model, optimizer, timeout=60)
+    relaxed = loops.plan(SPEC).attach(model, optimizer)
 
     def step() -> dict[str, float]:
         sum(p.sum() for p in model.parameters()).backward()
@@ -51,7 +51,7 @@ def many_rounds(rank: int, workers: int, rounds: int) -> list[torch.Tensor]:
     """Repeatedly move the weights of workers to opposite sides."""
     model = torch.nn.ParameterList([torch.randn(700, dtype=torch.float64)])
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    relaxed = loops.plan(SPEC.replace("complete", "random_pairs")).attach(model, optimizer, timeout=60)
+    relaxed = loops.plan(SPEC.replace("complete", "random_pairs")).attach(model, optimizer)
     seen = []
     for t in range(rounds):
         thrown = torch.randn(700, dtype=torch.float64, generator=torch.Generator().manual_seed(t))

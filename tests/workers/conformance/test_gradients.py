@@ -98,7 +98,7 @@ def train(rank: int, workers: int, spec: str) -> tuple[list[dict[str, Any]], dic
     kinds = {"f32": torch.float32, "f16": torch.float16, "bf16": torch.bfloat16, "f64": torch.float64}
     model = torch.nn.ParameterDict({p.name: torch.zeros(p.shape, dtype=kinds[p.dtype]) for p in PARAMETERS})
     optimizer = torch.optim.SGD(model.parameters(), 0.0)
-    relaxed = relaxc.compile(spec).attach(model, optimizer, timeout=60)
+    relaxed = relaxc.compile(spec).attach(model, optimizer)
     results = []
     for iteration in range(ITERATIONS):
         loss = torch.zeros((), dtype=torch.float64)

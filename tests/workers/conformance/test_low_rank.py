@@ -81,7 +81,7 @@ def train(rank: int, workers: int, spec: str) -> Any:
 
     model = torch.nn.ParameterDict({p.name: torch.nn.Parameter(first(p)) for p in PARAMETERS})
     optimizer = torch.optim.SGD(model.parameters(), RATE)
-    relaxed = relaxc.compile(spec).attach(model, optimizer, timeout=60, check_every=2)
+    relaxed = relaxc.compile(spec).attach(model, optimizer, check_every=2)
     made = []
     for t in range(ITERATIONS):
         optimizer.zero_grad()
@@ -140,7 +140,7 @@ def broken_once(rank: int, workers: int) -> list[bool]:
 
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), 0.0)
-    relaxed = loops.plan("relax gradients { compress = lowrank(2) }").attach(model, optimizer, timeout=60)
+    relaxed = loops.plan("relax gradients { compress = lowrank(2) }").attach(model, optimizer)
     finite = []
     for t in range(5):
         optimizer.zero_grad()
@@ -216,7 +216,7 @@ def one_asks(rank: int, workers: int) -> list[Any]:
 
     model = loops.mlp()
     optimizer = loops.sgd(model)
-    relaxed = loops.plan(WEIGHTS).attach(model, optimizer, timeout=8)
+    relaxed = loops.plan(WEIGHTS).attach(model, optimizer)
     with relaxed.join():
         for t in range(4 + 3 * rank):
             loops.step(model, optimizer, rank, t)
@@ -244,7 +244,7 @@ def stopped_and_not(rank: int, workers: int, spec: str) -> None:
     def kit() -> tuple[Any, Any, Any]:
         model = loops.mlp()
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        return model, optimizer, loops.plan(spec).attach(model, optimizer, timeout=60)
+        return model, optimizer, loops.plan(spec).attach(model, optimizer)
 
     model, optimizer, relaxed = kit()
     for t in range(3):
@@ -275,7 +275,7 @@ def saved_by(rank: int, workers: int) -> dict[str, Any]:
 
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    relaxed = loops.plan(SPECS["gradients"]).attach(model, optimizer, timeout=60)
+    relaxed = loops.plan(SPECS["gradients"]).attach(model, optimizer)
     for t in range(3):
         loops.step(model, optimizer, rank, t)
     state = {k: v.numpy() if torch.is_tensor(v) else v for k, v in relaxed.state_dict().items()}
@@ -317,7 +317,7 @@ def magnitudes(rank: int, workers: int, size: float) -> list[Any]:
 
     model = torch.nn.ParameterList([torch.zeros(12, 9)])
     optimizer = torch.optim.SGD(model.parameters(), 0.0)
-    relaxed = loops.plan(SPECS["gradients"]).attach(model, optimizer, timeout=60)
+    relaxed = loops.plan(SPECS["gradients"]).attach(model, optimizer)
     made = []
     for t in range(3):
         model.zero_grad()

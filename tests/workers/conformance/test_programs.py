@@ -311,7 +311,7 @@ def train(
     optimizer = torch.optim.SGD(model.parameters(), RATE, momentum=momentum)
     with shipped() if as_shipped else nullcontext():
         plan = relaxc.compile(spec, model=model)
-    relaxed = plan.attach(model, optimizer, timeout=60)
+    relaxed = plan.attach(model, optimizer)
     seen = []
     for iteration in range(ITERATIONS):
         model(rank, iteration, broken).backward()

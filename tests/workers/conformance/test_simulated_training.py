@@ -83,7 +83,7 @@ def train(rank: int, workers: int, spec: str, optimizer_name: str) -> Any:
     model = Model(task)
     optimizer = task.optimizer(dict(model.named_parameters()))
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda n: warm_up_and_cosine(n, ITERATIONS))
-    relaxed = relaxc.compile(spec, model=model).attach(model, optimizer, timeout=60)
+    relaxed = relaxc.compile(spec, model=model).attach(model, optimizer)
     for iteration in range(ITERATIONS):
         model(rank, iteration).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), task.clip)

@@ -19,7 +19,7 @@ def trained(rank: int, _workers: int, spec: str) -> list[torch.Tensor]:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(6, 20_000), nn.Linear(20_000, 3))  # messages of more than 16 KB are divided
     optimizer = loops.sgd(model, lr=1e-4)
-    relaxed = loops.plan(spec).attach(model, optimizer, timeout=30)
+    relaxed = loops.plan(spec).attach(model, optimizer)
     for t in range(3):
         loops.step(model, optimizer, rank, t)
     relaxed.complete()
@@ -38,7 +38,7 @@ def refused(rank: int, _workers: int) -> str:
     model = loops.mlp()
     plan = loops.plan(THREE + loops.EXACT if rank else loops.EXACT)
     with pytest.raises(ExchangeError) as caught:
-        plan.attach(model, loops.sgd(model), timeout=30)
+        plan.attach(model, loops.sgd(model))
     return f"{caught.value.code} {caught.value.message}"
 
 

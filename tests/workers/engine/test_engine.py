@@ -20,7 +20,6 @@ from relaxc.runtime.model.parameters import read_parameters
 from relaxc.runtime.setup.binding import bind_bucket, make_engine
 from relaxc.schedule.plan_schedule import Schedule, schedule_plan
 
-pytestmark = pytest.mark.timeout(600)  # the first test may build the runtime
 MATRICES = (">=", "ndim", 2)
 
 

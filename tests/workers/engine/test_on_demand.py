@@ -51,7 +51,7 @@ def attach(spec: str, shapes: dict[str, tuple[int, ...]], is_on_demand: bool) ->
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(on_demand, "allocates_on_demand", lambda _device: is_on_demand)
-        return model, optimizer, fixed_gradients.plan_of(spec, shapes).attach(model, optimizer, timeout=60)
+        return model, optimizer, fixed_gradients.plan_of(spec, shapes).attach(model, optimizer)
 
 
 def step(model: Any, optimizer: Any, rank: int, t: int) -> list[torch.Tensor]:

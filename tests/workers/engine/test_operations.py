@@ -14,6 +14,7 @@ import pytest
 import torch
 from cases import pairs
 from pool import Pool
+from waiting import HANG
 
 from relaxc.build.runtime_library import load_runtime
 from relaxc.manifest import ExchangePlan, TransferPlan
@@ -24,7 +25,6 @@ from relaxc.runtime.exchange.transfers import runtime_piece
 from relaxc.schedule.actions import Action
 from relaxc.schedule.transfers import TransferSchedule, schedule_transfer
 
-pytestmark = pytest.mark.timeout(600)  # the first test may build the runtime
 MEMBERS = [Parameter(0, "a", (1300,), "f32"), Parameter(1, "b", (7,), "f32"), Parameter(2, "c", (2100,), "f32")]
 ELEMENTS = sum(p.elements for p in MEMBERS)
 OFFSETS = {0: 0, 1: 1300, 2: 1307}
@@ -52,7 +52,7 @@ class Watch:
         self.broken.append(iteration)
 
 
-def operations(timeout: float = 60, watch: Watch | None = None) -> Any:
+def operations(timeout: float = HANG, watch: Watch | None = None) -> Any:
     groups = make_groups(rendezvous_of(None), timeout)
     torch.distributed.barrier()  # no worker may leave the group while another still connects
     runtime = load_runtime()

@@ -32,7 +32,7 @@ def train(rank: int, workers: int, spec: str, latency: float) -> tuple[int, list
     many_pieces = type(plan)(msgspec.structs.replace(plan.manifest, **sizes), plan.library, plan.runtime)
     optimizer = loops.sgd(model)
     with patch.object(process_groups, "_measure_latency", return_value=latency * is_last):
-        relaxed: Any = many_pieces.attach(model, optimizer, timeout=20)
+        relaxed: Any = many_pieces.attach(model, optimizer)
     for iteration in range(2):
         optimizer.zero_grad()
         backward(model, rank, iteration)

@@ -13,7 +13,6 @@ import torch
 from relaxc.build.kernels import build_kernels
 from relaxc.build.runtime_library import build_runtime, load_runtime
 
-pytestmark = pytest.mark.timeout(600)  # the first test may build the runtime
 LARGE, SMALL = 1 << 17, 1 << 14
 WHO = """
 #include <unistd.h>

@@ -31,7 +31,7 @@ each_family = pytest.mark.parametrize("family", FAMILIES)
 
 
 def attach(family: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> Any:
-    return loops.plan(FAMILIES[family]).attach(model, optimizer, timeout=30)
+    return loops.plan(FAMILIES[family]).attach(model, optimizer)
 
 
 def adam(model: nn.Module, lr: float = 0.01) -> torch.optim.Adam:
@@ -175,7 +175,7 @@ def stepped_in_hooks(rank: int, workers: int, family: str, given: bool) -> None:
     optimizers = {p: torch.optim.Adam([p]) for p in model.parameters()}
     for parameter in optimizers:
         parameter.register_post_accumulate_grad_hook(lambda p: optimizers[p].step())  # type: ignore[no-untyped-call]
-    loops.plan(FAMILIES[family]).attach(model, list(optimizers.values()) if given else adam(model), timeout=30)
+    loops.plan(FAMILIES[family]).attach(model, list(optimizers.values()) if given else adam(model))
     loops.refused("RX0475", lambda: loops.backward(model, rank, 0))
     dist.barrier()
 

@@ -18,11 +18,9 @@ LATE = "relax with dpsgd_atc"
 BOTH = "algorithm both { weight = mix(weight, ring)  step  weight = mix(weight, star) }\nrelax with both"
 
 
-def attached(
-    spec: str, model: nn.Module, lr: float = 0.1, timeout: float = 20, **more: Any
-) -> tuple[Any, torch.optim.SGD]:
+def attached(spec: str, model: nn.Module, lr: float = 0.1, **more: Any) -> tuple[Any, torch.optim.SGD]:
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
-    return loops.plan(spec).attach(model, optimizer, timeout=timeout, **more), optimizer
+    return loops.plan(spec).attach(model, optimizer, **more), optimizer
 
 
 def clamp(model: nn.Module) -> None:
@@ -74,7 +72,7 @@ def edited_in_hook(rank: int, workers: int) -> None:
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer.register_step_post_hook(lambda *_: clamp(model))
-    relaxed = loops.plan(BEGUN).attach(model, optimizer, timeout=20)
+    relaxed = loops.plan(BEGUN).attach(model, optimizer)
     for t in range(3):
         loops.step(model, optimizer, rank, t)
     assert max(float(w.abs().max()) for w in loops.weights(model)) <= 0.01
@@ -138,7 +136,7 @@ def evaluated_alone(rank: int, workers: int) -> None:
 
 
 def test_an_evaluation_on_one_worker_starts_no_iteration(pool: Pool) -> None:
-    pool.run(evaluated_alone, 2, timeout=15)
+    pool.run(evaluated_alone, 2)
 
 
 def loaded_first(rank: int, workers: int, spec: str) -> None:
@@ -172,7 +170,7 @@ def inherited(rank: int, workers: int, spec: str) -> None:
     for kind in (torch.optim.SGD, Inheriting):
         model = loops.mlp()
         optimizer = kind(model.parameters(), lr=0.1)
-        relaxed = loops.plan(spec).attach(model, optimizer, timeout=20)
+        relaxed = loops.plan(spec).attach(model, optimizer)
         for t in range(4):
             loops.step(model, optimizer, rank, t)
         relaxed.complete()
@@ -297,4 +295,4 @@ def apart(rank: int, workers: int) -> str:
 def test_a_skipped_step_ends_in_an_error(pool: Pool) -> None:
     """Messages of different iterations are never matched. The worker that is ahead at the end waits in vain and raises
     an error."""
-    assert pool.run(apart, 2, timeout=60) == ["RX0603", "nothing"]
+    assert pool.run(apart, 2) == ["RX0603", "nothing"]

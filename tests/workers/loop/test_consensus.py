@@ -137,7 +137,7 @@ def test_training_within_consensus_is_refused(pool: Pool) -> None:
 def trained(spec: str, rank: int, steps: int, model: nn.Module | None = None) -> tuple[Any, torch.optim.Optimizer, Any]:
     model = model or loops.mlp()
     optimizer = loops.sgd(model)
-    relaxed = loops.plan(spec).attach(model, optimizer, timeout=30)
+    relaxed = loops.plan(spec).attach(model, optimizer)
     dtype = next(model.parameters()).dtype
     for t in range(steps):
         optimizer.zero_grad()

@@ -43,7 +43,7 @@ def sgd(model: torch.nn.Module) -> torch.optim.SGD:
 def uneven(rank: int, workers: int, spec: str, batches: list[int], equal: bool) -> list[torch.Tensor]:
     model = loops.mlp()
     optimizer = sgd(model)
-    relaxed = loops.plan(spec).attach(model, optimizer, timeout=20)
+    relaxed = loops.plan(spec).attach(model, optimizer)
     with relaxed.join():
         for t in range(batches[rank]):
             loops.step(model, optimizer, rank, t)
@@ -62,7 +62,7 @@ def uneven(rank: int, workers: int, spec: str, batches: list[int], equal: bool) 
 def two_epochs_with_adam(rank: int, _workers: int) -> None:
     model = loops.mlp()
     optimizer = torch.optim.Adam(model.parameters())
-    relaxed = loops.plan(loops.EXACT).attach(model, optimizer, timeout=20, check_every=1)
+    relaxed = loops.plan(loops.EXACT).attach(model, optimizer, check_every=1)
     with relaxed.join():
         for t in range(3 * rank):
             loops.step(model, optimizer, rank, t)
@@ -121,7 +121,7 @@ def test_a_worker_without_batches_still_mixes(pool: Pool) -> None:
 def accumulating(rank: int, workers: int) -> None:
     model = loops.mlp()
     optimizer = sgd(model)
-    relaxed = loops.plan(loops.CODED).attach(model, optimizer, timeout=20)
+    relaxed = loops.plan(loops.CODED).attach(model, optimizer)
     with relaxed.join():
         for t in range(2 + rank):
             optimizer.zero_grad()
@@ -141,7 +141,7 @@ def test_with_accumulation(pool: Pool) -> None:
 def compiled(rank: int, workers: int, spec: str) -> None:
     model = loops.mlp()
     optimizer = sgd(model)
-    relaxed = loops.plan(spec).attach(model, optimizer, timeout=20)
+    relaxed = loops.plan(spec).attach(model, optimizer)
     running = torch.compile(model, backend="eager")
     for _epoch in range(2):
         with relaxed.join():
@@ -162,7 +162,7 @@ def test_a_compiled_model(pool: Pool, spec: str) -> None:
 def raising(rank: int, workers: int) -> None:
     """An exception ends join() at once, without shadowing the other workers."""
     model = loops.mlp()
-    relaxed = loops.plan(loops.EXACT).attach(model, sgd(model), timeout=20)
+    relaxed = loops.plan(loops.EXACT).attach(model, sgd(model))
 
     def stopped() -> None:
         with relaxed.join():
@@ -183,7 +183,7 @@ def detached(rank: int, workers: int, spec: str, where: str) -> None:
     """After detach() the model trains alone, as if it had never been attached."""
     model = loops.mlp()
     optimizer = sgd(model)
-    relaxed = loops.plan(spec).attach(model, optimizer, timeout=20)
+    relaxed = loops.plan(spec).attach(model, optimizer)
     for t in range(3):
         loops.step(model, optimizer, rank, t)
     if where == "after forward":
@@ -206,7 +206,7 @@ def detached(rank: int, workers: int, spec: str, where: str) -> None:
     loops.same(loops.weights(model), loops.weights(other))
     assert not all(torch.equal(a, b) for a, b in zip(before, loops.weights(model), strict=True))
     assert not model._forward_pre_hooks and not optimizer._optimizer_step_pre_hooks
-    again = loops.plan(spec).attach(model, optimizer, timeout=20)
+    again = loops.plan(spec).attach(model, optimizer)
     loops.step(model, optimizer, rank, 70)
     again.detach()
 
@@ -223,7 +223,7 @@ def in_eval_mode(rank: int, workers: int, spec: str, parts: bool) -> None:
     model = loops.mlp()
     model.eval()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    relaxed = loops.plan(spec).attach(model, optimizer, timeout=20)
+    relaxed = loops.plan(spec).attach(model, optimizer)
     with relaxed.join():
         for t in range(2 + 2 * rank):
             optimizer.zero_grad()
@@ -246,7 +246,7 @@ def last_step_skipped(rank: int, workers: int, spec: str) -> None:
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scaler = torch.amp.GradScaler("cpu", init_scale=16.0)
-    relaxed = loops.plan(spec).attach(model, optimizer, scaler=scaler, timeout=20)
+    relaxed = loops.plan(spec).attach(model, optimizer, scaler=scaler)
     batches = 2 + 2 * rank
     with relaxed.join():
         for t in range(batches):
@@ -266,7 +266,7 @@ def test_a_skipped_last_step(pool: Pool, spec: str) -> None:
 
 def consensus_within(rank: int, workers: int) -> None:
     model = loops.mlp()
-    relaxed = loops.plan("relax with dpsgd").attach(model, torch.optim.SGD(model.parameters(), lr=0.1), timeout=20)
+    relaxed = loops.plan("relax with dpsgd").attach(model, torch.optim.SGD(model.parameters(), lr=0.1))
     with relaxed.join():
         loops.refused("RX0617", lambda: relaxed.consensus().__enter__())
     relaxed.detach()

@@ -48,7 +48,7 @@ def plan_of(spec: str, readers: bool = True) -> Plan:
 def start(spec: str, readers: bool = True) -> tuple[Net, torch.optim.Optimizer, Any]:
     net = Net()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
-    return net, optimizer, plan_of(spec, readers).attach(net, optimizer, timeout=30)
+    return net, optimizer, plan_of(spec, readers).attach(net, optimizer)
 
 
 def step(net: Net, optimizer: torch.optim.Optimizer, rank: int, t: int) -> None:
@@ -129,7 +129,7 @@ class Functional(Net):
 def functional(rank: int, workers: int) -> None:
     net = Functional()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
-    plan_of(MIX).attach(net, optimizer, timeout=30)
+    plan_of(MIX).attach(net, optimizer)
     for t in range(3):
         step(net, optimizer, rank, t)
     net.early = True

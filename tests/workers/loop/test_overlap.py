@@ -55,7 +55,7 @@ class Model(nn.Module):
 def attached(name: str, **settings: Any) -> tuple[Model, torch.optim.Optimizer, AttachedPlan]:
     model = Model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    return model, optimizer, loops.plan(SPECS[name]).attach(model, optimizer, timeout=30, **settings)
+    return model, optimizer, loops.plan(SPECS[name]).attach(model, optimizer, **settings)
 
 
 def loss(model: Model, rank: int, t: int, *arguments: Any) -> torch.Tensor:

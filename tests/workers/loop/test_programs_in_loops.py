@@ -233,7 +233,7 @@ def test_a_program_that_makes_the_update(pool: Pool) -> None:
 def ignored(rank: int, workers: int, name: str, value: float) -> None:
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, **{name: value})
-    sentence = loops.refused("RX0415", lambda: loops.plan(OWNING).attach(model, optimizer, timeout=20))
+    sentence = loops.refused("RX0415", lambda: loops.plan(OWNING).attach(model, optimizer))
     assert f"{name} = {value:g}" in sentence and f"set {name} to 0" in sentence
     loops.plan(ATC).attach(model, optimizer).detach()
 
@@ -246,10 +246,10 @@ def test_settings_that_would_be_ignored(pool: Pool, name: str, value: float) -> 
 def without_optimizer(rank: int, workers: int) -> None:
     model = loops.mlp()
     partly = torch.optim.SGD(model[:2].parameters(), lr=0.1)
-    sentence = loops.refused("RX0414", lambda: loops.plan(ATC).attach(model, partly, timeout=20))
+    sentence = loops.refused("RX0414", lambda: loops.plan(ATC).attach(model, partly))
     assert "2.weight" in sentence
     lbfgs = torch.optim.LBFGS(model.parameters())
-    assert "another optimizer" in loops.refused("RX0614", lambda: loops.plan(ATC).attach(model, lbfgs, timeout=20))
+    assert "another optimizer" in loops.refused("RX0614", lambda: loops.plan(ATC).attach(model, lbfgs))
     loops.plan(loops.EXACT).attach(model, partly).detach()
 
 
@@ -260,7 +260,7 @@ def test_missing_optimizers_are_refused(pool: Pool) -> None:
 def bad_count(rank: int, workers: int) -> None:
     model = loops.mlp()
     spec = "relax with dpsgd { topology = hypercube }"
-    sentence = loops.refused("RX0608", lambda: loops.plan(spec).attach(model, loops.sgd(model), timeout=20))
+    sentence = loops.refused("RX0608", lambda: loops.plan(spec).attach(model, loops.sgd(model)))
     assert "power of two" in sentence
 
 
@@ -297,7 +297,7 @@ def skipped(rank: int, workers: int, at: int) -> None:
     model = loops.mlp()
     optimizer = loops.sgd(model)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**4)
-    relaxed = loops.plan(ATC).attach(model, optimizer, scaler=scaler, timeout=20)
+    relaxed = loops.plan(ATC).attach(model, optimizer, scaler=scaler)
     for t in range(4):
         optimizer.zero_grad()
         scaled = scaler.scale(loops.loss(model, loops.batch(rank, t)))
@@ -329,7 +329,7 @@ def skipped_without_step(rank: int, workers: int, spec: str) -> None:
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scaler = torch.amp.GradScaler("cpu", init_scale=256.0)
-    relaxed = loops.plan(spec).attach(model, optimizer, scaler=scaler, timeout=20)
+    relaxed = loops.plan(spec).attach(model, optimizer, scaler=scaler)
     for t in range(4):
         loss = scaler.scale(loops.loss(model, loops.batch(rank, t))) * (float("inf") if rank == 1 and t == 2 else 1.0)
         optimizer.zero_grad()  # after the forward, which must still see the gradients of the skipped step
@@ -354,7 +354,7 @@ def zeros_in_one_micro_batch(rank: int, workers: int) -> None:
     """Gradients of zero are gradients, so the next micro-batch belongs to the same iteration."""
     model = loops.mlp()
     optimizer = loops.sgd(model)
-    relaxed = loops.plan(ATC).attach(model, optimizer, timeout=20)
+    relaxed = loops.plan(ATC).attach(model, optimizer)
     for t in range(3):
         optimizer.zero_grad()
         (loops.loss(model, loops.batch(rank, t)) * (0.0 if rank == 1 else 1.0)).backward()
@@ -374,7 +374,7 @@ def differing_groups(rank: int, workers: int) -> None:
     parts = [model[:2].parameters(), model[2:].parameters()]
     groups = [{"params": list(p)} for p in parts] if rank == 0 else [{"params": list(model.parameters())}]
     optimizer = torch.optim.SGD(groups, lr=0.1)
-    sentence = loops.refused("RX0601", lambda: loops.plan(ATC).attach(model, optimizer, timeout=20))
+    sentence = loops.refused("RX0601", lambda: loops.plan(ATC).attach(model, optimizer))
     assert "the workers differ in group of the optimizers: rank 0 has 2.weight 0.1, rank 1 has 2.weight 0.0" in sentence
 
 
@@ -565,8 +565,8 @@ def lacking(rank: int, workers: int) -> None:
     model = loops.mlp()
     spec = "algorithm a { step weight = mix(weight, ring) * (1 - optimizer.momentum / 1000) }\nrelax with a"
     adam = torch.optim.Adam(model.parameters())
-    assert "it has lr" in loops.refused("RX0417", lambda: loops.plan(spec).attach(model, adam, timeout=20))
-    relaxed = loops.plan(READING).attach(model, adam, timeout=20)
+    assert "it has lr" in loops.refused("RX0417", lambda: loops.plan(spec).attach(model, adam))
+    relaxed = loops.plan(READING).attach(model, adam)
 
     def until_told() -> None:
         loops.step(model, adam, rank, 0)

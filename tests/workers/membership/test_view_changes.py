@@ -29,7 +29,7 @@ def training(spec: str, membership: Membership | None) -> tuple[object, object]:
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(30, 30), torch.nn.Linear(30, 2))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    relaxed = plan(spec).attach(model, optimizer, timeout=30, membership=membership)
+    relaxed = plan(spec).attach(model, optimizer, membership=membership)
 
     def step() -> None:
         model(torch.ones(4, 30)).square().mean().backward()
@@ -76,7 +76,7 @@ def trained(rank: int, workers: int, spec: str, kind: str) -> list[list[float]]:
         optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.0 if "momentum" in spec else 0.9)
         scaler = model.scaler if kind == "scaled" else None
         with context as membership:
-            relaxed = plan(spec).attach(model, optimizer, timeout=30, membership=membership, scaler=scaler)
+            relaxed = plan(spec).attach(model, optimizer, membership=membership, scaler=scaler)
             called = torch.compile(model, backend="eager") if kind == "compiled" else model
             for n in range(9):
                 x = torch.randn(4, 30, generator=torch.Generator().manual_seed(10 * n + rank))
@@ -234,7 +234,7 @@ def overflow_on_rank_1(rank: int, workers: int, spec: str, calls_every: bool) ->
     model, scaler = torch.nn.Linear(3, 2), torch.amp.GradScaler("cpu", init_scale=8.0)
     optimizer, due = torch.optim.SGD(model.parameters(), 0.1), []
     with same_members(workers) as membership:
-        relaxed = plan(spec).attach(model, optimizer, timeout=30, membership=membership, scaler=scaler)
+        relaxed = plan(spec).attach(model, optimizer, membership=membership, scaler=scaler)
         for iteration in range(1, 7):
             if iteration == 3:
                 end_view(membership)
@@ -262,7 +262,7 @@ def first_optimizer_overflows(rank: int, workers: int, updates_between: bool) ->
     first, second = optimizers = [torch.optim.SGD(layer.parameters(), 0.1) for layer in model]
     scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
     with same_members(workers) as membership:
-        relaxed = plan("dpsgd").attach(model, optimizers, timeout=30, membership=membership, scaler=scaler)
+        relaxed = plan("dpsgd").attach(model, optimizers, membership=membership, scaler=scaler)
         for iteration in range(4):
             model.zero_grad()
             scaler.scale(model(torch.ones(4, 3)).mean()).backward()

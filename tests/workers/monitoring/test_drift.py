@@ -19,7 +19,7 @@ def train(rank: int, workers: int, spec: str, spoil: bool) -> list[str]:
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
-        relaxed = relaxc.compile(spec).attach(model, optimizer, timeout=30, check_every=2)
+        relaxed = relaxc.compile(spec).attach(model, optimizer, check_every=2)
     try:
         for step in range(6):
             model(torch.full((2, 5), 1.0 + rank)).square().mean().backward()
@@ -60,9 +60,7 @@ def attach_in_parts(rank: int, workers: int, folder: str) -> list[str]:
     model = torch.nn.Linear(5, 3)
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
-        relaxc.compile(f"{folder}/apart.relax").attach(
-            model, torch.optim.SGD(model.parameters(), 0.1), timeout=30
-        ).detach()
+        relaxc.compile(f"{folder}/apart.relax").attach(model, torch.optim.SGD(model.parameters(), 0.1)).detach()
     return [str(w.message) for w in said]
 
 
@@ -79,7 +77,7 @@ def corrected_over(rank: int, workers: int, folder: str, topology: str) -> list[
         warnings.simplefilter("always")
         try:
             plan = relaxc.compile(Path(f"{folder}/{topology}.relax"))
-            plan.attach(model, torch.optim.SGD(model.parameters(), 0.1), timeout=30).detach()
+            plan.attach(model, torch.optim.SGD(model.parameters(), 0.1)).detach()
         except RelaxError as error:
             return [error.code]
     return [str(w.message) for w in said]

@@ -14,7 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from cases import one_in
-from detectors import until
+from waiting import until
 
 from relaxc.runtime.detection import waits
 
@@ -40,7 +40,7 @@ def attach_and_train(rank: int, _workers: int, spec: str) -> tuple[list[str], fl
     model, lines = loops.mlp(width=512), []
     optimizer = loops.sgd(model, 0.001)
     with logged(lines.append):
-        relaxed = loops.plan(spec).attach(model, optimizer, timeout=60)
+        relaxed = loops.plan(spec).attach(model, optimizer)
         of_attach = relaxed.stats()["bytes_sent"]
         for iteration in range(12):
             loops.step(model, optimizer, rank, iteration)
@@ -85,7 +85,7 @@ def come_late(rank: int, workers: int, spec: str, place: str, expected: str) -> 
     optimizer, plan = loops.sgd(model), loops.plan(spec)
     with logged(on_line), patch.object(waits, "LONG_WAIT", 0.8):
         reach("attach")
-        relaxed = plan.attach(model, optimizer, timeout=80)
+        relaxed = plan.attach(model, optimizer)
         for iteration in range(3):
             reach(f"iteration {iteration}")
             loops.step(model, optimizer, rank, iteration)
@@ -125,7 +125,7 @@ def evaluate_with_batch_norm(rank: int, _workers: int) -> None:
             store.set("named the buffer", "1")
 
     optimizer = loops.sgd(model)
-    relaxed = loops.plan(loops.EXACT).attach(model, optimizer, timeout=80)
+    relaxed = loops.plan(loops.EXACT).attach(model, optimizer)
     loops.step(model, optimizer, rank, 0)
     with logged(on_line), patch.object(waits, "LONG_WAIT", 0.8):
         until(lambda: rank == 0 or store.check(["named the buffer"]))

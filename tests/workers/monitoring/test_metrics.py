@@ -33,7 +33,7 @@ class Run:
         self.stepped: list[torch.Tensor] = []
         """The weights after the last step of the optimizer, before the program went on."""
         self.optimizer.register_step_post_hook(lambda *_: setattr(self, "stepped", loops.weights(self.model)))
-        self.relaxed = loops.plan(spec).attach(self.model, self.optimizer, timeout=30)
+        self.relaxed = loops.plan(spec).attach(self.model, self.optimizer)
 
     def train(self, steps: int) -> None:
         for _ in range(steps):

@@ -13,6 +13,7 @@ import pytest
 from pool import Pool
 from ports import free_port
 from torchrun import torchrun
+from waiting import HANG
 
 from relaxc.cli import main
 from relaxc.planner.cost.network import NUMBERS_OF_CONNECTIONS
@@ -50,7 +51,6 @@ def start_probe(workers: int, output: Path) -> subprocess.Popen[str]:
     )  # fmt: skip
 
 
-@pytest.mark.timeout(600)
 def test_three_workers_on_loopback(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     output = tmp_path / "cluster.json"
     script = tmp_path_factory.mktemp("script") / "probe.py"
@@ -86,7 +86,6 @@ def test_several_connections_are_measured_alike_on_all_workers(pool: Pool) -> No
     assert 0 <= lost < 1
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.slow  # faults/test_torchrun.py interrupts torchrun, too
 def test_control_c_leaves_nothing(tmp_path: Path) -> None:
     process = start_probe(2, tmp_path / "cluster.json")
@@ -95,7 +94,7 @@ def test_control_c_leaves_nothing(tmp_path: Path) -> None:
         if "relaxc probe: links" in line:
             break
     os.killpg(process.pid, signal.SIGINT)  # as a terminal does
-    process.communicate(timeout=60)
+    process.communicate(timeout=HANG)
     assert process.returncode != 0 and not list(tmp_path.iterdir())
     end = time.monotonic() + 120
     while subprocess.run(["pgrep", "-f", str(tmp_path)], capture_output=True, check=False).stdout:

@@ -114,7 +114,7 @@ def test_drift_names_the_first_parameter(pool: Pool) -> None:
 def kernels_counted(rank: int, workers: int, spec: str) -> None:
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    relaxed = relaxc.compile(spec).attach(model, optimizer, timeout=30)
+    relaxed = relaxc.compile(spec).attach(model, optimizer)
     before = relaxed.stats()["kernel_seconds"]
     loops.backward(model, rank, 0)
     optimizer.step()

@@ -137,7 +137,7 @@ def compare_with_hsdp(_rank: int, _workers: int, names: list[str]) -> list[str]:
 
 
 def test_same_bits_as_hsdp(pool: Pool) -> None:
-    assert pool.run(compare_with_hsdp, 4, one_in(4, list(SETTINGS)), timeout=240) == [[]] * 4
+    assert pool.run(compare_with_hsdp, 4, one_in(4, list(SETTINGS))) == [[]] * 4
 
 
 def accumulate_in_relaxc(

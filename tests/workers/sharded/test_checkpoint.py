@@ -28,7 +28,7 @@ STEPS = 4
 
 def attach(mesh: DeviceMesh, shards: int) -> tuple[nn.Module, torch.optim.Optimizer, AttachedPlan]:
     model, optimizer = sharded.make(sharded.Setting(), mesh["shard"])
-    return model, optimizer, loops.plan(PLAN).attach(model, optimizer, group=mesh["replicate"], timeout=30)
+    return model, optimizer, loops.plan(PLAN).attach(model, optimizer, group=mesh["replicate"])
 
 
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, mesh: DeviceMesh, first: int) -> None:
@@ -93,7 +93,7 @@ def member(rank: int, _workers: int, folder: str, ports: list[int]) -> tuple[int
     dist.destroy_process_group()
     dist.init_process_group("gloo", f"tcp://127.0.0.1:{ports[1 + rank // 2]}", rank=rank % 2, world_size=2)
     hold_store(rank, ports[0])
-    membership = relaxc.membership(f"127.0.0.1:{ports[0]}", min_workers=2, timeout=60, sharded=True)
+    membership = relaxc.membership(f"127.0.0.1:{ports[0]}", min_workers=2, sharded=True)
     model, optimizer = sharded.make(sharded.Setting(), init_device_mesh("cpu", (2,)))
     relaxed = loops.plan(PLAN).attach(model, optimizer, membership=membership)
     first = relaxed.resume(folder)

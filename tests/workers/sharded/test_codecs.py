@@ -58,7 +58,7 @@ def train(mesh: DeviceMesh, run: Run, is_sharded: bool, steps: int = 5) -> list[
         sharded.shard(model, mesh["shard"])
     optimizer, scaler = run.optimizer(model), torch.amp.GradScaler("cpu", init_scale=256.0, enabled=run.overflow)
     relaxed = loops.plan(run.spec).attach(
-        model, optimizer, group=mesh["replicate"], scaler=scaler if run.overflow else None, timeout=30
+        model, optimizer, group=mesh["replicate"], scaler=scaler if run.overflow else None
     )
     replica = mesh.get_local_rank("replicate")
     draw = torch.Generator().manual_seed(replica)
@@ -108,4 +108,4 @@ def compare(_rank: int, _workers: int, numbers: list[int]) -> list[str]:
 
 
 def test_same_bits_as_an_unsharded_model(pool: Pool) -> None:
-    assert pool.run(compare, 4, one_in(2, range(len(RUNS))), timeout=240) == [[]] * 4
+    assert pool.run(compare, 4, one_in(2, range(len(RUNS)))) == [[]] * 4

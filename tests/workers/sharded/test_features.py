@@ -21,6 +21,7 @@ from torch.distributed.tensor.parallel import (
     SequenceParallel,
     parallelize_module,
 )
+from waiting import HANG
 
 from relaxc.errors import ModelError
 from relaxc.runtime.session import AttachedPlan
@@ -28,7 +29,7 @@ from relaxc.runtime.session import AttachedPlan
 
 def attached(mesh: DeviceMesh, spec: str, **settings: object) -> tuple[nn.Module, torch.optim.Optimizer, AttachedPlan]:
     model, optimizer = sharded.make(Setting(), mesh["shard"])
-    relaxed = loops.plan(spec).attach(model, optimizer, group=mesh["replicate"], timeout=30, **settings)  # type: ignore[arg-type]
+    relaxed = loops.plan(spec).attach(model, optimizer, group=mesh["replicate"], **settings)  # type: ignore[arg-type]
     return model, optimizer, relaxed
 
 
@@ -78,7 +79,7 @@ def evaluated_before_attach(rank: int, _workers: int) -> None:
     model, optimizer = sharded.make(Setting(wrap=nn.ModuleList), mesh["shard"])
     with torch.no_grad():
         model(sharded.batch(rank, 0))
-    relaxed = loops.plan("relax gradients").attach(model, optimizer, group=mesh["replicate"], timeout=30)
+    relaxed = loops.plan("relax gradients").attach(model, optimizer, group=mesh["replicate"])
     sharded.ordinary_step(model, optimizer, 0, relaxed)
     relaxed.detach()
     same_replicas(model)
@@ -124,7 +125,7 @@ def skipped_step(_rank: int, _workers: int) -> None:
             sharded.shard(model, mesh["shard"])
         optimizer, scaler = torch.optim.SGD(model.parameters(), lr=0.5), torch.amp.GradScaler("cpu", init_scale=256.0)
         plan = loops.plan("relax weights { every = 2 }")
-        relaxed = plan.attach(model, optimizer, group=mesh["replicate"], scaler=scaler, timeout=30)
+        relaxed = plan.attach(model, optimizer, group=mesh["replicate"], scaler=scaler)
         for iteration in range(5):
             x = sharded.batch(replica, iteration)
             optimizer.zero_grad()
@@ -173,7 +174,7 @@ def sequence_parallelism(_rank: int, _workers: int) -> None:
             }
             parallelize_module(model, mesh["shard"], styles)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        relaxed = loops.plan(OWN_UPDATE).attach(model, optimizer, group=mesh["replicate"], timeout=30)
+        relaxed = loops.plan(OWN_UPDATE).attach(model, optimizer, group=mesh["replicate"])
         for iteration in range(4):
             x = sharded.batch(mesh.get_local_rank("replicate"), iteration)
             optimizer.zero_grad()
@@ -225,7 +226,7 @@ def used_by_one_replica(_rank: int, _workers: int) -> None:
     setting = Setting(UsedByOneReplica, wrap=(nn.Linear, nn.LayerNorm))
     model, optimizer = sharded.make(setting, mesh["shard"])
     before = sharded.full_weights(model.norm)
-    relaxed = loops.plan("relax gradients").attach(model, optimizer, group=mesh["replicate"], timeout=30)
+    relaxed = loops.plan("relax gradients").attach(model, optimizer, group=mesh["replicate"])
     for iteration in range(2):
         sharded.ordinary_step(model, optimizer, iteration, relaxed)
     relaxed.detach()
@@ -249,7 +250,7 @@ def tensor_parallelism_below(_rank: int, _workers: int) -> None:
             sharded.shard(model, mesh["shard"])
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
         plan = loops.plan("relax weights { every = 2 }")
-        relaxed = plan.attach(model, optimizer, group=mesh["replicate"], timeout=30)
+        relaxed = plan.attach(model, optimizer, group=mesh["replicate"])
         for iteration in range(4):
             optimizer.zero_grad()
             sharded.loss(model, sharded.batch(mesh.get_local_rank("replicate"), iteration)).backward()
@@ -271,7 +272,7 @@ def library(_rank: int, _workers: int, names: list[str]) -> list[str]:
         model = sharded.make(Setting(), mesh["shard"])[0]
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         try:
-            relaxed = loops.plan(name).attach(model, optimizer, group=mesh["replicate"], timeout=30)
+            relaxed = loops.plan(name).attach(model, optimizer, group=mesh["replicate"])
         except ModelError as error:
             refused.append(f"{name} {error.code}")
             continue
@@ -291,4 +292,4 @@ ASYNCHRONOUS = ("adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bi
 def test_the_library(pool: Pool) -> None:
     names = sorted(path.stem for path in (Path(__file__).parents[3] / "specs").glob("*.relax"))
     refused = sorted(["dgc RX0426", *(f"{name} RX0427" for name in ASYNCHRONOUS)])
-    assert pool.run(library, 4, names, timeout=1000) == [refused] * 4
+    assert pool.run(library, 4, names, timeout=3 * HANG) == [refused] * 4

@@ -32,7 +32,7 @@ def train(mesh: DeviceMesh, spec: str | None, backend: str) -> list[torch.Tensor
         fully_shard(block, mesh=of_fsdp)
     fully_shard(model, mesh=of_fsdp)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    relaxed = None if spec is None else loops.plan(spec).attach(model, optimizer, group=mesh["replicate"], timeout=60)
+    relaxed = None if spec is None else loops.plan(spec).attach(model, optimizer, group=mesh["replicate"])
     draw = torch.Generator().manual_seed(mesh.get_rank())
     for _ in range(3):
         tokens = torch.randint(50, (2, 16), generator=draw)
@@ -53,4 +53,4 @@ def compare_with_hsdp(_rank: int, _workers: int, backend: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["aot_eager", "inductor"])
 def test_compiled_blocks(pool: Pool, backend: str) -> None:
-    pool.run(compare_with_hsdp, 4, backend, timeout=300)
+    pool.run(compare_with_hsdp, 4, backend)

@@ -21,7 +21,7 @@ def accumulated(rank: int, spec: str, by_flag: bool) -> tuple[list[torch.Tensor]
     mesh = sharded.make_mesh()
     model: Any
     model, optimizer = sharded.make(sharded.Setting(blocks, wrap=nn.Sequential), mesh["shard"])
-    relaxed = loops.plan(spec).attach(model, optimizer, group=mesh["replicate"], timeout=30)
+    relaxed = loops.plan(spec).attach(model, optimizer, group=mesh["replicate"])
     for t in range(3):
         optimizer.zero_grad()
         if by_flag:

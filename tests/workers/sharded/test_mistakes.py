@@ -21,7 +21,7 @@ import relaxc
 
 def attach(model: nn.Module, group: object, spec: str = "relax gradients") -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    loops.plan(spec).attach(model, optimizer, group=group, timeout=30)  # type: ignore[arg-type]
+    loops.plan(spec).attach(model, optimizer, group=group)  # type: ignore[arg-type]
 
 
 def sharded_net(mesh: DeviceMesh) -> nn.Module:

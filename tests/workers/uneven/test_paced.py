@@ -60,7 +60,7 @@ def train(rank: int, _workers: int, spec: str) -> tuple[list[int], list[Any]]:
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
-    relaxed, computed = loops.plan(spec).attach(model, optimizer, timeout=60), []
+    relaxed, computed = loops.plan(spec).attach(model, optimizer), []
     with skipping(relaxed, SKIPPED[rank].__contains__):
         for t in relaxed.paced(ITERATIONS, scheduler):
             optimizer.zero_grad(set_to_none=False)  # so a skipped iteration finds old gradients
@@ -102,7 +102,7 @@ def train_by_the_clock(rank: int, _workers: int, spec: str) -> int:
     """A step of rank 1 takes four times as long, on a clock that only the loop advances."""
     model, now = loops.mlp(), [0.0]
     optimizer = torch.optim.Adam(model.parameters())
-    relaxed = loops.plan(spec).attach(model, optimizer, timeout=60)
+    relaxed = loops.plan(spec).attach(model, optimizer)
     with patch.object(paced_loop, "time", SimpleNamespace(perf_counter=lambda: now[0])):
         for t in relaxed.paced(72):
             loops.step(model, optimizer, rank, t)
@@ -124,7 +124,7 @@ def evaluate(rank: int, _workers: int) -> list[tuple[int, float]]:
     """Rank 1 wants to skip all iterations. The loop has a GradScaler, whose overflows other loops send in a round."""
     model, scaler, seen = loops.mlp(), torch.amp.GradScaler("cpu"), []
     optimizer = loops.sgd(model)
-    relaxed = loops.plan(UPDATES).attach(model, optimizer, scaler=scaler, timeout=60)
+    relaxed = loops.plan(UPDATES).attach(model, optimizer, scaler=scaler)
     with skipping(relaxed, lambda _t: rank == 1):
         for t in relaxed.paced(ITERATIONS):
             optimizer.zero_grad()
@@ -151,7 +151,7 @@ def save_and_resume(rank: int, _workers: int, folder: Path) -> None:
         model = loops.mlp()
         optimizer = loops.sgd(model)
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, total_iters=ITERATIONS)
-        relaxed = loops.plan(STREAMING).attach(model, optimizer, timeout=60)
+        relaxed = loops.plan(STREAMING).attach(model, optimizer)
         assert relaxed.resume(folder, scheduler=scheduler) == 7 * len(results)
         with skipping(relaxed, lambda t: rank == 1 and t != 7):
             for t in relaxed.paced(ITERATIONS, scheduler):
@@ -172,7 +172,7 @@ def train_sharded(rank: int, _workers: int) -> tuple[list[int], list[float]]:
     """The ranks of the second replica want to skip different iterations."""
     mesh, computed = sharded.make_mesh(), []
     model, optimizer = sharded.make(sharded.Setting(), mesh["shard"])
-    relaxed = loops.plan(UPDATES).attach(model, optimizer, group=mesh["replicate"], timeout=60)
+    relaxed = loops.plan(UPDATES).attach(model, optimizer, group=mesh["replicate"])
     with skipping(relaxed, {2: {1, 2}, 3: {2, 4}}.get(rank, set()).__contains__):
         for t in relaxed.paced(6):
             sharded.ordinary_step(model, optimizer, t, relaxed)
@@ -208,7 +208,7 @@ def refusal(rank: int, spec: str, body: Callable[[Any], Any], schedulers: str = 
     model = loops.mlp()
     optimizer = loops.sgd(model)
     scheduler = None if schedulers == "none" else torch.optim.lr_scheduler.LinearLR(optimizer)
-    relaxed = loops.plan(spec).attach(model, optimizer, timeout=60)
+    relaxed = loops.plan(spec).attach(model, optimizer)
 
     def loop() -> None:
         for t in relaxed.paced(2, *([scheduler] if schedulers == "passed" else [])):

@@ -22,7 +22,7 @@ LOCAL = "relax with local_sgd { period = 3 }"
 
 
 def wrap(module: nn.Module, spec: str) -> relaxc.DistributedDataParallel:
-    return relaxc.DistributedDataParallel(module, spec=loops.plan(spec), advise=False, timeout=30)
+    return relaxc.DistributedDataParallel(module, spec=loops.plan(spec), advise=False)
 
 
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: int = 6) -> None:

@@ -27,7 +27,7 @@ SYNCHRONOUS = ["allreduce", "quickstart", "late_gradients", LOCAL, DILOCO, "dpsg
 
 
 def wrap(model: nn.Module, spec: str, **arguments: Any) -> relaxc.DistributedDataParallel:
-    return relaxc.DistributedDataParallel(model, spec=loops.plan(spec), **{"advise": False, "timeout": 30, **arguments})
+    return relaxc.DistributedDataParallel(model, spec=loops.plan(spec), **{"advise": False, **arguments})
 
 
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: range) -> None:
@@ -333,7 +333,7 @@ def step_alone(rank: int, _workers: int) -> None:
 
 
 def test_buffers_make_no_worker_wait_between_two_rounds(pool: Pool) -> None:
-    pool.run(step_alone, 2, timeout=40)
+    pool.run(step_alone, 2)
 
 
 def uneven(rank: int, workers: int, joinable: bool, batches: tuple[int, int]) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from sample_plans import free_network, manifest_of, profile_of
+from waiting import HANG
 
 from relaxc.cli.report import codecs, exact
 from relaxc.manifest import Manifest
@@ -202,7 +203,7 @@ def dom(text: str, script: str, folder: Path, fragment: str = "") -> str:
     path.write_text(text.replace("</body>", f"<script>{script}</script></body>"), encoding="utf-8")
     command = [str(CHROMIUM), "--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage",
                f"--user-data-dir={folder / 'profile'}", "--dump-dom", f"{path.as_uri()}{fragment}"]  # fmt: skip
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG, check=True)
     return done.stdout
 
 
