@@ -16,7 +16,7 @@ import quick_kernels
 from kernel_calls import KEY, OWN, SHARED
 from kernel_cases import by_routes, fused_kernels
 from kernel_inputs import WORKERS, KernelInputs, drawn, run_on_cpu, same
-from versions.environments import ROOT, program
+from versions.environments import ROOT, newest_clang, program
 
 from relaxc.build import compiler
 from relaxc.build.kernels import build_kernels
@@ -65,12 +65,13 @@ def build_driver(cxx: list[str], folder: Path) -> Path:
     return folder / "main"
 
 
-@pytest.mark.parametrize("target", ["aarch64", "clang"])
+@pytest.mark.parametrize("target", ["aarch64", "clang", "newest-clang"])
 def test_kernels_write_the_bytes_of_this_machine(target: str, tmp_path: Path) -> None:
     if target == "aarch64":
         command = [program("qemu-aarch64"), build_driver([program("aarch64-linux-gnu-g++"), "-static"], tmp_path)]
     else:
-        command = [build_driver([program("clang++"), "-march=native"], tmp_path)]
+        clang = program("clang++") if target == "clang" else str(newest_clang())
+        command = [build_driver([clang, "-march=native"], tmp_path)]
     with quick_kernels.shipped():
         here = ctypes.CDLL(str(build_kernels(emit_kernels(kernels()))))
     different = []

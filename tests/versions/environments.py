@@ -13,6 +13,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = Path(os.environ.get("ENVIRONMENTS", ROOT / "build" / "versions")).absolute()
 OLDEST, NEWEST = "torch==2.7.0", "torch==2.16.0"
+NEWEST_CLANG = "clangxx=22"
 
 
 @dataclass(frozen=True)
@@ -44,13 +45,23 @@ def with_pip(name: str, torch: str) -> Path:
 
 def with_conda(name: str, version: str) -> Path:
     """Return the Python of an environment with this version of conda-forge's torch."""
-    prefix, wanted = FOLDER / name, ("python=3.13", f"pytorch={version}=cpu_generic*", "pip")
+    return _install(_from_conda(name, "python=3.13", f"pytorch={version}=cpu_generic*", "pip"))
+
+
+def newest_clang() -> Path:
+    """Return the path of conda-forge's clang++, which is newer than the clang++ of most distributions."""
+    return _from_conda("newest-clang", NEWEST_CLANG) / "bin" / "clang++"
+
+
+def _from_conda(name: str, *wanted: str) -> Path:
+    """Return the folder of an environment with these packages of conda-forge."""
+    prefix = FOLDER / name
     if not _is_done(prefix / "created", wanted):
         shutil.rmtree(prefix, ignore_errors=True)
         create = [program("micromamba", "mamba", "conda"), "create", "--yes", "--quiet", "--prefix", prefix]
         subprocess.run([*create, "--override-channels", "--channel", "conda-forge", *wanted], check=True)
         (prefix / "created").write_text(repr(wanted))
-    return _install(prefix)
+    return prefix
 
 
 def _install(prefix: Path, *more: str) -> Path:

@@ -1,4 +1,5 @@
 // Converts arrays of f16 to and from the arithmetic type, eight elements at a time if the processor has F16C.
+// The instructions are written in assembly: compilers drop their x86 builtins, and <immintrin.h> is slow to compile.
 #pragma once
 #include "relaxrt/convert.h"
 
@@ -14,7 +15,8 @@ RELAXRT_INLINE int32_t write_f16_eights(const float* in, int32_t n, uint8_t* out
     float8 v;
     __builtin_memcpy(&v, in + i, sizeof v);
     v = v == v ? v : float8{} + nan<float>();
-    const short8 h = __builtin_ia32_vcvtps2ph256(v, 0);
+    short8 h;
+    __asm__("vcvtps2ph $0, %1, %0" : "=x"(h) : "x"(v));  // 0 rounds to the nearest
     __builtin_memcpy(out + 2 * i, &h, sizeof h);
   }
   return i;
@@ -25,7 +27,8 @@ RELAXRT_INLINE int32_t read_f16_eights(const uint8_t* in, int32_t n, float* out)
   for (; i + 8 <= n; i += 8) {
     short8 h;
     __builtin_memcpy(&h, in + 2 * i, sizeof h);
-    const float8 v = __builtin_ia32_vcvtph2ps256(h);
+    float8 v;
+    __asm__("vcvtph2ps %1, %0" : "=x"(v) : "x"(h));
     __builtin_memcpy(out + i, &v, sizeof v);
   }
   return i;
