@@ -10,6 +10,7 @@ import subprocess
 import sys
 import zipfile
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -70,10 +71,19 @@ def test_the_manifest_of_the_extension_fits_its_files() -> None:
     assert json.loads((EXTENSION / grammar["path"]).read_text())["scopeName"] == grammar["scopeName"]
 
 
+def reaches_npm_registry() -> bool:
+    """Ask for one package, without the retries that make `npm install` wait for minutes."""
+    command = ("npm", "view", "vscode-languageclient", "version", "--fetch-retries=0", "--fetch-timeout=20000")
+    with TemporaryDirectory() as cache:  # npm would answer from an old cache
+        return subprocess.run([*command, f"--cache={cache}"], capture_output=True, check=False).returncode == 0
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("npm"), reason="no npm")
 def test_the_extension_highlights_and_can_be_packaged(tmp_path: Path) -> None:
     """It downloads the packages of the extension. The grammar runs in the TextMate engine of VS Code."""
+    if not reaches_npm_registry():
+        pytest.skip("no npm registry can be reached")
     folder = shutil.copytree(EXTENSION, tmp_path / "vscode", ignore=shutil.ignore_patterns("node_modules"))
     run("npm", "install", "--no-audit", "--no-fund", "--ignore-scripts", cwd=folder)
     run("npm", "test", cwd=folder)
