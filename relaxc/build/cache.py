@@ -16,6 +16,7 @@ import os
 import shutil
 import stat
 import tempfile
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -27,13 +28,15 @@ from relaxc.resources import cache_folder, why_untrusted
 
 LISTING = "entry.json"
 REPORT_WAIT_AFTER = 3.0
-"""Seconds of waiting for another process's build after which the wait is reported."""
+"""Seconds of waiting for another process's build after which the wait is reported, and between looks at its status."""
 LOCK_TIMEOUT = 1800.0
 """Seconds after which waiting for another process's build fails."""
 SET_CACHE = "set RELAXC_CACHE to a folder on a local disk that only you can write"
 
 Build = Callable[[Path], None]
 """Writes the files of an entry into the given folder."""
+Status = Callable[[], str]
+"""Says how far the build of an entry is, also in a process that only waits for the build."""
 
 
 def key_of(parts: Iterable[str | bytes]) -> str:
@@ -57,18 +60,20 @@ def find_prefix(kind: str, prefix: str) -> Path | None:
     return next((entry for entry in entries if is_complete(entry, LISTING)), None)
 
 
-def get_or_build(kind: str, key: str, build: Build, *, what: str, report: Report) -> Path:
+def get_or_build(kind: str, key: str, build: Build, *, what: str, report: Report, status: Status | None = None) -> Path:
     """The folder of the entry `key`. If it is not in the cache, `build` makes it.
 
     If several processes ask for the same entry, one builds it and the others wait. `what` describes the entry in
-    progress lines and errors. Raises BuildError: RX0504 if the cache can't be written, RX0505 if another process
-    holds the lock for too long. Errors of `build` pass through.
+    progress lines and errors, and a process that waits reports each new `status`. Raises BuildError: RX0504 if the
+    cache can't be written, RX0505 if another process holds the lock for too long. Errors of `build` pass through.
     """
     if entry := lookup(kind, key):
         return entry
     root = writable_root(report)
     try:
-        return _build_locked(root / kind, key, build, what, report)
+        (root / kind).mkdir(parents=True, exist_ok=True)
+        with _locked(root / kind / f".{key}.lock", what, report, status):
+            return _build_entry(root / kind, key, build)
     except OSError as error:
         message = f"the cache {root} can't be written: {error.strerror or error}"
         raise BuildError("RX0504", message, SET_CACHE) from error
@@ -79,17 +84,16 @@ def log_path(folder: Path, key: str) -> Path:
     return folder.parents[1] / "logs" / f"{key}.log"
 
 
-def _build_locked(parent: Path, key: str, build: Build, what: str, report: Report) -> Path:
-    parent.mkdir(parents=True, exist_ok=True)
+def _build_entry(parent: Path, key: str, build: Build) -> Path:
+    """Build the entry `key` in `parent`. The caller holds the lock."""
     entry = parent / key
-    with _locked(parent / f".{key}.lock", what, report):
-        if is_complete(entry, LISTING):  # another process built it while this one waited for the lock
-            return entry
-        _remove_leftovers(parent, key)
-        with _temporary_folder(parent, key) as folder:
-            build(folder)
-            write_listing(folder, LISTING)
-            folder.rename(entry)
+    if is_complete(entry, LISTING):  # another process built it while this one waited for the lock
+        return entry
+    _remove_leftovers(parent, key)
+    with _temporary_folder(parent, key) as folder:
+        build(folder)
+        write_listing(folder, LISTING)
+        folder.rename(entry)
     return entry
 
 
@@ -114,21 +118,22 @@ def _temporary_folder(parent: Path, key: str) -> Iterator[Path]:
 
 
 @contextmanager
-def _locked(path: Path, what: str, report: Report) -> Iterator[None]:
+def _locked(path: Path, what: str, report: Report, status: Status | None) -> Iterator[None]:
     from filelock import FileLock, Timeout  # imported here to keep cache hits fast
 
-    lock = FileLock(path)
-    try:
+    lock, deadline, reported = FileLock(path), time.monotonic() + LOCK_TIMEOUT, ""
+    while not lock.is_locked:
         try:
             lock.acquire(timeout=REPORT_WAIT_AFTER)
         except Timeout:
-            report(f"waiting for another process that builds {what}")
-            lock.acquire(timeout=LOCK_TIMEOUT)
-    except Timeout:
-        message = f"another process has been building {what} for {LOCK_TIMEOUT / 60:.0f} minutes"
-        raise BuildError("RX0505", message, f"end the process that holds {path}, then try again") from None
-    except NotImplementedError:
-        raise BuildError("RX0504", f"the disk of {path.parent} can't lock files", SET_CACHE) from None
+            line = f"waiting for another process that builds {what}" + (f": {status()}" if status else "")
+            if line != reported:
+                report(reported := line)
+            if time.monotonic() > deadline:
+                message = f"another process has been building {what} for {LOCK_TIMEOUT / 60:.0f} minutes"
+                raise BuildError("RX0505", message, f"end the process that holds {path}, then try again") from None
+        except NotImplementedError:
+            raise BuildError("RX0504", f"the disk of {path.parent} can't lock files", SET_CACHE) from None
     try:
         yield
     finally:

@@ -8,7 +8,7 @@ import os
 import re
 import sys
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from types import ModuleType
 
@@ -43,8 +43,9 @@ def build_runtime(report: Report | None = None) -> Path:
     if library := find_cached_runtime(torch, sources):
         return library
     build = _Build(find(), torch, sources, python_include(), report or on_any_rank)
-    what = f"the runtime for torch {torch.version}"
-    return cache.get_or_build(KIND, build.key, build.make_library, what=what, report=report or on_stderr) / LIBRARY
+    what, report = f"the runtime for torch {torch.version}", report or on_stderr
+    entry = cache.get_or_build(KIND, build.key, build.make_library, what=what, report=report, status=build.status)
+    return entry / LIBRARY
 
 
 def find_cached_runtime(torch: TorchFlags | None = None, sources: Sources | None = None) -> Path | None:
@@ -144,40 +145,51 @@ class _Build:
 
     def __init__(self, compiler: Compiler, torch: TorchFlags, sources: Sources, python: str, report: Report) -> None:
         self.compiler, self.torch, self.sources, self.report = compiler, torch, sources, report
-        self.folders = sorted({file.parent for file in sources.files})
         self.flags = [*torch.defines, *FLAGS, *openmp_flags(compiler)]
         self.includes = [f"-I{sources.folder}", *torch.includes, python]
         self.settings = cache.key_of([torch.binary, compiler.version, *self.flags])
         self.key = f"{runtime_identity(torch, sources)}-{self.settings[:8]}"
+        folders = sorted({file.parent for file in sources.files})
+        units = ([file for file in sources.files if file.parent == folder] for folder in folders)
+        self.units = {cache.key_of([sources.digest_of(files), self.settings]): files for files in units}
+        """The files of each translation unit, by the cache key of its object file."""
+
+    def status(self) -> str:
+        """Count the compiled files. The cache has the answer, so it does not matter which process compiles them."""
+        done = sum(len(files) for key, files in self.units.items() if cache.lookup(OBJECTS, key))
+        return f"{done} of {len(self.sources.files)} files are compiled"
 
     def make_library(self, folder: Path) -> None:
-        jobs = parallel_jobs(len(self.folders))
+        jobs = parallel_jobs(len(self.units))
         who = f"rank {os.environ['RANK']} is building" if "RANK" in os.environ else "building"
         self.report(f"{who} the runtime for torch {self.torch.version}, once; takes about {self.duration(jobs)}")
         with ThreadPoolExecutor(jobs) as pool:
+            missing = [pool.submit(self.compile_unit, key) for key in self.units if not cache.lookup(OBJECTS, key)]
             try:
-                objects = list(pool.map(self.compile_folder, self.folders))
+                for finished in as_completed(missing):
+                    finished.result()
+                    self.report(f"the runtime: {self.status()}")
             except BaseException:
                 pool.shutdown(cancel_futures=True)  # the other folders would most likely fail too
                 raise
-        arguments = ["-shared", "-pthread", *map(str, objects), *self.torch.link, "-o", LIBRARY]
+        objects = [str(self.compile_unit(key)) for key in self.units]  # all are in the cache now
+        arguments = ["-shared", "-pthread", *objects, *self.torch.link, "-o", LIBRARY]
         compile_file(self.compiler, arguments, folder, cache.log_path(folder, self.key))
 
     def duration(self, jobs: int) -> str:
-        folders_per_job = -(-len(self.folders) // jobs)
+        folders_per_job = -(-len(self.units) // jobs)
         minutes = round(folders_per_job * SECONDS_PER_FOLDER / 60)
         return f"{minutes} minutes" if minutes > 1 else "a minute"
 
-    def compile_folder(self, source_folder: Path) -> Path:
-        files = [file for file in self.sources.files if file.parent == source_folder]
-        key = cache.key_of([self.sources.digest_of(files), self.settings])
+    def compile_unit(self, key: str) -> Path:
+        files = self.units[key]
 
         def build(output: Path) -> None:
             (output / "unit.cpp").write_text("".join(f'#include "{file}"\n' for file in files))
             arguments = [*self.flags, *self.includes, "-c", "unit.cpp", "-o", "object.o"]
             compile_file(self.compiler, arguments, output, cache.log_path(output, key))
 
-        return cache.get_or_build(OBJECTS, key, build, what=source_folder.name, report=lambda _: None) / "object.o"
+        return cache.get_or_build(OBJECTS, key, build, what=files[0].parent.name, report=lambda _: None) / "object.o"
 
 
 def openmp_flags(compiler: Compiler) -> list[str]:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from filelock import FileLock
 
 from relaxc import resources
 from relaxc.build import cache
@@ -158,6 +159,21 @@ def test_waiting_for_a_lock_ends_after_the_timeout(root: Path, monkeypatch: pyte
     assert caught.value.code == "RX0505"
     assert lines == ["waiting for another process that builds a thing"]
     assert time.monotonic() - started < 10
+
+
+def test_a_waiter_reports_each_new_status_once(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cache, "REPORT_WAIT_AFTER", 0.01)
+    (root / "things").mkdir(parents=True)
+    holder, states, lines = FileLock(root / "things" / ".k.lock"), ["1 of 2", "1 of 2", "2 of 2"], []
+
+    def status() -> str:
+        if len(states) == 1:
+            holder.release()
+        return states.pop(0)
+
+    holder.acquire()
+    cache.get_or_build("things", "k", lambda folder: None, what="a thing", report=lines.append, status=status)
+    assert lines == [f"waiting for another process that builds a thing: {done} of 2" for done in (1, 2)]
 
 
 # --- the folder of the cache

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from queue import SimpleQueue
 
 import pytest
 
-from relaxc.build import compiler, runtime_library, torch_flags
+from relaxc.build import cache, compiler, runtime_library, torch_flags
 from relaxc.errors import BuildError
 
 pytestmark = pytest.mark.skipif(not shutil.which("g++"), reason="no g++ on this machine")
@@ -49,11 +52,33 @@ def unloaded() -> Iterator[None]:
 def test_the_runtime_is_built_once_and_loaded(sources: Path, unloaded: None) -> None:
     lines: list[str] = []
     path = runtime_library.build_runtime(lines.append)
-    assert len(lines) == 1
     assert "once; takes about" in lines[0]
+    assert lines[1:] == ["the runtime: 2 of 2 files are compiled"]
     assert runtime_library.build_runtime(lines.append) == path
-    assert len(lines) == 1
+    assert len(lines) == 2
     assert runtime_library.load_runtime(path).answer() == 42
+
+
+def test_the_builder_and_a_waiter_count_the_compiled_files(sources: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The compiler of the second folder reads a named pipe, so the build lasts until the waiter has reported."""
+    monkeypatch.setattr(cache, "REPORT_WAIT_AFTER", 0.05)
+    (sources / "slow").mkdir()
+    os.mkfifo(gate := sources / "slow" / "gate")
+    (sources / "slow" / "slow.cpp").write_text("#include <slow/gate>\n")
+    built, waited = SimpleQueue[str](), SimpleQueue[str]()
+    with ThreadPoolExecutor(2) as pool:
+        builder = pool.submit(runtime_library.build_runtime, built.put)
+        try:
+            assert "once; takes about" in built.get(timeout=120)
+            assert built.get(timeout=120) == "the runtime: 2 of 3 files are compiled"
+            waiter = pool.submit(runtime_library.build_runtime, waited.put)
+            line = waited.get(timeout=120)
+        finally:
+            gate.write_text("")
+        assert builder.result() == waiter.result()
+    assert line.startswith("waiting for another process that builds the runtime")
+    assert line.endswith(": 2 of 3 files are compiled")
+    assert built.get_nowait() == "the runtime: 3 of 3 files are compiled"
 
 
 def test_the_rank_that_builds_says_so(
