@@ -141,13 +141,10 @@ def _explain(parser: ArgumentParser) -> None:
     arguments.add_cores(parser)
     parser.add_argument("--html", type=Path, metavar="FILE", help="write a page with advice and the timeline")
     parser.add_argument("--trace", type=Path, metavar="FILE", help="write a trace for Chrome or Perfetto")
-    parser.add_argument(
-        "--measured", type=Path, metavar="FILE", help="a file of `relaxed.profile`, to draw beside the prediction"
-    )
 
 
 def _tune(parser: ArgumentParser) -> None:
-    add_spec(parser, "spec", f"{SPEC_HELP} (default: compare plans of all kinds)", nargs="?")
+    add_spec(parser, "spec", f"your own spec to compare: {SPEC_HELP}", nargs="?")
     arguments.add_settings(parser)
     arguments.add_model(parser, "the model to predict for")
     arguments.add_network(parser, "the network to predict for")
@@ -158,11 +155,6 @@ def _tune(parser: ArgumentParser) -> None:
         "--steps", type=integer(1), metavar="N", help="steps of your run with DistributedDataParallel (default: 1000)"
     )
     parser.add_argument("--divided-data", action="store_true", help="each worker has another kind of data")
-    parser.add_argument(
-        "--grid", action="append", metavar="NAME=V1,V2", help="values to try for a param or a clause; repeatable"
-    )
-    parser.add_argument("--map", dest="map_", action="store_true", help="show the pick for each bandwidth and latency")
-    parser.add_argument("--measure", action="store_true", help="also time the best plans on emulated hosts")
 
 
 def _simulate(parser: ArgumentParser) -> None:
@@ -251,8 +243,8 @@ GROUPS = {
         "tune": Command(
             "tune:tune", _tune, "Find the spec that trains your model fastest on your network.",
             "Plans are ranked by the time in which they reach the loss of DistributedDataParallel. The time is the "
-            "predicted iteration, divided by the efficiency that was measured on small tasks. With a spec, compare "
-            "its variants. Without a spec, compare plans of all kinds.",
+            "predicted iteration, divided by the efficiency that was measured on small tasks. The table has plans "
+            "of all kinds, and your own spec if you give one.",
         ),
         "simulate": Command(
             "simulate:simulate", _simulate, "Train with simulated workers to see if a spec converges.",

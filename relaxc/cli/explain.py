@@ -65,15 +65,20 @@ WHEN = {
 
 
 def explain(
-    program: Program, paths: Paths, summaries: Sequence[BodySummary], workers: Sequence[int], drawn: Sequence[int] = ()
+    program: Program,
+    paths: Paths,
+    summaries: Sequence[BodySummary],
+    workers: Sequence[int],
+    analyzed: Sequence[int] = (),
 ) -> str:
     """Explain each statement of a spec.
 
-    Costs are shown for each number of `workers`. Topologies are drawn for each number in `drawn`, which imports numpy.
+    Costs are shown for each number of `workers`. Spectra of topologies, which import numpy, are shown for each number
+    in `analyzed`.
     """
     statements = zip(program.bodies, paths.bodies, summaries, strict=True)
     text = "\n\n".join(
-        "\n".join(_statement(program, body, path, summary, number, workers, drawn))
+        "\n".join(_statement(program, body, path, summary, number, workers, analyzed))
         for number, (body, path, summary) in enumerate(statements, 1)
     ) + "\n"  # fmt: skip
     if sum(any(path.overlap for path in body.paths) for body in paths.bodies) > 1:
@@ -114,7 +119,7 @@ def explain_cluster(cluster: Cluster) -> str:
 
 def _statement(
     program: Program, body: Body, paths: PathBody, summary: BodySummary, number: int, workers: Sequence[int],
-    drawn: Sequence[int],
+    analyzed: Sequence[int],
 ) -> Iterator[str]:  # fmt: skip
     text = "" if body.span is None else " ".join(body.span.text.split())
     yield f"statement {number}: {text}"
@@ -130,7 +135,7 @@ def _statement(
     yield from _states(body.states)
     yield f"  staleness: {describe_staleness(body, summary)}"
     yield from _replicas(summary)
-    yield from _topologies(body, drawn)
+    yield from _topologies(body, analyzed)
     for phase_block in phase_blocks_of(body.statements):
         yield from _costs(body, phase_block, workers)
 
@@ -236,19 +241,18 @@ def _replicas(summary: BodySummary) -> Iterator[str]:
 # --- topologies
 
 
-def _topologies(body: Body, drawn: Sequence[int]) -> Iterator[str]:
+def _topologies(body: Body, analyzed: Sequence[int]) -> Iterator[str]:
     topologies = dict.fromkeys(e.topology for e in spec_traffic.all_exchanges(body) if e.topology is not None)
     mixed = {e.topology for e in spec_traffic.all_exchanges(body) if e.kind == ExchangeKind.MIX}
     min_eigenvalue = summarize(body).min_eigenvalue
     for topology in topologies:
         delay = max_rounds_in_flight(body) if topology in mixed else 0
-        for count in (count for count in drawn if count <= LARGEST_GRAPH):
+        for count in (count for count in analyzed if count <= LARGEST_GRAPH):
             yield from _topology(spec_traffic.topology_among(topology, count), count, delay, min_eigenvalue)
             yield from _decoding_range(body, topology, count)
 
 
 def _topology(topology: Topology, workers: int, delay: int, min_eigenvalue: float) -> Iterator[str]:
-    from relaxc.protocol.topology.drawing import draw
     from relaxc.protocol.topology.spectrum import connected, smallest_eigenvalue, spectral_gap
 
     yield f"  {print_topology(topology)} of {workers} workers:"
@@ -256,7 +260,6 @@ def _topology(topology: Topology, workers: int, delay: int, min_eigenvalue: floa
     if why is not None:
         yield f"    not possible: {why}"
         return
-    yield from (f"    {line}" for line in draw(topology, workers).splitlines())
     if connected(topology, workers):
         yield f"    spectral gap {spectral_gap(topology, workers):.3f} (1 is the exact mean, 0 is no mixing)"
         yield from (f"    {line}" for line in _remaining_difference(topology, workers))

@@ -55,7 +55,7 @@ def _is_plan_to_predict(spec: str, options: ReportOptions) -> bool:
     from relaxc.build.plan_directory import is_plan
     from relaxc.planner.profile.profile import PROFILE
 
-    asked = options.network or options.html or options.trace or options.measured
+    asked = options.network or options.html or options.trace
     return is_plan(spec) and (bool(asked) or Path(spec, PROFILE).is_file())
 
 

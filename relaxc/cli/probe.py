@@ -39,7 +39,7 @@ def probe(output: Path, offload: bool = False) -> int:
     with run.process_group():
         result = run.probe(plan, _print_progress if is_first else _print_nothing, offload)
     if is_first:
-        _show(result, workers)
+        _show(result)
         write_network(output, result.network)
         sys.stdout.write(f"{output}: written\n")
     return 0
@@ -70,12 +70,11 @@ def codec_plan() -> Path | None:
         return None
 
 
-def _show(result: MeasuredNetwork, workers: int) -> None:
+def _show(result: MeasuredNetwork) -> None:
     from rich.console import Console
     from rich.table import Table
 
     from relaxc.planner.cost.tcp_advice import advice
-    from relaxc.probe.proposal import propose
     from relaxc.units import format_rate, format_seconds
 
     table = Table(box=None, pad_edge=False, header_style="bold")
@@ -92,5 +91,5 @@ def _show(result: MeasuredNetwork, workers: int) -> None:
     if network.connections:
         shares = ", ".join(f"{count}: {share:.2f}" for count, share in network.connections.items())
         console.print(f"relative time of an all-reduce by number of TCP connections: {shares}")
-    for line in [*advice(network), *propose(network, workers)]:
+    for line in advice(network):
         console.print(line, soft_wrap=True)

@@ -34,18 +34,14 @@ class ReportOptions:
     cores: int | None
     html: Path | None
     trace: Path | None
-    measured: Path | None
 
     def check(self, is_plan: bool, has_model: bool) -> None:
         """Raises UsageError for options that don't fit together, before a model is measured."""
-        if self.measured is not None and not is_plan:
-            raise UsageError("--measured is compared with the plan that ran: give the plan's folder, without a model")
         if self.html is None and self.trace is None:
-            if self.measured is not None:
-                raise UsageError("--measured is drawn beside the prediction: give --html or --trace too")
-        elif not (is_plan or has_model):
+            return
+        if not (is_plan or has_model):
             raise UsageError("--html and --trace show a prediction: give --model and --sample, or a plan's folder")
-        elif len(self.workers) > 1:
+        if len(self.workers) > 1:
             raise UsageError("--html and --trace show one prediction: give --workers only once")
 
 
@@ -108,7 +104,7 @@ def explain_plan(folder: Path, shards: int | None, options: ReportOptions) -> No
         options: The options of the command. The network and the workers default to the plan's values.
 
     Raises:
-        BuildError: RX05, if the plan is damaged, has no profile, or is not the plan that was measured.
+        BuildError: RX05, if the plan is damaged or has no profile.
         UsageError: The network or the number of workers is missing, or a file can't be written.
     """
     from relaxc.build.plan_directory import read_plan
@@ -134,10 +130,8 @@ def _counts(workers: Sequence[int], network: Network) -> list[int]:
 def _show(predicted: _Prediction, options: ReportOptions) -> None:
     from relaxc.planner.report.page import page, trace_events
 
-    measured = _measured(options.measured, predicted.manifest, predicted.workers)
-    timelines = {"predicted": predicted.timeline} | ({"measured": measured} if measured else {})
-    files = [] if options.html is None else [(options.html, page(_report(predicted, measured, options)))]
-    files += [] if options.trace is None else [(options.trace, trace_events(timelines))]
+    files = [] if options.html is None else [(options.html, page(_report(predicted, options)))]
+    files += [] if options.trace is None else [(options.trace, trace_events(predicted.timeline))]
     prediction.write(*files)
     prediction.show_timeline(predicted.timeline, predicted.setting)
     if options.html is not None:
@@ -153,7 +147,7 @@ def _show_notes(profile: Profile, network: Network) -> None:
         print(f"  note: {note}")
 
 
-def _report(predicted: _Prediction, measured: Timeline | None, options: ReportOptions) -> PageContent:
+def _report(predicted: _Prediction, options: ReportOptions) -> PageContent:
     from relaxc.planner.predict.forecast import Forecast
     from relaxc.planner.report.advice import advise, ratios_to_ddp
     from relaxc.planner.report.buckets import bucket_rows
@@ -181,7 +175,7 @@ def _report(predicted: _Prediction, measured: Timeline | None, options: ReportOp
         ratios_to_ddp(own, ranking), advice, [] if advice.spec is None else _commands(advice.spec, predicted, options),
         timeline, bucket_rows(manifest, profile, forecast, timeline), bucket_reason(manifest),
         list(codec_reasons(manifest, predicted.workers, network.per_machine, codecs(), exact(), seconds)),
-        schedule_reasons(manifest), prediction.notes(profile), measured,
+        schedule_reasons(manifest), prediction.notes(profile),
     )  # fmt: skip
 
 
@@ -226,19 +220,6 @@ def _program(folder: Path) -> CheckedProgram | None:
         return pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(folder), {}))
     except (OSError, SpecError):  # a file of edges is not copied into the plan, for example
         return None
-
-
-def _measured(path: Path | None, manifest: Manifest, workers: int) -> Timeline | None:
-    """The measured timeline. Raises BuildError (RX0523) if it is of another plan or number of workers."""
-    from relaxc.schedule.timeline import read_timeline
-
-    if path is None:
-        return None
-    file = read_timeline(path)
-    if file.hash != manifest.hash or file.workers != workers:
-        other = "another plan" if file.hash != manifest.hash else f"{file.workers} workers, not {workers}"
-        raise BuildError("RX0523", f"{path} was measured with {other}", "measure again, with relaxed.profile(path)")
-    return file.timeline
 
 
 @cache

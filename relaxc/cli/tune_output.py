@@ -1,4 +1,4 @@
-"""Prints the results of `relaxc tune`: the ranking, the map and the measured times."""
+"""Prints the ranking of `relaxc tune`, and explains its pick."""
 
 from __future__ import annotations
 
@@ -8,20 +8,17 @@ import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from rich.progress import track
 from rich.table import Table
 
 from relaxc.cli.predict import console
 from relaxc.cli.spec_commands import text_of
 from relaxc.compiler.check.rewrite import with_settings
 from relaxc.compiler.spec import library
-from relaxc.planner.search import plan_map
 from relaxc.planner.search.measurements import DDP
 from relaxc.planner.search.ranking import MIN_GAIN, Ranking, Row, Times, one_worker
-from relaxc.units import format_rate, format_seconds
+from relaxc.units import format_seconds
 
 if TYPE_CHECKING:
-    from relaxc.cli.tune_measure import MeasuredPlan
     from relaxc.planner.search.candidates import Candidate, Target
     from relaxc.planner.search.efficiency import Conditions, Efficiency
 
@@ -37,7 +34,7 @@ def print_ranking(ranking: Ranking, target: Target) -> None:
     entries: list[Times] = [*ranking.rows, *[ranking.ddp] * ranking.rows[0].is_rerouted, alone]
     entries.sort(key=lambda each: (each.efficiency is None and each is not ranking.pick, each.seconds))
     lines = [["->" if each is ranking.pick else "", _name(each), *_figures(each, target)] for each in entries]
-    _print_table(["", "plan", "time", "range", "iteration", "efficiency", "bytes"], lines, left=2)
+    _print_table(["", "plan", "time", "range", "iteration", "efficiency", "bytes"], lines)
     _print_paragraph(_verdict(ranking, alone))
     print(f"The pick, as an argument for other commands: {shlex.quote(_as_argument(ranking.pick.routed))}\n")
     _print_paragraph([
@@ -153,43 +150,11 @@ def _differences(measured: Sequence[Conditions], target: Target) -> Iterator[str
         yield f"Your run, with {' and '.join(far)}, lies outside of the measurements: compare the best plans on it."
 
 
-def print_map(candidates: Sequence[Candidate], target: Target) -> None:
-    """Print the pick for each bandwidth and latency, with its time to a loss as a share of DDP's."""
-    out, alone, width = console(), one_worker(target), len(plan_map.BANDWIDTHS)
-    cells = plan_map.plan_map(candidates, target)
-    total = width * len(plan_map.LATENCIES)
-    rankings = list(track(cells, "networks", total, console=out, transient=True, disable=not out.is_terminal))
-    picked = {ranking.pick.name for ranking in rankings}
-    letters = {name: chr(ord("A") + n) for n, name in enumerate(c.name for c in candidates if c.name in picked)}
-    texts = [f"{'*' * r.loses_to(alone)}{letters[r.pick.name]} {r.pick.seconds / r.ddp.seconds:.2f}" for r in rankings]
-    lines = [[format_seconds(time), *texts[n * width : (n + 1) * width]] for n, time in enumerate(plan_map.LATENCIES)]
-    _print_table(["latency", *map(format_rate, plan_map.BANDWIDTHS)], lines, left=0)
-    out.print("The pick for each network, and its time to a loss as a share of DDP's:")
-    unknown = {ranking.pick.name for ranking in rankings if ranking.pick.efficiency is None}
-    for name, letter in letters.items():
-        out.print(f"  {letter}  {name}{' (not measured; its efficiency is assumed to be 1)' * (name in unknown)}")
-    if any(text.startswith("*") for text in texts):
-        out.print(f"  *  {ONE_WORKER} is faster")
-
-
-def print_measured(rows: Sequence[MeasuredPlan]) -> None:
-    """Print measured iterations beside the predicted ones. The first row is DistributedDataParallel's."""
-    lines = [
-        [
-            "->" if row.picked else "", row.name, format_seconds(row.measured.iteration), format_seconds(row.predicted),
-            f"{100 * (row.predicted / row.measured.iteration - 1):+.0f} %",
-            f"{row.measured.seconds / rows[0].measured.seconds:.2f}" if row.measured.efficiency else "not measured",
-        ]
-        for row in sorted(rows, key=lambda row: row.measured.seconds)
-    ]  # fmt: skip
-    _print_table(["", "on emulated hosts", "iteration", "predicted", "error", "time, of DDP's"], lines, left=2)
-
-
-def _print_table(header: Sequence[str], lines: Iterable[Sequence[str]], left: int) -> None:
-    """Print a table and an empty line. The first `left` columns are aligned to the left."""
+def _print_table(header: Sequence[str], lines: Iterable[Sequence[str]]) -> None:
+    """Print a table and an empty line. The first two columns, the arrow and the name, are aligned to the left."""
     table = Table(box=None, padding=(0, 1), pad_edge=False)
     for number, name in enumerate(header):
-        table.add_column(name, justify="left" if number < left else "right", no_wrap=number != left - 1)
+        table.add_column(name, justify="left" if number < 2 else "right", no_wrap=number != 1)
     for line in lines:
         table.add_row(*line)
     console().print(table)

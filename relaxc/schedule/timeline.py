@@ -1,7 +1,4 @@
-"""The timeline of an iteration, predicted or measured: the spans in which each lane is busy.
-
-`relaxc explain --measured` reads a timeline from a file.
-"""
+"""The predicted timeline of an iteration: the spans in which each lane is busy."""
 
 from __future__ import annotations
 
@@ -9,14 +6,9 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
-
-import msgspec
-
-from relaxc.errors import BuildError
 
 LANES = ("compute", "encode", "link", "latency", "decode")
-"""`latency` is the time in which messages are under way and the link is idle. A measurement counts it as `link`."""
+"""`latency` is the time in which messages are under way and the link is idle."""
 MIN_WAITING = 0.1
 """A training loop that waits for a smaller share of its time is bound by its computation."""
 
@@ -115,50 +107,3 @@ def merge_spans(spans: Iterable[Activity], gap: float) -> list[Activity]:
         last[key] = len(result)
         result.append(span)
     return result
-
-
-FORMAT = 1
-
-
-@dataclass(frozen=True, slots=True)
-class TimelineFile:
-    """A timeline with the plan and the worker that it belongs to."""
-
-    timeline: Timeline
-    kind: str
-    """"measured" or "predicted"."""
-    spec: str
-    hash: str
-    """The hash of the plan."""
-    workers: int
-    rank: int
-    iterations: int
-    """The number of measured iterations."""
-    format: int = FORMAT
-
-
-def write_timeline(path: Path, file: TimelineFile) -> None:
-    """Raises BuildError (RX0520) where the file can't be written."""
-    try:
-        path.write_bytes(msgspec.json.format(msgspec.json.encode(file), indent=1))
-    except OSError as error:
-        raise BuildError("RX0520", f"can't write {path}: {(error.strerror or str(error)).lower()}") from error
-
-
-def read_timeline(path: Path) -> TimelineFile:
-    """Raises BuildError (RX0521) where the file can't be read or holds no valid timeline."""
-    try:
-        file = msgspec.json.decode(path.read_bytes(), type=TimelineFile)
-    except OSError as error:
-        raise BuildError("RX0521", f"can't read {path}: {(error.strerror or str(error)).lower()}") from error
-    except msgspec.DecodeError as error:
-        raise BuildError(
-            "RX0521", f"{path} is not a timeline: {str(error).lower()}",
-            "give a file that `with relaxed.profile(path):` has written",
-        ) from error  # fmt: skip
-    if file.format != FORMAT:
-        raise BuildError("RX0521", f"{path} has format {file.format}, not {FORMAT}", "measure again with this relaxc")
-    unknown = next((s.lane for s in file.timeline.spans if s.lane not in LANES), None)
-    if unknown is not None:
-        raise BuildError("RX0521", f"{path} has an unknown lane {unknown!r}", f"lanes are {', '.join(LANES)}")
-    return file

@@ -1,11 +1,11 @@
-"""The report as one HTML page without dependencies, and timelines as a trace file for Chrome and Perfetto."""
+"""The report as one HTML page without dependencies, and the timeline as a trace file for Chrome and Perfetto."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from html import escape
 from pathlib import Path
 from string import Template
@@ -18,35 +18,6 @@ from relaxc.planner.report.chart import summary
 from relaxc.planner.report.svg import drawing
 from relaxc.schedule.timeline import LANES, Timeline, busy, while_idle
 from relaxc.units import format_seconds
-
-MIN_COMPARED_SECONDS = 1e-6
-"""Seconds. A measured time below this is too short for a relative error."""
-
-
-@dataclass(frozen=True, slots=True)
-class PredictionError:
-    """The predicted and the measured seconds of a lane, or of the whole iteration."""
-
-    name: str
-    predicted: float
-    measured: float
-
-    @property
-    def relative(self) -> float | None:
-        """None where the measured time is too short."""
-        return (self.predicted - self.measured) / self.measured if self.measured > MIN_COMPARED_SECONDS else None
-
-
-def prediction_errors(predicted: Timeline, measured: Timeline) -> list[PredictionError]:
-    """Compare the length of the iteration, its exposed part, and the busy time of each lane."""
-    # A measurement can't tell latency from the time on the link.
-    spans = [replace(s, lane="link") if s.lane == "latency" else s for s in predicted.spans]
-    return [
-        PredictionError("iteration", predicted.iteration, measured.iteration),
-        PredictionError("exposed", predicted.exposed, measured.exposed),
-        *(PredictionError(lane, busy(spans, lane), busy(measured.spans, lane)) for lane in LANES if lane != "latency"),
-    ]
-
 
 TEMPLATE = Path(__file__).with_name("page.html")
 REMEDIES = {"link": "Fewer bits or fewer rounds help.", "latency": "A delay or fewer rounds help."}
@@ -72,14 +43,10 @@ class PageContent:
     """When and why each exchange starts and completes, from `schedule_reasons`."""
     warnings: Sequence[str] = ()
     """Limits of the predicted times."""
-    measured: Timeline | None = None
 
 
 def page(report: PageContent) -> str:
     """Render a report as HTML."""
-    timelines = {"predicted": report.predicted}
-    if report.measured is not None:
-        timelines["measured"] = report.measured
     figures = [*report.ratios, _bound(report.predicted)]
     return Template(TEMPLATE.read_text(encoding="utf-8")).substitute(
         title=escape(report.title),
@@ -90,8 +57,7 @@ def page(report: PageContent) -> str:
         reason=_text(report.advice.reason),
         commands="".join(f"<pre>{escape(command)}</pre>" for command in report.commands),
         summary=_table(("", "predicted"), summary(report.predicted)),
-        comparison=_comparison(report),
-        lanes=drawing(timelines, [row.number for row in report.buckets]),
+        lanes=drawing(report.predicted, [row.number for row in report.buckets]),
         buckets="".join(_bucket(row) for row in report.buckets),
         bucket_reason=_text(report.bucket_reason),
         reasons=_reasons(report),
@@ -122,22 +88,6 @@ def _by_statement(rows: Sequence[tuple[str, ...]]) -> Iterator[tuple[str, ...]]:
     """Name each statement only in its first row."""
     for number, (statement, *cells) in enumerate(rows):
         yield "" if number and rows[number - 1][0] == statement else f"`{statement}`", *cells
-
-
-def _comparison(report: PageContent) -> str:
-    if report.measured is None:
-        return ""
-    rows = (
-        (
-            e.name,
-            format_seconds(e.predicted),
-            format_seconds(e.measured),
-            "" if e.relative is None else f"{e.relative:+.0%}",
-        )
-        for e in prediction_errors(report.predicted, report.measured)
-    )
-    table = _table(("lane", "predicted", "measured", "error"), rows)
-    return f'<section id="errors"><h2>Prediction and measurement</h2>{table}</section>'
 
 
 def _bucket(row: BucketRow) -> str:
@@ -173,20 +123,19 @@ def _text(text: str) -> str:
 MICROSECONDS = 1e6
 
 
-def trace_events(timelines: Mapping[str, Timeline]) -> str:
-    """Convert timelines to the Trace Event Format: a process for each timeline, with a thread for each lane."""
-    events = [event for pid, item in enumerate(timelines.items(), 1) for event in _process_events(pid, *item)]
-    return json.dumps({"traceEvents": events, "displayTimeUnit": "ms"})
+def trace_events(timeline: Timeline) -> str:
+    """Convert a timeline to the Trace Event Format: one process, with a thread for each lane."""
+    return json.dumps({"traceEvents": list(_events(timeline)), "displayTimeUnit": "ms"})
 
 
-def _process_events(pid: int, name: str, timeline: Timeline) -> Iterator[dict[str, Any]]:
-    yield {"ph": "M", "name": "process_name", "pid": pid, "tid": 0, "args": {"name": name}}
+def _events(timeline: Timeline) -> Iterator[dict[str, Any]]:
+    yield {"ph": "M", "name": "process_name", "pid": 1, "tid": 0, "args": {"name": "predicted"}}
     for tid, lane in enumerate(LANES, 1):
-        yield {"ph": "M", "name": "thread_name", "pid": pid, "tid": tid, "args": {"name": lane}}
-        yield {"ph": "M", "name": "thread_sort_index", "pid": pid, "tid": tid, "args": {"sort_index": tid}}
+        yield {"ph": "M", "name": "thread_name", "pid": 1, "tid": tid, "args": {"name": lane}}
+        yield {"ph": "M", "name": "thread_sort_index", "pid": 1, "tid": tid, "args": {"sort_index": tid}}
     for span in sorted(timeline.spans, key=lambda s: s.start):
         yield {
-            "ph": "X", "name": span.label or span.lane, "cat": span.lane, "pid": pid, "tid": LANES.index(span.lane) + 1,
+            "ph": "X", "name": span.label or span.lane, "cat": span.lane, "pid": 1, "tid": LANES.index(span.lane) + 1,
             "ts": span.start * MICROSECONDS, "dur": (span.end - span.start) * MICROSECONDS,
             "args": {} if span.bucket < 0 else {"bucket": span.bucket},
         }  # fmt: skip

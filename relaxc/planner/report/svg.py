@@ -1,15 +1,16 @@
-"""Draws timelines as one SVG with a common time axis: a row for each lane, a box for each span."""
+"""Draws a timeline as an SVG: a row for each lane, a box for each span."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from html import escape
 
 from relaxc.schedule.timeline import LANES, Activity, Timeline, merge_spans
 from relaxc.units import format_seconds
 
-LEFT, WIDTH, ROW, GAP, HEAD = 96, 1000, 26, 6, 22
+LEFT, WIDTH, ROW, GAP = 96, 1000, 26, 6
+BOTTOM = len(LANES) * (ROW + GAP)
 """Sizes in units of the view box."""
 SMALLEST_GAP = 1e-3
 """Spans with a smaller gap between them, as a share of the axis, are drawn as one box."""
@@ -17,32 +18,24 @@ THINNEST_BOX = 1.5
 TICKS = 8
 
 
-def drawing(timelines: Mapping[str, Timeline], buckets: Collection[int] = ()) -> str:
-    """Draw timelines below each other. The boxes of `buckets` link to the element `#bucket-N`."""
-    length = max(timeline.length for timeline in timelines.values())
-    blocks, top = [], 0.0
-    for name, timeline in timelines.items():
-        lanes = "".join(_timeline(name, timeline, length, top, buckets))
-        blocks.append(f'<g class="timeline" data-name="{escape(name)}">{lanes}</g>')
-        top += HEAD + len(LANES) * (ROW + GAP) + GAP
-    axis = "".join(_axis(length, top))
+def drawing(timeline: Timeline, buckets: Collection[int] = ()) -> str:
+    """Draw a timeline. The boxes of `buckets` link to the element `#bucket-N`."""
     return (
-        f'<svg viewBox="0 0 {LEFT + WIDTH + 32} {top + 24:g}" role="img" aria-label="lanes of an iteration">'
-        f"{axis}{''.join(blocks)}</svg>"
+        f'<svg viewBox="0 0 {LEFT + WIDTH + 32} {BOTTOM + 24}" role="img" aria-label="lanes of an iteration">'
+        f"{''.join(_axis(timeline.length))}{''.join(_lanes(timeline, buckets))}</svg>"
     )
 
 
-def _timeline(name: str, timeline: Timeline, length: float, top: float, buckets: Collection[int]) -> Iterator[str]:
-    yield f'<text class="name" x="0" y="{top + 14:g}">{escape(name)}</text>'
+def _lanes(timeline: Timeline, buckets: Collection[int]) -> Iterator[str]:
+    length = timeline.length
     for number, lane in enumerate(LANES):
-        y = top + HEAD + number * (ROW + GAP)
+        y = number * (ROW + GAP)
         yield f'<text class="lane" x="0" y="{y + 18:g}">{lane}</text>'
         yield f'<rect class="row" x="{LEFT}" y="{y:g}" width="{WIDTH}" height="{ROW}"/>'
         spans = (s for s in timeline.spans if s.lane == lane)
         yield from (_box(span, length, y, buckets) for span in merge_spans(spans, length * SMALLEST_GAP))
     end = LEFT + WIDTH * timeline.iteration / length
-    bottom = top + HEAD + len(LANES) * (ROW + GAP)
-    yield f'<line class="end" x1="{end:.2f}" x2="{end:.2f}" y1="{top + HEAD:g}" y2="{bottom:g}"/>'
+    yield f'<line class="end" x1="{end:.2f}" x2="{end:.2f}" y1="0" y2="{BOTTOM}"/>'
 
 
 def _box(span: Activity, length: float, y: float, buckets: Collection[int]) -> str:
@@ -61,13 +54,13 @@ def _css_class(label: str) -> str:
     return label if label.isalpha() else ""
 
 
-def _axis(length: float, bottom: float) -> Iterator[str]:
+def _axis(length: float) -> Iterator[str]:
     step = _round_step(length / TICKS)
     for number in range(int(length / step) + 1 if step > 0 else 0):
         x = LEFT + WIDTH * number * step / length
-        yield f'<line class="tick" x1="{x:.2f}" x2="{x:.2f}" y1="{HEAD}" y2="{bottom:g}"/>'
+        yield f'<line class="tick" x1="{x:.2f}" x2="{x:.2f}" y1="0" y2="{BOTTOM}"/>'
         label = format_seconds(number * step)
-        yield f'<text class="tick" x="{x:.2f}" y="{bottom + 16:g}" text-anchor="middle">{label}</text>'
+        yield f'<text class="tick" x="{x:.2f}" y="{BOTTOM + 16}" text-anchor="middle">{label}</text>'
 
 
 def _round_step(least: float) -> float:

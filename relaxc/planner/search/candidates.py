@@ -70,8 +70,6 @@ class Candidate:
     manifest: Manifest = field(repr=False)
     own: bool = False
     """Whether the user has asked for this spec. It may then be picked without a measured efficiency."""
-    _rerouted: dict[int, list[Candidate]] = field(default_factory=dict, init=False, repr=False, compare=False)
-    """The results of `on_other_routes` by local size, so that `relaxc tune --map` compiles them only once."""
 
     @property
     def asynchronous(self) -> bool:
@@ -85,15 +83,13 @@ class Candidate:
 
     def on_other_routes(self, local_size: int) -> list[Candidate]:
         """Return the variants in which one `route = auto` is replaced by a route that rounds no more often."""
-        if local_size not in self._rerouted:
-            file, found = parse(self.source), []
-            for number in open_routes(file):
-                allowed = [other_routes(e, self.workers, local_size) for e in self.manifest.bodies[number].exchanges]
-                routes = [r for r in allowed[0] if all(r in each for each in allowed)] if allowed else []
-                texts = [rewritten(file, {number: {"route": route}}) for route in routes]
-                found += [compiled_if_valid(self.name, text, self.settings, self.workers) for text in texts]
-            self._rerouted[local_size] = [each for each in found if each is not None]
-        return self._rerouted[local_size]
+        file, found = parse(self.source), []
+        for number in open_routes(file):
+            allowed = [other_routes(e, self.workers, local_size) for e in self.manifest.bodies[number].exchanges]
+            routes = [r for r in allowed[0] if all(r in each for each in allowed)] if allowed else []
+            texts = [rewritten(file, {number: {"route": route}}) for route in routes]
+            found += [compiled_if_valid(self.name, text, self.settings, self.workers) for text in texts]
+        return [each for each in found if each is not None]
 
     def sent_bytes(self, profile: Profile) -> tuple[int, bool]:
         """Return the bytes that a worker sends in an average iteration of the last `phase` block, and whether that is

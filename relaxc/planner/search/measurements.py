@@ -48,7 +48,7 @@ class Table:
     tasks: dict[str, str]
     """The description of each task."""
     suggested: tuple[str, ...]
-    """The specs that `relaxc tune` compares if it gets no spec, from the most exact to the most relaxed."""
+    """The specs that `relaxc tune` compares, from the most exact to the most relaxed."""
     measurements: tuple[Measurement, ...]
 
     def of(self, name: str) -> list[Measurement]:

@@ -1,4 +1,4 @@
-"""Ranks candidates by their time to a loss, and picks one. `compress = auto`, `relaxc tune` and its map all use `rank`.
+"""Ranks candidates by their time to a loss, and picks one. `compress = auto` and `relaxc tune` both use `rank`.
 
 The time to a loss is the predicted time of an iteration divided by the measured efficiency.
 """

@@ -1,17 +1,28 @@
-"""The candidates of `relaxc tune` without a spec: a few good plans of each kind."""
+"""The candidates of `relaxc tune`: a few good plans of each kind, and the user's own spec."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from relaxc.planner.search.candidates import Candidate, Target, compiled_if_valid
 from relaxc.planner.search.measurements import DDP, source_of
 from relaxc.planner.search.ranking import Ranking, rank
 
 
-def suggestions(target: Target) -> list[Candidate]:
-    """Compile `allreduce` and the suggested specs that can run on the target's number of workers."""
+def suggestions(target: Target, own: Candidate | None = None) -> list[Candidate]:
+    """Compile `allreduce` and the suggested specs that can run on the target's number of workers.
+
+    The user's spec `own` takes the place of a suggestion with the same program. Otherwise it comes last, so that it is
+    picked only if it is clearly faster than the suggestions.
+    """
     names = dict.fromkeys([DDP, *target.efficiencies.suggested])
     attempts = [compiled_if_valid(name, source_of(name), {}, target.workers) for name in names]
-    return [each for each in attempts if each is not None]
+    found = [each for each in attempts if each is not None]
+    if own is None:
+        return found
+    if all(each.program_key != own.program_key for each in found):
+        return [*found, own]
+    return [replace(own, name=each.name) if each.program_key == own.program_key else each for each in found]
 
 
 def suggest(target: Target) -> Ranking:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -11,11 +11,10 @@ from relaxc.errors import ExchangeError
 from relaxc.runtime.asynchronous.event_log import EventLog
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.attachment import Attachment
-from relaxc.runtime.loop.profiler import profiled
 
 
 class MonitoredPlan:
-    """Reports the metrics, counters, events and profile of an attached plan."""
+    """Reports the metrics, counters and events of an attached plan."""
 
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
@@ -120,27 +119,3 @@ class MonitoredPlan:
                 yield
             finally:
                 exchanges.event_log = None
-
-    def profile(self, path: str | Path, iterations: int = 5, rank: int = 0) -> AbstractContextManager[None]:
-        """Profile the first iterations of the loop within the block, and write their medians to a file.
-
-        The iterations take a little longer than usual, since torch's profiler measures them.
-
-        Args:
-            path: The file to write. `relaxc explain --measured` shows it.
-            iterations: How many iterations to measure.
-            rank: The worker that measures.
-
-        Raises:
-            ExchangeError: (RX0640) The plan is detached, torch's profiler is running, or the block has no complete
-                iteration.
-            BuildError: (RX0520) The file can't be written.
-
-        Example:
-            >>> with relaxed.profile("measured.json", iterations=2):
-            ...     for _ in range(4):
-            ...         train_step()
-        """
-        if self._attachment.is_detached:
-            raise ExchangeError("RX0640", "the plan has been detached", "profile iterations before detach()")
-        return profiled(self._attachment.checked.training, self._attachment.scheduled, Path(path), iterations, rank)

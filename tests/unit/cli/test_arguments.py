@@ -30,7 +30,7 @@ USES_OF_A_SPEC = [
     ["compile", "SPEC"],
     ["explain", "SPEC"],
     ["explain", "SPEC", *MODEL, "--network", "1Gbps"],
-    ["tune", "SPEC", *MODEL, "--network", "1Gbps", "--grid", "delay=0", "--grid", "compress=none"],
+    ["tune", "SPEC", *MODEL, "--network", "1Gbps"],
     ["simulate", "SPEC", *SIMULATION],
     ["simulate", "allreduce", "--against", "SPEC", *SIMULATION],
 ]
@@ -121,8 +121,9 @@ def test_what_tune_prints_can_be_pasted(capsys: pytest.CaptureFixture[str], monk
     monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: replace(table(), suggested=(TEXT,)))
     assert status(["tune", *MODEL, "--network", "1000Gbps, 1us"]) == 0
     assert list(pasted(capsys.readouterr().out)) == ["allreduce", TEXT]
+    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: replace(table(), suggested=()))
     Path("mine.relax").write_text('# Mine.\nparam n = none\nrelax gradients for "*" { compress = n }\n')
-    assert status(["tune", "mine.relax", "--set", "n=bf16", *MODEL, "--network", "2Mbps", "--grid", "delay=0"]) == 0
+    assert status(["tune", "mine.relax", "--set", "n=bf16", *MODEL, "--network", "2Mbps"]) == 0
     (pick,) = pasted(capsys.readouterr().out)
     assert pick.startswith("param n = bf16\nrelax gradients")
     use_everywhere(pick)

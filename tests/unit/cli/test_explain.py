@@ -1,4 +1,4 @@
-"""The output of `relaxc explain`: replication, costs, the timing of exchanges, and drawings of topologies."""
+"""The output of `relaxc explain`: replication, costs, the timing of exchanges, and the spectra of topologies."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.source import Source
 
 
-def explained(text: str, workers: tuple[int, ...] = (4,), drawn: tuple[int, ...] = ()) -> str:
+def explained(text: str, workers: tuple[int, ...] = (4,), analyzed: tuple[int, ...] = ()) -> str:
     typed = pipeline.to_checked(pipeline.to_spec(Source("spec", text), {}))
-    return explain(typed.program, pipeline.to_paths(typed.program), typed.facts, workers, drawn)
+    return explain(typed.program, pipeline.to_paths(typed.program), typed.facts, workers, analyzed)
 
 
 @pytest.mark.parametrize("name", library.specs())
@@ -48,17 +48,17 @@ def test_staleness_is_explained() -> None:
 def test_the_range_of_a_modulo_codec_is_explained() -> None:
     """The range is 127 units at 8 bits and 7 units at 4 bits. With `unit = auto` there is no note."""
     text = "relax weights {{ compress = modulo({}), topology = {} }}"
-    told = explained(text.format("8bit, unit = 0.01", "complete"), drawn=(4,))
+    told = explained(text.format("8bit, unit = 0.01", "complete"), analyzed=(4,))
     assert (
         "note[RX0366]: modulo(bits = 8, unit = 0.01, block = 512) decodes right while neighbours differ by less than 1.2"
         in told
     )
     assert "iterations between exchanges should stay below about 0.63" in told
-    assert "differ by less than 0.7" in explained(text.format("4bit, unit = 0.1", "ring"), drawn=(8,))
+    assert "differ by less than 0.7" in explained(text.format("4bit, unit = 0.1", "ring"), analyzed=(8,))
     for other in ("8bit, unit = auto", "8bit"):
-        count = explained(text.format(other, "ring"), drawn=(4, 8)).count("RX0366")
+        count = explained(text.format(other, "ring"), analyzed=(4, 8)).count("RX0366")
         assert count == (0 if "auto" in other else 2)
-    assert "RX0366" not in explained("relax weights { compress = 8bit }", drawn=(4,))
+    assert "RX0366" not in explained("relax weights { compress = 8bit }", analyzed=(4,))
 
 
 def test_the_command_shows_the_memory(capsys: pytest.CaptureFixture[str]) -> None:
@@ -74,12 +74,12 @@ def test_figures_of_a_ring() -> None:
     assert shown[-1].split()[-1] == "0"
 
 
-def test_a_topology_is_drawn_when_asked() -> None:
+def test_a_topology_is_analyzed_when_asked() -> None:
     text = "relax weights { topology = ring }"
     assert "spectral gap" not in explained(text)
-    drawn = explained(text, drawn=(4,))
-    assert "0 - 1 - 2 - 3 - (0)" in drawn and "spectral gap 0.667" in drawn
-    hypercube = explained("relax weights { topology = hypercube }", workers=(6,), drawn=(6,))
+    analyzed = explained(text, analyzed=(4,))
+    assert "spectral gap 0.667" in analyzed
+    hypercube = explained("relax weights { topology = hypercube }", workers=(6,), analyzed=(6,))
     assert hypercube.count("a power of two as the number of workers") == 2
 
 
@@ -95,14 +95,16 @@ def test_a_topology_is_drawn_when_asked() -> None:
 )
 def test_the_disagreement_after_a_period_is_explained(topology: str, workers: int, line: str) -> None:
     """With 6 workers, w is the sixth root of unity and |(1 + w)(1 + w^2)(1 + w^4)| / 8 is sqrt(3) / 8."""
-    assert line in explained(f"relax weights {{ topology = {topology} }}", drawn=(workers,)).splitlines()
+    assert line in explained(f"relax weights {{ topology = {topology} }}", analyzed=(workers,)).splitlines()
 
 
 def test_the_stability_of_a_delayed_mix() -> None:
     """A ring of four has the eigenvalues 1, 1/3, 1/3, -1/3; one round late is stable below 2 sin(pi / 6) = 1."""
     every = "algorithm a(n = 1) { step every n { weight += delay(mix(weight, ring) - weight, 1) } }\nrelax with a"
-    assert "1 - lambda_min(W) 1.333; a mix that is 1 round late is stable below 1.000" in explained(every, drawn=(4,))
-    assert "lambda_min" not in explained(f"{every} {{ n = 2 }}", drawn=(4,))
+    assert "1 - lambda_min(W) 1.333; a mix that is 1 round late is stable below 1.000" in explained(
+        every, analyzed=(4,)
+    )
+    assert "lambda_min" not in explained(f"{every} {{ n = 2 }}", analyzed=(4,))
 
 
 def test_the_eigenvalue_bound_of_d2_is_explained() -> None:
@@ -113,9 +115,9 @@ def test_the_eigenvalue_bound_of_d2_is_explained() -> None:
         "weight = mix(weight + fix, topology) fix = weight - before - update }\nrelax with d2"
     )
     line = "    smallest eigenvalue {}; differences between workers die out above -0.333"
-    assert line.format("0.333") in explained(d2, drawn=(4,)).splitlines()
-    assert line.format("0.000") in explained(f"{d2} {{ topology = star }}", drawn=(5,)).splitlines()
-    assert "die out" not in explained("relax with dpsgd", drawn=(4,))
+    assert line.format("0.333") in explained(d2, analyzed=(4,)).splitlines()
+    assert line.format("0.000") in explained(f"{d2} {{ topology = star }}", analyzed=(5,)).splitlines()
+    assert "die out" not in explained("relax with dpsgd", analyzed=(4,))
 
 
 def test_states_and_the_timing_of_exchanges_are_listed() -> None:
@@ -124,7 +126,7 @@ def test_states_and_the_timing_of_exchanges_are_listed() -> None:
     assert "the mix over ring" in shown and " starts: " in shown and " completes: " in shown
 
 
-def test_explain_without_drawings_imports_neither_numpy_nor_torch() -> None:
+def test_explain_without_spectra_imports_neither_numpy_nor_torch() -> None:
     program = (
         "import sys\nfrom relaxc import pipeline\nfrom relaxc.cli.explain import explain\n"
         "from relaxc.compiler.syntax.source import Source\n"
@@ -144,14 +146,14 @@ def test_traffic_of_a_hierarchical_route() -> None:
     assert "3   3 workers don't fill nodes with 2 workers each" in shown
     assert "LOCAL_WORLD_SIZE" in explained("relax gradients { route = hierarchy, compress = 8bit }")
     assert "hierarchy(ring, inner = 2) of 4 workers" in explained(
-        "relax weights { topology = hierarchy(ring, inner = 2) }", drawn=(4,)
+        "relax weights { topology = hierarchy(ring, inner = 2) }", analyzed=(4,)
     )
 
 
 def test_traffic_of_a_hierarchical_mix() -> None:
     """On two nodes with two workers each, a worker sends 4 MB to its local peer and to both remote workers."""
     for text in ("hierarchy(ring, inner = 2)", "hierarchy(ring)"):
-        shown = explained(f"relax weights {{ topology = {text} }}", drawn=(4,))
+        shown = explained(f"relax weights {{ topology = {text} }}", analyzed=(4,))
         assert "4   on nodes of 2 workers an exchange sends 8.00 MB between nodes and 4.00 MB within a node" in shown
         assert "hierarchy(ring, inner = 2) of 4 workers" in shown
     assert "on nodes" not in explained("relax weights { topology = ring }")

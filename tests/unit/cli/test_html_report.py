@@ -62,7 +62,7 @@ class Page:
         return len(set(range(LEFT, LEFT + WIDTH)) - covered) / WIDTH
 
 
-def candidates(target: Target) -> list[Candidate]:
+def candidates(target: Target, own: None = None) -> list[Candidate]:
     if target.workers not in CANDIDATES:
         CANDIDATES[target.workers] = suggestions(target)
     return CANDIDATES[target.workers]

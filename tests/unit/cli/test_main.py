@@ -81,10 +81,10 @@ def test_check_runs_the_whole_front_end(tmp_path: Path, capsys: pytest.CaptureFi
 def test_explain(tmp_path: Path) -> None:
     path = tmp_path / "t.relax"
     path.write_text("relax weights { topology = ring }\n")
-    plain, drawn = relaxc("explain", path), relaxc("explain", path, "--workers", 5)
-    assert plain.returncode == drawn.returncode == 0
+    plain, of_five = relaxc("explain", path), relaxc("explain", path, "--workers", 5)
+    assert plain.returncode == of_five.returncode == 0
     assert b"weight += mix(weight, ring" in plain.stdout and b"spectral gap" not in plain.stdout
-    assert b"0 - 1 - 2 - 3 - 4 - (0)" in drawn.stdout and b"spectral gap 0.461" in drawn.stdout
+    assert b"spectral gap 0.461" in of_five.stdout
     path.write_text(TYPED.format(period="rank"))
     wrong = relaxc("explain", path)
     assert wrong.returncode == 1 and b"RX0310" in wrong.stderr and wrong.stdout == b""

@@ -13,7 +13,6 @@ from efficiencies import table
 
 from relaxc.cli import main
 from relaxc.planner.profile import tracer
-from relaxc.planner.search import plan_map
 from relaxc.simulate.task_profile import task_profile
 from relaxc.simulate.tasks import load_task
 from relaxc.units import format_seconds
@@ -88,15 +87,3 @@ def test_all_commands_predict_the_same_time(run: Run, spec: str) -> None:
     }
     assert len(set(times.values())) == 1, times
     assert ("route =" in Path("plan/spec.relax").read_text()) == (spec == "allreduce")
-
-
-def test_a_cell_of_the_map_has_the_times_of_explain(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The map shows the time of its pick as a share of DDP's. With an efficiency of 1, it is a ratio of iterations."""
-    equally_efficient = replace(table(choco=(1.0, 1.0)), suggested=tuple(SPECS))
-    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: equally_efficient)
-    monkeypatch.setattr(plan_map, "BANDWIDTHS", (1e9,))
-    monkeypatch.setattr(plan_map, "LATENCIES", (25e-3,))
-    specs = ("relax gradients { route = all }", "choco")  # DDP keeps its route, also where another route is faster
-    ddp, choco = (float(found(r"^iteration +(\d+) ms", run("explain", spec, *ON))) for spec in specs)
-    share = float(found(r"^ *25 ms +A ([\d.]+)", run("tune", "--map", *ON)))
-    assert share == pytest.approx(choco / ddp, abs=0.01) and share < 1

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,7 @@ from efficiencies import table
 
 from relaxc.cli import main
 from relaxc.manifest import decode
-from relaxc.schedule.timeline import LANES, Activity, Timeline, TimelineFile, write_timeline
+from relaxc.schedule.timeline import LANES
 
 MODEL = """
 from torch import nn
@@ -80,12 +79,9 @@ def test_a_cluster_in_the_spec_replaces_the_network_option(folder: Path, capsys:
         (["explain", "s.relax", *ON, *NETWORK], "no number of workers"),
         (["explain", "s.relax", *HTML], "give --model and --sample, or a plan's folder"),
         (["explain", "s.relax", *ON, *HTML, "--workers", "2", "--workers", "4"], "give --workers only once"),
-        (["explain", "s.relax", *ON, *HTML, "--measured", "m.json"], "give the plan's folder"),
         (["tune", "s.relax", *NETWORK], "give --model and --sample"),
-        (["tune", *ON, *NETWORK, "--workers", "2", "--grid", "delay=0,1"], "variants of one spec"),
+        (["tune", *ON, *NETWORK, "--workers", "2", "--set", "n=1"], "name the spec"),
         (["tune", *ON, *NETWORK, "--workers", "1"], "several workers"),
-        (["tune", *ON, "--workers", "2", "--map", "--measure"], "--measure emulates a link"),
-        (["tune", "s.relax", *ON, *NETWORK, "--workers", "2", "--grid", "compress"], "--grid takes NAME=VALUE"),
     ],
 )
 def test_missing_options_are_named(
@@ -151,25 +147,14 @@ def plan(folder: Path) -> Path:
     return folder / "plan"
 
 
-def measured(folder: Path, **changes: object) -> None:
-    manifest = decode((plan(folder) / "manifest.json").read_bytes())
-    spans = (Activity("compute", 0.0, 0.01, "forward"), Activity("link", 0.01, 0.02, "", 0))
-    file = TimelineFile(Timeline(spans, 0.02, 0.01, "link"), "measured", manifest.spec, manifest.hash, 2, 0, 5)
-    write_timeline(folder / "measured.json", replace(file, **changes))
-
-
 def test_a_report_is_a_page_and_a_trace(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    measured(folder)
-    assert status(
-        "explain", "plan", *NETWORK, "--workers", "2", "--html", "r.html", "--measured", "measured.json", "--trace", "t.json"
-    ) == 0  # fmt: skip
+    plan(folder)
+    assert status("explain", "plan", *NETWORK, "--workers", "2", "--html", "r.html", "--trace", "t.json") == 0
     assert "r.html: written" in capsys.readouterr().out
     page = (folder / "r.html").read_text()
-    assert "Prediction and measurement" in page and 'data-name="measured"' in page
     assert "<code>compress = none</code>" in page and "0.weight" in page
-    names = {e["args"]["name"] for e in json.loads((folder / "t.json").read_text())["traceEvents"] if e["ph"] == "M"
-             and e["name"] == "process_name"}  # fmt: skip
-    assert names == {"predicted", "measured"}
+    events = json.loads((folder / "t.json").read_text())["traceEvents"]
+    assert {"compute", "link"} <= {event["cat"] for event in events if event["ph"] == "X"}
 
 
 def test_the_page_of_a_plan_has_the_efficiency_of_its_spec(folder: Path) -> None:
@@ -222,16 +207,6 @@ def test_compile_names_statements_without_parameters(folder: Path, capsys: pytes
     assert status("compile", "s.relax", *ON[:2], "-o", "plan") == 0
     expected = 'warning: `relax gradients for "embed" { compress = 4bit }` governs no parameter of the model\n'
     assert capsys.readouterr().err.endswith(expected)
-
-
-@pytest.mark.parametrize("changes", [{"hash": "other"}, {"workers": 3}])
-def test_a_measurement_of_another_configuration_is_refused(
-    folder: Path, capsys: pytest.CaptureFixture[str], changes: dict[str, object]
-) -> None:
-    measured(folder, **changes)
-    assert status("explain", "plan", *NETWORK, "--workers", "2", *HTML, "--measured", "measured.json") == 1
-    assert "error[RX0523]" in capsys.readouterr().err
-    assert not (folder / "report.html").exists()
 
 
 def test_a_plan_without_a_profile_has_no_report(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from efficiencies import measurement, table
+from efficiencies import DELAYED, measurement, table
 from sample_plans import profile_of
 
 from relaxc.cli import main
@@ -56,13 +56,12 @@ def test_ddp_keeps_its_route_on_a_long_link(tune: Tune, monkeypatch: pytest.Monk
     monkeypatch.setattr(
         "relaxc.planner.search.measurements.shipped", lambda: replace(table(), suggested=("allreduce",))
     )
-    out = tune("--network", "10Gbps, 100ms", "--map")
+    out = tune("--network", "10Gbps, 100ms")
     assert re.findall(r"^-> +(.*?)  ", out, re.MULTILINE) == ["allreduce (best route)"]
     seconds, unit = rows_of(out)["allreduce (DDP)"][2].split()
     assert unit == "s" and float(seconds) > 1.2, "a ring of 4 workers takes 6 round trips"
-    found = re.search(r"the pick is `allreduce` on another route, with (0\.[0-4]\d) of DDP's time", prose(out))
+    found = re.search(r"the pick is `allreduce` on another route, with 0\.[0-4]\d of DDP's time", prose(out))
     assert found and "stay with DDP" not in prose(out)
-    assert re.search(rf"^ *100 ms .* A {found[1]}$", out, re.MULTILINE)
 
 
 def test_one_machine_alone_can_be_fastest(tune: Tune) -> None:
@@ -85,20 +84,14 @@ def test_a_pick_that_was_measured_on_other_data_is_pointed_out(tune: Tune, monke
 
 def test_an_unmeasured_pick_gets_the_efficiency_that_it_needs(tune: Tune) -> None:
     out = prose(tune("late_signs", "--network", "20Mbps, 1ms"))
-    assert re.search(r"assumed to be 1\. If it is below 0\.\d\d on your model, one worker alone is faster", out)
+    assert re.search(r"assumed to be 1\. If it is below 0\.\d\d on your model, `local_sgd` is faster", out)
 
 
-def test_variants_without_a_measurement_are_marked(tune: Tune) -> None:
-    out = tune("bf16", "--network", "2Mbps, 1ms", "--grid", "compress=bf16,1bit,7bit", "--grid", "delay=0")
-    assert re.search(r"^-> +delay = 0, compress = bf16 \(your spec\)", out, re.MULTILINE)
-    assert "not measured" in rows_of(out)["delay = 0, compress = 1bit"]
-    assert "it is faster if its efficiency on your model is above" in prose(out)
-    assert "not possible: 1 of the variants, such as delay = 0, compress = 7bit" in out
+def test_a_spec_stands_beside_the_suggestions(tune: Tune) -> None:
+    rows = rows_of(tune("relax gradients { compress = 1bit }", "--network", "20Mbps, 1ms"))
+    assert set(rows) > set(table().suggested[1:]) and "not measured" in rows["as written (your spec)"]
 
 
-def test_the_map_has_the_pick_of_each_network(tune: Tune) -> None:
-    out = tune("--map")
-    rows = rows_of(out)
-    assert rows.pop("latency")[0] == "20 Mbit/s" and len(rows) == 4
-    assert rows["100 us"][-1] == "A 1.00" and float(rows["100 us"][0].split()[1]) < 1
-    assert "A  allreduce" in out
+def test_a_spec_that_equals_a_suggestion_has_one_row(tune: Tune) -> None:
+    rows = rows_of(tune("relax gradients { delay = 1, compress = none }", "--network", "20Mbps, 1ms"))
+    assert [name for name in rows if "delay" in name or "your spec" in name] == [f"{DELAYED} (your spec)"]

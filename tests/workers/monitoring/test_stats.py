@@ -47,7 +47,8 @@ def ranges(rank: int, workers: int) -> None:
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
         loops.backward(model, rank, 1)
     names = {event.key for event in profile.key_averages()}
-    assert {f"relaxc::{what}/bucket0" for what in ("encode", "reduce", "decode")} <= names, names
+    assert {f"relaxc::{what}/bucket0" for what in ("encode", "reduce", "decode", "send", "receive")} <= names, names
+    assert "relaxc::wait" in names
     relaxed.detach()
 
 

@@ -21,7 +21,7 @@ from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.report.advice import Advice
 from relaxc.planner.report.buckets import bucket_rows
 from relaxc.planner.report.chart import chart, summary
-from relaxc.planner.report.page import PageContent, page, prediction_errors, trace_events
+from relaxc.planner.report.page import PageContent, page, trace_events
 from relaxc.planner.report.reasons import codec_reasons, schedule_reasons
 from relaxc.planner.report.svg import LEFT, WIDTH, drawing
 from relaxc.planner.search.bucket_fit import fitted
@@ -58,7 +58,7 @@ def test_a_summary_lists_the_times_of_an_iteration() -> None:
 
 
 def test_boxes_have_the_position_and_width_of_their_spans() -> None:
-    drawn = drawing({"predicted": HALF})
+    drawn = drawing(HALF)
     boxes = re.findall(
         r'<rect class="box (\w+)[^"]*" data-bucket="(-?\d+)" x="([\d.]+)" y="\S+" width="([\d.]+)"', drawn
     )
@@ -69,39 +69,15 @@ def test_boxes_have_the_position_and_width_of_their_spans() -> None:
     ]
 
 
-def test_two_timelines_share_an_axis() -> None:
-    double = Timeline((Activity("link", 0.0, 8.0, "", 0),), 8.0, 2.0, "link")
-    drawn = drawing({"predicted": HALF, "measured": double})
-    assert re.findall(r'<g class="timeline" data-name="(\w+)"', drawn) == ["predicted", "measured"]
-    assert f'width="{WIDTH / 4:.2f}"' in drawn, "half of an iteration of 4 s is a quarter of 8 s"
-
-
-def test_prediction_errors_are_relative_to_the_measurement() -> None:
-    found = {
-        e.name: e.relative
-        for e in prediction_errors(HALF, Timeline((Activity("link", 0.0, 4.0, "", 0),), 5.0, 2.0, "link"))
-    }
-    assert found["iteration"] == pytest.approx(-0.2)
-    assert found["link"] == pytest.approx(-0.5)
-    assert found["decode"] is None
-
-
-def test_predicted_latency_is_compared_with_the_measured_link() -> None:
-    predicted = replace(HALF, spans=(*HALF.spans, Activity("latency", 3.0, 4.0, "latency", 0)))
-    found = {e.name: e.predicted for e in prediction_errors(predicted, HALF)}
-    assert found["link"] == 3.0 and "latency" not in found
-
-
 def test_a_trace_has_a_thread_for_each_lane() -> None:
-    events = json.loads(trace_events({"predicted": HALF, "measured": HALF}))["traceEvents"]
+    events = json.loads(trace_events(HALF))["traceEvents"]
     spans = [e for e in events if e["ph"] == "X"]
     assert [(e["name"], e["pid"], e["ts"], e["dur"]) for e in spans[:3]] == [
         ("forward", 1, 0, 2e6), ("link", 1, 1e6, 2e6), ("decode", 1, 3e6, 1e6),
     ]  # fmt: skip
     assert spans[1]["args"] == {"bucket": 0} and spans[0]["args"] == {}
     threads = {(e["pid"], e["tid"]): e["args"]["name"] for e in events if e["name"] == "thread_name"}
-    assert threads[1, spans[1]["tid"]] == "link" and len(threads) == 10
-    assert {e["args"]["name"] for e in events if e["name"] == "process_name"} == {"predicted", "measured"}
+    assert threads[1, spans[1]["tid"]] == "link" and len(threads) == 5
 
 
 def told_of(text: str, network: Network) -> dict[str, float]:
@@ -177,7 +153,7 @@ def tags(text: str) -> list[tuple[str, dict[str, str | None]]]:
 
 @pytest.mark.parametrize("text", ["quickstart", "dpsgd", "choco", "delayed_sgd", "streaming_diloco"])
 def test_a_page_has_no_external_resources_and_links_every_bucket(text: str) -> None:
-    found = tags(page(a_report(text, measured=HALF)))
+    found = tags(page(a_report(text)))
     links = [value or "" for _, attributes in found for name, value in attributes.items() if name in ("src", "href")]
     assert all(link.startswith("#") for link in links)
     assert not [tag for tag, _ in found if tag in ("link", "img", "iframe")]
@@ -235,11 +211,11 @@ document.body.dataset.answer = JSON.stringify({
 
 @in_chromium
 def test_a_box_opens_its_bucket(tmp_path: Path) -> None:
-    report = a_report(measured=HALF)
+    report = a_report()
     found = answer(dom(page(report), ASK, tmp_path))
     assert found["before"] is False and found["after"] is True and found["seen"] and found["wide"]
     assert found["lit"] == found["all"] and found["lit"] and found["left"] == 0
-    assert found["lanes"] == 10, "five predicted, five measured"
+    assert found["lanes"] == 5
     assert found["rows"] == len(report.buckets[0].parameters)
     assert found["faults"] == []
 

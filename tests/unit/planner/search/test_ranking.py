@@ -1,4 +1,4 @@
-"""Ranking by time to a loss: the efficiencies, the pick and the map."""
+"""Ranking by time to a loss: the efficiencies and the pick."""
 
 from __future__ import annotations
 
@@ -8,14 +8,11 @@ import pytest
 from efficiencies import DELAYED, measurement, table
 from sample_plans import profile_of
 
-from relaxc.compiler.syntax.source import Source
 from relaxc.planner.cost.network import LinearCost, Network
-from relaxc.planner.search import plan_map
 from relaxc.planner.search.candidates import Candidate, Target, compiled
 from relaxc.planner.search.measurements import ALONE, shipped, source_of
 from relaxc.planner.search.ranking import efficiency_of, one_worker, rank
 from relaxc.planner.search.suggestions import suggest, suggestions
-from relaxc.planner.search.variants import variants
 
 PROFILE = profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05])
 
@@ -100,21 +97,12 @@ def test_one_worker_falls_behind_with_more_workers(measured: float, workers: int
     assert alone.seconds == pytest.approx(PROFILE.iteration / wanted)
 
 
-@pytest.mark.parametrize(("own", "picked"), [("bf16", "4bit"), ("1bit", "1bit")])
-def test_only_the_own_spec_is_picked_without_a_measurement(own: str, picked: str) -> None:
-    grid = {"delay": ["0"], "compress": ["bf16", "4bit", "1bit"]}
-    found = variants(Source("s", f"relax gradients {{ compress = {own} }}"), {}, grid, 4)
-    ranking = rank(found.candidates, target(2))
-    assert min(ranking.rows, key=lambda row: row.iteration).name.endswith("1bit")
-    assert ranking.pick.name.endswith(picked)
-
-
-def test_the_map_has_the_picks_of_the_ranking(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(plan_map, "LATENCIES", (1e-4,))
-    candidates = suggestions(target())
-    picks = [ranking.pick.name for ranking in plan_map.plan_map(candidates, target())]
-    assert picks == [rank(candidates, target(bits / 1e6)).pick.name for bits in plan_map.BANDWIDTHS]
-    assert picks[0] != picks[-1] == "allreduce"
+@pytest.mark.parametrize(("own", "picked"), [(False, "bf16"), (True, "signs")])
+def test_only_the_own_spec_is_picked_without_a_measurement(own: bool, picked: str) -> None:
+    signs = replace(candidate("relax gradients { compress = 1bit }"), name="signs", own=own)
+    ranking = rank([candidate("bf16"), signs], target(2))
+    assert min(ranking.rows, key=lambda row: row.iteration).name == "signs"
+    assert ranking.pick.name == picked
 
 
 def test_sent_bytes_add_up_over_statements() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from relaxc.protocol.topology.drawing import draw
 from relaxc.protocol.topology.edge_files import EdgesError, arrows_of_text
 from relaxc.protocol.topology.mixing_weights import in_neighbours, matrix, out_neighbours, self_weight
 from relaxc.protocol.topology.registry import changes, directed, doubly_stochastic, period, unsupported_size
@@ -109,14 +108,9 @@ def test_random_graphs(workers: int) -> None:
     assert doubly_stochastic(topology) or gap == pytest.approx(1 - second, abs=1e-9)
 
 
-def test_unsupported_size_and_drawing() -> None:
+def test_unsupported_size_and_name() -> None:
     assert unsupported_size(UNEVEN, 2) == "the arrows name worker 2, so they need at least 3 workers, not 2"
     assert str(UNEVEN) == "arrows(4 arrows)"
-    assert draw(UNEVEN, 3).splitlines() == [
-        "0 receives from 2 (1/2); self weight 1/3",
-        "1 receives from 0 (1/3); self weight 1/2",
-        "2 receives from 0 (1/3), 1 (1/2); self weight 1/2",
-    ]
 
 
 def test_trees() -> None:
