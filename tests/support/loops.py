@@ -53,6 +53,11 @@ def attach(spec: str, model: nn.Module, **settings: Any) -> AttachedPlan:
     return plan(spec).attach(model, torch.optim.SGD(model.parameters(), lr=0.0), **settings)
 
 
+def idle_step(relaxed: AttachedPlan) -> None:
+    """Step the optimizer that `attach` has made. A delay needs a step after each backward pass."""
+    relaxed._attachment.checked.training.optimizers[0].step()
+
+
 def batch(rank: int, iteration: int, rows: int = 4) -> Batch:
     draw = torch.Generator().manual_seed(1000 * rank + iteration)
     return torch.randn(rows, 6, generator=draw), torch.randn(rows, 3, generator=draw)

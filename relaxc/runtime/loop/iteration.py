@@ -18,6 +18,7 @@ from relaxc.errors import ExchangeError
 from relaxc.manifest import BodyPlan
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.detection.liveness import own_socket
+from relaxc.runtime.loop.checks.delayed_gradients import DelayedGradients
 from relaxc.runtime.loop.checks.dropped_gradients import DroppedGradients
 from relaxc.runtime.loop.checks.equal_replicas import EqualReplicas
 from relaxc.runtime.loop.checks.finite_values import DroppedRounds, FiniteValues
@@ -69,7 +70,8 @@ class Iteration:
         self._replicated_gradients = ReplicatedGradients(training, scheduled, connection)
         self.consensus = Consensus(training.model, scheduled)
         self.drift = Drift(scheduled, connection)
-        self.join = UnevenInputs(training.optimizers, scheduled, connection, self._replicated_gradients)
+        self._delayed = DelayedGradients(scheduled, connection)
+        self.join = UnevenInputs(training.optimizers, scheduled, connection, self._replicated_gradients, self._delayed)
         self.dropped_gradients = [
             DroppedGradients(scheduled, connection, training.scaler, n) for n in range(len(training.optimizers))
         ]
@@ -158,6 +160,7 @@ class Iteration:
     def backward_done(self) -> None:
         """At the end of each backward pass outside no_sync()."""
         self.begin()  # a loop may compute its loss from the parameters, without any forward
+        self._delayed.backward_done()
         for check in self._checks:
             check.backward_done()
         self.join.backward_done()
@@ -202,6 +205,7 @@ class Iteration:
         self._iterations += number == len(self._step_checks) - 1
         own_socket().record_event(self._iterations)
         self.consensus.forget()
+        self._delayed.forget()
         self._restore_gradients(number)
         self._has_begun = False
         self._step_checks[number].post_step()
@@ -217,6 +221,7 @@ class Iteration:
 
     def skipped_step(self, number: int) -> None:
         """Called instead of `pre_step` and `post_step` if a GradScaler skips the step."""
+        self._delayed.forget()
         for check in self._checks:
             check.skipped_step(number)
         if self._programs is not None:
@@ -233,6 +238,7 @@ class Iteration:
         """Count an iteration whose step a GradScaler has skipped, for a plan that needs no `skipped_step`."""
         if self._has_begun and self._training.scaler.get_scale() < self._reducer.scale:
             self._has_begun = False
+            self._delayed.forget()
             self.on_iteration_end()
 
     def other_model_steps(self) -> None:
@@ -272,6 +278,7 @@ class Iteration:
         def run() -> Any:
             self._restore_gradients(number)
             loss = closure()
+            self._delayed.forget()  # the optimizer uses the gradients of each call
             self._step_without_program(number)
             self._hide_gradients(number, optimizer)
             return loss
@@ -292,6 +299,7 @@ class Iteration:
     def state_loaded(self, state: Mapping[str, Any]) -> None:
         """Called when the plan has loaded `state` from a checkpoint."""
         self._has_begun = False
+        self._delayed.forget()
         self.resumed_replica.expect(state)
         for step_checks in self._step_checks:
             step_checks.state_loaded()

@@ -15,6 +15,7 @@ import torch
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import broadcast
+from relaxc.runtime.loop.checks.delayed_gradients import DelayedGradients
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.state.handover_messages import broadcast_optimizer_states
@@ -28,10 +29,10 @@ class UnevenInputs:
 
     def __init__(
         self, optimizers: Sequence[torch.optim.Optimizer], scheduled: ScheduledPlan, connection: Connection,
-        replicated_gradients: ReplicatedGradients,
+        replicated_gradients: ReplicatedGradients, delayed: DelayedGradients,
     ) -> None:  # fmt: skip
         self._optimizers = optimizers
-        self._replicated_gradients = replicated_gradients
+        self._replicated_gradients, self._delayed = replicated_gradients, delayed
         self._groups, self._programs, self._sources = connection.groups, connection.programs, connection.sources
         self._replicated = scheduled.weights_with("replicated")
         bodies = zip(scheduled.parameters.tensors, scheduled.schedule.bodies, strict=True)
@@ -120,6 +121,7 @@ class UnevenInputs:
         if self._exchanges_gradients:
             parameter = next(s.parameter for s in self._sources if s.parameter.requires_grad)
             torch.autograd.backward([parameter], [torch.zeros_like(parameter)])
+            self._delayed.forget()  # only the other workers step
         elif self._programs is not None:
             self._programs.backward_done(())
             self._replicated_gradients.backward_done()

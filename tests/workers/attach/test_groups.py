@@ -28,6 +28,7 @@ def two_models(rank: int, workers: int) -> None:
     for _ in range(3):
         pair.zero_grad()
         together(pair, rank)
+        loops.idle_step(plans[1])
     loops.close(loops.gradients(pair), wanted, 0.05)
     loops.close(loops.gradients(second), wanted[6:], 1e-6)
     first.zero_grad()

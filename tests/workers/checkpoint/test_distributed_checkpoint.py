@@ -16,6 +16,7 @@ def round_trip(rank: int, workers: int, folder: str) -> None:
     for t in range(3):
         model.zero_grad()
         loops.backward(model, rank, t)
+        loops.idle_step(relaxed)
     saved = relaxed.state_dict()
     dcp.save({"relaxed": saved}, checkpoint_id=folder)
     relaxed.detach()
@@ -24,6 +25,7 @@ def round_trip(rank: int, workers: int, folder: str) -> None:
     for t in range(3, 6):  # gives a state with as many delayed results as the saved one, but other values
         model.zero_grad()
         loops.backward(model, rank, t)
+        loops.idle_step(taken_up)
     state = taken_up.state_dict()
     dcp.load({"relaxed": state}, checkpoint_id=folder)
     taken_up.load_state_dict(state)

@@ -102,6 +102,7 @@ def with_a_scale(rank: int, workers: int) -> None:
             inputs, _ = loops.batch(rank, t)
             (model(inputs.half()).float().sum() * 2e-8 * 2.0**12).backward()
             seen += loops.gradients(model)
+            loops.idle_step(relaxed)
         assert (seen[-2] / 2.0**12 * 2.0**12 != seen[-2]).any(), "unscaling must lose bits, or this tests nothing"
         relaxed.detach()
         runs.append(seen)

@@ -30,6 +30,7 @@ def saved_by(rank: int, workers: int, spec: str) -> State:
     for t in range(3):
         model.zero_grad()
         loops.backward(model, rank, t)
+        loops.idle_step(relaxed)
     state = plain(relaxed.state_dict())
     relaxed.detach()
     return state

@@ -125,23 +125,19 @@ def test_the_exchange_overlaps_with_the_next_iteration(pool: Pool) -> None:
     pool.run(one_step_ahead, 2)
 
 
-def unusual_loop(rank: int, workers: int) -> None:
+def with_bucket_views(rank: int, workers: int) -> None:
     model = loops.mlp()
     optimizer = loops.sgd(model)
     relaxed = loops.plan(SPEC).attach(model, optimizer, gradient_as_bucket_view=True)
     start = loops.weights(model)
-    loops.backward(model, rank, 0)
-    optimizer.zero_grad()
-    with pytest.warns(UserWarning, match="dropped"):
-        loops.backward(model, rank, 1)
-    loops.backward(model, rank, 2)
-    optimizer.step()
+    for t in range(2):
+        loops.step(model, optimizer, rank, t)
     assert not torch.equal(start[0], loops.weights(model)[0])
     relaxed.detach()
 
 
-def test_bucket_views_dropped_gradients_and_two_backward_passes_are_accepted(pool: Pool) -> None:
-    pool.run(unusual_loop, 2)
+def test_bucket_views_are_accepted(pool: Pool) -> None:
+    pool.run(with_bucket_views, 2)
 
 
 def with_new_views(rank: int, workers: int) -> None:

@@ -100,8 +100,10 @@ def zeroed_in_place(rank: int, workers: int) -> None:
     relaxed = loops.attach("relax gradients { delay = 1, compensate = none }", model)
     wanted = loops.mean_alone(model, workers, lambda m, r: loops.backward(m, r, 1))
     loops.backward(model, rank, 0)
+    loops.idle_step(relaxed)
     model.zero_grad(set_to_none=False)
     loops.backward(model, rank, 1)
+    loops.idle_step(relaxed)
     model.zero_grad(set_to_none=False)
     loops.backward(model, rank, 2)
     loops.close(loops.gradients(model), wanted)
@@ -123,6 +125,7 @@ def beside_training(rank: int, workers: int) -> None:
     start = time.monotonic()
     loops.backward(model, rank, 0)
     assert time.monotonic() - start < 1.0, "waited for an exchange before it was due"
+    loops.idle_step(relaxed)
     loops.backward(model, rank, 1)
     relaxed.detach()
 

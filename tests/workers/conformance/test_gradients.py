@@ -109,6 +109,7 @@ def train(rank: int, workers: int, spec: str) -> tuple[list[dict[str, Any]], dic
         loss.backward()
         results.append({p.name: None if model[p.name].grad is None else model[p.name].grad.double().numpy().copy()
                         for p in PARAMETERS})  # fmt: skip
+        optimizer.step()
         model.zero_grad(set_to_none=True)
     state = {k: v.double().numpy() for k, v in relaxed.state_dict().items() if isinstance(v, torch.Tensor)}
     stats = relaxed.stats()

@@ -45,6 +45,7 @@ def mean_in_place(rank: int, workers: int, kind: str, spec: str) -> None:
     for _ in range(2):
         model.zero_grad(set_to_none=False)
         loss(model, rank).backward()
+        loops.idle_step(relaxed)
     mean = sum(range(1, workers + 1)) / workers
     for n, (p, stride) in enumerate(zip(model.parameters(), strides, strict=True)):
         wanted = ramp(p, n) * mean

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from itertools import product
+
 import loops
 import pytest
 import torch
 from pool import Pool
 from torch import nn
+
+import relaxc
 
 MICRO = 4
 
@@ -41,7 +46,8 @@ def test_four_micro_batches_are_exchanged_once(pool: Pool, spec: str, to_none: b
 
 def delayed(rank: int, workers: int) -> None:
     model = loops.mlp()
-    relaxed = loops.attach("relax gradients { delay = 1, compensate = none }", model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    relaxed = loops.plan("relax gradients { delay = 1, compensate = none }").attach(model, optimizer)
     alone = loops.mean_alone(model, workers, lambda m, r: micro_batches(m, r, 0))
     for iteration in range(2):
         model.zero_grad()
@@ -51,12 +57,61 @@ def delayed(rank: int, workers: int) -> None:
         loops.backward(model, rank, iteration * MICRO + MICRO - 1)
         if iteration == 0:
             assert not any(g.any() for g in loops.gradients(model))
+        optimizer.step()
     loops.close(loops.gradients(model), alone)
     relaxed.detach()
 
 
 def test_a_delay_counts_iterations_not_micro_batches(pool: Pool) -> None:
     pool.run(delayed, 2)
+
+
+DELAYS = ["late_gradients", "relax gradients { delay = 1, compensate = none }"]
+
+
+def second_pass(rank: int, _workers: int, spec: str, loop: str) -> str:
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=spec, advise=False)
+    optimizer = loops.sgd(model)
+    for t in range(2):
+        loops.step(model, optimizer, rank, t)
+    loops.backward(model, rank, 2)
+    if loop == "drops":  # as a GAN does with the gradients of the generator's loss
+        optimizer.zero_grad()
+    message = loops.refused("RX0615", lambda: loops.backward(model, rank, 3))
+    model.detach()
+    return message
+
+
+@pytest.mark.filterwarnings("ignore:gradients were exchanged")
+@pytest.mark.parametrize("loop", ["accumulates", "drops"])
+@pytest.mark.parametrize("spec", DELAYS)
+def test_a_delay_refuses_a_second_exchange_before_the_step(pool: Pool, spec: str, loop: str) -> None:
+    for message in pool.run(second_pass, 2, spec, loop):
+        assert "a spec without a delay, such as quickstart" in message and "no_sync()" in message
+
+
+def left_out_steps(rank: int, _workers: int, spec: str, loop: str) -> None:
+    model = loops.mlp()
+    optimizers = [loops.sgd(model[:2]), loops.sgd(model[2:])]
+    scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+    relaxed = loops.plan(spec).attach(model, optimizers, scaler=scaler if loop == "scaler" else None)
+    with relaxed.join() if loop == "join" else nullcontext():
+        for t in range(2 if loop == "join" and rank else 5):
+            overflows = t == 1 and loop != "join"
+            scaler.scale(loops.loss(model, loops.batch(rank, t)) * (torch.inf if overflows else 1)).backward()
+            for optimizer in optimizers:
+                scaler.step(optimizer)
+            scaler.update()
+            model.zero_grad(set_to_none=loop != "scaler")
+    loops.backward(model, rank, 5)
+    assert scaler.get_scale() == (4 if loop == "join" else 2)
+    relaxed.detach()
+
+
+@pytest.mark.filterwarnings("ignore:gradients were exchanged")
+@pytest.mark.parametrize(("spec", "loop"), [*product(DELAYS, ["scaler", "join"]), (DELAYS[1], "unknown scaler")])
+def test_a_delay_allows_the_steps_that_an_overflow_or_join_leaves_out(pool: Pool, spec: str, loop: str) -> None:
+    pool.run(left_out_steps, 2, spec, loop)
 
 
 def nested_and_raising(rank: int, workers: int) -> None:

@@ -47,9 +47,8 @@ def warnings_of(rank: int, workers: int, spec: str, loop: str) -> list[str]:
 
 
 @pytest.mark.parametrize("loop", ["dropped", "zeroed"])
-@pytest.mark.parametrize("spec", [loops.CODED, "relax gradients { delay = 1, compensate = none }"])
-def test_a_warning_names_no_sync_once(pool: Pool, spec: str, loop: str) -> None:
-    for found in pool.run(warnings_of, 2, spec, loop):
+def test_a_warning_names_no_sync_once(pool: Pool, loop: str) -> None:
+    for found in pool.run(warnings_of, 2, loops.CODED, loop):
         assert len(found) == 1
 
 

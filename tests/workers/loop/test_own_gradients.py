@@ -20,6 +20,7 @@ def held_gradients(rank: int, workers: int, spec: str) -> None:
         loops.backward(model, rank, t)
         held += [p.grad for p in model.parameters()]
         copies += loops.gradients(model)
+        loops.idle_step(relaxed)
     loops.same(held, copies)
     relaxed.detach()
 
@@ -41,6 +42,7 @@ def flat_buffer(rank: int, workers: int, spec: str) -> None:
     for t in range(3):
         flat.zero_()
         loops.backward(model, rank, t)
+        loops.idle_step(relaxed)
         assert all(p.grad is view for p, view in zip(parameters, views, strict=True))
     if spec == loops.EXACT:
         means = loops.mean_alone(model, workers, lambda m, r: loops.backward(m, r, 2))
@@ -61,6 +63,7 @@ def detached(rank: int, workers: int, spec: str) -> None:
     relaxed = loops.attach(spec, model)
     for t in range(3):
         (loops.loss(model, loops.batch(rank, t)) if rank == 0 else model[0](loops.batch(rank, t)[0]).sum()).backward()
+        loops.idle_step(relaxed)
         for parameter in model.parameters():
             if parameter.grad is not None:
                 parameter.grad.detach_()  # what zero_grad of older versions of torch did

@@ -44,6 +44,7 @@ def own_branch(rank: int, workers: int, spec: str) -> None:
     for _ in range(rounds):
         model.zero_grad()
         go(model, rank, 0, "left" if rank == 0 else "right")
+        loops.idle_step(relaxed)
     wanted = loops.mean_alone(model, workers, lambda m, r: go(m, r, 0, "left" if r == 0 else "right"))
     loops.close(loops.gradients(model), wanted, FINE.get(spec, 0.05))
     everyone = loops.everywhere([g for g in loops.gradients(model) if g is not None], workers)
@@ -88,11 +89,13 @@ def losses_wait(rank: int, workers: int, spec: str) -> None:
     for t in range(3):
         model.zero_grad()
         go(model, rank, t, "left")
+        loops.idle_step(relaxed)
     before = relaxed.state_dict()
     assert any(v.any() for k, v in before.items() if k.startswith("residual/grad/left"))
     for t in range(3, 6):
         model.zero_grad()
         go(model, rank, t, "right")
+        loops.idle_step(relaxed)
     after = relaxed.state_dict()
     for key in before:
         if key.startswith("residual/grad/left"):

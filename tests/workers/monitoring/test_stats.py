@@ -23,6 +23,7 @@ def bytes_sent(rank: int, workers: int, spec: str) -> None:
     for t in range(5):
         model.zero_grad()
         loops.backward(model, rank, t)
+        loops.idle_step(relaxed)
     relaxed.detach()
     stats = relaxed.stats()
     assert all(isinstance(v, (int, float)) for name, v in stats.items() if name != "transport")
