@@ -29,7 +29,9 @@ def main() -> None:
         from argcomplete import autocomplete
 
         autocomplete(make_parser())
-    sys.exit(status(sys.argv[1:]))
+    result = status(sys.argv[1:])
+    gc.freeze()  # or Python collects all imported classes and functions at exit, in a quarter of the time of a check
+    sys.exit(result)
 
 
 def status(arguments: Sequence[str]) -> int:

@@ -50,7 +50,6 @@ from typing import Any
 import numpy as np
 
 from relaxc.compiler.analysis.summary import split_gradient_exchange
-from relaxc.compiler.ir.paths import GradientExchange
 from relaxc.compiler.ir.program import (
     ASYNC,
     After,
@@ -61,6 +60,7 @@ from relaxc.compiler.ir.program import (
     Every,
     Exchange,
     Expression,
+    GradientExchange,
     Let,
     Optimizer,
     PhaseBlock,

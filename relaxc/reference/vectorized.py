@@ -14,12 +14,12 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from relaxc.compiler.ir.paths import GradientExchange
 from relaxc.compiler.ir.program import (
     After,
     Encode,
     Exchange,
     Expression,
+    GradientExchange,
     Optimizer,
     Program,
     Read,

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import TypeGuard
 
 from relaxc.compiler.analysis.stability import min_stable_eigenvalue
-from relaxc.compiler.ir.paths import GradientExchange
 from relaxc.compiler.ir.program import (
     ASYNC,
     After,
@@ -17,6 +16,7 @@ from relaxc.compiler.ir.program import (
     Every,
     Exchange,
     Expression,
+    GradientExchange,
     Let,
     PhaseBlock,
     Read,

@@ -17,9 +17,9 @@ from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import Kernels, native_exchange
 from relaxc.compiler.codegen.program_plan import program_plan
-from relaxc.compiler.ir.paths import GradientExchange, PathBody, Paths
+from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.printer import print_program
-from relaxc.compiler.ir.program import Program
+from relaxc.compiler.ir.program import GradientExchange, Program
 from relaxc.kinds import Endpoint
 from relaxc.manifest import FORMAT, BodyPlan, Manifest, ParameterPlan, TransferPlan
 from relaxc.protocol.parameters import ITEM_BYTES, Parameter

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from relaxc.compiler.ir.program import Exchange, Expression, Let, Selector, State
+from relaxc.compiler.ir.program import Exchange, Expression, GradientExchange, Let, Selector, State
 from relaxc.compiler.syntax.source import Span
 from relaxc.kinds import OperandKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, ControlPlan, Operand, PathPlan, SavedValuePlan, TransferOf
@@ -72,16 +72,6 @@ class FusedKernel:
     delayed_operands: tuple[Operand, ...] = ()
     writes_scalars: bool = False
     near: Expression | None = None
-
-
-@dataclass(frozen=True)
-class GradientExchange:
-    """The first exchange of a body that begins with `grad = mean(grad, ...)`, or with its delayed form. It is not part
-    of the paths: the runtime exchanges each bucket of gradients as soon as backward has computed it.
-    """
-
-    exchange: Exchange
-    delay: int
 
 
 @dataclass(frozen=True)

@@ -224,9 +224,9 @@ def test_imports(command: str, text: str, good: Path) -> None:
     assert done.stderr == b"\n"
 
 
-LIBRARIES = {"lark", "msgspec", "typing_extensions", "regex", "unicodedata2"}
-"""All that a check may import beside relaxc and the standard library. The last three are optional for the first two."""
-MAX_MODULES = 91
+LIBRARIES = {"lark", "regex", "unicodedata2"}
+"""All that a check may import beside relaxc and the standard library. lark imports the other two if they are installed."""
+MAX_MODULES = 89
 
 
 def test_a_check_imports_little(good: Path) -> None:
@@ -240,6 +240,13 @@ def test_a_check_imports_little(good: Path) -> None:
     packages = {name.partition(".")[0] for name in modules if not name.startswith("_")}
     assert packages - set(sys.stdlib_module_names) - LIBRARIES == {"relaxc"}
     assert len([name for name in modules if name.startswith("relaxc")]) <= MAX_MODULES
+
+
+def test_a_check_leaves_the_collector_little_to_do_at_exit() -> None:
+    """Without `gc.freeze`, the last collections visit tens of thousands of objects."""
+    program = "import atexit, gc; atexit.register(lambda: print(len(gc.get_objects()))); from relaxc.cli.main import main; main()"
+    done = subprocess.run([sys.executable, "-c", program, "check", "quickstart"], capture_output=True, check=True)
+    assert int(done.stdout.split()[-1]) < 1000
 
 
 def test_a_cluster_sets_the_number_of_workers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

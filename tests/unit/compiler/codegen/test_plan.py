@@ -14,11 +14,10 @@ from relaxc import manifest, pipeline
 from relaxc.compiler.codegen.plan import PlanSources, emit
 from relaxc.compiler.ir.paths import (
     FusedKernel,
-    GradientExchange,
     PathBody,
     Paths,
 )
-from relaxc.compiler.ir.program import Exchange, Optimizer, Program, Read, State
+from relaxc.compiler.ir.program import Exchange, GradientExchange, Optimizer, Program, Read, State
 from relaxc.compiler.syntax.source import Source, Span
 from relaxc.manifest import ControlPlan, OperationPlan, PathPlan, SavedValuePlan
 from relaxc.protocol.parameters import Parameter
