@@ -65,13 +65,12 @@ class ControlKind(StrEnum):
 
 
 class ExchangeKind(StrEnum):
-    """A mean or sum is over all workers. A mix or push is over neighbours, and a relay along the edges of a tree."""
+    """A mean or sum is over all workers. A mix or push is over neighbours."""
 
     MEAN = auto()
     SUM = auto()
     MIX = auto()
     PUSH = auto()
-    RELAY = auto()
 
 
 class Endpoint(StrEnum):

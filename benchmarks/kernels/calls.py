@@ -25,10 +25,10 @@ from relaxc.protocol.collectives.operations import Kernel
 ELEMENTS = 24_985_600
 """100 MB of f32. The number is a multiple of all block sizes, because the formulas can't handle a shorter block."""
 KERNELS = {
-    "encode": Kernel("encode", "none", tensor=True, averages=False, residual=False, owner=False),
-    "encode_with_feedback": Kernel("encode_keep", "none", tensor=True, averages=False, residual=True, owner=False),
-    "average": Kernel("combine", "many", tensor=False, averages=True, residual=False, owner=True),
-    "decode": Kernel("decode", "one", tensor=False, averages=False, residual=False, owner=False, decodes=True),
+    "encode": Kernel("encode", "none", averages=False, residual=False, owner=False),
+    "encode_with_feedback": Kernel("encode_keep", "none", averages=False, residual=True, owner=False),
+    "average": Kernel("combine", "many", averages=True, residual=False, owner=True),
+    "decode": Kernel("decode", "one", averages=False, residual=False, owner=False, decodes=True),
 }
 """The kernel `average` decodes several messages and encodes their mean."""
 INPUTS = 4

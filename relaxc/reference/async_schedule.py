@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from relaxc.compiler.ir.program import Exchange, Expression
 from relaxc.compiler.numerics.functions import Array
-from relaxc.protocol.collectives.routes import WEIGHTED
+from relaxc.protocol.collectives.routes import NEIGHBOURLY
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.mixing_weights import weights
 from relaxc.protocol.topology.registry import has_dynamic_pairs, neighbours, pair_row
@@ -133,7 +133,7 @@ class Mailbox:
         rounds = dict(peers or ())
         keys = {w: (exchange.encoding_id, parameter.number, w, rounds.get(w, start.round)) for w, _ in row}
         own = self.sent.get(keys[start.worker])
-        if exchange.kind in WEIGHTED or isinstance(own, Encoded):
+        if exchange.kind in NEIGHBOURLY or isinstance(own, Encoded):
             values: list[Any] = [own] * self.workers
             for w, key in keys.items():
                 values[w] = self.sent[key]

@@ -12,9 +12,8 @@ adds them as above. A codec with `receive near` decodes relative to the value th
 
 **With a codec, encoded twice.** In other means and sums, each worker owns some chunks of the tensor. The owner of a
 chunk decodes the messages of all workers, adds them in rank order, encodes the result again and sends it to everybody.
-On the route `ring` a chunk goes around: each worker adds its own values and encodes the partial sum. On the route
-`hierarchy` the values of a node are added without a codec, and one worker of each node encodes their sum. Owners then
-add in the order of nodes. On a single node nothing is encoded.
+On the route `hierarchy` the values of a node are added without a codec, and one worker of each node encodes their sum.
+Owners then add in the order of nodes. On a single node nothing is encoded.
 
 **Error feedback.** An encoder adds its residual r to the value, v = x + r, and sends encode(v). Its new residual is the
 compression error, v - decode(encode(v)). With `feedback = worker` workers do so with their own values. With `both`,
@@ -24,11 +23,6 @@ the workers that encode a sum do so, too. A residual keeps its old elements wher
 columns. P is the mean of M_w Q, with its columns made orthonormal; Q becomes the mean of M_w' P. The mean is P Q', and
 the residual of each worker M_w - P Q'. The next exchange starts with this Q, divided by a power of two to stay in the
 range of numbers. If Q would be zero or not finite, the old one stays.
-
-**Relay** (RelaySGD, Vogels et al. 2021), over a tree. A worker sends to each neighbour its own value plus the messages
-that it received from its other neighbours in the last iteration. It receives the sum of all messages, plus its own
-value. So the value of each worker reaches every other one, after as many iterations as there are links between them,
-minus one.
 """
 
 from __future__ import annotations
@@ -55,8 +49,6 @@ ANY_RANK = -1
 """Stands for the rank of the worker that owns a chunk."""
 Row = Sequence[tuple[int, float]]
 """The workers that a worker receives from, itself included, with the weight of each, in rank order."""
-RelayMemory = list[dict[int, Array]]
-"""The last message that each worker received, by neighbour. A missing one is zeros."""
 
 
 @dataclass
@@ -123,8 +115,7 @@ class ExchangeInstance:
     """An exchange of one parameter in one iteration.
 
     `values` are tensors or encoded messages, one for each worker. `rows` are the weights of a mix or push. Worker w
-    without a gradient (`has_gradient[w]` is false) sends zeros and keeps its residual. `memory` holds the last messages
-    of a relay, and is updated.
+    without a gradient (`has_gradient[w]` is false) sends zeros and keeps its residual.
     """
 
     exchange: Exchange
@@ -135,7 +126,6 @@ class ExchangeInstance:
     iteration: int
     rows: Sequence[Row] | None = None
     has_gradient: Sequence[bool] | None = None
-    memory: RelayMemory | None = None
 
     @property
     def workers(self) -> int:
@@ -162,16 +152,6 @@ class ExchangeInstance:
     def plain(self) -> bool:
         """Whether it is an all-reduce of plain numbers."""
         return not self.gathers and self.exchange.codec is None
-
-    @property
-    def relays(self) -> bool:
-        return self.exchange.kind == ExchangeKind.RELAY
-
-    @property
-    def relay(self) -> Relay:
-        assert self.memory is not None, "a relay without memory"
-        neighbours = [[peer for peer, _ in self.row(w) if peer != w] for w in range(self.workers)]
-        return Relay([self.tensor(w) for w in range(self.workers)], neighbours, self.memory)
 
     def tensor(self, worker: int) -> Array:
         value = self.values[worker]
@@ -259,9 +239,7 @@ def shared_keys(seed: int, iteration: int, parameter: Parameter) -> tuple[int, i
 
 
 def run_exchange(instance: ExchangeInstance) -> list[Array]:
-    """The result on each worker. Residuals, codec states and the memory of a relay change."""
-    if instance.relays:
-        return instance.relay.run()
+    """The result on each worker. Residuals and codec states change."""
     if instance.gathers:
         messages = [instance.contribution(w) for w in range(instance.workers)]
         return [_gather(instance, worker, messages) for worker in range(instance.workers)]
@@ -271,7 +249,7 @@ def run_exchange(instance: ExchangeInstance) -> list[Array]:
         return [_total(instance, [instance.tensor(w) for w in range(instance.workers)])] * instance.workers
     assert instance.codec.near is None, "workers would decode the message of an owner differently"
     result = np.zeros_like(instance.tensor(0))
-    reduce = {"all": _reduce_to_owner, "ring": _reduce_on_ring, "hierarchy": _reduce_by_nodes}[instance.route.name]
+    reduce = {"all": _reduce_to_owner, "hierarchy": _reduce_by_nodes}[instance.route.name]
     for owner in range(instance.workers):
         at = instance.chunk(owner)
         if at.stop > at.start:
@@ -328,55 +306,6 @@ def _reduce_by_nodes(instance: ExchangeInstance, owner: int, at: slice) -> bytes
         messages.append(instance.encode(total, at, first + owner % local_size, feedback != "none"))
     total = _total(instance, [message.decoded() for message in messages])
     return instance.encode(total, at, ANY_RANK, feedback == "both").message
-
-
-def _reduce_on_ring(instance: ExchangeInstance, owner: int, at: slice) -> bytes:
-    """The chunk starts at the worker after its owner, and each worker adds its part, up to the owner."""
-    feedback, last = instance.exchange.feedback, instance.workers - 1
-    received: list[Array] = []
-    for hop in range(last):
-        worker = (owner + 1 + hop) % instance.workers
-        with np.errstate(all="ignore"):
-            partial = sum(received, instance.tensor(worker)[at])
-        has_feedback = feedback == "both" or (feedback == "worker" and hop == 0)
-        received = [instance.encode(partial, at, worker, has_feedback).decoded()]
-    total = _total(instance, [*received, instance.tensor(owner)[at]])
-    return instance.encode(total, at, ANY_RANK, feedback == "both").message
-
-
-# --- relay
-
-
-@dataclass(frozen=True)
-class Relay:
-    """One iteration of a relay. `neighbours` are in rank order, by worker. `memory` changes."""
-
-    values: Sequence[Array]
-    neighbours: Sequence[Sequence[int]]
-    memory: RelayMemory
-
-    def last_message(self, worker: int, peer: int) -> Array:
-        """The message that `worker` received from `peer` in the last iteration."""
-        return self.memory[worker].setdefault(peer, np.zeros_like(self.values[worker]))
-
-    def run(self) -> list[Array]:
-        """The result on each worker."""
-        messages = {(w, peer): self._message(w, peer) for w, near in enumerate(self.neighbours) for peer in near}
-        results = []
-        for w, near in enumerate(self.neighbours):
-            received = {peer: messages[peer, w] for peer in near}
-            results.append(_add_own(list(received.values()), self.values[w]))
-            self.memory[w].update(received)
-        return results
-
-    def _message(self, worker: int, peer: int) -> Array:
-        others = [self.last_message(worker, other) for other in self.neighbours[worker] if other != peer]
-        return _add_own(others, self.values[worker])
-
-
-def _add_own(terms: Sequence[Array], own: Array) -> Array:
-    with np.errstate(all="ignore"):
-        return add(terms) + own if terms else own
 
 
 # --- low rank

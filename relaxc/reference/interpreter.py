@@ -97,7 +97,6 @@ from relaxc.reference.environment import (
 from relaxc.reference.exchange import (
     Encoded,
     ExchangeInstance,
-    RelayMemory,
     Residuals,
     Row,
     encoding_keys,
@@ -132,8 +131,7 @@ class Interpreter:
     (default: all). Several interpreters with one member each, and with the same `mailbox`, `arrivals` and `residuals`,
     are workers that run at different speeds (replay.py).
 
-    `residuals` has the compression errors that encoders remember, and `relay_memory` the messages that relays have
-    received, both by (encoding id, parameter).
+    `residuals` has the compression errors that encoders remember, by (encoding id, parameter).
     """
 
     def __init__(
@@ -160,7 +158,6 @@ class Interpreter:
         self.local_size = local_size
         self.bodies = assign([body.selector for body in program.bodies], parameters)
         self.residuals: dict[tuple[int, int], Residuals] = {}
-        self.relay_memory: dict[tuple[int, int], RelayMemory] = {}
         self.everyone = tuple(range(workers))
         self.members = self.everyone if members is None else tuple(members)
         self.asynchronous = AsyncInterpreter(self, arrivals or FixedDelay(), mailbox or Mailbox(workers, seed))
@@ -442,12 +439,9 @@ class Interpreter:
         operands = [v if isinstance(v, Encoded) else scope.tensor(v) for v in values]
         residuals = self.residuals_of(exchange.encoding_id, scope.parameter)
         rows = None if exchange.topology is None else self._mixing_matrix(exchange.topology, scope.round)
-        memory = self.relay_memory.setdefault(
-            (exchange.encoding_id, scope.parameter.number), [{} for _ in range(self.workers)]
-        )
         exchange = replace(exchange, route=route_with_local_size(exchange.route, self.local_size))
         instance = ExchangeInstance(
-            exchange, operands, residuals, scope.parameter, self.seed, self.iteration, rows, has_gradient, memory
+            exchange, operands, residuals, scope.parameter, self.seed, self.iteration, rows, has_gradient
         )
         return list(self._run_exchange(instance))
 

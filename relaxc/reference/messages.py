@@ -11,7 +11,7 @@ from relaxc.compiler.ir.program import EXACT
 from relaxc.compiler.numerics.codecs import States, decode, encode, passes_check, update_states
 from relaxc.compiler.numerics.functions import Array
 from relaxc.protocol.collectives.operations import Kernel, Message, Phase, Receive, RouteOperation, Run, Send
-from relaxc.protocol.collectives.routes import NEIGHBOURLY, gather_phases, kept_message, kernels_of, relay_phases
+from relaxc.protocol.collectives.routes import NEIGHBOURLY, gather_phases, kernels_of
 from relaxc.reference.exchange import ANY_RANK, ExchangeInstance, add, real_type, run_exchange
 
 Mail = dict[tuple[int, int, Message], bytes]
@@ -30,8 +30,6 @@ def run_messages(instance: ExchangeInstance) -> list[Array]:
             while queue and worker.run_operation(queue[0], mail):
                 queue.pop(0)
     results = [worker.result for worker in workers]
-    for worker in workers if instance.relays else ():
-        worker.store_relay_memory()
     is_common = instance.exchange.kind not in NEIGHBOURLY and instance.codec.near is None
     assert not is_common or len({result.tobytes() for result in results}) == 1, "workers end with different bits"
     return results
@@ -51,8 +49,6 @@ class _RouteWorker:
         self.input: Array | None = None
         self.states: States = {}
         self.kernels = {k.name: k for k in self._kernels()}
-        if instance.relays:
-            self._load_relay_memory()
 
     def _kernels(self) -> tuple[Kernel, ...]:
         exchange = self.instance.exchange
@@ -63,23 +59,8 @@ class _RouteWorker:
         """Whether receivers check that they can decode a message, and ask for the blocks that they can't."""
         return self.instance.codec.guard is not None
 
-    def _load_relay_memory(self) -> None:
-        self.result[:] = self.instance.tensor(self.rank)
-        relay = self.instance.relay
-        for peer in relay.neighbours[self.rank]:
-            last = relay.last_message(self.rank, peer)
-            self.messages[self.rank, kept_message(peer)] = encode(self.instance.codec, last, (0, 0))
-
-    def store_relay_memory(self) -> None:
-        relay = self.instance.relay
-        for peer in relay.neighbours[self.rank]:
-            message = self.messages[self.rank, kept_message(peer)]
-            relay.memory[self.rank][peer] = self.instance.decode(message, slice(0, self.result.size))
-
     def phases(self) -> tuple[Phase, ...]:
         """The operations of this worker."""
-        if self.instance.relays:
-            return relay_phases(self.rank, self.instance.relay.neighbours[self.rank])
         workers = self.instance.workers
         if not self.instance.gathers:
             return self.instance.route.phases(self.rank, workers)
@@ -103,8 +84,7 @@ class _RouteWorker:
         return True
 
     def _chunk(self, number: int) -> slice:
-        is_whole = self.instance.gathers or self.instance.relays
-        return slice(0, self.result.size) if is_whole else self.instance.chunk(number)
+        return slice(0, self.result.size) if self.instance.gathers else self.instance.chunk(number)
 
     def _run_kernel(self, run: Run, kernel: Kernel) -> None:
         at = self._chunk(run.chunk)
@@ -164,7 +144,7 @@ class _RouteWorker:
         if kernel.weighted:
             weights = dict(self.instance.row(self.rank))
             terms = [term * real(weights[maker]) for term, (maker, _) in zip(terms, run.inputs, strict=True)]
-        if kernel.tensor:
+        if kernel.reads_tensor:
             terms.append(self.instance.tensor(self.rank)[at])
         total = add(terms)
         with np.errstate(all="ignore"):

@@ -29,7 +29,6 @@ from relaxc.schedule.message_memory import (
     messages_in_saved_value,
     messages_of,
     reads_by_chunk,
-    relayed_messages,
     stays_encoded,
     transient_pieces,
     with_encoded_result,
@@ -48,7 +47,7 @@ class MemoryUse:
     """The bytes that a plan needs on the GPU of one worker, by purpose."""
 
     states: int = 0
-    """States of programs and codecs, residuals, and the values that relays and low-rank exchanges keep."""
+    """States of programs and codecs, residuals, and the values that low-rank exchanges keep."""
     in_flight: int = 0
     """Values between the start of their exchange and the use of its result, and values that a delayed block reads."""
     saved: int = 0
@@ -94,8 +93,6 @@ def count_memory(manifest: Manifest, parameters: Sequence[Parameter], workers: i
 class _MessageBytes:
     """The bytes of the messages of one transfer of one bucket (message_memory.py)."""
 
-    relayed: int = 0
-    """The messages that a relay holds for its next round."""
     kept: int = 0
     """The messages that have memory during the whole exchange."""
     transient: int = 0
@@ -125,9 +122,8 @@ class _ProgramCounter:
         program = self._program
         tensors = sum(state.shape == Shape.TENSOR for state in program.states)
         total = MemoryUse(states=tensors * sum(self._tensor))
-        for transfer, messages in zip(program.transfers, self._messages, strict=True):
+        for transfer in program.transfers:
             total += sum((self._permanent(transfer, p) for members in self.members for p in members), MemoryUse())
-            total += MemoryUse(states=sum(m.relayed for m in messages))
         pipelines = (min(sum(m.transient for m in each), max(m.pipeline for m in each)) for each in self._messages)
         waiting = (o for o, plan in temporaries_of(program).items() if plan.after >= 0 or not program.paths)
         total += MemoryUse(in_flight=sum(map(self._in_flight, waiting)), workspace=max(pipelines, default=0))
@@ -228,14 +224,13 @@ class _ProgramCounter:
         schedule = compact_schedule(transfer, full)
         pieces, zero_copy = schedule.pieces, zero_copy_pieces(self._program, number, members[0].dtype, schedule)
         transient = [sum(piece.buffers[buffer] for buffer in piece.transient) for piece in pieces]
-        relayed = sum(pieces[piece].buffers[buffer] for piece, buffer in relayed_messages(transfer, schedule))
         aliased = {position for position in messages_of(schedule.encodes) if position[0] in zero_copy}
         aliased |= messages_in_saved_value(self._program, number, members, schedule).keys()
-        kept = sum(sum(piece.buffers) for piece in pieces) - sum(transient) - relayed
+        kept = sum(sum(piece.buffers) for piece in pieces) - sum(transient)
         kept -= sum(pieces[piece].buffers[buffer] for piece, buffer in aliased)
         pipeline = max(transient) * transient_pieces(pieces[0]) if pieces else 0
         chunk = max((sum(r.elements for r in call.ranges) for call in schedule.decodes), default=0)
-        return _MessageBytes(relayed, kept, sum(transient), pipeline, chunk * members[0].real_bytes)
+        return _MessageBytes(kept, sum(transient), pipeline, chunk * members[0].real_bytes)
 
 
 def _scratch(manifest: Manifest, body: int, members: Sequence[Parameter]) -> int:

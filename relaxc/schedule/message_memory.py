@@ -13,7 +13,7 @@ from itertools import accumulate, pairwise
 
 from msgspec import structs
 
-from relaxc.kinds import ActionKind, Endpoint, ExchangeKind
+from relaxc.kinds import ActionKind, Endpoint
 from relaxc.manifest import FusedKernelPlan, ProgramPlan, TransferPlan
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE, GATHER
 from relaxc.protocol.parameters import Parameter
@@ -65,7 +65,7 @@ def compact_schedule(transfer: TransferPlan, schedule: TransferSchedule) -> Tran
     """
     if not is_gathered(transfer.exchange) and schedule.encodes and schedule.decodes:
         schedule = _reuse_contributions(schedule)
-    kept = messages_of((*schedule.encodes, *schedule.decodes)) | relayed_messages(transfer, schedule)
+    kept = messages_of((*schedule.encodes, *schedule.decodes))
     pieces = (
         replace(piece, transient=tuple(b for b, size in enumerate(piece.buffers) if size and (n, b) not in kept))
         for n, piece in enumerate(schedule.pieces)
@@ -76,13 +76,6 @@ def compact_schedule(transfer: TransferPlan, schedule: TransferSchedule) -> Tran
 def messages_of(calls: Iterable[MessageCall]) -> set[tuple[int, int]]:
     """Return the numbers of the piece and the buffer of each message of these calls."""
     return {(call.piece, buffer) for call in calls for buffer in call.buffers}
-
-
-def relayed_messages(transfer: TransferPlan, schedule: TransferSchedule) -> set[tuple[int, int]]:
-    """Return the numbers of the piece and the buffer of each message that a relay holds for its next round."""
-    pieces = enumerate(schedule.pieces) if transfer.exchange.kind == ExchangeKind.RELAY else ()
-    actions = ((n, action) for n, piece in pieces for phase in piece.phases for action in phase)
-    return {(n, action.buffer) for n, action in actions if action.kernel is not None and action.kernel.name == "hold"}
 
 
 def zero_copy_pieces(program: ProgramPlan, number: int, dtype: str, schedule: TransferSchedule) -> frozenset[int]:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 
 from relaxc.manifest import ExchangePlan
-from relaxc.protocol.collectives.routes import WEIGHTED
 from relaxc.protocol.topology.mixing_weights import out_neighbours, weights
 from relaxc.protocol.topology.registry import changes, has_dynamic_pairs, neighbours
 from relaxc.protocol.topology.topology import Topology, from_plain
@@ -17,7 +16,7 @@ from relaxc.protocol.topology.topology import Topology, from_plain
 class Peers:
     """The ranks that this worker sends to, and the ranks whose values it sums, itself included, in rank order.
 
-    `weights` belong to `receive_from`; a relay has none. All fields are empty for a mean or a sum over all workers.
+    `weights` belong to `receive_from`. All fields are empty for a mean or a sum over all workers.
     """
 
     send_to: tuple[int, ...] = ()
@@ -34,7 +33,6 @@ class PeerSchedule:
     def __init__(self, exchange: ExchangePlan, workers: int, rank: int, seed: int) -> None:
         self.rank = rank
         self._workers, self._seed = workers, seed
-        self._has_weights = exchange.kind in WEIGHTED
         self._topology = None if exchange.topology is None else from_plain(exchange.topology)
         self.changing = self._topology is not None and changes(self._topology)
         """Whether the peers differ between rounds."""
@@ -50,8 +48,7 @@ class PeerSchedule:
     def peers_at(self, round: int) -> Peers:
         if self._topology is None:
             return ALL_RANKS
-        peers = _peers(self._topology, self.round_of(round), self._workers, self.rank, self._seed)
-        return peers if self._has_weights else replace(peers, weights=())
+        return _peers(self._topology, self.round_of(round), self._workers, self.rank, self._seed)
 
     @property
     def encode_only(self) -> Peers:

@@ -7,7 +7,6 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from relaxc.kinds import ExchangeKind
 from relaxc.manifest import ExchangePlan
 from relaxc.protocol.collectives.operations import Phase
 from relaxc.protocol.collectives.routes import (
@@ -18,7 +17,6 @@ from relaxc.protocol.collectives.routes import (
     gather_tags,
     gathers,
     other_ranks,
-    relay_phases,
     route_of,
 )
 from relaxc.protocol.message_layout import EXACT
@@ -40,8 +38,6 @@ def phases_of(
     For an exchange with neighbours, `targets` are the ranks to send to and `sources` the ranks to receive from. They
     may include this rank.
     """
-    if exchange.kind == ExchangeKind.RELAY:
-        return relay_phases(rank, [p for p in sources if p != rank]), 1
     if not gathers(exchange.kind, exchange.encoded, exchange.route):
         route = route_of(exchange.route)
         return route.phases(rank, workers), route.tags(workers)
@@ -98,7 +94,7 @@ def pieces_of(
 
 def is_gathered(exchange: ExchangePlan) -> bool:
     """Whether each worker decodes the messages of its peers itself. Otherwise the owner of each chunk does."""
-    return exchange.kind == ExchangeKind.RELAY or gathers(exchange.kind, exchange.encoded, exchange.route)
+    return gathers(exchange.kind, exchange.encoded, exchange.route)
 
 
 @cache

@@ -43,7 +43,7 @@ def goes_on(rank: int, workers: int, spec: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize("spec", [loops.EXACT, "relax gradients { compress = 8bit, feedback = both, route = ring }"])
+@pytest.mark.parametrize("spec", [loops.EXACT, "relax gradients { compress = 8bit, feedback = both }"])
 def test_an_exception_before_the_first_exchange(pool: Pool, spec: str) -> None:
     pool.run(goes_on, 2, spec)
 

@@ -18,9 +18,7 @@ TIMEOUT, REPORT_TIMEOUT, SLACK = 3, 3, 6
 seconds."""
 LOST = {
     f"{act}-{spec}-{workers}": (act, spec, workers)
-    for spec, workers, act in pairs(
-        [("none", 4), ("all", 4), ("ring", 4), ("late", 4), ("all", 2), ("none", 2)], ["die", "stop"]
-    )
+    for spec, workers, act in pairs([("none", 4), ("all", 4), ("late", 4), ("all", 2), ("none", 2)], ["die", "stop"])
 }
 Scenarios = dict[str, list[Worker]]
 

@@ -22,9 +22,9 @@ from relaxc.compiler.codegen.program_kernels import build_fused_kernel
 from relaxc.compiler.ir.program import Codec
 from relaxc.protocol.collectives.operations import Kernel
 
-KEEP = Kernel("keep", "none", tensor=True, averages=False, residual=True, owner=False)
-COMBINE = Kernel("combine", "many", tensor=False, averages=True, residual=False, owner=True)
-SPREAD = Kernel("spread", "one", tensor=False, averages=False, residual=False, owner=False, decodes=True)
+KEEP = Kernel("keep", "none", averages=False, residual=True, owner=False)
+COMBINE = Kernel("combine", "many", averages=True, residual=False, owner=True)
+SPREAD = Kernel("spread", "one", averages=False, residual=False, owner=False, decodes=True)
 LENGTHS = (1511, 0, 1, 512, 7, 0, 513, 1024, 0)
 TOTAL = sum(LENGTHS)
 CASES: list[tuple[Codec, Kernel, str]] = [

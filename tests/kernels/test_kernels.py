@@ -34,14 +34,11 @@ WORKERS = 3
 LENGTHS = (0, 1, 7, 511, 512, 513, 1511)
 DTYPES = ("f32", "f16", "bf16", "f64")
 KERNELS = [
-    Kernel("contribute", "none", tensor=True, averages=False, residual=False, owner=False),
-    Kernel("contribute_kept", "none", tensor=True, averages=False, residual=True, owner=False),
-    Kernel("combine", "many", tensor=False, averages=True, residual=False, owner=True),
-    Kernel("combine_kept", "many", tensor=False, averages=True, residual=True, owner=True),
-    Kernel("hop_kept", "one", tensor=True, averages=False, residual=True, owner=False),
-    Kernel("finish_kept", "one", tensor=True, averages=True, residual=True, owner=True),
-    Kernel("finish", "one", tensor=True, averages=True, residual=False, owner=True),
-    Kernel("spread", "one", tensor=False, averages=False, residual=False, owner=False, decodes=True),
+    Kernel("contribute", "none", averages=False, residual=False, owner=False),
+    Kernel("contribute_kept", "none", averages=False, residual=True, owner=False),
+    Kernel("combine", "many", averages=True, residual=False, owner=True),
+    Kernel("combine_kept", "many", averages=True, residual=True, owner=True),
+    Kernel("spread", "one", averages=False, residual=False, owner=False, decodes=True),
 ]
 MIX, MEAN_OF_CODES = (gather_kernels(kind, "none")[1] for kind in ("mix", "mean"))
 FULL = [
@@ -74,14 +71,14 @@ MORE = [
 Case = tuple[Codec, Kernel, str]
 CASES: list[Case] = [
     *((codec, kernel, DTYPES[(n + k) % 4]) for n, codec in enumerate(FULL) for k, kernel in enumerate(KERNELS)),
-    *((codec, KERNELS[(n * 3 + n // 8) % 8], DTYPES[n // 2 % 4]) for n, codec in enumerate(MORE)),
-    *((codecs.everything(), KERNELS[k], dtype) for k, dtype in ((1, "f32"), (3, "f16"), (4, "f64"), (7, "bf16"))),
+    *((codec, KERNELS[n * 3 % len(KERNELS)], DTYPES[n // 2 % 4]) for n, codec in enumerate(MORE)),
+    *((codecs.everything(), KERNELS[k], dtype) for k, dtype in ((1, "f32"), (3, "f16"), (2, "f64"), (4, "bf16"))),
     *((codecs.cast(kind), KERNELS[0], "f64") for kind in ("f16", "bf16", "f32")),
     *((codec, KERNELS[1], "f32") for codec in (codecs.minmax(8), codecs.absmax(8))),
     *((codec, MIX, DTYPES[n]) for n, codec in enumerate((codecs.cast("real"), codecs.onebit(7), modulo(5)))),
     *((codec, MEAN_OF_CODES, DTYPES[n]) for n, codec in enumerate((modulo(8), codecs.qsgd(4), codecs.minmax(8)))),
     *((modulo(4), KERNELS[k], dtype) for k, dtype in ((0, "f64"), (1, "f32"), (1, "f64"))),
-    *((per_tensor(codecs.minmax(4)), KERNELS[k], dtype) for k, dtype in ((1, "f32"), (3, "f16"), (7, "bf16"))),
+    *((per_tensor(codecs.minmax(4)), KERNELS[k], dtype) for k, dtype in ((1, "f32"), (3, "f16"), (4, "bf16"))),
 ]
 
 
@@ -124,7 +121,7 @@ CASES += [
     *((codec, MIX, "f32") for codec in (codecs.topk(0.05), codecs.randomk(33))),
     *(
         (codecs.randomk(9), kernel, dtype)
-        for kernel, dtype in zip(KERNELS[3:], ("f32", "f16", "f64", "bf16"), strict=False)
+        for kernel, dtype in zip(KERNELS[1:], ("f32", "f16", "f64", "bf16"), strict=False)
     ),
 ]
 CASES = [

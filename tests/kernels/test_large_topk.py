@@ -15,8 +15,8 @@ from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.protocol.collectives.operations import Kernel
 
-ENCODE = Kernel("encode", "none", tensor=True, averages=False, residual=False, owner=False)
-KEEP = Kernel("keep", "none", tensor=True, averages=False, residual=True, owner=False)
+ENCODE = Kernel("encode", "none", averages=False, residual=False, owner=False)
+KEEP = Kernel("keep", "none", averages=False, residual=True, owner=False)
 STRIDE, ELEMENTS = 61, 20_011
 """relaxrt/cpu/top_k.h samples every STRIDE-th element of a tensor with at least 2**14 elements."""
 CASES = [(codecs.topk(0.01), "f32", ENCODE), (codecs.topk(300), "f32", KEEP), (codecs.topk(0.2), "f64", ENCODE),

@@ -42,7 +42,7 @@ def test_each_spec_has_a_family_and_a_measurement() -> None:
         (Family.DELAYED, {"delayed_sgd", "late_gradients"}),
         (Family.LOCAL_STEPS, {"local_sgd", "post_local_sgd", "late_updates", "easgd", "zero_one_adam"}),
         (Family.DILOCO, {"diloco", "streaming_diloco", "eager_diloco", "slowmo"}),
-        (Family.GOSSIP, {"dpsgd", "choco", "sgp", "relaysgd", "noloco", "swarm_blocking"}),
+        (Family.GOSSIP, {"dpsgd", "choco", "sgp", "noloco", "swarm_blocking"}),
         (Family.ASYNCHRONOUS, {"swarm", "adpsgd", "async_average"}),
     ],
 )

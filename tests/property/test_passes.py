@@ -23,7 +23,7 @@ SELECTING = ["topk(20%)", "topk(7)", "dct(3, 2)"]
 FORM = "relax gradients {{ compress = {}, feedback = {}, route = {}, delay = {}, compensate = none }}".format
 FEEDBACKS = st.sampled_from(["none", "worker", "both", "auto"])
 SPECS = st.one_of(
-    st.builds(FORM, st.sampled_from(CODECS), FEEDBACKS, st.sampled_from(["all", "ring", "gather"]), st.integers(0, 2)),
+    st.builds(FORM, st.sampled_from(CODECS), FEEDBACKS, st.sampled_from(["all", "gather"]), st.integers(0, 2)),
     st.builds(FORM, st.sampled_from(SELECTING), FEEDBACKS, st.sampled_from(["auto", "gather"]), st.integers(0, 2)),
 )
 REFUSALS = {"RX0340", "RX0341", "RX0342", "RX0343"}
@@ -69,7 +69,7 @@ def test_a_mean_as_messages_is_the_mean_by_definition(spec: str, sizes: list[int
 @settings(max_examples=examples(40))
 @given(
     st.one_of(
-        st.tuples(st.sampled_from([*CODECS[:4], *CODECS[6:8], CODECS[-1]]), st.sampled_from(["all", "ring", "gather"])),
+        st.tuples(st.sampled_from([*CODECS[:4], *CODECS[6:8], CODECS[-1]]), st.sampled_from(["all", "gather"])),
         st.tuples(st.sampled_from(SELECTING), st.just("gather")),
     ),
     st.integers(1, 4),

@@ -91,7 +91,7 @@ class Author:
             case 4 | 5 | 6:
                 return f"({inner[0]} {self.pick('+-*')} {inner[1]})"
             case 7:
-                return f"mean({inner[0]}, compress = {self.pick(CODECS)}, route = {self.pick(['all', 'ring'])})"
+                return f"mean({inner[0]}, compress = {self.pick(CODECS)}, route = {self.pick(['all', 'gather'])})"
             case 8:
                 return f"mix({inner[0]}, {self.pick(TOPOLOGIES)})"
             case 9:

@@ -16,7 +16,7 @@ SPECS = {
     "one_bit_adam": "relax with one_bit_adam { warmup = 2 }",
     "topk": "relax gradients { compress = topk(5%) }",
     "ring, stochastic, late": "relax gradients { compress = minmax(4, block = 96, rounding = stochastic), "
-    "feedback = worker, route = ring, delay = 1, compensate = none }",
+    "feedback = worker, delay = 1, compensate = none }",
     "dct": "relax gradients { compress = dct(8, 5) }",
     "modulo": "relax weights { compress = modulo(8bit) }",
     "asynchronous": "algorithm a { step  let q = encode(weight, 8bit)  let own = decode(q)  let heard = mix(q, ring)\n"

@@ -69,7 +69,6 @@ PIECES = [
     "with choco",
     "mix(",
     "push(",
-    "relay(",
     "mean(",
     "delay(",
     ", ring)",

@@ -100,7 +100,7 @@ def expected(
         ]  # any valid messages will do as inputs, also dithered ones
         if kernel.weighted:
             terms = [term * real(weight) for term, weight in zip(terms, weights or [], strict=True)]
-        if kernel.tensor:
+        if kernel.reads_tensor:
             terms.append(held)
         value = terms[0]
         for term in terms[1:]:

@@ -21,12 +21,10 @@ from relaxc.protocol.collectives.routes import gather_kernels
 from relaxc.resources import folder
 
 ROUTES = [
-    Kernel("contribute_kept", "none", tensor=True, averages=False, residual=True, owner=False),
-    Kernel("combine_kept", "many", tensor=False, averages=True, residual=True, owner=True),
-    Kernel("hop_kept", "one", tensor=True, averages=False, residual=True, owner=False),
-    Kernel("spread", "one", tensor=False, averages=False, residual=False, owner=False, decodes=True),
-    Kernel("contribute", "none", tensor=True, averages=False, residual=False, owner=False),
-    Kernel("finish", "one", tensor=True, averages=True, residual=False, owner=True),
+    Kernel("contribute_kept", "none", averages=False, residual=True, owner=False),
+    Kernel("combine_kept", "many", averages=True, residual=True, owner=True),
+    Kernel("spread", "one", averages=False, residual=False, owner=False, decodes=True),
+    Kernel("contribute", "none", averages=False, residual=False, owner=False),
 ]
 MIX, MEAN = (gather_kernels(kind, "none")[1] for kind in ("mix", "mean"))
 BLOCKS = (1, 7, 96, 512, 4096)
@@ -61,14 +59,14 @@ GUARDED = [codecs.guarded(8, 0.001), codecs.guarded(4, 0.01, 37), per_tensor(cod
 def by_routes() -> list[BlockKernel]:
     """Each codec with several kernels of routes. Kernels and types take turns."""
     made = [
-        (codec, ROUTES[(2 * number + turn * 5) % len(ROUTES)], DTYPES[(number + turn) % 4])
+        (codec, ROUTES[(number + turn) % len(ROUTES)], DTYPES[(number // 4 + turn) % 4])
         for number, codec in enumerate(PLAIN)
         for turn in range(3)
     ]
     for number, codec in enumerate(SELECTING):
         made += [(codec, kernel, DTYPES[(number + k) % 4]) for k, kernel in enumerate((ROUTES[0], MEAN, MIX))]
     made += [(codecs.topk(0.05), ROUTES[0], "f64"), (codecs.dct(16, 9), ROUTES[0], "f64")]
-    made += [(codec, ROUTES[4], DTYPES[n % 4]) for n, codec in enumerate(SELECTING)]  # no residual breaks ties
+    made += [(codec, ROUTES[3], DTYPES[n % 4]) for n, codec in enumerate(SELECTING)]  # no residual breaks ties
     made += [(codec, MIX, DTYPES[n % 4]) for n, codec in enumerate(PLAIN[::4])]
     for number, codec in enumerate(GUARDED):
         kernels = gather_kernels("mix", "none", has_decode_check=True)

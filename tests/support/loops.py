@@ -29,9 +29,9 @@ relax gradients for "*.bias" { delay = 1, compensate = none }
 relax gradients for "0.*" {
   compress = minmax(4, block = 16, rounding = stochastic), feedback = both, delay = 2, compensate = none
 }
-relax gradients { compress = absmax(8, block = 8, rounding = stochastic), feedback = both, route = ring }
+relax gradients { compress = absmax(8, block = 8, rounding = stochastic), feedback = both }
 """
-"""Codec, both feedbacks, stochastic rounding, two delays and the ring at once."""
+"""Codec, both feedbacks, stochastic rounding, and two delays at once."""
 
 
 @functools.cache

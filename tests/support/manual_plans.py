@@ -33,10 +33,7 @@ HALF = CodecPlan(
     "half(per tensor)", Layout(0, (Field("top", _F32, False), Field("x", WireType("f16"), True)), "tensor")
 )
 """A parameter of n elements takes 2 n + 4 bytes."""
-OPERANDS = {
-    "contribute": ("value",), "combine": (), "spread": ("value",), "gather": ("value",), "hop": ("value",),
-    "finish": ("value",), "finish_alone": ("value",),
-}  # fmt: skip
+OPERANDS = {"contribute": ("value",), "combine": (), "spread": ("value",), "gather": ("value",)}
 
 KERNELS = """
 #include <cstring>
@@ -80,22 +77,6 @@ void contribute(RUN) {
 void combine(RUN) {
   float* out = reinterpret_cast<float*>(call->output);
   each(segments, count, from, to, [&](const auto&, int64_t, int64_t m) { out[m] = sum(call, m) * (1.0f / call->workers); });
-}
-
-// hop and finish of the ring: what arrived and one's own
-void hop(RUN) {
-  float* out = reinterpret_cast<float*>(call->output);
-  each(segments, count, from, to, [&](const auto& s, int64_t i, int64_t m) { out[m] = sum(call, m) + operand(s, 0)[i]; });
-}
-
-void finish(RUN) {
-  float* out = reinterpret_cast<float*>(call->output);
-  each(segments, count, from, to,
-       [&](const auto& s, int64_t i, int64_t m) { out[m] = (sum(call, m) + operand(s, 0)[i]) * (1.0f / call->workers); });
-}
-
-void finish_alone(RUN) {
-  finish(segments, count, call, from, to);
 }
 
 void gather(RUN) {

@@ -54,7 +54,6 @@ from relaxc.reference.environment import OptimizerModel
 from relaxc.reference.exchange import (
     Encoded,
     ExchangeInstance,
-    RelayMemory,
     Residuals,
     encoding_keys,
     real_type,
@@ -111,7 +110,6 @@ class PathRunner:
         self.iteration = 0
         self.bodies = assign([body.selector for body in paths.bodies], parameters)
         native = Program(tuple(Body(b.selector, (), _native(b.gradient)) for b in paths.bodies))
-        self.held: dict[tuple[int, int], RelayMemory] = {}
         self._native = Interpreter(native, parameters, workers, seed)
         self.residuals: dict[tuple[int, int], Residuals] = self._native.residuals
         self._stores = [self._started(p, None if weights is None else weights[p.number]) for p in parameters]
@@ -385,12 +383,9 @@ class _Run:
 
     def instance(self, transfer: Transfer, values: Sequence[Array | Encoded], rows: Any) -> ExchangeInstance:
         parameter = self.sent_of(transfer)
-        held = self.owner.held.setdefault(
-            (transfer.exchange.encoding_id, parameter.number), [{} for _ in range(self.owner.workers)]
-        )
         return ExchangeInstance(
             _summed(transfer), values, self.residuals(transfer), parameter, self.owner.seed, self.moment(transfer),
-            rows, memory=held,
+            rows,
         )  # fmt: skip
 
     def sent_of(self, transfer: Transfer) -> Parameter:

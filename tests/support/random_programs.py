@@ -14,7 +14,6 @@ from path_runner import PathRunner
 
 from relaxc.compiler.ir.program import (
     ASYNC,
-    EXACT,
     After,
     Apply,
     Assign,
@@ -46,7 +45,7 @@ from relaxc.reference.interpreter import Interpreter
 MINMAX, STOCHASTIC = codecs.minmax(4, 8), codecs.minmax(4, 8, stochastic=True)
 ONEBIT, MODULO = codecs.onebit(16), codecs.guarded(4, 0.25, 16)
 RING, PAIRS, TURNING = Topology("ring"), Topology("random_pairs"), Topology("one_peer_exponential")
-DIRECTED, TREE = Topology("exponential"), Topology("chain")
+DIRECTED = Topology("exponential")
 READY = Topology("ready_pairs", (RING,))
 STATES = (
     State("a", Constant(0.0), "tensor"),
@@ -112,8 +111,6 @@ class Writer:
 
     def exchange(self, names: dict[str, str], depth: int) -> Exchange:
         self.exchanges += 1
-        if self.pick(*range(6)) == 0:
-            return Exchange("relay", self.tensor(names, max(depth, 0)), EXACT, "none", "", TREE, self.place())
         codes = [n for n, shape in names.items() if shape == "code"]
         kind = self.pick("mean", "sum", "mix", "push")
         topology = self.pick(RING, PAIRS, TURNING, DIRECTED) if kind in ("mix", "push") else None
@@ -126,7 +123,7 @@ class Writer:
         if topology is not None and feedback == "both":
             feedback = "worker"
         if used is not None and topology is None:
-            route = self.pick("all", "ring")
+            route = self.pick("all", "gather")
         return Exchange(kind, self.tensor(names, max(depth, 0)), used, feedback, route, topology, self.place())
 
     # --- statements
@@ -168,12 +165,11 @@ class Writer:
     def sent_cell(self, names: dict[str, str]) -> list[Statement]:
         """Exchange a scalar, and assign the result or read it later."""
         self.exchanges += 1
-        kind = self.pick("push", "mix", "sum", "mean", "relay")
+        kind = self.pick("push", "mix", "sum", "mean")
         value = self.pick(Read("c"), self.number(names, 1), Apply("+", (Read("c"), SelfWeight(RING))))
-        near = kind in ("push", "mix", "relay")
-        topology = TREE if kind == "relay" else self.pick(RING, TURNING, DIRECTED) if near else None
-        codec = EXACT if kind == "relay" else None
-        sent = Exchange(kind, value, codec, "none", "" if near else "all", topology, self.place())
+        near = kind in ("push", "mix")
+        topology = self.pick(RING, TURNING, DIRECTED) if near else None
+        sent = Exchange(kind, value, None, "none", "" if near else "all", topology, self.place())
         if self.pick(True, False):
             return [Assign("c", Apply("*", (sent, Constant(0.5))))]
         self.lets += 1
@@ -268,7 +264,7 @@ class Writer:
         feedback = "none" if used is None else self.pick("none", "worker", *(["both"] if kind != "mix" else []))
         if kind == "mix":
             return Exchange(kind, value, used, feedback, "", self.graph(), self.place())
-        route = "all" if used is None else self.pick("all", "ring")
+        route = "all" if used is None else self.pick("all", "gather")
         return Exchange(kind, value, used, feedback, route, None, self.place())
 
     def graph(self) -> Topology:

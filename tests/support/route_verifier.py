@@ -211,7 +211,7 @@ def _kernel(worker: _Worker, run: Run, kernel: Kernel) -> None:
         worker.results[run.chunk] = replace(result, averaged=result.averaged or kernel.averages)
         return
     contributions = Counter(c for symbol in inputs for c in symbol.contributions)
-    if kernel.tensor:
+    if kernel.reads_tensor:
         contributions[worker.rank] += 1
     _require(all(count == 1 for count in contributions.values()), "a contribution is added twice")
     _require(not any(s.averaged for s in inputs), "a mean is summed again")

@@ -38,7 +38,6 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.syntax.collector import Collector
-from relaxc.kinds import ExchangeKind
 from relaxc.protocol.topology.registry import changes, directed, has_dynamic_pairs, inner_topologies
 from relaxc.protocol.topology.topology import Topology
 
@@ -154,10 +153,6 @@ def _check_sent_values(value: Expression, async_blocks: AsyncBlocks, report: Col
         sends_awaited = any(isinstance(p, Read) and p.name in async_blocks.awaited for p in subexpressions(e.value))
         if e.encoding_id not in async_blocks.exchanges and not sends_awaited:
             continue
-        if e.kind == ExchangeKind.RELAY:
-            report.error("RX0351", "a relay can't be asynchronous", span_of(e),
-                         "workers pass on the values that they have received",
-                         "apply it in its own iteration")  # fmt: skip
         if sends_awaited or any(isinstance(part, Exchange) for part in subexpressions(e.value)):
             report.error("RX0351", "an exchange sends the result of another one that has not arrived", span_of(e), "",
                          "use two exchanges in different iterations")  # fmt: skip

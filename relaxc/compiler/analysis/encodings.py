@@ -23,7 +23,6 @@ from relaxc.compiler.ir.shapes import type_of
 from relaxc.compiler.syntax.collector import Collector
 from relaxc.kinds import ExchangeKind, Shape
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE
-from relaxc.protocol.topology.spectrum import TREES, never_a_tree
 
 NOT_BUILT = "in the language, but not in this version"
 SEND_IT = "send it by mean, sum, mix or push, or compute with the value itself"
@@ -117,17 +116,3 @@ def check_low_rank(typed: TypedBody, report: Collector) -> None:
                     report.error("RX0381", "`lowrank` can't be combined with a delay", span_of(part),
                                  "it is two exchanges, and the second one needs the result of the first",
                                  "apply it in its own iteration, or use another codec")  # fmt: skip
-
-
-def check_relays(typed: TypedBody, report: Collector) -> None:
-    for e in typed.exchanges():
-        if e.kind != ExchangeKind.RELAY:
-            continue
-        assert e.topology is not None
-        if typed.is_code(e.value) or e.codec != EXACT:
-            report.error("RX0190", "a relay of encoded messages is not built yet", span_of(e), NOT_BUILT,
-                         "relay the value as it is")  # fmt: skip
-        elif (reason := never_a_tree(e.topology)) is not None:
-            report.error("RX0365", f"a relay needs a tree, and {reason}", span_of(e),
-                         "a value would come back and be counted twice",
-                         f'use {", ".join(TREES)}, or edges("file") with one path between any two workers')  # fmt: skip

@@ -21,7 +21,7 @@ from relaxc.compiler.ir.program import (
 )
 from relaxc.compiler.syntax.collector import Collector
 from relaxc.kinds import ExchangeKind
-from relaxc.protocol.collectives.routes import WEIGHTED
+from relaxc.protocol.collectives.routes import NEIGHBOURLY
 from relaxc.protocol.topology.registry import changes, doubly_stochastic
 
 PLURAL = {ExchangeKind.MIX: "mixes", ExchangeKind.PUSH: "pushes"}
@@ -65,7 +65,7 @@ def _mixes(typed: TypedBody, e: Expression) -> Iterator[tuple[Exchange, bool]]:
     while pending:
         part, in_difference = pending.pop()
         if isinstance(part, Exchange):
-            if part.kind in WEIGHTED:
+            if part.kind in NEIGHBOURLY:
                 yield part, in_difference
         elif isinstance(part, Read):
             if part.name in typed.lets and (part.name, in_difference) not in seen:
@@ -91,9 +91,9 @@ def _check_gradient_is_averaged(typed: TypedBody, report: Collector) -> None:
     mixed: Exchange | None = None
     for e in typed.exchanges():
         names = typed.names_behind(e.value)
-        if "weight" in names or (e.kind not in WEIGHTED and "grad" in names):
+        if "weight" in names or (e.kind not in NEIGHBOURLY and "grad" in names):
             return
-        if e.kind in WEIGHTED and "grad" in names:
+        if e.kind in NEIGHBOURLY and "grad" in names:
             mixed = mixed or e
     if mixed is not None:
         report.warn("RX0332", "gradients are mixed with neighbours only", span_of(mixed),

@@ -28,7 +28,7 @@ from relaxc.compiler.ir.program import (
 )
 from relaxc.compiler.syntax.collector import Collector
 from relaxc.kinds import ExchangeKind
-from relaxc.protocol.collectives.routes import WEIGHTED
+from relaxc.protocol.collectives.routes import NEIGHBOURLY
 from relaxc.protocol.topology.registry import max_laplacian_eigenvalue
 from relaxc.protocol.topology.topology import Topology
 
@@ -173,7 +173,7 @@ def _topology_of_mixed_weight(typed: TypedBody, let: Let) -> Topology | None:
     """The topology of a plain mix or push of weights that `let` depends on."""
     for name in {let.name, *typed.names_behind(let.value)} & set(typed.lets):
         for part in subexpressions(typed.lets[name].value):
-            if isinstance(part, Exchange) and part.kind in WEIGHTED and _is_weight(part.value):
+            if isinstance(part, Exchange) and part.kind in NEIGHBOURLY and _is_weight(part.value):
                 return part.topology
     return None
 

@@ -48,8 +48,8 @@ def build_kernel(symbol: str, codec: Codec, kernel: Kernel, dtype: str) -> Block
 @cache
 def value_kernels(codec: Codec, real: str) -> dict[str, BlockKernel]:
     """Return the kernels `encode` and `decode` for the values of a `top` field, which have the type `real`."""
-    steps = {"encode": Kernel("encode", "none", True, False, False, False),
-             "decode": Kernel("decode", "one", False, False, False, False, decodes=True)}  # fmt: skip
+    steps = {"encode": Kernel("encode", "none", False, False, False),
+             "decode": Kernel("decode", "one", False, False, False, decodes=True)}  # fmt: skip
     kernels = {name: build_kernel("", codec, step, real) for name, step in steps.items()}
     return {name: replace(k, symbol=f"relaxc_{k.digest}_{name}_values_{real}") for name, k in kernels.items()}
 
@@ -69,7 +69,7 @@ class _RouteKernelBuilder:
     measure: tuple[tuple[TypedOperand, ...], Section] | None = None
 
     def build(self, symbol: str) -> BlockKernel:
-        if self.kernel.tensor or self.kernel.decodes or self.kernel.checks:
+        if self.kernel.reads_tensor or self.kernel.decodes or self.kernel.checks:
             self.operands.number(VALUE, OperandType.TENSOR)
         gather: Section | None = None
         if self.kernel.inputs == "many":
@@ -118,15 +118,16 @@ class _RouteKernelBuilder:
         )
 
     def input(self) -> int:
-        """The value that is encoded or stored: received messages, an earlier sum and the own tensor, added up."""
+        """The value that is encoded or stored: the own tensor, an earlier sum, or the received messages."""
         add = self.builder.add
-        values = [add("total")] if self.kernel.inputs == "many" else []
-        if self.kernel.reads_sum:
-            values.append(self.operands.load(self.builder, SUM, OperandType.REAL))
+        if self.kernel.reads_tensor:
+            value = self.load(VALUE)
+        elif self.kernel.reads_sum:
+            value = self.operands.load(self.builder, SUM, OperandType.REAL)
         elif self.kernel.inputs == "one":
-            values.append(decoded(self.builder, self.codec, lambda: self.reference(self.builder)))
-        values += [self.load(VALUE)] if self.kernel.tensor else []
-        value = values[0] if len(values) == 1 else add("add", *values)
+            value = decoded(self.builder, self.codec, lambda: self.reference(self.builder))
+        else:
+            value = add("total")
         if self.kernel.averages:
             value = add("mul", value, add("average"))
         return add("add", value, self.load(RESIDUAL)) if self.kernel.residual else value
@@ -200,7 +201,7 @@ def _exchange_plan(
 def _kernel_type(step: Kernel, dtype: str) -> str:
     """The dtype for which a kernel is built. A step that doesn't use the operand `value` depends on the arithmetic type
     alone."""
-    return dtype if step.tensor or step.decodes or step.checks else real_of(dtype)
+    return dtype if step.reads_tensor or step.decodes or step.checks else real_of(dtype)
 
 
 def _codec_plan(codec: Codec) -> CodecPlan:

@@ -29,7 +29,7 @@ from relaxc.compiler.ir.program import EXACT, Apply, Codec, Constant, Exchange, 
 from relaxc.compiler.ir.scalars import Scalar, literal, plain
 from relaxc.kinds import ExchangeKind, OperandKind, Shape
 from relaxc.manifest import GRAD, RESIDUAL, WEIGHT, Operand
-from relaxc.protocol.collectives.routes import WEIGHTED, gathers
+from relaxc.protocol.collectives.routes import NEIGHBOURLY, gathers
 from relaxc.protocol.message_layout import Field
 
 BLOCK = 512
@@ -181,7 +181,7 @@ class _KernelBuilder:
         block, fields, inputs = self.messages()
         gather: Section | None = None
         if inputs == "many":
-            weighted = self.exchange.kind in WEIGHTED
+            weighted = self.exchange.kind in NEIGHBOURLY
             gather = accumulate_messages(self.codec, weighted, self.reference_of_message)
         if self.transfer is None:
             text = "between exchanges"

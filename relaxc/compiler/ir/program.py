@@ -120,8 +120,7 @@ class Exchange:
     A mean or sum has equal bits on all workers. The other kinds use the neighbours and weights of `topology`.
 
     `value` is a tensor, an encoded message, or a scalar. A tensor is encoded by `codec`, unless that is None. An
-    encoded message is sent as it is; `codec` is then None and `feedback` none. A scalar or the value of a relay is not
-    encoded.
+    encoded message is sent as it is; `codec` is then None and `feedback` none. A scalar is not encoded.
 
     `feedback` is none, worker or both (see Feedback in compiler/spec/spec.py). `route` is the route of a mean or sum
     (protocol/collectives/routes.py) and "" for other kinds. `encoding_id` numbers the encodings of a program, for

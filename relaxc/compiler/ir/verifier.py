@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 from relaxc.compiler.ir.program import (
     ASYNC,
-    EXACT,
     After,
     Assign,
     Body,
@@ -141,7 +140,6 @@ def _check_exchange(e: Exchange, types: dict[str, ValueType]) -> None:
     _require(e.route == "" if has_topology else _is_route(e.route), f"a {e.kind} on route {e.route!r}")
     _require(e.feedback in FEEDBACKS, f"no feedback {e.feedback}")
     encoded = _is_message(e.value, types)
-    _require(e.kind != ExchangeKind.RELAY or (e.codec == EXACT and not encoded), "a relay of an encoded message")
     _require(not encoded or e.codec is None, "an encoded message is encoded again")
     _require(e.codec is not None or e.matrix_rank > 0 or e.feedback == "none", "feedback without a codec")
     if e.matrix_rank:

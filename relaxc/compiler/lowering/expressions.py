@@ -230,7 +230,7 @@ class Expressions:
 
     def call(self, e: tree.Call) -> Expression:
         match e.function:
-            case "mean" | "sum" | "mix" | "push" | "relay":
+            case "mean" | "sum" | "mix" | "push":
                 return self.exchange(e)
             case "encode":
                 value, codec = self.expression(e.arguments[0]), self.codec_of_encode(e.arguments[1])

@@ -33,7 +33,7 @@ from relaxc.compiler.passes.rematerialize import AvailableValues, rematerialize
 from relaxc.compiler.passes.specialize import ScalarNames, Specializer, StraightLine, scalar_reads
 from relaxc.compiler.passes.steps import BlockStep, ExchangeUse, all_items
 from relaxc.compiler.passes.verify_paths import verify_paths
-from relaxc.kinds import Endpoint, ExchangeKind, OperationKind, Shape, Stage
+from relaxc.kinds import Endpoint, OperationKind, Shape, Stage
 from relaxc.manifest import Operand, OperationPlan, PathPlan, SavedValuePlan
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE, NEIGHBOURLY
 
@@ -65,7 +65,6 @@ def _transfer(use: ExchangeUse) -> Transfer:
     uses_buffers = (
         codec is None
         or exchange.route not in ("", DEFAULT_ROUTE)
-        or exchange.kind == ExchangeKind.RELAY
         or use.shape == Shape.PARAMETER_SCALAR
     )  # fmt: skip
     # The decode reference of a codec with error feedback is value + residual, which no fused kernel has.

@@ -37,7 +37,7 @@ from relaxc.compiler.passes.specialize import (
     StraightLine,
 )
 from relaxc.compiler.passes.steps import ExchangeUse
-from relaxc.kinds import Endpoint, ExchangeKind, OperandKind, OperationKind, Shape
+from relaxc.kinds import Endpoint, OperandKind, OperationKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, Operand, OperationPlan
 from relaxc.protocol.collectives.routes import gathers
 
@@ -171,15 +171,11 @@ class _Fuser:
         return saved
 
     def is_stateless(self, number: int) -> bool:
-        """Whether starting the exchange changes no state. Residuals, low-rank factors, relay buffers and states of a
-        codec may change only within their iteration, because a checkpoint can be saved before it."""
+        """Whether starting the exchange changes no state. Residuals, low-rank factors and states of a codec may
+        change only within their iteration, because a checkpoint can be saved before it."""
         exchange = self.transfers[number].exchange
         codec_states = exchange.codec is not None and exchange.codec.states
-        return (
-            exchange.feedback == "none"
-            and exchange.kind != ExchangeKind.RELAY
-            and not (exchange.matrix_rank or codec_states)
-        )
+        return exchange.feedback == "none" and not (exchange.matrix_rank or codec_states)
 
     def save_at_start(self, event: SaveForLater) -> bool:
         """Let a kernel of the first stage save the value, if it reads all operands of the value anyway."""

@@ -60,7 +60,6 @@ FUNCTIONS: dict[str, Function] = {
     "sum": _also_in_codec(_in_algorithm(1, "compress", "feedback", "route"), 1, 1),
     "mix": _in_algorithm(2, "compress", "feedback"),
     "push": _in_algorithm(2, "compress", "feedback"),
-    "relay": _in_algorithm(2, "compress", "feedback"),
     "own": _in_algorithm(1),
     "encode": _in_algorithm(2),
     "decode": _in_algorithm(1),
@@ -84,7 +83,7 @@ REDUCTIONS = ("min", "max", "sum", "mean", "norm")
 TRANSFORMS = ("dct", "idct")
 """Functions of a codec that transform a whole block. Their second argument is a constant."""
 
-EXCHANGES = ("mean", "sum", "mix", "push", "relay")
+EXCHANGES = ("mean", "sum", "mix", "push")
 
 
 def arity(function: str, where: Where) -> tuple[int, int] | None:

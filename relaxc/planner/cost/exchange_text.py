@@ -6,8 +6,7 @@ from collections.abc import Iterator
 
 from relaxc.compiler.analysis.summary import BodySummary
 from relaxc.compiler.ir.program import ASYNC, EXACT, Body
-from relaxc.kinds import ExchangeKind
-from relaxc.planner.cost.spec_traffic import Sent, all_exchanges, is_with_neighbours, native_gradient
+from relaxc.planner.cost.spec_traffic import Sent, is_with_neighbours, native_gradient
 from relaxc.protocol.collectives.operations import WHEN
 from relaxc.protocol.collectives.routes import route_of, route_with_local_size
 
@@ -23,10 +22,6 @@ WITH_DECODE_CHECK = (
 UNCOMPRESSED_WITH_NEIGHBOURS = (
     "each worker sends its value uncompressed to each of its neighbours",
     "each worker adds the values of its neighbours and its own in rank order with their weights",
-)
-RELAY = (
-    "each worker sends to each neighbour its own value plus its other neighbours' messages in the previous round",
-    "each worker adds its neighbours' messages to its own value; other values arrive one round later for each hop",
 )
 WITH_ALL = (
     "each worker sends its encoded message ({code}) to all other workers",
@@ -67,8 +62,6 @@ def _sentences_without_route(sent: Sent) -> tuple[str, ...]:
         return SCALARS_WITH_NEIGHBOURS if with_neighbours else SCALARS_WITH_ALL
     if sent.codec is None:
         return (f"an all-reduce computes the {exchange.kind} over all workers",)
-    if exchange.kind == ExchangeKind.RELAY:
-        return RELAY
     if sent.codec.guard is not None:
         return WITH_DECODE_CHECK
     if with_neighbours:
@@ -88,9 +81,6 @@ def _describe_nodes(route: str) -> Iterator[str]:
 def describe_staleness(body: Body, summary: BodySummary) -> str:
     """Describe how many iterations pass between the start of an exchange and the use of its result."""
     delay = summary.staleness
-    if any(e.kind == ExchangeKind.RELAY for e in all_exchanges(body)):
-        distance = "the number of links between two workers in the tree, minus one"
-        return f"{distance}, plus {delay}" if delay else distance
     if delay == ASYNC:
         return "unlimited, each result is applied when it arrives"
     if summary.asynchronous:

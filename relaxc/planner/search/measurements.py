@@ -93,10 +93,6 @@ def _computation_of(name: str) -> list[object]:
 
 
 def _computation(use: Use) -> object:
-    """Return a value that is equal for statements that train alike.
-
-    The route is ignored, except for a ring with a codec, which rounds at each hop.
-    """
-    encodes = any(a.kind == "codec" and a.value is not None for a in use.arguments)
-    arguments = {a.name: a.value for a in use.arguments if a.kind != "route" or (encodes and a.value == "ring")}
+    """Return a value that is equal for statements that train alike. The route is ignored."""
+    arguments = {a.name: a.value for a in use.arguments if a.kind != "route"}
     return use.definition.body, arguments, dict(use.names.params), dict(use.names.codecs)

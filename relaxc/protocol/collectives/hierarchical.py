@@ -51,7 +51,7 @@ _SENTENCES = (
 def _kernels(feedback: str) -> tuple[Kernel, ...]:
     worker, both = feedback in ("worker", "both"), feedback == "both"
     return (
-        _kernel("copy", "none", tensor=True, makes_exact=True),
+        _kernel("copy", "none", makes_exact=True),
         _kernel("add", "many", takes_exact=True, makes_exact=True),
         _kernel("encode_for_owner", "one", residual=worker, contributes=True, takes_exact=True),
         _kernel("combine", "many", averages=True, residual=both, owner=True),
@@ -63,7 +63,7 @@ def _kernels(feedback: str) -> tuple[Kernel, ...]:
 
 
 def _kernel(name: str, inputs: str, **properties: bool) -> Kernel:
-    defaults = {"tensor": False, "averages": False, "residual": False, "owner": False}
+    defaults = {"averages": False, "residual": False, "owner": False}
     return Kernel(name, inputs, **(defaults | properties))
 
 

@@ -27,8 +27,8 @@ class Kernel:
 
     A kernel computes
 
-        value = sum of the decoded input messages, each times its weight if `weighted`
-                + tensor            if `tensor`
+        value = sum of the decoded input messages, each times its weight if `weighted`,
+                or the tensor       if there are no inputs
                 * 1/workers         if `averages`
                 + residual          if `residual`
 
@@ -42,7 +42,6 @@ class Kernel:
     name: str
     inputs: str
     """The number of input messages: "none", "one" or "many"."""
-    tensor: bool
     averages: bool
     residual: bool
     owner: bool
@@ -59,6 +58,10 @@ class Kernel:
     checks: bool = False
     """Whether it is a decode check. It computes no value. For each block of its input it writes a byte: 1 if the block
     must be sent again, because it can't be decoded near the value that the tensor holds."""
+
+    @property
+    def reads_tensor(self) -> bool:
+        return self.inputs == "none"
 
     @property
     def exact(self) -> bool:

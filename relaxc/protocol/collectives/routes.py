@@ -15,18 +15,16 @@ from relaxc.kinds import Endpoint, ExchangeKind
 from relaxc.protocol.collectives.hierarchical import hierarchy
 from relaxc.protocol.collectives.operations import Kernel, Message, Phase, Receive, Route, RouteOperation, Run, Send
 
-WEIGHTED = frozenset({ExchangeKind.MIX, ExchangeKind.PUSH})
-"""Exchanges that add the values of neighbours in a topology, each times its weight."""
-NEIGHBOURLY = WEIGHTED | {ExchangeKind.RELAY}
-"""Exchanges with the neighbours in a topology. All others are with all workers."""
+NEIGHBOURLY = frozenset({ExchangeKind.MIX, ExchangeKind.PUSH})
+"""Exchanges that add the weighted values of neighbours in a topology. All others are with all workers."""
 
 
 def _all_kernels(feedback: str) -> tuple[Kernel, ...]:
     worker, both = feedback in ("worker", "both"), feedback == "both"
     return (
-        Kernel("contribute", "none", tensor=True, averages=False, residual=worker, owner=False, contributes=True),
-        Kernel("combine", "many", tensor=False, averages=True, residual=both, owner=True),
-        Kernel("spread", "one", tensor=False, averages=False, residual=False, owner=False, decodes=True),
+        Kernel("contribute", "none", averages=False, residual=worker, owner=False, contributes=True),
+        Kernel("combine", "many", averages=True, residual=both, owner=True),
+        Kernel("spread", "one", averages=False, residual=False, owner=False, decodes=True),
     )
 
 
@@ -48,48 +46,6 @@ def _all_phases(rank: int, workers: int) -> tuple[Phase, ...]:
     return tuple(scatter), tuple(reduce), tuple(gather)
 
 
-def _ring_kernels(feedback: str) -> tuple[Kernel, ...]:
-    worker, both = feedback in ("worker", "both"), feedback == "both"
-    return (
-        Kernel("contribute", "none", tensor=True, averages=False, residual=worker, owner=False, contributes=True),
-        Kernel("hop", "one", tensor=True, averages=False, residual=both, owner=False),
-        Kernel("finish", "one", tensor=True, averages=True, residual=both, owner=True),
-        Kernel("finish_alone", "none", tensor=True, averages=True, residual=both, owner=True),
-        Kernel("spread", "one", tensor=False, averages=False, residual=False, owner=False, decodes=True),
-    )
-
-
-def _ring_phases(rank: int, workers: int) -> tuple[Phase, ...]:
-    """A ring all-reduce. Chunk c starts at rank c + 1, and each rank adds its values. The owner, rank c, adds its own
-    last, encodes the result, and sends it once around the ring."""
-    before, after = (rank - 1) % workers, (rank + 1) % workers
-    if workers == 1:
-        result = Message(0, 0)
-        return ((Run("finish_alone", 0, output=result), Run("spread", 0, ((0, result),))),)
-    phases: list[Phase] = []
-    for p in range(workers):
-        chunk = (rank - 1 - p) % workers
-        receive = Receive(Message(p - 1, chunk), before, before, p - 1)
-        partial = Message(p, chunk)
-        send = Send(partial, rank, after, p)
-        if p == 0:
-            phases.append((Run("contribute", chunk, output=partial), send))
-        elif p < workers - 1:
-            phases.append((receive, Run("hop", chunk, ((before, receive.message),), partial), send))
-        else:
-            finish = Run("finish", chunk, ((before, receive.message),), partial)
-            phases.append((receive, finish, send, Run("spread", chunk, ((rank, partial),))))
-    for p in range(1, workers):
-        chunk = (rank - p) % workers
-        result, tag = Message(workers - 1, chunk), workers - 2 + p
-        operations: list[RouteOperation] = [Receive(result, chunk, before, tag)]
-        if p < workers - 1:
-            operations.append(Send(result, chunk, after, tag + 1))
-        operations.append(Run("spread", chunk, ((chunk, result),)))
-        phases.append(tuple(operations))
-    return tuple(phases)
-
-
 _ALL = Route(
     "all",
     _all_phases,
@@ -100,19 +56,6 @@ _ALL = Route(
         "{when} encodes its values ({code}) and sends each chunk to the worker that owns it",
         "each owner decodes the messages for its chunk, adds them in rank order, divides, and encodes the mean",
         "each owner sends the encoded mean to all workers, which decode the same bytes",
-    ),
-)
-_RING = Route(
-    "ring",
-    _ring_phases,
-    _ring_kernels,
-    tags=lambda n: max(1, 2 * n - 2),
-    encodings=lambda n: n,
-    sentences=(
-        "{when} encodes one chunk ({code}) and sends it to the next rank",
-        "each rank decodes the chunk that it receives, adds its own values, encodes the sum and sends it on",
-        "the owner of a chunk adds its values last, divides, and encodes the mean",
-        "the encoded mean goes once around the ring, and all workers decode the same bytes",
     ),
 )
 DEFAULT_ROUTE = _ALL.name
@@ -141,13 +84,13 @@ def hierarchy_of(local_size: int) -> str:
 def gather_kernels(kind: ExchangeKind, feedback: str, has_decode_check: bool = False) -> tuple[Kernel, ...]:
     """The kernels of a "mean", "sum", "mix" or "push", including the decode check if the codec has one."""
     residual = feedback in ("worker", "both")
-    check = Kernel("check", "one", tensor=False, averages=False, residual=False, owner=False, checks=True)
+    check = Kernel("check", "one", averages=False, residual=False, owner=False, checks=True)
     return (
-        Kernel("contribute", "none", tensor=True, averages=False, residual=residual, owner=False, contributes=True),
+        Kernel("contribute", "none", averages=False, residual=residual, owner=False, contributes=True),
         *((check,) if has_decode_check else ()),
         Kernel(
-            "gather", "many", tensor=False, averages=kind == ExchangeKind.MEAN, residual=False, owner=False,
-            decodes=True, weighted=kind in WEIGHTED,
+            "gather", "many", averages=kind == ExchangeKind.MEAN, residual=False, owner=False,
+            decodes=True, weighted=kind in NEIGHBOURLY,
         ),
     )  # fmt: skip
 
@@ -198,51 +141,6 @@ def gather_phases(
     return (tuple(send), tuple(check), tuple(resend), (*receive_again, Run("gather", 0, inputs, resent=resent_blocks)))
 
 
-# --- relay (RelaySGD, Vogels et al. 2021): over a tree, each worker sends each neighbour its own value plus its other
-# neighbours' messages in the round before
-
-
-def relay_kernels() -> tuple[Kernel, ...]:
-    """A leaf of the tree sends only its own value, with `contribute`."""
-    return (
-        Kernel("contribute", "none", tensor=True, averages=False, residual=False, owner=False, contributes=True),
-        Kernel("pass_on", "many", tensor=True, averages=False, residual=False, owner=False),
-        Kernel("collect", "many", tensor=True, averages=False, residual=False, owner=False, decodes=True),
-        Kernel("hold", "one", tensor=False, averages=False, residual=False, owner=False),
-    )
-
-
-def relay_message(peer: int) -> Message:
-    """The message that a worker makes for this neighbour."""
-    return Message(1 + peer, 0)
-
-
-def kept_message(peer: int) -> Message:
-    """A copy of the message that this neighbour sent in the round before. It is zero at first."""
-    return Message(-1 - peer, 0)
-
-
-def relay_phases(rank: int, neighbours: Sequence[int]) -> tuple[Phase, ...]:
-    """The phases of a worker, whose piece is a single chunk. Inputs are in rank order.
-
-    Received messages are copied after they were used, because the messages of the next round may arrive before this
-    worker has made its own.
-    """
-    send: list[RouteOperation] = []
-    for peer in neighbours:
-        others = tuple((rank, kept_message(k)) for k in neighbours if k != peer)
-        send += [
-            Run("pass_on" if others else "contribute", 0, others, relay_message(peer)),
-            Send(relay_message(peer), rank, peer, 0),
-        ]
-    own = relay_message(rank)
-    receive: list[RouteOperation] = [Receive(own, peer, peer, 0) for peer in neighbours]
-    if neighbours:
-        receive.append(Run("collect", 0, tuple((peer, own) for peer in neighbours)))
-    receive += [Run("hold", 0, ((peer, own),), kept_message(peer)) for peer in neighbours]
-    return tuple(send), tuple(receive)
-
-
 def other_ranks(rank: int, workers: int) -> list[int]:
     """All other ranks. The list begins with the next one, so that not all workers send to the same one first."""
     return [(rank + d) % workers for d in range(1, workers)]
@@ -266,7 +164,7 @@ _GATHER = Route(
     ),
     whole=True,
 )
-ROUTES = {route.name: route for route in (_ALL, _RING, _GATHER, hierarchy(1))}
+ROUTES = {route.name: route for route in (_ALL, _GATHER, hierarchy(1))}
 """The routes by name. `hierarchy` stands for nodes with one worker until `route_with_local_size` fills in the
 number."""
 
@@ -275,15 +173,13 @@ number."""
 
 def gathers(kind: ExchangeKind, encoded: bool, route: str) -> bool:
     """Whether an exchange uses `gather_phases`. `encoded` tells if the program encodes the value itself."""
-    return encoded or kind in WEIGHTED or route == GATHER
+    return encoded or kind in NEIGHBOURLY or route == GATHER
 
 
 def kernels_of(
     kind: ExchangeKind, route: str, feedback: str, encoded: bool, has_decode_check: bool = False
 ) -> tuple[Kernel, ...]:
     """All kernels of an exchange, including the decode check if its codec has one."""
-    if kind == ExchangeKind.RELAY:
-        return relay_kernels()
     if gathers(kind, encoded, route):
         return gather_kernels(kind, feedback, has_decode_check)
     return route_of(route).kernels(feedback, kind)

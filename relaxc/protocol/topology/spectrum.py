@@ -1,4 +1,4 @@
-"""How fast a topology mixes, from the eigenvalues of its mixing matrix, and whether it is connected or a tree."""
+"""How fast a topology mixes, from the eigenvalues of its mixing matrix, and whether it is connected."""
 
 from __future__ import annotations
 
@@ -122,25 +122,3 @@ def _reachable(arrows: list[tuple[int, int]]) -> set[int]:
         reached |= new
         waiting += new
     return reached
-
-
-TREES = ("chain", "star")
-
-
-def never_a_tree(topology: Topology) -> str | None:
-    """Why the topology is not a tree for any number of workers; None where it may be one."""
-    if topology.name in TREES:
-        return None
-    if topology.name != "edges":
-        return f"{topology} is not a tree"
-    return not_a_tree(topology, 1 + max(rank for edge in topology.arguments for rank in edge[:2]))  # type: ignore[index]
-
-
-def not_a_tree(topology: Topology, workers: int) -> str | None:
-    """Why the topology is not a tree for this number of workers, which it supports; None where it is."""
-    # Counting comes first, since a file with one huge rank would give a matrix that takes all memory.
-    has_too_few_edges = topology.name == "edges" and len(topology.arguments) < workers - 1
-    if has_too_few_edges or not connected(topology, workers):
-        return f"{topology} does not connect all of {workers} workers"
-    edges = sum(len(row) - 1 for row in rows(topology, workers, 0, 0)) // 2
-    return None if edges == workers - 1 else f"{topology} has a cycle"

@@ -7,10 +7,9 @@ from collections.abc import Collection, Iterable, Mapping
 import torch
 
 from relaxc.build import native
-from relaxc.manifest import TransferPlan
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.on_demand import allocate, release
-from relaxc.schedule.message_memory import messages_in_saved_value, messages_of, relayed_messages
+from relaxc.schedule.message_memory import messages_in_saved_value, messages_of
 from relaxc.schedule.transfers import TransferSchedule
 
 ALIGNMENT = 64
@@ -47,7 +46,7 @@ class MessageStorage:
         """The job that used the messages last. It must have ended before they are written again."""
 
     def make_messages(
-        self, transfer: TransferPlan, schedule: TransferSchedule, aliased: Mapping[Position, torch.Tensor]
+        self, schedule: TransferSchedule, aliased: Mapping[Position, torch.Tensor]
     ) -> tuple[list[list[torch.Tensor]], tuple[torch.Tensor, ...]]:
         """Return the messages by piece, and the flat tensors that they need during an exchange.
 
@@ -57,7 +56,7 @@ class MessageStorage:
         """
         sizes = {(n, b): size for n, piece in enumerate(schedule.pieces) for b, size in enumerate(piece.buffers)}
         transient = {(n, b) for n, piece in enumerate(schedule.pieces) for b in piece.transient}
-        encoded, relayed = messages_of(schedule.encodes), relayed_messages(transfer, schedule)
+        encoded = messages_of(schedule.encodes)
         messages = {position: self._without_memory(sizes[position]) for position in transient} | dict(aliased)
 
         def place(role: str, positions: Iterable[Position]) -> torch.Tensor:
@@ -69,14 +68,12 @@ class MessageStorage:
             messages.update((position, flat[at : at + sizes[position]]) for position, at in offsets.items())
             return flat
 
-        place("relayed", relayed)
         needed = place("encoded", encoded), place("other", sizes)
         return [[messages[n, b] for b in range(len(p.buffers))] for n, p in enumerate(schedule.pieces)], needed
 
     @property
-    def releasable(self) -> list[torch.Tensor]:
-        """The flat tensors that no later round reads."""
-        return [flat for (role, _), flat in self._flat.copy().items() if role != "relayed"]
+    def flat_tensors(self) -> list[torch.Tensor]:
+        return list(self._flat.values())
 
     def release_all(self) -> None:
         for flat in self._flat.values():

@@ -205,7 +205,7 @@ class TransferCache:
         if not in_flight:
             self._encoded.pop(key, None)
         if not in_flight or not (is_encoded or bucket.program.transfers[number].asynchronous):
-            self._retire(storage.releasable, storage.last_job)
+            self._retire(storage.flat_tensors, storage.last_job)
         if not in_flight or is_encoded:
             buffers = bucket.memory.exchange_buffers[number][version : version + 1]
             self._retire([flat.tensor for flat in buffers], self._active.get(key, (None,))[0])
@@ -301,10 +301,9 @@ class TransferCache:
             versions = [flat.tensor for flat in bucket.memory.exchange_buffers[number]]
             sums = versions if bucket.bucket.holds_gradients else [versions[version]]
             return BoundTransfer(schedule, peers, (native.Piece(bucket.number, sums=sums),))
-        plan = bucket.program.transfers[number]
         zero_copy = zero_copy_pieces(bucket.program, number, bucket.dtype, schedule)
         aliased = aliased_messages(bucket, number, schedule, zero_copy)
-        all_messages, storage = self._storage(bucket, number, version).make_messages(plan, schedule, aliased)
+        all_messages, storage = self._storage(bucket, number, version).make_messages(schedule, aliased)
         references, pieces = tuple(native.DecodeReferences() for _ in schedule.pieces), []
         for position, (piece, messages) in enumerate(zip(schedule.pieces, all_messages, strict=True)):
             call = partial(route_kernel_call, bucket, number, version, messages=messages)

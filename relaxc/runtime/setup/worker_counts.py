@@ -13,7 +13,6 @@ from relaxc.protocol.topology.spectrum import (
     EIGENVALUE_MARGIN,
     EIGENVALUE_TOLERANCE,
     connected,
-    not_a_tree,
     smallest_eigenvalue,
 )
 from relaxc.protocol.topology.topology import from_plain
@@ -37,8 +36,6 @@ def refuse_topologies(program: ProgramPlan, workers: int) -> None:
         if transfer.exchange.topology is not None:
             topology = from_plain(transfer.exchange.topology)
             reason = unsupported_size(topology, workers)
-            if reason is None and transfer.exchange.kind == ExchangeKind.RELAY:
-                reason = not_a_tree(topology, workers)
             if reason is not None:
                 raise ExchangeError("RX0608", reason, "start another number of workers, or take another topology")
 

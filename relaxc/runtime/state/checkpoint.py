@@ -2,7 +2,6 @@
 
 The state is a flat dictionary. It has the entries of entries.py, whose residuals are saved without the loss scale, and:
 
-    relay/T.PEER/NAME       the last value that a neighbour sent in transfer T, if that is a relay
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
     delayed/B/used          which parameters had a gradient in the delayed exchange B iterations before the newest one
     delayed/B/scale         the loss scale of that exchange
@@ -10,8 +9,8 @@ The state is a flat dictionary. It has the entries of entries.py, whose residual
 
 Keys end in `/rankR`, except `delayed/B/scale` and the five keys of the last line.
 
-A state can be loaded by another number of workers. They then share replicated values, get the mean of local ones, and
-start relays at zero. The mean of the residuals is preserved, since error feedback has yet to add it to later results.
+A state can be loaded by another number of workers. They then share replicated values, and get the mean of local ones.
+The mean of the residuals is preserved, since error feedback has yet to add it to later results.
 """
 
 from __future__ import annotations
@@ -25,7 +24,6 @@ from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.state.control_state import control_prefix, current_scalars, restore_scalars, saved_scalars
 from relaxc.runtime.state.entries import KINDS, Entry, entries, release_unused
-from relaxc.runtime.state.relays import RelayBuffer, relay_buffers, relay_keys
 from relaxc.runtime.state.saved_state import LOCAL_SIZES, STATE_DICT, SavedState, another_plan
 from relaxc.runtime.state.sharded_state import ShardedState
 from relaxc.schedule.nodes import local_sizes_of
@@ -82,7 +80,6 @@ class Checkpoint:
             common[LOCAL_SIZES] = torch.tensor(local_sizes, device="cpu")
         # The copies are on the host, since a device may have no room for a second set of states.
         own: State = {e.key: e.unscaled().to("cpu", copy=True) for e in entries(self._connection) if e.elements}
-        own |= {buffer.key: buffer.value().cpu() for buffer in self._relay_buffers()}
         for back, (scale, used) in enumerate(reversed(delayed)):
             common[f"delayed/{back}/scale"], own[f"delayed/{back}/used"] = scale, used
         for of_optimizer in () if self._programs is None else self._programs.per_optimizer:
@@ -101,7 +98,6 @@ class Checkpoint:
         if saved.other_parts:  # with other shards this worker owns other blocks, for which the state may have no key
             loaded = [entry for entry in loaded if entry.buffer.kind != "owner"]
         tensors = [(entry.view, self._value(saved, entry), entry.scale) for entry in loaded]
-        tensors += [(part, value, 1) for buffer in self._relay_buffers() for part, value in buffer.read(saved)]
         scalars = [saved_scalars(saved, group) for group in self._groups]
         count = len(self._connection.sources)
         delayed = [
@@ -130,11 +126,11 @@ class Checkpoint:
 
     def _refuse_unknown_keys(self, saved: SavedState, own: list[Entry]) -> None:
         """Raises ExchangeError RX0606 if the state has something that this plan would ignore."""
-        known = {entry.key for entry in own} | {key for g in self._groups for key in relay_keys(g, saved.workers)}
+        known = {entry.key for entry in own}
         control = tuple(control_prefix(group) for group in self._groups)
         for key in saved.state:
             is_known = key.rpartition("/")[0] in known or key.startswith(control)
-            if not is_known and key.partition("/")[0] in {*KINDS, "relay", "control"}:
+            if not is_known and key.partition("/")[0] in {*KINDS, "control"}:
                 raise another_plan(f"{key}, which this plan does not use")
 
     def _value(self, saved: SavedState, entry: Entry) -> torch.Tensor:
@@ -152,7 +148,3 @@ class Checkpoint:
             return saved.worker_residual(entry.key, parameter, shares)
         saved_owned = (residual_of(exchange, parameter, saved.workers, rank).owner for rank in range(saved.workers))
         return saved.owner_residual(entry.key, parameter, (entry.first, entry.first + entry.elements), saved_owned)
-
-    def _relay_buffers(self) -> list[RelayBuffer]:
-        programs = self._programs
-        return [] if programs is None else [b for g in self._groups for b in relay_buffers(g, programs.transfers)]

@@ -17,7 +17,6 @@ from typing import Any
 
 import torch
 
-from relaxc.kinds import ExchangeKind
 from relaxc.log import logger
 from relaxc.manifest import BodyPlan
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
@@ -162,4 +161,4 @@ def _depends_on_neighbours(body: BodyPlan) -> bool:
     if program is None or all(t.exchange.topology is None for t in program.transfers):
         return False
     codecs = any(t.exchange.codec is not None and t.exchange.codec.states for t in program.transfers)
-    return codecs or bool(program.states) or any(t.exchange.kind == ExchangeKind.RELAY for t in program.transfers)
+    return codecs or bool(program.states)

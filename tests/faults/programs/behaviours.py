@@ -46,7 +46,6 @@ failure.POLL_INTERVAL, failure.REPORT_TIMEOUT = 0.2, 3.0  # so that tests wait l
 SPECS = {
     "none": "relax gradients { }",
     "all": "relax gradients { compress = 8bit, feedback = both }",
-    "ring": "relax gradients { compress = 4bit, route = ring }",
     "late": "relax gradients { compress = 8bit, delay = 1, compensate = none }",
     "mix": "relax weights { topology = ring }",
     "hypercube": "relax weights { topology = hypercube }",

@@ -88,7 +88,7 @@ FAR = 1 << 26
 """The number of preceding blocks, so that elements and bytes have numbers beyond 2^32."""
 
 
-@pytest.mark.parametrize("route", [0, 3])
+@pytest.mark.parametrize("route", [0, 2])
 def test_blocks_after_2_to_the_32_elements(route: int, tmp_path: Path) -> None:
     """The addresses of the segment and the message are moved back by the size of the preceding blocks."""
     kernel = build_kernel("far", codecs.minmax(8, 96), ROUTES[route], "f32")

@@ -74,11 +74,10 @@ UNEVEN = {
 WEIGHTED = {3: "0 1 0.5\n1 2 0.75\n2 0 0.2\n0 2 0.3", 4: "0 1 0.1\n1 2 0.9\n2 3 0.5\n3 0 0.25\n0 2 0.6\n2 0 0.4"}
 ALL_AWAY = "0 1 1\n1 2 1\n2 0 0.5"
 """A graph whose workers have a self weight of zero."""
-BRANCHED = {4: "0 1\n1 2\n1 3", 5: "4 1\n1 0\n3 1\n2 0"}
 
 
-def over(name: str, links: dict[int, str], called: str, kind: str = "arrows") -> dict[str, Variant]:
-    text = f'relax with {name} {{ topology = {kind}("LINKS") }}'
+def over(name: str, links: dict[int, str], called: str) -> dict[str, Variant]:
+    text = f'relax with {name} {{ topology = arrows("LINKS") }}'
     return {f"{name} over {called} {n}": Variant(text, name, {}, (n,), links[n]) for n in links}
 
 
@@ -88,8 +87,6 @@ GRAPHS = {
     **over("sgp", WEIGHTED, "weighted"),
     **over("osgp", WEIGHTED, "weighted"),
     **over("sgp", {3: ALL_AWAY}, "all away"),
-    **over("relaysgd", BRANCHED, "branched", "edges"),
-    "relaysgd over a star": Variant("relax with relaysgd { topology = star }", "relaysgd", {}, (3, 5)),
     "osgp late": Variant("relax with osgp { late = 3, topology = exponential }", "osgp", {"late": 3}, (2, 5)),
 }
 
@@ -101,6 +98,6 @@ MACHINES = {
 }
 VARIANTS = {**ARGUMENTS, **SELECTING, **GRAPHS, **MACHINES}
 
-FIVE = {"demo", "dgc", "osgp", "random_k", "relaysgd", "sgp", "sparta", "topk"}
+FIVE = {"demo", "dgc", "osgp", "random_k", "sgp", "sparta", "topk"}
 """Specs that are also tested with five workers, since all workers receive all messages or the graph is more than a
 ring."""

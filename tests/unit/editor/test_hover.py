@@ -57,9 +57,6 @@ def test_a_dense_graph_of_many_workers_is_not_analysed(monkeypatch: pytest.Monke
 def test_a_huge_rank_in_a_file_does_not_block_the_server(tmp_path: Path) -> None:
     (tmp_path / "arrows.txt").write_text("0 999999999\n999999999 0\n")
     assert diagnose(Source(str(tmp_path / "my.relax"), 'relax with sgp { topology = arrows("arrows.txt") }')) == []
-    (tmp_path / "edges.txt").write_text("0 999999999\n")
-    (error,) = diagnose(Source(str(tmp_path / "my.relax"), 'relax with relaysgd { topology = edges("edges.txt") }'))
-    assert error.code == "RX0365"
 
 
 def test_a_route_that_needs_other_workers_has_no_figures() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import manual_codecs as codecs
@@ -10,7 +9,7 @@ import numpy as np
 import pytest
 from cases import one_in, pairs, short_or_full
 
-from relaxc.compiler.ir.program import EXACT, Codec, Exchange, Read
+from relaxc.compiler.ir.program import Codec, Exchange, Read
 from relaxc.compiler.numerics.codecs import decode, encode, passes_check
 from relaxc.protocol.collectives.routes import route_of
 from relaxc.protocol.message_layout import Layout
@@ -64,28 +63,6 @@ CODECS = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("workers", [1, 2, 3, 5])
-@pytest.mark.parametrize("name", ["chain", "star"])
-def test_a_relay_sums_all_values_delayed_by_their_distance(name: str, workers: int) -> None:
-    """The messages and the definition are compared with each other and with an explicit sum over all workers."""
-    e = Exchange("relay", Read("x"), EXACT, "none", "", Topology(name), encoding_id=4)
-    p = parameter(30)
-    held: list[list[dict[int, Array]]] = [[{} for _ in range(workers)] for _ in range(2)]
-    history: list[list[Array]] = []
-    for t in range(6):
-        values = drawn(30, workers, seed=t)
-        history.append(values)
-        one, other = (
-            run(replace(instance(e, values, p, t), memory=h))
-            for run, h in zip((run_exchange, run_messages), held, strict=True)
-        )
-        for i in range(workers):
-            assert one[i].tobytes() == other[i].tobytes()
-            apart = {j: abs(i - j) if name == "chain" else 1 + (0 not in (i, j)) for j in range(workers) if j != i}
-            old = [history[t - d + 1][j] for j, d in apart.items() if t >= d - 1]
-            np.testing.assert_allclose(one[i], sum(old, values[i]), rtol=1e-13, atol=1e-13)
-
-
 UNEVEN = {
     1: Topology("exponential"),
     2: Topology("arrows", ((0, 1, 0.3), (1, 0, 0.9))),
@@ -94,9 +71,9 @@ UNEVEN = {
     6: Topology("arrows", ((0, 1), (1, 2), (2, 3), (3, 4), (4, 5), (5, 0), (0, 3))),
 }
 FORMS = [
-    *[("mean", c, f, r) for c in CODECS for f in ("none", "worker", "both") for r in ("all", "ring")],
+    *[("mean", c, f, "all") for c in CODECS for f in ("none", "worker", "both")],
     *[(kind, c, f, "gather") for c in CODECS for f in ("none", "worker") for kind in ("mean", "sum")],
-    *[("sum", c, f, r) for c in ("minmax", "chunk") for f in ("none", "both") for r in ("all", "ring")],
+    *[("sum", c, f, "all") for c in ("minmax", "chunk") for f in ("none", "both")],
     *[("mean", c, f, f"hierarchy(inner = {n})") for c in CODECS for f in ("none", "worker", "both") for n in (1, 2, 3)],
     *[("sum", c, f, "hierarchy(inner = 2)") for c in ("minmax", "chunk") for f in ("none", "worker", "both")],
     *[

@@ -73,11 +73,10 @@ def test_pieces_have_about_the_same_size() -> None:
     assert max(sizes) - min(sizes) <= 520
 
 
-@pytest.mark.parametrize("route", ["all", "ring"])
 @pytest.mark.parametrize("workers", [1, 2, 3, 5])
-def test_every_sent_message_is_received(route: str, workers: int) -> None:
+def test_every_sent_message_is_received(workers: int) -> None:
     dense = by_hand.body(("<", "ndim", 1), by_hand.exchange())
-    plan = by_hand.manifest(dense, by_hand.body(None, by_hand.exchange(codec=by_hand.MINMAX, route=route)))
+    plan = by_hand.manifest(dense, by_hand.body(None, by_hand.exchange(codec=by_hand.MINMAX)))
     given = [*parameters(5, 600, 1), Parameter(3, "scalar", (), "f32")]
     world = [schedule_plan(plan, given, workers, rank) for rank in range(workers)]
     ends: dict[str, Counter[tuple[int, int, int, int]]] = {"send": Counter(), "receive": Counter()}
@@ -129,9 +128,8 @@ def test_without_gradients_nothing_is_sent() -> None:
     assert (schedule.gradient_buckets, [*schedule.pieces], schedule.sent_bytes) == ((), [], 0)
 
 
-@pytest.mark.parametrize("route", ["all", "ring"])
-def test_the_gradient_exchange_has_the_pieces_of_a_program(route: str) -> None:
-    mean = by_hand.exchange(codec=by_hand.MINMAX, route=route)
+def test_the_gradient_exchange_has_the_pieces_of_a_program() -> None:
+    mean = by_hand.exchange(codec=by_hand.MINMAX)
     bodies = by_hand.body(None, mean), by_hand.body(None, None, by_hand.program(by_hand.transfer(mean)))
     (gradient,), (program,) = (schedule_plan(by_hand.manifest(b), parameters(5, 600), 3, 1).buckets for b in bodies)
     assert gradient.holds_gradients and not program.holds_gradients

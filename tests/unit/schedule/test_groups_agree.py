@@ -77,7 +77,7 @@ def test_groups_of_messages_agree(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "route", ["all", "ring", "gather", "hierarchy(inner = 2)", "hierarchy(inner = 4)", "hierarchy(inner = 12)"]
+    "route", ["all", "gather", "hierarchy(inner = 2)", "hierarchy(inner = 4)", "hierarchy(inner = 12)"]
 )
 def test_groups_of_messages_agree_on_each_route(route: str) -> None:
     manifest = manifest_of(f"relax gradients {{ compress = 8bit, route = {route} }}")

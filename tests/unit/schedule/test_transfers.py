@@ -42,7 +42,7 @@ def runs(piece: Piece) -> list[str]:
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 5])
-@pytest.mark.parametrize("exchange", [MEAN, CODED, MIX, by_hand.exchange("sum", by_hand.HALF, route="ring")])
+@pytest.mark.parametrize("exchange", [MEAN, CODED, MIX, by_hand.exchange("sum", by_hand.HALF)])
 @pytest.mark.parametrize("kinds", [("buffer", "buffer"), ("message", "message"), ("message", "buffer")])
 def test_every_sent_message_is_received(exchange: object, workers: int, kinds: tuple[str, str]) -> None:
     schedules = world(by_hand.transfer(exchange, *kinds), workers)  # type: ignore[arg-type]

@@ -117,7 +117,7 @@ def own_collectives(rank: int, workers: int, spec: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize("spec", [loops.EXACT, "relax gradients { compress = 8bit, route = ring }"])
+@pytest.mark.parametrize("spec", [loops.EXACT, loops.CODED])
 def test_the_users_own_collectives(pool: Pool, spec: str) -> None:
     pool.run(own_collectives, 3, spec)
 

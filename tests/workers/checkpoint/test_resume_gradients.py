@@ -12,7 +12,7 @@ from cases import pairs
 from pool import Pool
 from torch import nn
 
-CODED_RING = "relax gradients { compress = 4bit, feedback = both, route = ring }"
+BOTH_FEEDBACKS = "relax gradients { compress = 4bit, feedback = both }"
 
 
 def kit(seed: int = 0) -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -55,7 +55,7 @@ def resumed(rank: int, workers: int, spec: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("spec", "workers"), pairs([loops.EVERYTHING, loops.LATE, loops.CODED, CODED_RING, loops.EXACT], (3, 1))
+    ("spec", "workers"), pairs([loops.EVERYTHING, loops.LATE, loops.CODED, BOTH_FEEDBACKS, loops.EXACT], (3, 1))
 )
 def test_resuming_gives_the_same_bits(pool: Pool, spec: str, workers: int) -> None:
     pool.run(resumed, workers, spec)

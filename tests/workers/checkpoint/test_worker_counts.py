@@ -13,7 +13,6 @@ from pool import Pool
 
 SPECS = {
     "all": "relax gradients { compress = 2bit, feedback = both }",
-    "ring": "relax gradients { compress = 2bit, feedback = both, route = ring }",
     "late": "relax gradients { compress = 4bit, feedback = both, delay = 1, compensate = none }",
 }
 State = dict[str, Any]

@@ -48,26 +48,24 @@ LIBRARY = [
 """Specs that exchange gradients only."""
 VARIANTS = {
     "2bit": "relax gradients { compress = 2bit }",
-    "4bit ring": "relax gradients { compress = 4bit, route = ring }",
     "minmax8 worker": "relax gradients { compress = minmax(8, block = 1000), feedback = worker }",
-    "minmax8 ring worker": "relax gradients { compress = 8bit, feedback = worker, route = ring }",
     "absmax stochastic": "relax gradients { compress = absmax(4, block = 64, rounding = stochastic), feedback = both }",
-    "absmax8 ring": "relax gradients { compress = absmax(8, block = 7), route = ring }",
-    "stochastic ring": "relax gradients { compress = minmax(8, rounding = stochastic), route = ring }",
-    "1bit ring delay": "relax gradients { compress = 1bit, route = ring, delay = 2, compensate = none }",
-    "exact ring": "relax gradients { route = ring }",
-    "bf16 ring": "relax gradients { compress = bf16, route = ring }",
+    "absmax8": "relax gradients { compress = absmax(8, block = 7) }",
+    "stochastic": "relax gradients { compress = minmax(8, rounding = stochastic) }",
+    "1bit delay": "relax gradients { compress = 1bit, delay = 2, compensate = none }",
+    "exact gather": "relax gradients { route = gather }",
+    "bf16": "relax gradients { compress = bf16 }",
     "fp16 feedback": "relax gradients { compress = fp16, feedback = both }",
     "topk": "relax gradients { compress = topk(3%) }",
     "topk worker late": "relax gradients { compress = topk(20), feedback = worker, delay = 1, compensate = none }",
     "randomk": "relax gradients { compress = randomk(10%) }",
-    "randomk ring worker": "relax gradients { compress = randomk(2%), feedback = worker, route = ring, delay = 2, compensate = none }",
+    "randomk worker": "relax gradients { compress = randomk(2%), feedback = worker, delay = 2, compensate = none }",
     "randomk gather": "relax gradients { compress = randomk(5%), route = gather }",
     "dct": "relax gradients { compress = dct(16, 9) }",
     "4bit gather": "relax gradients { compress = 4bit, route = gather }",
     "bf16 gather": "relax gradients { compress = bf16, route = gather, delay = 1, compensate = none }",
     "two bodies": 'relax gradients for "matrix" { compress = 8bit, delay = 1, compensate = none }\n'
-    "relax gradients for ndim < 2 { compress = bf16 }\nrelax gradients { compress = 2bit, route = ring }",
+    "relax gradients for ndim < 2 { compress = bf16 }\nrelax gradients { compress = 2bit }",
 }
 
 

@@ -20,7 +20,7 @@ ORDERS = {
 }
 SIZES = [(0,), (3, 0), (), (1,), (2,), (3,), (17,), (4999,)]
 SPECS = [
-    loops.EXACT, loops.CODED, "relax gradients { compress = minmax(4), route = ring }",
+    loops.EXACT, loops.CODED, "relax gradients { compress = minmax(4) }",
     "relax gradients { compress = bf16 }", "relax gradients { delay = 1, compensate = none }",
 ]  # fmt: skip
 

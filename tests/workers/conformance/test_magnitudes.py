@@ -12,7 +12,7 @@ from pool import Pool
 from torch import nn
 
 SPECS = [
-    loops.EXACT, loops.CODED, "relax gradients { compress = 4bit, feedback = both, route = ring }",
+    loops.EXACT, loops.CODED, "relax gradients { compress = 4bit, feedback = both }",
     "relax gradients { compress = 2bit, feedback = worker }", "relax gradients { compress = 1bit, feedback = both }",
     "relax gradients { compress = absmax(4, block = 64, rounding = stochastic), feedback = both }",
     "relax gradients { compress = bf16 }",

@@ -65,9 +65,9 @@ VARIANTS = {
 algorithm coded { step every 2 { let q = encode(weight, 8bit)  weight += mean(q) - decode(q) } }
 relax with coded
 """,
-    "ring route": """
+    "gather route": """
 algorithm r { state seen = weight  step  every 2 {
-  let moved = mean(weight - seen, compress = 4bit, route = ring)  seen += moved  weight = seen } }
+  let moved = mean(weight - seen, compress = 4bit, route = gather)  seen += moved  weight = seen } }
 relax with r
 """,
     "topk": "algorithm a { step every 2 { weight = mean(weight, compress = topk(5%)) } }\nrelax with a",
@@ -203,14 +203,6 @@ relax with c
 algorithm s { state scale = 1  step  scale = 0.5 * scale + mean(norm(weight) / (1 + rank)) / 100
   every 2 { weight = mix(weight, ring) * (1 - 1e-3 * sum(scale) / workers) } }
 relax with s
-""",
-    "relay star": "relax with relaysgd { topology = star }",
-    "relayed gradients": "algorithm g { grad = relay(grad, star) / relay(1, star)  step }\nrelax with g",
-    "relay late": """
-algorithm r { state first = weight  step
-  every 2 { let total = relay(weight - first, star)  let heard = relay(norm(weight) / 10, chain)
-    after 1 { weight += 0.1 * (total / (workers + heard) - (weight - first)) } } }
-relax with r
 """,
     "own": "algorithm o { step  weight = mix(weight, ring) + own(ring) * weight * 1e-3 }\nrelax with o",
 }

@@ -99,7 +99,6 @@ def exchanged(rank: int, workers: int, manifest: Manifest) -> dict[str, Any]:
 PLANS = {
     "dense": by_hand.manifest(by_hand.body(None, by_hand.exchange())),
     "coded": by_hand.manifest(by_hand.body(None, by_hand.exchange(codec=by_hand.EXACT)), piece_bytes=600),
-    "ring": by_hand.manifest(by_hand.body(None, by_hand.exchange(codec=by_hand.EXACT, route="ring"))),
     "matrices only": by_hand.manifest(
         by_hand.body(MATRICES, by_hand.exchange()), by_hand.body(None, None, by_hand.program())
     ),

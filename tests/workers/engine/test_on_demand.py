@@ -37,7 +37,6 @@ SPECS = [
     "relax with one_bit_adam { warmup = 2 }",
     "relax gradients { compress = 8bit, route = hierarchy(inner = 3) }",
     "relax with noloco { period = 2 }",
-    "relax with relaysgd",
     "relax with osgp",
     "relax with moniqua",
     "relax gradients { compress = lowrank(2) }",

@@ -135,7 +135,6 @@ CASES = {
     "all": (MEAN, ("buffer", "buffer")),
     "all by fused kernels": (MEAN, ("message", "message")),
     "all, received into a buffer": (MEAN, ("message", "buffer")),
-    "ring": (by_hand.exchange(codec=by_hand.EXACT, route="ring"), ("buffer", "buffer")),
     "sum of codes": (by_hand.exchange("sum", by_hand.EXACT, encoded=True), ("buffer", "buffer")),
     "sum of codes by fused kernels": (by_hand.exchange("sum", by_hand.EXACT, encoded=True), ("message", "message")),
     "dense": (by_hand.exchange("sum"), ("buffer", "buffer")),

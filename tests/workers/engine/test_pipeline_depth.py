@@ -41,7 +41,7 @@ def train(rank: int, workers: int, spec: str, latency: float) -> tuple[int, list
     return relaxed._attachment.connection.pipeline_depth, [p.detach().numpy().tobytes() for p in model.values()]
 
 
-@pytest.mark.parametrize("spec", [loops.CODED, "relax gradients { compress = 8bit, route = ring }", "moniqua"])
+@pytest.mark.parametrize("spec", [loops.CODED, "moniqua"])
 def test_the_highest_latency_sets_the_depth_and_the_weights_stay_the_same(pool: Pool, spec: str) -> None:
     weights = [weights for _, weights in pool.run(train, 3, spec, 0.0)]
     for latency, depth in ((0.0035, 3), (0.025, 8)):

@@ -10,7 +10,7 @@ from pool import Pool
 from torch import nn
 
 SPECS = [
-    loops.EXACT, loops.CODED, "relax gradients { compress = 4bit, feedback = both, route = ring }",
+    loops.EXACT, loops.CODED, "relax gradients { compress = 4bit, feedback = both }",
     "relax gradients { delay = 1, compensate = none }",
     "relax gradients { compress = 8bit, feedback = both, delay = 1, compensate = none }",
 ]  # fmt: skip

@@ -283,8 +283,6 @@ def measured(rank: int, _workers: int, spec: str) -> float:
     return float(error)
 
 
-@pytest.mark.parametrize(
-    "spec", ["bagua_minmax", "async_bytegrad", "relax gradients { compress = 8bit, route = ring }"]
-)
+@pytest.mark.parametrize("spec", ["bagua_minmax", "async_bytegrad"])
 def test_other_routes_have_the_error_of_8_bits(pool: Pool, spec: str) -> None:
     assert all(1e-3 < error < 5e-2 for error in pool.run(measured, 3, spec))

@@ -14,7 +14,7 @@ from pool import Pool
 
 import relaxc
 
-SPECS = [loops.EXACT, loops.CODED, loops.LATE, loops.EVERYTHING, "relax gradients { compress = 1bit, route = ring }"]
+SPECS = [loops.EXACT, loops.CODED, loops.LATE, loops.EVERYTHING, "relax gradients { compress = 1bit }"]
 
 
 def bytes_sent(rank: int, workers: int, spec: str) -> None:

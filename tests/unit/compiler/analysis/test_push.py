@@ -1,4 +1,4 @@
-"""Exchanged numbers, `push` and `relay`: types, errors and paths."""
+"""Exchanged numbers and `push`: types, errors and paths."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def codes(text: str) -> list[str]:
 # --- parameter scalars
 
 
-@pytest.mark.parametrize("exchange", ["mean(m)", "sum(m)", "mix(m, ring)", "push(m, exponential)", "relay(m, chain)"])
+@pytest.mark.parametrize("exchange", ["mean(m)", "sum(m)", "mix(m, ring)", "push(m, exponential)"])
 def test_a_state_that_receives_an_exchanged_number_is_a_parameter_scalar(exchange: str) -> None:
     (body,) = program(algorithm(f"step m = {exchange} weight *= m", "state m = 1")).bodies
     assert [state.shape for state in body.states] == ["parameter_scalar"]
@@ -91,16 +91,14 @@ def test_value_and_mass_are_applied_together() -> None:
     assert sorted(k.shape for k in body.saved_values if k.after >= 0) == ["parameter_scalar", "tensor"]
 
 
-@pytest.mark.parametrize(
-    "spec", ["sgp", "osgp { late = 3 }", "osgp { topology = exponential }", "relaysgd", "relaysgd { topology = star }"]
-)
+@pytest.mark.parametrize("spec", ["sgp", "osgp { late = 3 }", "osgp { topology = exponential }"])
 @pytest.mark.parametrize(("workers", "dtype"), [(1, "f64"), (2, "bf16"), (5, "f32")])
 def test_paths_compute_what_the_interpreter_computes(spec: str, workers: int, dtype: str) -> None:
     check_agreement(program(f"relax with {spec}"), workers, 3, dtype)
 
 
 def test_programs_with_parameter_scalars_can_be_printed_and_parsed() -> None:
-    for spec in ("relax with sgp", "relax with osgp", "relax with relaysgd", algorithm("step weight *= mean(t)")):
+    for spec in ("relax with sgp", "relax with osgp", algorithm("step weight *= mean(t)")):
         printed = print_program(program(spec))
         (again,) = pipeline.to_checked(
             pipeline.to_spec(Source("again", printed + "relax with body0"), {})
@@ -161,26 +159,8 @@ def test_delayed_pushes_of_weights_are_checked_like_delayed_mixes() -> None:
     assert codes(text) == codes(text.replace("push", "mix")) == ["RX0330"]
 
 
-@pytest.mark.parametrize(
-    ("relay", "code"),
-    [
-        ("relay(weight, chain)", None), ("relay(weight, ring)", "RX0365"), ("relay(weight, lazy(chain))", "RX0365"),
-        ("relay(weight, chain, compress = 8bit)", "RX0190"), ("relay(encode(weight, 8bit), chain)", "RX0190"),
-    ],
-)  # fmt: skip
-def test_relays_need_plain_values_and_trees(relay: str, code: str | None) -> None:
-    assert codes(algorithm(f"step weight = {relay} / workers")) == ([] if code is None else [code])
-
-
-def test_pushed_gradients_are_not_averaged_and_relayed_ones_are() -> None:
+def test_pushed_gradients_are_not_averaged() -> None:
     assert codes(algorithm("grad = push(grad, ring) step")) == ["RX0332"]
-    assert codes(algorithm("grad = relay(grad, chain) / workers step")) == []
-
-
-def test_a_relay_over_an_edges_file_needs_a_tree(tmp_path: Path) -> None:
-    for text, wanted in (("0 1\n1 2", []), ("0 1\n1 2\n2 0", ["RX0365"]), ("0 1\n2 3", ["RX0365"])):
-        (tmp_path / "links").write_text(text)
-        assert codes(algorithm(f'step weight = relay(weight, edges("{tmp_path}/links")) / workers')) == wanted
 
 
 def test_errors_in_an_arrows_file_name_the_line(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from relaxc.protocol.topology.registry import metropolis
 
 D2 = "relax with d2"
 KNOBS = [
-    "relax gradients { compress = 4bit, delay = 2, route = ring }",
+    "relax gradients { compress = 4bit, delay = 2, route = gather }",
     "relax weights", "relax weights { every = 4, delay = 3, topology = torus }", "relax weights { compress = 8bit }",
     "relax weights { compress = 1bit, every = 2, delay = 1, topology = exponential }",
     "relax weights { compress = modulo(8), topology = random_pairs }",

@@ -70,8 +70,8 @@ def test_feedback(word: Feedback) -> None:
 def test_delay_and_route() -> None:
     written = ("0", "2", "2steps", "1step", "2 ^ 3", "100")
     assert [arguments_of_gradients(f"delay = {d}")["late"] for d in written] == [0, 2, 2, 1, 8, 100]
-    assert arguments_of_gradients("route = ring")["route"] == "ring"
-    assert arguments_of_gradients("topology = ring")["route"] == "ring"
+    assert arguments_of_gradients("route = gather")["route"] == "gather"
+    assert arguments_of_gradients("topology = gather")["route"] == "gather"
     assert arguments_of_gradients("compress = none, route = all")["route"] == "all"
 
 
@@ -80,7 +80,7 @@ def test_params_in_selectors_and_clauses() -> None:
         param width = 4bit
         param size = 2 ^ 8
         param norms = "*.norm.*"
-        param way = ring
+        param way = gather
         param late = size / 128
         relax gradients for norms or numel < size * 4
         relax gradients { compress = minmax(width, block = size), delay = late, route = way }
@@ -90,8 +90,8 @@ def test_params_in_selectors_and_clauses() -> None:
     assert first.selector is not None and expression(first.selector) == '"*.norm.*" or numel < 1024'
     arguments = values(second)
     assert str(arguments["compress"]) == "minmax(bits = 4, block = 256, rounding = nearest)"
-    assert (arguments["late"], arguments["route"]) == (2, "ring")
-    assert checked.params == (("width", "4bit"), ("size", 256), ("norms", '"*.norm.*"'), ("way", "ring"), ("late", 2))
+    assert (arguments["late"], arguments["route"]) == (2, "gather")
+    assert checked.params == (("width", "4bit"), ("size", 256), ("norms", '"*.norm.*"'), ("way", "gather"), ("late", 2))
     assert checked.warnings == ()
 
 

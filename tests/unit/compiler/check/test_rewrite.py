@@ -11,7 +11,7 @@ from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source
 
 TEXT = """# kept
-relax   gradients for "norm.*" {topology=ring}
+relax   gradients for "norm.*" {topology=gather}
 relax gradients for ndim >= 2 { compress = auto, delay = 1 }  # and this
 relax gradients { compress = auto, route = auto }
 """
@@ -26,7 +26,7 @@ def test_clauses_are_replaced_added_and_removed() -> None:
     edits = {1: {"compress": "topk(1%)", "route": "gather", "delay": None}, 2: {"compress": None, "route": None}}
     assert rewritten(FILE, edits).text == (
         "# kept\n"
-        'relax   gradients for "norm.*" {topology=ring}\n'
+        'relax   gradients for "norm.*" {topology=gather}\n'
         "relax gradients for ndim >= 2 { compress = topk(1%), route = gather }  # and this\n"
         "relax gradients\n"
     )

@@ -90,9 +90,9 @@ def test_knobs_of_weights() -> None:
 
 
 def test_knobs_of_updates() -> None:
-    checked = use("relax updates { every = staggered(100), rate = 0.5, momentum = 0.8, delay = 5, route = ring }")
+    checked = use("relax updates { every = staggered(100), rate = 0.5, momentum = 0.8, delay = 5, route = gather }")
     assert texts(checked) == {
-        "late": "5", "period": "staggered 100", "compress": "None", "feedback": "auto", "route": "ring", "rate": "0.5",
+        "late": "5", "period": "staggered 100", "compress": "None", "feedback": "auto", "route": "gather", "rate": "0.5",
         "momentum": "0.8", "ramp": "10",
     }  # fmt: skip
 

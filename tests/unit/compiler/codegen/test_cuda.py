@@ -19,7 +19,7 @@ from relaxc.manifest import SCRATCH_ROUNDED, LaunchPlan
 from relaxc.protocol.message_layout import Layout
 from relaxc.resources import folder
 
-KEEP, COMBINE, _, SPREAD = ROUTES[:4]
+KEEP, COMBINE, SPREAD = ROUTES[:3]
 
 
 def kernel(codec: Codec, route=KEEP, dtype: str = "f32") -> BlockKernel:

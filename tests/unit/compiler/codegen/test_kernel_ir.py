@@ -12,7 +12,7 @@ from relaxc.protocol.collectives.routes import ROUTES
 from relaxc.protocol.message_layout import Field, Layout, WireType
 
 KERNELS = {k.name: k for route in ROUTES.values() for k in route.kernels("both")}
-PLAIN = Kernel("plain", "none", tensor=True, averages=False, residual=False, owner=False)
+PLAIN = Kernel("plain", "none", averages=False, residual=False, owner=False)
 
 
 def ops(section) -> list[str]:
@@ -57,8 +57,8 @@ def test_many_messages_have_a_section_of_their_own():
     combine = build_kernel("k", codecs.minmax(8), KERNELS["combine"], "f32")
     assert combine.gather is not None and ops(combine.gather).count("field") == 3
     assert "field" not in ops(combine.main)
-    hop = build_kernel("k", codecs.minmax(8), KERNELS["hop"], "f32")
-    assert hop.gather is None and ops(hop.main).count("field") == 3
+    spread = build_kernel("k", codecs.minmax(8), KERNELS["spread"], "f32")
+    assert spread.gather is None and ops(spread.main).count("field") == 3
 
 
 def test_a_decoder_computes_only_what_it_needs():
@@ -77,9 +77,9 @@ def test_f32_fields_are_rounded_only_for_f64_arithmetic():
     assert ops(build_kernel("k", codecs.minmax(8), PLAIN, "f64").main).count("narrow") == 2
 
 
-@pytest.mark.parametrize(("kernel", "kept"), [("contribute", 0), ("hop", 1), ("finish", 1), ("combine", 0)])
-def test_expensive_values_are_kept_in_scratch(kernel, kept):
-    assert len(scratch(build_kernel("k", codecs.minmax(8), KERNELS[kernel], "f32").main)) == kept
+@pytest.mark.parametrize("kernel", ["contribute", "combine"])
+def test_cheap_values_are_not_kept_in_scratch(kernel):
+    assert not scratch(build_kernel("k", codecs.minmax(8), KERNELS[kernel], "f32").main)
 
 
 def test_dependent_reductions_are_in_different_stages():

@@ -46,8 +46,8 @@ MINMAX = "minmax(bits = 8, block = 512, rounding = nearest)"
 EXPANSIONS = {
     "relax gradients": "  grad = mean(grad, compress = none, feedback = none, route = all)\n  step\n",
     "relax gradients { compress = 8bit }": f"  grad = mean(grad, compress = {MINMAX}, feedback = both, route = all)\n  step\n",
-    "relax gradients { compress = bf16, topology = ring }": "  grad = mean(grad, compress = bf16, feedback = none, route = ring)\n  step\n",
-    "relax gradients { route = ring }": "  grad = mean(grad, compress = exact, feedback = none, route = ring)\n  step\n",
+    "relax gradients { compress = bf16, topology = gather }": "  grad = mean(grad, compress = bf16, feedback = none, route = gather)\n  step\n",
+    "relax gradients { route = gather }": "  grad = mean(grad, compress = exact, feedback = none, route = gather)\n  step\n",
     "relax gradients { delay = 2, compensate = none }": "  let fresh = mean(grad, compress = none, feedback = none, route = all)\n"
     "  after 2 {\n    grad = fresh\n  }\n  step\n",
     "relax weights": "  step\n  weight += mix(weight, ring, compress = exact, feedback = none) - weight\n",

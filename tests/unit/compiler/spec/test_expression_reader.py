@@ -21,7 +21,7 @@ param width = 4bit
 param graph = lazy(ring)
 param share = 25%
 codec own_codec(n = 2) { send v: uint(n) = x  receive = v }
-algorithm a(p = geometric(4), q = 8, k = 3, c = own_codec(3), g = torus, f = worker, r = ring, keep = 1%, n = 100) {
+algorithm a(p = geometric(4), q = 8, k = 3, c = own_codec(3), g = torus, f = worker, r = gather, keep = 1%, n = 100) {
   step
   every p {
     every q { after k { weight += keep + q } }
@@ -85,7 +85,7 @@ def test_feedback_route_delay_and_length(use: Use) -> None:
     report = Collector()
     assert ValueReader.for_use(use, report).feedback(expression("f")) is Feedback.WORKER
     assert ValueReader.for_use(use, report).feedback(expression("none")) is Feedback.NONE
-    assert ValueReader.for_use(use, report).route(expression("r")) == "ring"
+    assert ValueReader.for_use(use, report).route(expression("r")) == "gather"
     assert ValueReader.for_use(use, report).delay(expression("k")) == 3
     assert ValueReader.for_use(use, report).delay(expression("k + 1")) == 4
     assert ValueReader.for_use(use, report).length(expression("n / 4")) == 25

@@ -52,7 +52,7 @@ def test_a_delayed_encoded_gradient() -> None:
         ("step weight = mix(weight, random_pairs)", 5, 4 / 5 * 4e6),
         ("step let q = encode(weight, 8bit) weight += mix(q, ring) - decode(q)", 4, 2 * CODE),
         ("step let q = encode(weight, 8bit) weight += mean(q) - decode(q)", 4, 3 * CODE),
-        ("grad = sum(grad, compress = 8bit, route = ring) step", 4, 1.5 * CODE),
+        ("grad = sum(grad, compress = 8bit) step", 4, 1.5 * CODE),
         ("grad = mean(grad, compress = 8bit, route = gather) step", 4, 3 * CODE),
         ("grad = mean(grad, compress = topk(1%)) step", 5, 4 * (40_000 + 10_703)),
         ("grad = mean(grad, compress = randomk(1%)) step", 5, 1.6 * 40_000),

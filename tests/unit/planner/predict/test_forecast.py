@@ -231,15 +231,6 @@ def test_workers_of_a_node_share_its_link() -> None:
     assert together.iteration == near(0.4 * 2)  # two workers of the node have a neighbour on another node
 
 
-def test_on_a_ring_only_one_worker_of_a_node_sends_to_another_node() -> None:
-    """That worker does not share the link, so the ring takes as long as with one worker per node."""
-    ring = manifest_of("relax gradients { route = ring }")
-    apart = predict(ring, profile_of([MILLION], 0.0, 0.0), free_network(EACH), 8)
-    machines = replace(free_network(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
-    together = predict(ring, profile_of([MILLION], 0.0, 0.0), machines, 8)
-    assert together.iteration == pytest.approx(apart.iteration, rel=0.01)
-
-
 def test_a_hierarchy_uses_the_nodes_of_the_network() -> None:
     """Two nodes with four workers each. The sum of a node is sent once, instead of four contributions."""
     machines = replace(free_network(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))

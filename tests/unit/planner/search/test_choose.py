@@ -96,7 +96,7 @@ def test_a_spec_that_accepts_no_codec_is_refused() -> None:
         ("relax gradients { route = auto }", True),
         ("relax updates { every = 4 }", True),
         ("relax gradients { feedback = auto, route = all }", False),
-        ("relax gradients { topology = ring }", False),
+        ("relax gradients { topology = gather }", False),
         ("relax weights { topology = ring }", False),
         ("relax {", False),
     ],
@@ -144,7 +144,7 @@ def test_a_high_latency_chooses_the_route_with_fewest_phases(text: str, wanted: 
 
 
 @pytest.mark.parametrize(
-    "text", ["relax gradients { route = all, compress = 4bit }", "relax gradients { route = ring }"]
+    "text", ["relax gradients { route = all, compress = 4bit }", "relax gradients { route = hierarchy }"]
 )
 def test_a_written_route_is_kept(text: str) -> None:
     found = routed(text, FAR).best
@@ -167,17 +167,10 @@ def test_nodes_with_several_workers_choose_a_hierarchy() -> None:
 
 
 def test_routes_that_round_more_often_are_not_chosen() -> None:
-    """A ring would avoid the slow pairs, but each hop encodes again."""
-    pairs = {(a, b): LinearCost(1e-4, 8 / 1e7) for a in range(4) for b in range(4) if (b - a) % 4 not in (0, 1)}
-    slow = Network(LinearCost(1e-4, 8 / 1e9), pairs=pairs)
-    sizes = [("layer.weight", (1000, 1000))]
-    coded = routed("relax gradients { compress = 4bit, feedback = none }", slow, sizes=sizes).best
-    assert "ring" not in coded.routed.source.text
-    by_ring = routed("relax gradients { compress = 4bit, feedback = none, route = ring }", slow, sizes=sizes).best
-    assert by_ring.iteration < coded.iteration * 0.5
-    assert (
-        routed("relax gradients { compress = 4bit, route = all }", slow, sizes=sizes).best.iteration >= coded.iteration
-    )
+    """The route `all` would send fewer bytes, but it encodes the mean again."""
+    slow, sizes = Network(LinearCost(1e-4, 8 / 1e7)), [("layer.weight", (1000, 1000))]
+    text = "relax gradients { compress = topk(50%) }"
+    assert routed(text, slow, 8, sizes).best.routed.source.text == text
 
 
 def test_description_of_the_choice() -> None:

@@ -70,7 +70,6 @@ def test_the_nearest_conditions_are_carried_over_to_the_other_tasks() -> None:
         ("relax gradients for ndim < 2 { compress = bf16 }\nrelax gradients { delay = 1 }", (0.5, 0.7)),
         ("relax with local_sgd { period = 8 }", (0.7, 0.8)),
         ("relax with local_sgd { period = 80 }", None),
-        ("relax gradients { compress = 4bit, route = ring }", None),
         ("relax gradients for ndim < 2\nrelax gradients { compress = 1bit }", None),
     ],
 )

@@ -152,7 +152,7 @@ def everyone_sums(rank: int, workers: int) -> tuple[Phase, ...]:
 
 def test_workers_that_each_sum_for_themselves_are_rejected() -> None:
     contribute, _, spread = ROUTES["all"].kernels("none")
-    join = Kernel("join", "many", tensor=False, averages=True, residual=False, owner=False)
+    join = Kernel("join", "many", averages=True, residual=False, owner=False)
     route = replace(ROUTES["all"], phases=everyone_sums, encodings=lambda n: n)
     with pytest.raises(VerifyError, match=r"different bits|used dither key"):
         verify_route(route, "none", (contribute, join, spread))
@@ -166,13 +166,7 @@ def without(kernels: tuple[Kernel, ...], name: str, **changes: bool) -> tuple[Ke
     ("route", "kernel", "changes", "what"),
     [
         ("all", "combine", {"averages": False}, "not divided"),
-        ("all", "combine", {"tensor": True}, "added twice"),
-        ("all", "contribute", {"tensor": False}, "lost"),
         ("all", "contribute", {"residual": False}, "does not say"),
-        ("ring", "hop", {"tensor": False}, "lost"),
-        ("ring", "hop", {"averages": True}, "summed again"),
-        ("ring", "hop", {"residual": False}, "does not say"),
-        ("ring", "finish", {"averages": False}, "not divided"),
     ],
 )
 def test_a_kernel_that_computes_something_else_is_rejected(
@@ -193,7 +187,6 @@ def test_a_kernel_that_computes_something_else_is_rejected(
         ("copy", {"residual": True}, "does not say"),
         ("combine", {"averages": False}, "not divided"),
         ("average_in_node", {"averages": False}, "not divided"),
-        ("add", {"tensor": True}, "added twice"),
     ],
 )
 def test_a_kernel_of_a_hierarchy_that_computes_something_else_is_rejected(
@@ -205,6 +198,6 @@ def test_a_kernel_of_a_hierarchy_that_computes_something_else_is_rejected(
 
 
 def test_more_roundings_than_stated_are_rejected() -> None:
-    route = replace(ROUTES["ring"], encodings=lambda n: n - 1)
+    route = replace(ROUTES["all"], encodings=lambda n: 1)
     with pytest.raises(VerifyError, match="roundings"):
         verify_route(route, "none", route.kernels("none"))

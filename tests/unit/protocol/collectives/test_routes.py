@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import pytest
 
 from relaxc.protocol.collectives.hierarchical import hierarchy
@@ -12,10 +10,6 @@ from relaxc.protocol.collectives.routes import (
     ROUTES,
     gather_kernels,
     gather_phases,
-    kept_message,
-    relay_kernels,
-    relay_message,
-    relay_phases,
     route_of,
     route_with_local_size,
 )
@@ -56,62 +50,8 @@ def test_gather_without_neighbours():
     )
 
 
-TREE = {0: [1], 1: [0, 2, 3], 2: [1], 3: [1, 4], 4: [3]}
-
-
-def test_a_relay_delivers_each_value_once():
-    """Messages are symbolic: the set of (worker, iteration) whose values they contain."""
-    distance = {
-        (0, 1): 1,
-        (0, 2): 2,
-        (0, 3): 2,
-        (0, 4): 3,
-        (1, 2): 1,
-        (1, 3): 1,
-        (1, 4): 2,
-        (2, 3): 2,
-        (2, 4): 3,
-        (3, 4): 1,
-    }
-    kernels = {k.name: k for k in relay_kernels()}
-    held = {rank: {(rank, kept_message(peer)): Counter() for peer in TREE[rank]} for rank in TREE}
-    for t in range(5):
-        phases = {rank: relay_phases(rank, TREE[rank]) for rank in TREE}
-        in_flight, results = {}, {rank: Counter({(rank, t): 1}) for rank in TREE}
-        for number in range(2):
-            for rank in TREE:
-                for move in phases[rank][number]:
-                    match move:
-                        case Send():
-                            in_flight[rank, move.peer, move.tag] = move.message, held[rank][rank, move.message]
-                        case Receive():
-                            message, held[rank][move.made_by, move.message] = in_flight.pop((move.peer, rank, move.tag))
-                            assert message == move.message
-                        case Run():
-                            kernel = kernels[move.kernel]
-                            assert (kernel.inputs == "none") == (not move.inputs)
-                            total = sum((held[rank][key] for key in move.inputs), Counter())
-                            total = total + Counter({(rank, t): 1}) if kernel.tensor else total
-                            if kernel.decodes:
-                                results[rank] = total
-                            else:
-                                held[rank][rank, move.output] = total
-        assert not in_flight
-        for i in TREE:
-            ages = {j: 0 if i == j else distance[min(i, j), max(i, j)] - 1 for j in TREE}
-            assert results[i] == Counter({(j, t - age): 1 for j, age in ages.items() if t >= age})
-
-
-def test_a_relay_with_one_worker():
-    assert relay_phases(0, ()) == ((), ())
-    assert relay_phases(0, (3,))[0] == (
-        Run("contribute", 0, (), relay_message(3)),
-        Send(relay_message(3), 0, 3, 0),
-    )
-
-
 def test_route_of():
-    assert route_of("ring") is ROUTES["ring"]
+    assert route_of("gather") is ROUTES["gather"]
     assert (route_of("hierarchy").local_size, route_of("hierarchy(inner = 12)").local_size) == (1, 12)
     assert route_with_local_size("hierarchy", 4) == "hierarchy(inner = 4)"
     assert [route_with_local_size(name, 4) for name in ("all", "hierarchy(inner = 2)")] == [

@@ -8,7 +8,7 @@ import pytest
 from relaxc.protocol.topology.edge_files import EdgesError, arrows_of_text
 from relaxc.protocol.topology.mixing_weights import in_neighbours, matrix, out_neighbours, self_weight
 from relaxc.protocol.topology.registry import changes, directed, doubly_stochastic, period, unsupported_size
-from relaxc.protocol.topology.spectrum import connected, never_a_tree, not_a_tree, spectral_gap
+from relaxc.protocol.topology.spectrum import connected, spectral_gap
 from relaxc.protocol.topology.topology import Topology, from_plain, to_plain
 
 UNEVEN = Topology("arrows", ((0, 1), (1, 2), (2, 0), (0, 2)))
@@ -111,15 +111,3 @@ def test_random_graphs(workers: int) -> None:
 def test_unsupported_size_and_name() -> None:
     assert unsupported_size(UNEVEN, 2) == "the arrows name worker 2, so they need at least 3 workers, not 2"
     assert str(UNEVEN) == "arrows(4 arrows)"
-
-
-def test_trees() -> None:
-    assert never_a_tree(Topology("chain")) is None and never_a_tree(Topology("star")) is None
-    assert never_a_tree(Topology("ring")) == "ring is not a tree"
-    assert never_a_tree(Topology("edges", ((0, 1), (1, 2), (0, 2)))) == "edges(3 edges) has a cycle"
-    assert never_a_tree(Topology("edges", ((0, 1), (2, 3)))) == "edges(2 edges) does not connect all of 4 workers"
-    tree = Topology("edges", ((0, 2), (2, 1), (2, 3)))
-    assert never_a_tree(tree) is None
-    assert not_a_tree(tree, 4) is None
-    assert not_a_tree(tree, 5) == "edges(3 edges) does not connect all of 5 workers"
-    assert not_a_tree(Topology("chain"), 1) is None
