@@ -8,6 +8,7 @@ from benchmarks.peers.settings import ALONE, PEERS, RESULTS, TASK, WORKERS, Sett
 from benchmarks.quality.tasks import profile_of
 from benchmarks.quality.training import DDP as ALLREDUCE
 from benchmarks.quality.training import STEPS
+from benchmarks.support.profiles import scaled_to
 from benchmarks.support.workers import on_workers
 from relaxc.planner.cost.network import LinearCost
 from relaxc.planner.cost.network_text import parse_network
@@ -24,8 +25,9 @@ def pick_and_runner_up(network: str) -> list[Setting]:
     """Return the plan that `relaxc tune` picks for a network, and the other plan that it ranks highest."""
     machine = RESULTS.measure(measure_machine, kind="machine")
     links = replace(parse_network(network), wire=LinearCost(*machine["message"]))
-    ranking = suggest(Target(profile_of(TASK).scaled_to(machine["step"]), links, WORKERS, cores=1, steps=STEPS))
-    runner_up = next(row for row in ranking.by_time if row is not ranking.pick and row.name != ALLREDUCE)
+    ranking = suggest(Target(scaled_to(profile_of(TASK), machine["step"]), links, WORKERS, cores=1, steps=STEPS))
+    others = [row for row in ranking.rows if row is not ranking.pick and row.name != ALLREDUCE]
+    runner_up = min(others, key=lambda row: row.seconds)
     return [Setting(row.name, "relaxc", {"spec": row.candidate.source.text}) for row in (ranking.pick, runner_up)]
 
 

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import nn
 
 import relaxc
+from benchmarks.support.profiles import scaled_to
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import medians, rounded
 from benchmarks.support.training import NO_EXCHANGE, training_step
@@ -72,7 +73,7 @@ def step_seconds(link: str, codecs: Path | None) -> Row:
     model, sample = model_and_sample()
     traced = trace(model, (sample,), loss=lambda out: out.square().mean())
     measured = medians({spec: turn(spec) for spec in (NO_EXCHANGE, *SPECS)}, ROUNDS)
-    profile = traced.scaled_to(measured[NO_EXCHANGE])
+    profile = scaled_to(traced, measured[NO_EXCHANGE])
     plans = {spec: relaxc.compile(spec).manifest for spec in SPECS}
     predicted = {
         source: {

@@ -85,7 +85,7 @@ def _duration(seconds: float) -> str:
 
 
 def _verdict(ranking: Ranking, alone: Times) -> Iterator[str]:
-    """Name the pick, and say if one worker alone or a plan without measurements may be faster."""
+    """Name the pick, and say if one worker alone is faster, or if the pick has no measured efficiency."""
     pick, ddp = ranking.pick, ranking.ddp
     if ranking.loses_to(alone):
         yield f"One machine alone is fastest: one worker needs {alone.seconds / pick.seconds:.2f} of the pick's time."
@@ -100,9 +100,6 @@ def _verdict(ranking: Ranking, alone: Times) -> Iterator[str]:
         name = f"`{pick.name}`{' on another route' * (pick.name == DDP)}"
         yield f"For several workers the pick is {name}, with {pick.seconds / ddp.seconds:.2f} of DDP's time."
     yield f"The arrow marks the most exact plan that no rival beats by {MIN_GAIN:.0%} at the rival's lowest efficiency."
-    unknown = min((row for row in ranking.rows if not row.eligible), key=lambda row: row.iteration, default=None)
-    if unknown is not None and (needed := unknown.iteration / pick.seconds) < 1 - MIN_GAIN:
-        yield f"`{unknown.name}` was not measured; it is faster if its efficiency on your model is above {needed:.2f}."
 
 
 def _origin(entries: Sequence[Times], pick: Row, target: Target) -> Iterator[str]:

@@ -63,27 +63,20 @@ def start(hosts: Hosts, settings: Settings, exchanges: Sequence[str]) -> list[Wo
     return [start_worker(hosts, rank, port, command) for rank in range(hosts.count)]
 
 
-def start_worker(hosts: Hosts, rank: int, port: int, command: Sequence[str], per_host: int = 1) -> WorkerProcess:
-    """Start a command as a worker of torch.distributed. Benchmarks use this, too, also with several on a host."""
+def start_worker(hosts: Hosts, rank: int, port: int, command: Sequence[str]) -> WorkerProcess:
+    """Start a command as a worker of torch.distributed."""
     errors = tempfile.TemporaryFile()  # noqa: SIM115 - it is closed and deleted together with the WorkerProcess
-    environment = {**ENVIRONMENT, **hosts.rendezvous(rank, port), "WORLD_SIZE": str(hosts.count * per_host)}
+    environment = {**ENVIRONMENT, **hosts.rendezvous(rank, port)}
     stdout = subprocess.PIPE if rank == 0 else errors
-    return WorkerProcess(
-        rank, hosts.spawn(rank // per_host, command, env=environment, stdout=stdout, stderr=errors), errors
-    )
+    return WorkerProcess(rank, hosts.spawn(rank, command, env=environment, stdout=stdout, stderr=errors), errors)
 
 
 def events(workers: Sequence[WorkerProcess]) -> Iterator[Event]:
     """Yield the events of worker 0 until all workers have ended. Raises WorkerFailed if one fails."""
-    for line in lines(workers):
+    for line in _output(workers):
         event = from_line(line)
         if event is not None:
             yield event
-
-
-def lines(workers: Sequence[WorkerProcess]) -> Iterator[str]:
-    """Yield the lines of worker 0 until all workers have ended. Raises WorkerFailed if one fails."""
-    yield from _output(workers)
     _finish(workers)
 
 

@@ -66,7 +66,7 @@ class Forecast:
 
     def over(self, network: Network, cores: int = 2) -> Timeline:
         """Predict an iteration on a network with the same number of workers on a node."""
-        iterations = simulated_iterations(self._manifest, self.schedule.workers)
+        iterations = _simulated_iterations(self._manifest, self.schedule.workers)
         spans, starts = self.simulate(network, iterations.warm_up + iterations.counted, cores)
         return _timeline(spans, starts, iterations.warm_up, self._profile.iteration)
 
@@ -106,7 +106,7 @@ class _Iterations(NamedTuple):
     counted: int
 
 
-def simulated_iterations(manifest: Manifest, workers: int) -> _Iterations:
+def _simulated_iterations(manifest: Manifest, workers: int) -> _Iterations:
     """How many iterations a prediction simulates. The counted iterations include each exchange of a period."""
     programs = [body.program for body in manifest.bodies if body.program is not None]
     all_periods = [period for program in programs for period in periods(program, workers)]

@@ -50,21 +50,6 @@ class Profile:
     def iteration(self) -> float:
         return self.forward + self.backward + self.step
 
-    def scaled_to(self, iteration: float) -> Profile:
-        """This profile for a machine on which an iteration takes `iteration` seconds."""
-        factor = iteration / self.iteration
-
-        def scaled(seconds: float | None) -> float | None:
-            return None if seconds is None else seconds * factor
-
-        return replace(
-            self,
-            forward=self.forward * factor,
-            backward=self.backward * factor,
-            step=self.step * factor,
-            parameters=tuple(replace(p, ready=scaled(p.ready), needed=scaled(p.needed)) for p in self.parameters),
-        )
-
 
 def with_shards(profile: Profile, shards: int) -> Profile:
     """The profile with another number of shards. The messages within a replica are not part of it."""

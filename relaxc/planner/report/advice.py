@@ -56,7 +56,7 @@ def advise(own: Times, ranking: Ranking, alone: Times) -> Advice:
     """
     ddp, tuned = ranking.ddp, ranking.pick
     # `pick` takes the first of equally fast plans, so this order prefers DDP, and then the user's plan.
-    best = pick([ddp, own, *(row for row in ranking.rows if row.eligible)])
+    best = pick([ddp, own, *ranking.rows])
     if best is own and own.efficiency is None:
         break_even = own.iteration / tuned.seconds
         reason = f"This plan reaches a loss sooner only if its efficiency on your model is above {break_even:.2f}."

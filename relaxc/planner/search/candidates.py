@@ -69,7 +69,7 @@ class Candidate:
     checked: CheckedProgram = field(repr=False)
     manifest: Manifest = field(repr=False)
     own: bool = False
-    """Whether the user has asked for this spec. It may then be picked without a measured efficiency."""
+    """Whether this is the user's spec among the suggestions."""
 
     @property
     def asynchronous(self) -> bool:
@@ -108,22 +108,20 @@ class Candidate:
         return total, exact
 
 
-def compiled(name: str, source: Source, settings: Mapping[str, str], workers: int, own: bool = False) -> Candidate:
+def compiled(name: str, source: Source, settings: Mapping[str, str], workers: int) -> Candidate:
     """Compile a candidate, without its kernels.
 
     Raises:
         SpecError: If the spec is wrong, or can't run on this number of workers.
     """
     checked = pipeline.with_worker_counts(pipeline.to_checked(pipeline.to_spec(source, settings)), [workers])
-    return Candidate(name, source, settings, workers, checked, pipeline.to_manifest(checked, "candidate"), own)
+    return Candidate(name, source, settings, workers, checked, pipeline.to_manifest(checked, "candidate"))
 
 
-def compiled_if_valid(
-    name: str, source: Source, settings: Mapping[str, str], workers: int, own: bool = False
-) -> Candidate | None:
+def compiled_if_valid(name: str, source: Source, settings: Mapping[str, str], workers: int) -> Candidate | None:
     """Return the result of `compiled`, or None where it raises an error."""
     try:
-        return compiled(name, source, settings, workers, own)
+        return compiled(name, source, settings, workers)
     except SpecError:
         return None
 

@@ -104,16 +104,16 @@ def choose(source: Source, settings: Mapping[str, str], name: str, target: Targe
     file = parse(source)
     numbers = open_codecs(file)
     if not numbers:
-        alone = compiled(name, source, settings, target.workers, own=True)
+        alone = compiled(name, source, settings, target.workers)
         return Selection(rank([alone], target, by_iteration=True).pick, ())
     chosen = dict.fromkeys(numbers, _smallest_codec(source, numbers, settings, target.workers))
     rankings = []
     for number in numbers:
         texts = {codec: rewritten(file, _edits({**chosen, number: codec})) for codec in CODECS}
-        attempts = [compiled_if_valid(codec, text, settings, target.workers, own=True) for codec, text in texts.items()]
+        attempts = [compiled_if_valid(codec, text, settings, target.workers) for codec, text in texts.items()]
         valid = [each for each in attempts if each is not None]
         # If no codec compiles, compile one of them again to raise its error.
-        valid = valid or [compiled(chosen[number], texts[chosen[number]], settings, target.workers, own=True)]
+        valid = valid or [compiled(chosen[number], texts[chosen[number]], settings, target.workers)]
         rankings.append(rank(valid, target, by_iteration=any(efficiency_of(each, target) is None for each in valid)))
         chosen[number] = rankings[-1].pick.name
     return Selection(rankings[-1].pick, tuple(rankings))

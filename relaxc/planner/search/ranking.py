@@ -72,11 +72,6 @@ class Row(Times):
     def is_rerouted(self) -> bool:
         return self.routed is not self.candidate
 
-    @property
-    def eligible(self) -> bool:
-        """Whether the row may be picked."""
-        return self.efficiency is not None or self.candidate.own
-
 
 @dataclass(frozen=True)
 class Ranking:
@@ -95,22 +90,16 @@ class Ranking:
         first = self.rows[0]
         return replace(first, iteration=first.as_written, routed=first.candidate) if first.is_rerouted else first
 
-    @property
-    def by_time(self) -> list[Row]:
-        """The rows by their time to a loss, the fastest first. Rows that can't be picked come last."""
-        return sorted(self.rows, key=lambda row: (not row.eligible, row.seconds))
-
     def loses_to(self, alone: Times) -> bool:
-        """Whether one worker alone reaches the loss sooner than each row that may be picked."""
-        return alone.efficiency is not None and all(alone.seconds < row.seconds for row in self.rows if row.eligible)
+        """Whether one worker alone reaches the loss sooner than each row."""
+        return alone.efficiency is not None and all(alone.seconds < row.seconds for row in self.rows)
 
 
 def rank(candidates: Sequence[Candidate], target: Target, by_iteration: bool = False) -> Ranking:
     """Predict the plan that `relaxc compile` writes for each candidate, and pick the best.
 
     Args:
-        candidates: The specs to compare, from the most exact to the most relaxed. At least one must have a measured
-            efficiency or be the user's own.
+        candidates: The specs to compare, from the most exact to the most relaxed.
         target: The model, the cluster and the run.
         by_iteration: Whether to ignore the efficiencies, and compare only the times of an iteration.
 
@@ -122,7 +111,7 @@ def rank(candidates: Sequence[Candidate], target: Target, by_iteration: bool = F
         written = _predicted(candidate, target)
         row, efficiency = _on_best_routes(written, target), None if by_iteration else efficiency_of(candidate, target)
         rows.append(replace(row, candidate=candidate, efficiency=efficiency, as_written=written.iteration))
-    return Ranking(tuple(rows), pick([row for row in rows if row.eligible]))
+    return Ranking(tuple(rows), pick(rows))
 
 
 def pick(rows: Sequence[T]) -> T:

@@ -21,8 +21,8 @@ def suggestions(target: Target, own: Candidate | None = None) -> list[Candidate]
     if own is None:
         return found
     if all(each.program_key != own.program_key for each in found):
-        return [*found, own]
-    return [replace(own, name=each.name) if each.program_key == own.program_key else each for each in found]
+        return [*found, replace(own, own=True)]
+    return [replace(own, name=each.name, own=True) if each.program_key == own.program_key else each for each in found]
 
 
 def suggest(target: Target) -> Ranking:
@@ -30,6 +30,6 @@ def suggest(target: Target) -> Ranking:
 
     Example:
         >>> ranking = suggest(Target(profile, parse_network("100Mbps, 1ms"), workers=4, cores=1, steps=1000))
-        >>> ranking.pick.name, [(row.name, row.seconds) for row in ranking.by_time]
+        >>> ranking.pick.name, [(row.name, row.seconds) for row in ranking.rows]
     """
     return rank(suggestions(target), target)

@@ -41,7 +41,7 @@ def test_the_shortest_iteration_loses_if_it_learns_less() -> None:
 @pytest.mark.parametrize(("lowest", "picked"), [(0.6, "allreduce"), (0.9, "local_sgd")])
 def test_a_relaxed_plan_must_win_at_the_low_end_of_its_range(lowest: float, picked: str) -> None:
     ranking = rank([candidate("allreduce"), candidate("local_sgd")], target(table=table(local_sgd=(lowest, 1.0))))
-    assert (ranking.by_time[0].name, ranking.pick.name) == ("local_sgd", picked)
+    assert (min(ranking.rows, key=lambda row: row.seconds).name, ranking.pick.name) == ("local_sgd", picked)
 
 
 def test_an_efficiency_above_one_is_no_reason_to_relax() -> None:
@@ -49,7 +49,8 @@ def test_an_efficiency_above_one_is_no_reason_to_relax() -> None:
 
 
 def test_a_plan_that_never_reaches_the_loss_is_last() -> None:
-    assert suggest(target(table=table(bf16=(0.0, 0.0)))).by_time[-1].name == "bf16"
+    rows = suggest(target(table=table(bf16=(0.0, 0.0)))).rows
+    assert max(rows, key=lambda row: row.seconds).name == "bf16"
 
 
 def test_the_nearest_conditions_are_carried_over_to_the_other_tasks() -> None:
@@ -96,14 +97,6 @@ def test_one_worker_falls_behind_with_more_workers(measured: float, workers: int
     assert alone.seconds == pytest.approx(PROFILE.iteration / wanted)
 
 
-@pytest.mark.parametrize(("own", "picked"), [(False, "bf16"), (True, "signs")])
-def test_only_the_own_spec_is_picked_without_a_measurement(own: bool, picked: str) -> None:
-    signs = replace(candidate("relax gradients { compress = 1bit }"), name="signs", own=own)
-    ranking = rank([candidate("bf16"), signs], target(2))
-    assert min(ranking.rows, key=lambda row: row.iteration).name == "signs"
-    assert ranking.pick.name == picked
-
-
 def test_sent_bytes_add_up_over_statements() -> None:
     assert candidate("allreduce").sent_bytes(PROFILE) == (target().ddp_bytes, True)
     mixed = candidate('relax gradients for "p0.*"\nrelax gradients { compress = bf16 }')
@@ -112,6 +105,7 @@ def test_sent_bytes_add_up_over_statements() -> None:
 
 
 def test_the_table_of_the_library_describes_all_suggestions() -> None:
+    """A suggestion without a measurement would be ranked with an efficiency of 1."""
     assert shipped().of(ALONE)
     for each in suggestions(target(table=None)):
-        assert shipped().matches(each.checked.spec), each.name
+        assert not each.asynchronous and efficiency_of(each, target(table=None)), each.name
