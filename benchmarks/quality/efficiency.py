@@ -46,8 +46,8 @@ def share_of_bytes(run: Run, outcomes: Outcomes) -> float:
         return 0.0
     profile = profile_of(run.task)
     plan, ddp = (compiled(spec, read_spec(spec), {}, run.workers) for spec in (spec_of(run), DDP))
-    sent = outcomes[run].bytes_per_step if plan.asynchronous else plan.sent_bytes(profile)[0]
-    return float(f"{sent / ddp.sent_bytes(profile)[0]:.3g}")
+    sent = outcomes[run].bytes_per_step if plan.asynchronous else plan.sent_bytes(profile).size
+    return float(f"{sent / ddp.sent_bytes(profile).size:.3g}")
 
 
 def table(outcomes: Outcomes) -> dict[str, object]:

@@ -9,6 +9,7 @@ from textwrap import indent
 from relaxc.compiler.analysis.async_blocks import async_blocks_of
 from relaxc.compiler.analysis.staleness import max_rounds_in_flight, stability_limit
 from relaxc.compiler.analysis.summary import BodySummary, summarize
+from relaxc.compiler.codegen.plan import emit
 from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.printer import print_program, print_selector, print_topology
 from relaxc.compiler.ir.program import Body, Program, State
@@ -16,14 +17,20 @@ from relaxc.compiler.ir.replication import phase_blocks_of
 from relaxc.compiler.passes.overlap import BY_BUCKET, describe_overlap
 from relaxc.compiler.spec.spec import Cluster
 from relaxc.kinds import ExchangeKind, OperationKind, Shape, Stage
-from relaxc.planner.cost import spec_traffic
+from relaxc.manifest import Manifest
+from relaxc.planner.cost import spec_exchanges
 from relaxc.planner.cost.exchange_text import describe_exchange, describe_staleness
-from relaxc.planner.cost.spec_traffic import Sent
+from relaxc.planner.cost.spec_exchanges import Sent
+from relaxc.planner.cost.statement_bytes import MATRIX, first_iteration, schedule_statement
 from relaxc.protocol.collectives.routes import NEIGHBOURLY
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.registry import base_period, period, unsupported_size
 from relaxc.protocol.topology.spectrum import LARGEST_GRAPH
 from relaxc.protocol.topology.topology import Topology
+from relaxc.schedule.ddp import ddp_bytes
+from relaxc.schedule.mean_bytes import bytes_by_local_size, mean_bytes
+from relaxc.schedule.module_waits import can_defer_by_bucket
+from relaxc.schedule.plan_schedule import Schedule
 from relaxc.units import format_bytes
 
 FEEDBACK = {
@@ -73,12 +80,12 @@ def explain(
 ) -> str:
     """Explain each statement of a spec.
 
-    Costs are shown for each number of `workers`. Spectra of topologies, which import numpy, are shown for each number
-    in `analyzed`.
+    Costs are shown for each number of `workers`, and spectra of topologies for each number in `analyzed`.
     """
+    manifest = emit(program, paths, summaries, "", parameters=()).manifest  # without parameters, no kernels are made
     statements = zip(program.bodies, paths.bodies, summaries, strict=True)
     text = "\n\n".join(
-        "\n".join(_statement(program, body, path, summary, number, workers, analyzed))
+        "\n".join(_statement(program, manifest, body, path, summary, number, workers, analyzed))
         for number, (body, path, summary) in enumerate(statements, 1)
     ) + "\n"  # fmt: skip
     if sum(any(path.overlap for path in body.paths) for body in paths.bodies) > 1:
@@ -99,12 +106,13 @@ def explain_memory(
     parameters: Sequence[Parameter] | None = None,
 ) -> str:  # fmt: skip
     """A table of the GPU memory of the whole spec, for `parameters` or else for GPT-2."""
-    from relaxc.compiler.codegen.plan import emit
     from relaxc.planner.cost.memory_text import describe_memory, gpt2_parameters
 
     manifest = emit(program, paths, summaries, "", parameters or gpt2_parameters()).manifest
     possible = [
-        count for count in workers if not any(spec_traffic.impossible_counts(body, [count]) for body in program.bodies)
+        count
+        for count in workers
+        if not any(spec_exchanges.impossible_counts(body, [count]) for body in program.bodies)
     ]
     return f"\n{describe_memory(manifest, parameters, possible)}"
 
@@ -118,8 +126,8 @@ def explain_cluster(cluster: Cluster) -> str:
 
 
 def _statement(
-    program: Program, body: Body, paths: PathBody, summary: BodySummary, number: int, workers: Sequence[int],
-    analyzed: Sequence[int],
+    program: Program, manifest: Manifest, body: Body, paths: PathBody, summary: BodySummary, number: int,
+    workers: Sequence[int], analyzed: Sequence[int],
 ) -> Iterator[str]:  # fmt: skip
     text = "" if body.span is None else " ".join(body.span.text.split())
     yield f"statement {number}: {text}"
@@ -131,13 +139,12 @@ def _statement(
     for phase_block in phase_blocks_of(body.statements):
         yield from _exchanges(body, phase_block)
     yield from _schedule(paths)
-    yield from _overlap(paths)
+    yield from _overlap(paths, manifest)
     yield from _states(body.states)
     yield f"  staleness: {describe_staleness(body, summary)}"
     yield from _replicas(summary)
     yield from _topologies(body, analyzed)
-    for phase_block in phase_blocks_of(body.statements):
-        yield from _costs(body, phase_block, workers)
+    yield from _costs(manifest, body, number, workers)
 
 
 def _program(program: Program, body: Body, number: int) -> str:
@@ -150,7 +157,7 @@ def _program(program: Program, body: Body, number: int) -> str:
 
 
 def _exchanges(body: Body, phase_block: str) -> Iterator[str]:
-    sent, asynchronous = spec_traffic.sent_in(body, phase_block), async_blocks_of(body.statements).exchanges
+    sent, asynchronous = spec_exchanges.sent_in(body, phase_block), async_blocks_of(body.statements).exchanges
     if phase_block:
         yield f"  in phase {phase_block}:" + ("" if sent else " no exchange")
     for each in sent:
@@ -193,15 +200,16 @@ def _schedule(paths: PathBody) -> Iterator[str]:
         yield from (f"    {line}" for line in lines)
 
 
-def _overlap(paths: PathBody) -> Iterator[str]:
+def _overlap(paths: PathBody, manifest: Manifest) -> Iterator[str]:
     """For each exchange, the computation that it overlaps with, or why it can't overlap."""
+    can_defer = all(can_defer_by_bucket(body.program) for body in manifest.bodies if body.program is not None)
     lines: dict[str, None] = {}
     if paths.gradient is not None:
         later = ", and with the iterations until its result is applied" if paths.gradient.delay else ""
         lines[f"the gradient exchange {BY_BUCKET}{later}"] = None
     for path in paths.paths:
         for number in path.numbers_of(OperationKind.START):
-            lines[f"{_name(paths, number)} {describe_overlap(paths, path, number)}"] = None
+            lines[f"{_name(paths, number)} {describe_overlap(paths, path, number, can_defer)}"] = None
     if lines:
         yield "  overlap:"
         yield from (f"    {line}" for line in lines)
@@ -242,13 +250,13 @@ def _replicas(summary: BodySummary) -> Iterator[str]:
 
 
 def _topologies(body: Body, analyzed: Sequence[int]) -> Iterator[str]:
-    topologies = dict.fromkeys(e.topology for e in spec_traffic.all_exchanges(body) if e.topology is not None)
-    mixed = {e.topology for e in spec_traffic.all_exchanges(body) if e.kind == ExchangeKind.MIX}
+    topologies = dict.fromkeys(e.topology for e in spec_exchanges.all_exchanges(body) if e.topology is not None)
+    mixed = {e.topology for e in spec_exchanges.all_exchanges(body) if e.kind == ExchangeKind.MIX}
     min_eigenvalue = summarize(body).min_eigenvalue
     for topology in topologies:
         delay = max_rounds_in_flight(body) if topology in mixed else 0
         for count in (count for count in analyzed if count <= LARGEST_GRAPH):
-            yield from _topology(spec_traffic.topology_among(topology, count), count, delay, min_eigenvalue)
+            yield from _topology(spec_exchanges.topology_among(topology, count), count, delay, min_eigenvalue)
             yield from _decoding_range(body, topology, count)
 
 
@@ -296,7 +304,7 @@ def _decoding_range(body: Body, topology: Topology, workers: int) -> Iterator[st
 
     if unsupported_size(topology, workers) is not None or not connected(topology, workers):
         return
-    for codec in spec_traffic.near_codecs(body, topology):
+    for codec in spec_exchanges.near_codecs(body, topology):
         if (distance := largest_distance(codec)) is not None:
             bound = distance * spectral_gap(topology, workers) / 2
             yield f"    note[RX0366]: {codec.text} decodes right while neighbours differ by less than {distance:.3g};"
@@ -306,28 +314,36 @@ def _decoding_range(body: Body, topology: Topology, workers: int) -> Iterator[st
 # --- costs
 
 
-def _costs(body: Body, phase_block: str, workers: Sequence[int]) -> Iterator[str]:
-    when = f" in phase {phase_block}" if phase_block else ""
-    sent = spec_traffic.sent_in(body, phase_block)
-    shape = ", in one square matrix" if any(each.exchange.matrix_rank for each in sent) else ""
-    yield f"  per million f32 parameters{shape} and worker{when}:"
-    yield "    workers   sent per iteration   of f32   times encoded"
+def _costs(manifest: Manifest, body: Body, number: int, workers: Sequence[int]) -> Iterator[str]:
+    """A table for each `phase` block, with a row for each number of workers."""
     too_many = {
         count: f"not counted for more than {LARGEST_GRAPH} workers" for count in workers if count > LARGEST_GRAPH
     }
-    impossible = too_many | spec_traffic.impossible_counts(body, workers)
-    possible = [count for count in workers if count not in impossible]
-    for count in possible:
-        size, exact = spec_traffic.per_iteration(body, phase_block, count)
-        plain = round(spec_traffic.all_reduce_bytes(count))
+    impossible = too_many | spec_exchanges.impossible_counts(body, workers)
+    schedules = [schedule_statement(manifest, number - 1, count) for count in workers if count not in impossible]
+    for phase_block in phase_blocks_of(body.statements):
+        yield from _bytes_table(body, phase_block, schedules)
+        yield from (line for schedule in schedules for line in _bytes_of_nodes(schedule))
+        yield from (f"    {count:>7}   {why}" for count, why in impossible.items())
+
+
+def _bytes_table(body: Body, phase_block: str, schedules: Sequence[Schedule]) -> Iterator[str]:
+    when = f" in phase {phase_block}" if phase_block else ""
+    sent = spec_exchanges.sent_in(body, phase_block)
+    shape = ", in one square matrix" if any(each.exchange.matrix_rank for each in sent) else ""
+    yield f"  per million f32 parameters{shape} and worker{when}:"
+    yield "    workers   sent per iteration   of f32   times encoded"
+    for schedule in schedules:
+        size, is_limit = mean_bytes(schedule, first_iteration(body, phase_block))
+        plain = ddp_bytes([MATRIX], schedule.workers)
         share = f"{100 * size / plain:.0f} %" if plain else "-"
-        encodings = max((spec_traffic.roundings(each, count) for each in sent), default=0)
-        amount = format_bytes(size) if exact else f"up to {format_bytes(size)}"
-        yield f"    {count:>7}   {amount:>18}   {share:>6}   {encodings:>13}"
-    for count in possible:
-        for local_size, (between, within) in spec_traffic.bytes_by_local_size(body, count).items():
-            amounts = f"{format_bytes(round(between))} between nodes and {format_bytes(round(within))} within a node"
-            nodes = f"nodes of {local_size} worker{'s' if local_size > 1 else ''}"
-            yield f"    {count:>7}   on {nodes} an exchange sends {amounts}"
-    for count, why in impossible.items():
-        yield f"    {count:>7}   {why}"
+        encodings = max((spec_exchanges.roundings(each, schedule.workers) for each in sent), default=0)
+        amount = f"up to {format_bytes(size)}" if is_limit else format_bytes(size)
+        yield f"    {schedule.workers:>7}   {amount:>18}   {share:>6}   {encodings:>13}"
+
+
+def _bytes_of_nodes(schedule: Schedule) -> Iterator[str]:
+    for local_size, (between, within) in bytes_by_local_size(schedule).items():
+        amounts = f"{format_bytes(between)} between nodes and {format_bytes(within)} within a node"
+        nodes = f"nodes of {local_size} worker{'s' if local_size > 1 else ''}"
+        yield f"    {schedule.workers:>7}   on {nodes} an exchange sends {amounts}"

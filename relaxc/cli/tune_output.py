@@ -62,8 +62,9 @@ def _quoted(entry: Times) -> str:
 
 
 def _figures(entry: Times, target: Target) -> list[str]:
-    size, exact = entry.routed.sent_bytes(target.profile) if isinstance(entry, Row) else (0, True)
-    share = f"{'' if exact else '< '}{100 * size / target.ddp_bytes:.3g} %"
+    local_size = target.network.per_machine
+    size, is_limit = entry.routed.sent_bytes(target.profile, local_size) if isinstance(entry, Row) else (0, False)
+    share = f"{'< ' if is_limit else ''}{100 * size / target.ddp_bytes:.3g} %"
     if (known := entry.efficiency) is None:
         return ["", "", format_seconds(entry.iteration), "not measured", share]
     mean, shortest, longest = (_duration(s * target.steps) for s in (entry.seconds, entry.shortest, entry.longest))

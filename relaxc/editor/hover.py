@@ -14,11 +14,16 @@ from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source, Span
 from relaxc.editor.diagnostics import check_file
 from relaxc.errors import RelaxError
-from relaxc.planner.cost import spec_traffic
+from relaxc.manifest import Manifest
+from relaxc.planner.cost import spec_exchanges
 from relaxc.planner.cost.exchange_text import describe_staleness
 from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
+from relaxc.planner.cost.statement_bytes import MATRIX, first_iteration, schedule_statement
 from relaxc.protocol.parameters import Parameter, assign
 from relaxc.protocol.topology.spectrum import LARGEST_GRAPH
+from relaxc.schedule.ddp import ddp_bytes
+from relaxc.schedule.mean_bytes import mean_bytes
+from relaxc.schedule.plan_schedule import Schedule
 
 DEFAULT_WORKERS = 4
 """The number of workers of a spec without a `cluster`. The library's page uses the same number."""
@@ -47,11 +52,10 @@ def _lines(checked: CheckedProgram, number: int) -> Iterator[str]:
     workers = min(declared, MOST_WORKERS)
     yield f"With {workers} worker{'s' if workers > 1 else ''}, for each worker and f32 parameter:"
     yield ""
-    if why := spec_traffic.impossible_counts(body, [workers]).get(workers):
+    if why := spec_exchanges.impossible_counts(body, [workers]).get(workers):
         yield f"- **Not possible:** {why}"
     else:
-        yield from (_sent(body, phase_block, workers) for phase_block in phase_blocks_of(body.statements))
-        yield f"- **Memory:** {_memory(checked, number, workers)}"
+        yield from _figures(checked, number, workers)
     yield f"- **Staleness:** {describe_staleness(body, checked.facts[number])}"
     yield ""
     if workers < declared:
@@ -60,28 +64,38 @@ def _lines(checked: CheckedProgram, number: int) -> Iterator[str]:
         yield "`cluster { workers = ... }` sets the number of workers, and `relaxc explain --model` counts your model."
 
 
-def _sent(body: Body, phase_block: str, workers: int) -> str:
-    size, is_known = spec_traffic.per_iteration(body, phase_block, workers)
-    of_ddp = spec_traffic.all_reduce_bytes(workers)
+def _figures(checked: CheckedProgram, number: int, workers: int) -> Iterator[str]:
+    """Describe the bytes and the memory of a plan with only this statement."""
+    bodies = checked.program.bodies
+    program = Program((replace(bodies[number], selector=None),))
+    try:
+        manifest = pipeline.to_manifest(replace(checked, program=program, facts=(checked.facts[number],)), "")
+    except RelaxError as error:
+        yield f"- **Bytes and memory:** unknown, since {error.message}"
+        return
+    schedule = schedule_statement(manifest, 0, workers)
+    for phase_block in phase_blocks_of(bodies[number].statements):
+        yield _sent(bodies[number], phase_block, schedule)
+    yield f"- **Memory:** {_memory(manifest, bodies, number, workers)}"
+
+
+def _sent(body: Body, phase_block: str, schedule: Schedule) -> str:
+    size, is_limit = mean_bytes(schedule, first_iteration(body, phase_block))
+    of_ddp = ddp_bytes([MATRIX], schedule.workers)
     has_phases = phase_blocks_of(body.statements) != ("",)
     when = f" in phase {phase_block}" if phase_block else " after the phases" if has_phases else ""
-    amount = f"{'' if is_known else 'up to '}{size / spec_traffic.MILLION:.3g} bytes per iteration"
+    amount = f"{'up to ' if is_limit else ''}{size / MATRIX.elements:.3g} bytes per iteration"
     share = f" ({100 * size / of_ddp:.3g} % of DDP's)" if of_ddp else ""
-    is_low_rank = any(sent.exchange.matrix_rank for sent in spec_traffic.sent_in(body, phase_block))
+    is_low_rank = any(sent.exchange.matrix_rank for sent in spec_exchanges.sent_in(body, phase_block))
     return f"- **Sent{when}:** {amount}{share}{', for a matrix of 1000 × 1000' if is_low_rank else ''}"
 
 
-def _memory(checked: CheckedProgram, number: int, workers: int) -> str:
-    """Describe the memory of a plan with only this statement, for the parameters of GPT-2 that it governs."""
-    model, bodies = gpt2_parameters(), checked.program.bodies
+def _memory(manifest: Manifest, bodies: Sequence[Body], number: int, workers: int) -> str:
+    """Describe the memory of `manifest`, for the parameters of GPT-2 that statement `number` governs."""
+    model = gpt2_parameters()
     owners = assign([body.selector for body in bodies], model)
     governed = [parameter for parameter, owner in zip(model, owners, strict=True) if owner == number]
-    program = Program((replace(bodies[number], selector=None),))
-    alone = replace(checked, program=program, facts=(checked.facts[number],))
-    try:
-        *_, total = bytes_per_parameter(pipeline.to_manifest(alone, ""), governed or model, workers)
-    except RelaxError as error:
-        return f"unknown, since {error.message}"
+    *_, total = bytes_per_parameter(manifest, governed or model, workers)
     return f"{total:.1f} bytes on a GPU (DDP adds 4), {_describe_model(governed, model)}"
 
 

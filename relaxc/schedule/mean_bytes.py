@@ -1,47 +1,169 @@
-"""The bytes that a worker sends in an average iteration of a long run."""
+"""The bytes that a worker sends in an average iteration. The log, `explain`, `tune` and editors all show this count.
+
+Headers of the transport are not counted, and neither are blocks that are sent again after a decode check.
+"""
 
 from __future__ import annotations
 
+import math
+import sys
+from collections import Counter
+from collections.abc import Callable
+from functools import cache
+from typing import NamedTuple
+
 from relaxc.kinds import ControlKind
-from relaxc.manifest import ProgramPlan, predicates_of
+from relaxc.manifest import ExchangePlan, ProgramPlan, predicates_of
+from relaxc.protocol.collectives.operations import Send
+from relaxc.protocol.collectives.routes import route_of
 from relaxc.protocol.scalar_expressions import evaluate
-from relaxc.schedule.peers import PeerSchedule
-from relaxc.schedule.plan_schedule import Schedule
+from relaxc.protocol.topology.registry import base_period, has_dynamic_pairs, local_size_of, rows
+from relaxc.protocol.topology.topology import Topology, from_plain
+from relaxc.schedule.actions import Chunks
+from relaxc.schedule.peers import Peers, PeerSchedule
+from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket
+from relaxc.schedule.routes import is_gathered, phases_of, pieces_of
+from relaxc.schedule.transfers import members_of
 
 
-def mean_bytes(schedule: Schedule) -> tuple[float, bool]:
-    """Return the bytes on the link for each iteration after a warm-up, and whether they are only an upper limit.
+class MeanBytes(NamedTuple):
+    """The bytes on the link for each iteration."""
 
-    They are a limit if only a run can tell how often an exchange starts: it is asynchronous, or its period changes.
+    size: float
+    is_limit: bool
+    """Whether `size` is only an upper limit, since an exchange is asynchronous or its period changes."""
+
+
+def mean_bytes(schedule: Schedule, iteration: float = math.inf) -> MeanBytes:
+    """Return the mean over all workers and rounds. The schedule may belong to any rank.
+
+    The count is for the `phase` block that contains `iteration`. The default is the time after any warm-up.
     """
-    total, is_limit = float(schedule.sent_bytes), False
-    for bucket in schedule.program_buckets:
-        shares, has_changing_period = _block_shares(bucket.program, schedule.workers)
+    return _per_iteration(schedule, iteration, lambda bucket, number: sum(_mean_sends(bucket, number, 1).values()))
+
+
+def own_mean_bytes(schedule: Schedule) -> MeanBytes:
+    """Return the bytes of the schedule's own rank after any warm-up, with the peers of its first round."""
+    return _per_iteration(schedule, math.inf, _own_bytes)
+
+
+def bytes_by_local_size(schedule: Schedule) -> dict[int, tuple[float, float]]:
+    """Return the mean bytes of a worker to other nodes and within its node, if each exchange runs once.
+
+    Only exchanges whose route or topology distinguishes nodes are counted. The keys are their local sizes.
+    """
+    by_size: dict[int, tuple[float, float]] = {}
+    for bucket in schedule.buckets:
         for number, transfer in enumerate(bucket.program.transfers):
-            first = bucket.first_round[number]
-            peers = PeerSchedule(transfer.exchange, schedule.workers, schedule.rank, seed=0)
-            if peers.candidates and (pair := peers.peers_among(0, peers.candidates[:1])):  # ready_pairs meets one
-                first = bucket.schedule(number, pair)
-            total += shares[transfer.block] * first.sent_bytes
-            is_limit |= has_changing_period or transfer.asynchronous
-    return total, is_limit
+            if (local_size := _local_size(transfer.exchange)) is not None:
+                between, within = by_size.get(local_size, (0.0, 0.0))
+                sent = _mean_sends(bucket, number, local_size)
+                by_size[local_size] = between + sent.get(True, 0), within + sent.get(False, 0)
+    return by_size
 
 
-def _block_shares(program: ProgramPlan, workers: int) -> tuple[dict[int, float], bool]:
-    """Return the share of the iterations in which each block runs, and whether some period changes.
+def _local_size(exchange: ExchangePlan) -> int | None:
+    if exchange.topology is not None:
+        return local_size_of(from_plain(exchange.topology))
+    if exchange.codec is None or is_gathered(exchange):
+        return None
+    route = route_of(exchange.route)
+    return route.local_size if route.name == "hierarchy" else None
 
-    A period that changes counts as 1.
+
+def _per_iteration(
+    schedule: Schedule, iteration: float, bytes_of: Callable[[ScheduledBucket, int], float]
+) -> MeanBytes:
+    """Add up the transfers of all buckets. `bytes_of` takes a bucket and the number of a transfer."""
+    total, is_limit = 0.0 if schedule.used_parameters is None else schedule.used_parameters.sent, False
+    for bucket in schedule.buckets:
+        shares = _block_shares(bucket.program, schedule.workers, iteration)
+        for number, transfer in enumerate(bucket.program.transfers):
+            share, has_changing_period = shares[transfer.block]
+            if share:
+                total += share * bytes_of(bucket, number)
+                is_limit |= has_changing_period or transfer.asynchronous
+    return MeanBytes(total, is_limit)
+
+
+def _block_shares(program: ProgramPlan, workers: int, iteration: float) -> dict[int, tuple[float, bool]]:
+    """Return for each block the share of the iterations in which it runs, and whether its period changes.
+
+    A period that changes counts as 1. Of the `phase` blocks inside another block, only an endless one runs.
     """
     predicates = predicates_of(program.control)
-    shares, has_changing_period = {0: 1.0}, False
+    shares = {0: (1.0, False)}
     for step in predicates:
-        share = shares[0 if step.parent < 0 else predicates[step.parent].block]
-        if step.kind == ControlKind.PHASE and step.end is not None:
-            share = 0.0
+        share, has_changing_period = shares[0 if step.parent < 0 else predicates[step.parent].block]
+        if step.kind == ControlKind.PHASE:
+            run = iteration if step.parent < 0 else math.inf
+            share *= step.first <= run and (step.end is None or run < step.end)
         elif step.kind == ControlKind.EVERY:
             try:
                 share /= max(1.0, evaluate(step.value, {"workers": float(workers)}))
             except KeyError:  # the period reads a state or the iteration
                 has_changing_period = True
-        shares[step.block] = share
-    return shares, has_changing_period
+        shares[step.block] = share, has_changing_period
+    return shares
+
+
+# --- one run of a transfer
+
+
+def _own_bytes(bucket: ScheduledBucket, number: int) -> float:
+    peers = PeerSchedule(bucket.program.transfers[number].exchange, bucket.workers, bucket.rank, seed=0)
+    return _bytes_to_one_peer(bucket, number) if peers.candidates else bucket.first_round[number].sent_bytes
+
+
+def _bytes_to_one_peer(bucket: ScheduledBucket, number: int) -> int:
+    peer = (bucket.rank + 1) % bucket.workers
+    return bucket.schedule(number, Peers((peer,), (peer,))).sent_bytes
+
+
+def _mean_sends(bucket: ScheduledBucket, number: int, local_size: int) -> dict[bool, float]:
+    """Return the mean bytes of a worker to other nodes (True) and within its node (False).
+
+    The other ranks are not scheduled, since this would take minutes for a thousand workers.
+    """
+    exchange = bucket.program.transfers[number].exchange
+    if exchange.topology is not None:
+        size = _bytes_to_one_peer(bucket, number)
+        peers = _mean_peers(from_plain(exchange.topology), bucket.workers, local_size)
+        return {is_remote: count * size for is_remote, count in peers.items()}
+    if exchange.codec is None or is_gathered(exchange):  # all workers send the same
+        return {True: bucket.first_round[number].sent_bytes}
+    return _sends_with_equal_chunks(bucket, number, local_size)
+
+
+@cache
+def _mean_peers(topology: Topology, workers: int, local_size: int) -> dict[bool, float]:
+    """Return the mean number of a worker's peers on other nodes (True) and on its own node (False) in a round."""
+    if has_dynamic_pairs(topology):
+        return {True: 1.0}
+    rounds = base_period(topology, workers)
+    counts = Counter(
+        peer // local_size != rank // local_size
+        for round in range(rounds)
+        for rank, row in enumerate(rows(topology, workers, round, 0))
+        for peer, _ in row
+        if peer != rank
+    )
+    return {is_remote: count / (rounds * workers) for is_remote, count in counts.items()}
+
+
+def _sends_with_equal_chunks(bucket: ScheduledBucket, number: int, local_size: int) -> dict[bool, float]:
+    """Count the sends of this rank on a route with owners, as if all workers owned equally much.
+
+    The result is the mean of all workers, since a route treats all ranks and all chunks alike.
+    """
+    transfer, workers = bucket.program.transfers[number], bucket.workers
+    exchange, members = transfer.exchange, members_of(transfer, bucket.members)
+    assert exchange.codec is not None
+    owned = [chunk for piece in pieces_of(exchange, members, workers, piece_bytes=sys.maxsize) for chunk in piece]
+    chunks = Chunks(owned, exchange.codec.layout, members[0].real_bytes)
+    sizes = {exact: sum(chunks.bytes(exact)) / workers for exact in (False, True)}
+    phases, _ = phases_of(exchange, workers, bucket.rank)
+    sent = {False: 0.0, True: 0.0}
+    for send in (operation for phase in phases for operation in phase if isinstance(operation, Send)):
+        sent[send.peer // local_size != bucket.rank // local_size] += sizes[send.message.exact]
+    return sent

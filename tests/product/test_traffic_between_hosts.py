@@ -15,7 +15,8 @@ from relaxc import pipeline
 from relaxc.cli.explain import explain
 from relaxc.compiler.syntax.source import Source
 from relaxc.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
-from relaxc.planner.cost.spec_traffic import routed_bytes, sent_in
+from relaxc.planner.cost.statement_bytes import schedule_statement
+from relaxc.schedule.mean_bytes import bytes_by_local_size
 from relaxc.units import format_bytes
 
 HOSTS, INNER, ITERATIONS = 2, 2, 10
@@ -82,8 +83,7 @@ def test_explain_predicts_the_bytes_between_hosts(hosts: Hosts) -> None:
     for spec in SPECS.values():
         relaxc.compile(spec)  # fill the cache before the workers start
     typed = pipeline.to_checked(pipeline.to_spec(Source("spec", SPECS["hierarchy"]), {}))
-    (sent,) = sent_in(typed.program.bodies[0], "")
-    each = routed_bytes(sent, HOSTS * INNER)[True]
+    each, _ = bytes_by_local_size(schedule_statement(pipeline.to_manifest(typed, ""), 0, HOSTS * INNER))[INNER]
     shown = explain(typed.program, pipeline.to_paths(typed.program), typed.facts, [HOSTS * INNER])
     assert f"on nodes of {INNER} workers an exchange sends {format_bytes(each)} between nodes" in shown
     for found in crossed(hosts, SPECS["hierarchy"], 29501):

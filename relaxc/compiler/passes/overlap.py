@@ -20,6 +20,7 @@ from relaxc.manifest import WEIGHT, OperationPlan, PathPlan
 from relaxc.protocol import scalar_expressions
 
 BY_BUCKET = "overlaps with the backward pass, bucket by bucket"
+WITH_NEXT_FORWARD = "with `--sample`, `--network` and `--workers` it overlaps with the next forward pass"
 
 
 @dataclass(frozen=True)
@@ -44,8 +45,11 @@ def with_overlap(body: PathBody, path: PathPlan) -> PathPlan:
     return replace(path, stages=path.stages | {first.stage: operations})
 
 
-def describe_overlap(body: PathBody, path: PathPlan, number: int) -> str:
-    """Say with which computation transfer `number` overlaps on this path, or why it can't. Its name is left out."""
+def describe_overlap(body: PathBody, path: PathPlan, number: int, can_defer: bool) -> str:
+    """Say with which computation transfer `number` overlaps on this path, or why it can't. Its name is left out.
+
+    `can_defer` tells whether the plan can leave its deferred stage to the next forward pass.
+    """
     transfer, obstacle = body.transfers[number], _obstacle(body, path, number)
     started, finished = (_stage_of(path, kind, number) for kind in (OperationKind.START, OperationKind.FINISH))
     if finished is None or transfer.asynchronous:
@@ -53,7 +57,7 @@ def describe_overlap(body: PathBody, path: PathPlan, number: int) -> str:
     if started == Stage.START and finished != Stage.START:
         return "overlaps with the forward and the backward pass"
     if obstacle:
-        later = "; with `--sample` it overlaps with the next forward pass" if finished == Stage.DEFERRED else ""
+        later = f"; {WITH_NEXT_FORWARD}" if can_defer and finished == Stage.DEFERRED else ""
         return f"can't overlap with the backward pass: {obstacle}{later}"
     factor = " (the first factor only, since the second is computed from it)" if transfer.exchange.matrix_rank else ""
     if started == Stage.BACKWARD:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from relaxc.compiler.analysis.summary import BodySummary
 from relaxc.compiler.ir.program import ASYNC, EXACT, Body
-from relaxc.planner.cost.spec_traffic import Sent, is_with_neighbours, native_gradient
+from relaxc.planner.cost.spec_exchanges import Sent, is_with_neighbours, native_gradient
 from relaxc.protocol.collectives.operations import WHEN
 from relaxc.protocol.collectives.routes import route_of, route_with_local_size
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import astuple, replace
 
 from relaxc.manifest import Manifest
-from relaxc.planner.cost.spec_traffic import default_local_size
+from relaxc.planner.cost.spec_exchanges import default_local_size
 from relaxc.protocol.parameters import Parameter, assign
 from relaxc.schedule.memory_use import MemoryUse, count_memory
 from relaxc.schedule.nodes import manifest_with_local_size

@@ -12,19 +12,19 @@ from relaxc import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.check.check import check
 from relaxc.compiler.check.rewrite import Edits, edited, open_routes, rewritten
-from relaxc.compiler.ir.replication import phase_blocks_of
 from relaxc.compiler.syntax.diagnostics import SpecError
 from relaxc.compiler.syntax.parser import parse
 from relaxc.compiler.syntax.source import Source
 from relaxc.manifest import Manifest, encode
 from relaxc.planner.cost.network import Network
-from relaxc.planner.cost.spec_traffic import REAL_BYTES, per_iteration
 from relaxc.planner.predict.forecast import parameters_of
 from relaxc.planner.profile.profile import Profile
 from relaxc.planner.search import measurements
-from relaxc.protocol.parameters import assign
 from relaxc.schedule.control_flow import ASYNC
 from relaxc.schedule.ddp import ddp_bytes
+from relaxc.schedule.mean_bytes import MeanBytes, mean_bytes
+from relaxc.schedule.nodes import manifest_with_local_size
+from relaxc.schedule.plan_schedule import schedule_plan
 from relaxc.schedule.routes import other_routes
 
 DEFAULT_STEPS = 1000
@@ -91,21 +91,10 @@ class Candidate:
             found += [compiled_if_valid(self.name, text, self.settings, self.workers) for text in texts]
         return [each for each in found if each is not None]
 
-    def sent_bytes(self, profile: Profile) -> tuple[int, bool]:
-        """Return the bytes that a worker sends in an average iteration of the last `phase` block, and whether that is
-        exact.
-
-        The number is an upper bound if it is decided at run time which iterations have an exchange.
-        """
-        parameters, bodies = parameters_of(profile), self.checked.program.bodies
-        governing = assign([body.selector for body in bodies], parameters)
-        total, exact = 0, True
-        for number, body in enumerate(bodies):
-            elements = sum(p.bytes for p, of in zip(parameters, governing, strict=True) if of == number) // REAL_BYTES
-            if elements:
-                size, known = per_iteration(body, phase_blocks_of(body.statements)[-1], self.workers, elements)
-                total, exact = total + size, exact and known
-        return total, exact
+    def sent_bytes(self, profile: Profile, local_size: int = 1) -> MeanBytes:
+        """Return the bytes that a worker sends in an average iteration after any warm-up."""
+        manifest = manifest_with_local_size(self.manifest, local_size)
+        return mean_bytes(schedule_plan(manifest, parameters_of(profile), self.workers, rank=0))
 
 
 def compiled(name: str, source: Source, settings: Mapping[str, str], workers: int) -> Candidate:

@@ -11,10 +11,8 @@ is also received in the very next phase, and in the order in which it was sent.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import NamedTuple
 
 from relaxc.kinds import ExchangeKind
 
@@ -135,13 +133,6 @@ RouteOperation = Run | Send | Receive
 Phase = tuple[RouteOperation, ...]
 
 
-class SendCount(NamedTuple):
-    """A kind of message: uncompressed or not, and to another node or not."""
-
-    exact: bool
-    across: bool
-
-
 @dataclass(frozen=True)
 class Route:
     """How a mean or sum is exchanged."""
@@ -179,16 +170,6 @@ class Route:
         """The kernels of a "mean" or "sum". A sum has the same kernels without the division."""
         kernels = self.mean_kernels(feedback)
         return kernels if kind == ExchangeKind.MEAN else tuple(replace(k, averages=False) for k in kernels)
-
-    def sends(self, workers: int) -> Counter[SendCount]:
-        """Count the chunks that all workers send."""
-        return Counter(
-            SendCount(operation.message.exact, rank // self.local_size != operation.peer // self.local_size)
-            for rank in range(workers)
-            for phase in self.phases(rank, workers)
-            for operation in phase
-            if isinstance(operation, Send)
-        )
 
 
 WHEN = "as soon as the gradients of a bucket are ready, each worker"

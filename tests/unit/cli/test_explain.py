@@ -126,13 +126,13 @@ def test_states_and_the_timing_of_exchanges_are_listed() -> None:
     assert "the mix over ring" in shown and " starts: " in shown and " completes: " in shown
 
 
-def test_explain_without_spectra_imports_neither_numpy_nor_torch() -> None:
+def test_explain_imports_no_torch() -> None:
     program = (
         "import sys\nfrom relaxc import pipeline\nfrom relaxc.cli.explain import explain\n"
         "from relaxc.compiler.syntax.source import Source\n"
         "t = pipeline.to_checked(pipeline.to_spec(Source('s', 'relax weights'), {}))\n"
         "explain(t.program, pipeline.to_paths(t.program), t.facts, [4])\n"
-        "print({'numpy', 'torch'} & set(sys.modules))"
+        "print({'torch'} & set(sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, text=True)
     assert done.stdout == "set()\n"
@@ -181,3 +181,11 @@ def test_traffic_of_a_hierarchical_mix() -> None:
 )
 def test_overlap_is_explained(statements: str, text: str) -> None:
     assert text in explained(f"algorithm a() {{ state m = 0  {statements} }}\nrelax with a")
+
+
+def test_an_overlap_with_the_next_forward_pass_is_promised_only_where_all_statements_allow_it() -> None:
+    """`dpsgd` begins an iteration with an exchange, which needs all weights."""
+    promise = "with `--sample`, `--network` and `--workers` it overlaps with the next forward pass"
+    assert promise in explained("relax with dpsgd_atc")
+    assert "overlaps with the next forward" not in explained("relax with dpsgd for ndim < 2\nrelax with dpsgd_atc")
+    assert "overlaps with the next forward" not in explained("relax with sgp")

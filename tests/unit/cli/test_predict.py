@@ -12,6 +12,7 @@ from efficiencies import table
 
 from relaxc.cli import main
 from relaxc.manifest import decode
+from relaxc.schedule.module_waits import weight_readers
 from relaxc.schedule.timeline import LANES
 
 MODEL = """
@@ -296,3 +297,14 @@ def test_several_connections_need_a_known_network(folder: Path, capsys: pytest.C
     assert decode((folder / "plan" / "manifest.json").read_bytes()).connections == 8
     assert status("explain", "s.relax", *ON, *lossy) == 0
     assert "with 8 TCP connections, long messages are 8 times as fast" in capsys.readouterr().out
+
+
+def test_the_options_that_explain_names_let_the_next_forward_pass_wait_by_module(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert status("explain", "local_sgd") == 0
+    (promise,) = re.findall(r"with (.*) it overlaps with the next forward pass", capsys.readouterr().out)
+    values = {"--sample": ON, "--network": NETWORK, "--workers": ["--workers", "2"]}
+    named = [argument for option in re.findall(r"`(.*?)`", promise) for argument in values[option]]
+    assert status("compile", "local_sgd", *named, "-o", "plan") == 0
+    assert weight_readers(decode((folder / "plan" / "manifest.json").read_bytes()))["2.weight"] == "2"

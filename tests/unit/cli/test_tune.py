@@ -95,3 +95,11 @@ def test_a_spec_stands_beside_the_suggestions(tune: Tune) -> None:
 def test_a_spec_that_equals_a_suggestion_has_one_row(tune: Tune) -> None:
     rows = rows_of(tune("relax gradients { delay = 1, compress = none }", "--network", "20Mbps, 1ms"))
     assert [name for name in rows if "delay" in name or "your spec" in name] == [f"{DELAYED} (your spec)"]
+
+
+def test_the_bytes_of_a_bf16_model(tune: Tune, monkeypatch: pytest.MonkeyPatch) -> None:
+    """DDP sends 2 bytes for each element, and 8bit sends 1 byte, and 8 bytes for each block of 512 elements."""
+    profile = profile_of([512 * 200], forward=0.05, backward=0.05)
+    in_bf16 = replace(profile, parameters=tuple(replace(p, dtype="bf16") for p in profile.parameters))
+    monkeypatch.setattr("relaxc.cli.predict.profile_of", lambda *options: in_bf16)
+    assert "50.8 %" in tune("relax gradients { compress = 8bit }", "--network", "20Mbps, 1ms")

@@ -14,7 +14,6 @@ from relaxc.compiler.ir.program import Program
 from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.syntax.diagnostics import Diagnostic, SpecError
 from relaxc.compiler.syntax.source import Source
-from relaxc.planner.cost.spec_traffic import sent_bytes, sent_in
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 
@@ -104,11 +103,6 @@ def test_programs_with_parameter_scalars_can_be_printed_and_parsed() -> None:
             pipeline.to_spec(Source("again", printed + "relax with body0"), {})
         ).program.bodies
         assert print_program(Program((again,))) == printed
-
-
-def test_an_exchanged_number_adds_no_traffic() -> None:
-    (body,) = program("relax with sgp").bodies
-    assert [sent_bytes(sent, 4) for sent in sent_in(body, "")] == [4e6, 0]
 
 
 # --- errors

@@ -98,10 +98,11 @@ def test_one_worker_falls_behind_with_more_workers(measured: float, workers: int
 
 
 def test_sent_bytes_add_up_over_statements() -> None:
-    assert candidate("allreduce").sent_bytes(PROFILE) == (target().ddp_bytes, True)
+    flags = 2 * 3  # a byte for each parameter and peer tells whether the parameter had a gradient
+    assert candidate("allreduce").sent_bytes(PROFILE) == (target().ddp_bytes + flags, False)
     mixed = candidate('relax gradients for "p0.*"\nrelax gradients { compress = bf16 }')
-    assert mixed.sent_bytes(PROFILE) == (6_000 + 300_000, True)
-    assert not candidate("swarm").sent_bytes(PROFILE)[1]
+    assert mixed.sent_bytes(PROFILE) == (6_000 + 300_000 + flags, False)
+    assert candidate("swarm").sent_bytes(PROFILE).is_limit
 
 
 def test_the_table_of_the_library_describes_all_suggestions() -> None:

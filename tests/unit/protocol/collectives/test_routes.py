@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from relaxc.protocol.collectives.hierarchical import hierarchy
-from relaxc.protocol.collectives.operations import Message, Receive, Run, Send, SendCount
+from relaxc.protocol.collectives.operations import Message, Receive, Run, Send
 from relaxc.protocol.collectives.routes import (
     ROUTES,
     gather_kernels,
@@ -65,19 +65,3 @@ def test_route_of():
 def test_unsupported_size_of_a_hierarchy():
     assert hierarchy(2).unsupported_size(6) is None and ROUTES["all"].unsupported_size(5) is None
     assert hierarchy(4).unsupported_size(6) == "6 workers don't fill nodes with 4 workers each"
-
-
-@pytest.mark.parametrize(("workers", "inner"), [(4, 2), (6, 2), (6, 3), (8, 4)])
-def test_chunks_sent_by_a_hierarchy(workers, inner):
-    """For each chunk, inner - 1 workers of each node send to their leader, each other leader sends to the owner and
-    receives the result, and each leader forwards it to inner - 1 workers."""
-    machines = workers // inner
-    assert hierarchy(inner).sends(workers) == {
-        SendCount(exact=True, across=False): workers * machines * (inner - 1),
-        SendCount(exact=False, across=True): workers * 2 * (machines - 1),
-        SendCount(exact=False, across=False): workers * machines * (inner - 1),
-    }
-
-
-def test_a_single_node_encodes_nothing():
-    assert hierarchy(4).sends(4) == {SendCount(exact=True, across=False): 4 * 2 * 3}

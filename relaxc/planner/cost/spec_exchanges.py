@@ -1,11 +1,9 @@
-"""The traffic of a program without a network: bytes per iteration, and how often values are rounded."""
+"""The exchanges of a program: how often they run and round values, and which numbers of workers they allow."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import product
-from math import isqrt
 
 from relaxc.compiler.analysis.async_blocks import async_blocks_of
 from relaxc.compiler.analysis.summary import split_gradient_exchange
@@ -31,27 +29,11 @@ from relaxc.compiler.ir.shapes import infer_types, type_of
 from relaxc.kinds import Shape
 from relaxc.protocol.collectives.operations import Route
 from relaxc.protocol.collectives.routes import NEIGHBOURLY, gathers, route_of, route_with_local_size
-from relaxc.protocol.low_rank import factors_of
-from relaxc.protocol.message_layout import EXACT as PLAIN
-from relaxc.protocol.message_layout import Layout
-from relaxc.protocol.topology.mixing_weights import weights
 from relaxc.protocol.topology.registry import (
-    has_dynamic_pairs,
-    local_size_of,
-    period,
     topology_with_local_size,
     unsupported_size,
 )
 from relaxc.protocol.topology.topology import Topology
-
-MILLION = 1_000_000
-REAL_BYTES = 4
-SEED = 0
-SAMPLED_ROUNDS = 64
-"""Rounds over which messages are averaged where the topology has no period."""
-
-
-# --- exchanges and how often they run
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +48,7 @@ class Sent:
     share: float | None
     """The share of iterations in which it runs. None where only a run can tell."""
     is_scalar: bool = False
-    """Whether it sends one scalar for each parameter. This counts as 0 bytes beside the parameter's elements."""
+    """Whether it sends one scalar for each parameter."""
 
 
 def sent_in(body: Body, phase_block: str) -> tuple[Sent, ...]:
@@ -113,43 +95,6 @@ def all_exchanges(body: Body) -> tuple[Exchange, ...]:
     return tuple(exchanges(body.statements))
 
 
-def sent_bytes(sent: Sent, workers: int, elements: int = MILLION) -> float:
-    """The bytes that a worker sends in one exchange of f32 parameters with `elements` in total.
-
-    It is the mean over workers and rounds, without headers.
-    """
-    if sent.is_scalar:
-        return 0
-    if sent.codec is None:
-        summed = factor_elements(sent.exchange.matrix_rank, elements) if sent.exchange.matrix_rank else elements
-        return all_reduce_bytes(workers, summed)
-    message = sent.codec.layout.bytes_of(elements, REAL_BYTES)
-    if is_with_neighbours(sent):
-        return messages(sent.exchange, workers) * (message + _check_reply_bytes(sent.codec, elements))
-    if _gathers(sent):
-        return (workers - 1) * message
-    return sum(routed_bytes(sent, workers, elements).values())
-
-
-def all_reduce_bytes(workers: int, elements: int = MILLION) -> float:
-    """The bytes that a worker sends in an all-reduce of f32 elements: 2 (n - 1) / n of the buffer, as in a ring."""
-    return 2 * (workers - 1) / workers * elements * REAL_BYTES
-
-
-def routed_bytes(sent: Sent, workers: int, elements: int = MILLION) -> dict[bool, float]:
-    """The bytes that a worker sends within its node (False) and to other nodes (True) for a mean or sum on a route."""
-    assert sent.codec is not None
-    size = {exact: _layout(sent.codec, exact).bytes_of(elements, REAL_BYTES) for exact in (False, True)}
-    sent_bytes = {False: 0.0, True: 0.0}
-    for (exact, across), chunks in route_among(sent.exchange.route, workers).sends(workers).items():
-        sent_bytes[across] += chunks * size[exact] / workers**2
-    return sent_bytes
-
-
-def _layout(codec: Codec, exact: bool) -> Layout:
-    return PLAIN if exact else codec.layout
-
-
 def default_local_size(workers: int) -> int:
     """The workers of a node where the spec doesn't say it: two nodes, or one worker per node for odd numbers."""
     return workers // 2 if workers % 2 == 0 else 1
@@ -163,79 +108,9 @@ def route_among(route: str, workers: int) -> Route:
     return route_of(route_with_local_size(route, default_local_size(workers)))
 
 
-def bytes_by_local_size(body: Body, workers: int) -> dict[int, tuple[float, float]]:
-    """The bytes that a worker sends to other nodes and within its node, by the local size of the exchange.
-
-    Only exchanges whose route or topology distinguishes nodes are counted.
-    """
-    by_size: dict[int, tuple[float, float]] = {}
-    lets = {s.name: s for s in flattened(body.statements) if isinstance(s, Let)}
-    for sent in _sent(body.statements, lets, None, None):
-        mixes = sent.exchange.topology is not None
-        if (local_size := _local_size(sent.exchange, workers)) is not None and (mixes or not sent.coded):
-            across, within = by_size.get(local_size, (0.0, 0.0))
-            bytes = _mixed_bytes(sent, workers, local_size) if mixes else routed_bytes(sent, workers)
-            by_size[local_size] = across + bytes[True], within + bytes[False]
-    return by_size
-
-
-def _local_size(exchange: Exchange, workers: int) -> int | None:
-    """The workers of a node, where the exchange distinguishes nodes."""
-    if exchange.topology is not None:
-        return local_size_of(topology_among(exchange.topology, workers))
-    route = route_among(exchange.route, workers)
-    return route.local_size if route.name == "hierarchy" else None
-
-
-def _mixed_bytes(sent: Sent, workers: int, local_size: int) -> dict[bool, float]:
-    message = (sent.codec or EXACT).layout.bytes_of(MILLION, REAL_BYTES)
-    return {across: count * message for across, count in _messages(sent.exchange, workers, local_size).items()}
-
-
 def route_refusal(exchange: Exchange, workers: int) -> str | None:
     """Why the route of an exchange is not possible among `workers`; None where it is."""
     return route_among(exchange.route, workers).unsupported_size(workers) if exchange.route else None
-
-
-def _check_reply_bytes(codec: Codec, elements: int) -> int:
-    """A receiver answers a message whose codec has a decode check with one byte per block. Resends are not counted."""
-    return -(-elements // codec.layout.block_of(elements)) if codec.guard is not None else 0
-
-
-def factor_elements(rank: int, elements: int) -> int:
-    """The elements of both factors of a square matrix with that many elements."""
-    factors = factors_of((isqrt(elements), isqrt(elements)), rank)
-    return factors.p + factors.q
-
-
-def messages(exchange: Exchange, workers: int) -> float:
-    """The messages that a worker sends in a round of a mix, as the mean over workers and rounds."""
-    return sum(_messages(exchange, workers, 1).values())
-
-
-def _messages(exchange: Exchange, workers: int, local_size: int) -> dict[bool, float]:
-    """The messages within a node (False) and to other nodes (True)."""
-    assert exchange.topology is not None, "a mix has a topology"
-    topology = topology_among(exchange.topology, workers)
-    if has_dynamic_pairs(topology):
-        return {False: 1.0, True: 0.0}
-    rounds, counts = period(topology, workers) or SAMPLED_ROUNDS, {False: 0.0, True: 0.0}
-    for round, rank in product(range(rounds), range(workers)):
-        for peer, _ in weights(topology, workers, round, SEED, rank):
-            counts[peer // local_size != rank // local_size] += (peer != rank) / (rounds * workers)
-    return counts
-
-
-def per_iteration(body: Body, phase_block: str, workers: int, elements: int = MILLION) -> tuple[int, bool]:
-    """The bytes that a worker sends per iteration on average in a `phase` block, and whether that is known.
-
-    An exchange whose period is only known in a run counts as running in each iteration.
-    """
-    total, known = 0.0, True
-    for sent in sent_in(body, phase_block):
-        total += sent_bytes(sent, workers, elements) * (1.0 if sent.share is None else sent.share)
-        known &= sent.share is not None
-    return round(total), known
 
 
 def _gathers(sent: Sent) -> bool:

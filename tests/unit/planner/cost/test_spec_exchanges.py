@@ -1,4 +1,4 @@
-"""The traffic of programs against values computed by hand, and descriptions of exchanges."""
+"""The bytes of statements against values computed by hand, and descriptions of exchanges."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from relaxc import pipeline
 from relaxc.compiler.ir.program import Body
 from relaxc.compiler.syntax.source import Source
 from relaxc.planner.cost.exchange_text import describe_exchange
-from relaxc.planner.cost.spec_traffic import (
+from relaxc.planner.cost.spec_exchanges import (
     native_gradient,
-    per_iteration,
     roundings,
-    routed_bytes,
-    sent_bytes,
     sent_in,
 )
+from relaxc.planner.cost.statement_bytes import first_iteration, schedule_statement
+from relaxc.schedule.mean_bytes import MeanBytes, bytes_by_local_size, mean_bytes
+from relaxc.schedule.plan_schedule import Schedule
 
 CODE = 1_000_000 + 8 * -(-1_000_000 // 512)
 """The bytes of a million elements with 8bit: 1 for each element and 8 for each block."""
@@ -26,14 +26,28 @@ def body_of(text: str) -> Body:
     return body
 
 
-def algorithm(statements: str) -> Body:
-    return body_of(f"algorithm a() {{ {statements} }}\nrelax with a")
+def spec_of(statements: str) -> str:
+    return f"algorithm a() {{ {statements} }}\nrelax with a"
+
+
+def schedule_of(text: str, workers: int) -> Schedule:
+    return schedule_statement(pipeline.manifest_of(Source("spec", text), {}, "spec"), 0, workers)
+
+
+def per_iteration(text: str, phase_block: str, workers: int) -> MeanBytes:
+    return mean_bytes(schedule_of(text, workers), first_iteration(body_of(text), phase_block))
+
+
+def about(size: float) -> object:
+    """The gradient exchange adds a byte for each peer, which tells whether the parameter had a gradient."""
+    return pytest.approx(size, abs=12)
 
 
 def test_a_delayed_encoded_gradient() -> None:
-    body = body_of("relax gradients { compress = 8bit, delay = 1, compensate = none }")
+    text = "relax gradients { compress = 8bit, delay = 1, compensate = none }"
+    body = body_of(text)
     (sent,) = sent_in(body, "")
-    assert sent_bytes(sent, 4) == 1.5 * CODE and sent_bytes(sent, 1) == 0
+    assert per_iteration(text, "", 4).size == about(1.5 * CODE) and per_iteration(text, "", 1).size == 0
     assert roundings(sent, 4) == 2 and sent.exchange is native_gradient(body)
 
 
@@ -61,18 +75,18 @@ def test_a_delayed_encoded_gradient() -> None:
     ],
 )
 def test_bytes_per_iteration(statements: str, workers: int, sent: float) -> None:
-    assert per_iteration(algorithm(statements), "", workers) == (round(sent), True)
+    assert per_iteration(spec_of(statements), "", workers) == (about(sent), False)
 
 
 def test_phases_send_different_things() -> None:
-    body = algorithm("phase a for 9 { grad = mean(grad) } phase b { grad = mean(grad, compress = 8bit) } step")
-    assert per_iteration(body, "a", 4) == (6_000_000, True)
-    assert per_iteration(body, "b", 4) == (round(1.5 * CODE), True)
+    text = spec_of("phase a for 9 { grad = mean(grad) } phase b { grad = mean(grad, compress = 8bit) } step")
+    assert per_iteration(text, "a", 4) == (6_000_000, False)
+    assert per_iteration(text, "b", 4) == (1.5 * CODE, False)
 
 
 def test_an_unknown_period_counts_as_every_iteration() -> None:
-    body = algorithm("step every min(2 ^ t, 8) { weight = mean(weight) }")
-    assert per_iteration(body, "", 2) == (4_000_000, False)
+    text = spec_of("step every min(2 ^ t, 8) { weight = mean(weight) }")
+    assert per_iteration(text, "", 2) == (4_000_000, True)
 
 
 @pytest.mark.parametrize(
@@ -85,7 +99,7 @@ def test_an_unknown_period_counts_as_every_iteration() -> None:
     ],
 )
 def test_descriptions(statements: str, text: str) -> None:
-    body = algorithm(statements)
+    body = body_of(spec_of(statements))
     (sent,) = sent_in(body, "")
     assert text in " ".join(describe_exchange(body, sent))
 
@@ -94,17 +108,22 @@ def test_descriptions(statements: str, text: str) -> None:
 def test_bytes_of_a_hierarchy_within_and_between_nodes(workers: int, inner: int) -> None:
     """Between nodes a worker sends encoded sums to owners and encoded results from there. Within a node it sends
     uncompressed chunks to leaders and encoded results."""
-    body = body_of(f"relax gradients {{ route = hierarchy(inner = {inner}), compress = 8bit, feedback = worker }}")
+    text = f"relax gradients {{ route = hierarchy(inner = {inner}), compress = 8bit, feedback = worker }}"
+    body = body_of(text)
     (sent,), machines = sent_in(body, ""), workers // inner
-    found = routed_bytes(sent, workers)
-    assert found[True] == pytest.approx(2 * (machines - 1) / workers * CODE)
-    assert found[False] == pytest.approx((inner - 1) * machines / workers * (4e6 + CODE))
-    assert sent_bytes(sent, workers) == pytest.approx(sum(found.values()))
+    between, within = bytes_by_local_size(schedule_of(text, workers))[inner]
+    assert between == pytest.approx(2 * (machines - 1) / workers * CODE)
+    assert within == pytest.approx((inner - 1) * machines / workers * (4e6 + CODE))
+    assert per_iteration(text, "", workers).size == about(between + within)
     assert roundings(sent, workers) == 2 and roundings(sent, inner) == 0
     assert describe_exchange(body, sent)[-1] == f"a node has {inner} workers"
 
 
 def test_a_hierarchy_without_a_local_size_assumes_two_nodes() -> None:
-    (sent,) = sent_in(body_of("relax gradients { route = hierarchy, compress = 8bit }"), "")
-    assert routed_bytes(sent, 4)[True] == pytest.approx(2 / 4 * CODE)
-    assert routed_bytes(sent, 3) == routed_bytes(sent_in(body_of("relax gradients { compress = 8bit }"), "")[0], 3)
+    text = "relax gradients { route = hierarchy, compress = 8bit }"
+    assert bytes_by_local_size(schedule_of(text, 4))[2][0] == pytest.approx(2 / 4 * CODE)
+    assert bytes_by_local_size(schedule_of(text, 3)) == {1: pytest.approx((4 / 3 * CODE, 0))}
+
+
+def test_an_exchanged_number_adds_four_bytes() -> None:
+    assert per_iteration("relax with sgp", "", 4).size == 4e6 + 4
