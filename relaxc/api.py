@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from relaxc.compiler.spec.spec import Cluster
-    from relaxc.planner.cost.network import Network
-    from relaxc.planner.profile.profile import Profile
     from relaxc.runtime.plan import Plan
 
 # `compile` imports the compiler itself, so that `load` works where lark and jinja2 are not installed.
@@ -25,8 +21,9 @@ def compile(
     """Compile a spec into a plan.
 
     With a `sample`, the model is run and timed, and left unchanged. If `network` and `workers` are known too, the sizes
-    of the buckets are optimized for them. Measured times differ between processes, and so do the plans: compile once
-    with a sample, and `load` this plan on all workers.
+    of the buckets are optimized for them, and an exchange after the step may overlap with the next forward pass.
+    Measured times differ between processes, and so do the plans: compile once with a sample, and `load` this plan on
+    all workers.
 
     Args:
         spec: The name of a spec of the library such as "bytegrad", the path of a file, the text of a spec (a string
@@ -62,29 +59,22 @@ def compile(
         return load(spec)
     import_torch()
     from relaxc import pipeline, plan_builder
+    from relaxc.build.progress import on_stderr
     from relaxc.build.targets import targets_of
-    from relaxc.planner.profile.profile import with_shards
-    from relaxc.runtime.model.parameters import read_parameters
+    from relaxc.planner.profile.profile import describe
     from relaxc.runtime.plan import open_plan
 
     source = pipeline.read_spec(spec)
     texts = {name: str(value) for name, value in (settings or {}).items()}
-    read = None if model is None else read_parameters(model)
     targets = targets_of(target.replace(" ", "").split(",")) if target is not None else None
-    parameters = None if read is None else read.parameters
-    profile = None if sample is None else with_shards(_measure(model, sample), shards)
-    name = Path(source.name).name
-    if profile is not None:
-        from relaxc.build.progress import on_stderr
-        from relaxc.planner.search.choose import resolved
-
-        cluster_of = partial(_cluster, profile=profile, network=network, workers=workers)
-        source = resolved(source, texts, name, profile, cluster_of, on_stderr)
-    checked = pipeline.to_spec(source, texts)
-    cluster = _cluster(checked.cluster, profile, network, workers)
-    return open_plan(
-        plan_builder.build(checked, texts, name, parameters, profile=profile, cluster=cluster, targets=targets)
-    )
+    compiled = plan_builder.compile_plan(
+        source, texts, Path(source.name).name, model=model, sample=sample, network=network, workers=workers,
+        shards=shards, targets=targets,
+    )  # fmt: skip
+    if compiled.profile is not None:
+        for line in describe(compiled.profile):
+            on_stderr(line)
+    return open_plan(compiled.folder)
 
 
 def load(folder: str | Path) -> Plan:
@@ -108,48 +98,3 @@ def load(folder: str | Path) -> Plan:
     from relaxc.runtime.plan import load as load_plan
 
     return load_plan(folder)
-
-
-def _cluster(
-    declared: Cluster | None, profile: Profile | None, network: str | None, workers: int | None
-) -> tuple[Network, int] | None:
-    """The network and the number of workers to optimize the plan for. None if one of them is unknown.
-
-    `declared` is the `cluster` of the spec. Raises ModelError (RX044x, RX0456).
-    """
-    from relaxc.errors import ModelError
-    from relaxc.planner.cost.network_file import require_workers
-    from relaxc.planner.cost.network_text import network_of, parse_network
-
-    if profile is None and (network is not None or workers is not None):
-        raise ModelError("RX0456", "there is a network or a number of workers, but no sample of the model",
-                         "give model and sample too")  # fmt: skip
-    if profile is None or (network is None and declared is None):
-        return None
-    link = network_of(declared) if network is None and declared is not None else parse_network(network or "")
-    count = link.workers if workers is None else workers
-    if count is None:
-        return None
-    require_workers(link, count)
-    return link, count
-
-
-def _measure(model: nn.Module | None, sample: Any) -> Profile:
-    """Run and time the model, and print a summary on standard error."""
-    from relaxc.build.progress import on_stderr
-    from relaxc.errors import ModelError
-    from relaxc.planner.profile.profile import describe as describe_profile
-    from relaxc.planner.profile.tracer import trace
-    from relaxc.runtime.model.sharded_parameter import uses_fsdp
-
-    if model is None:
-        raise ModelError("RX0421", "there is a sample, but no model to call with it", "give the model too")
-    if uses_fsdp(model):
-        raise ModelError(
-            "RX0422", "the model is sharded, so its times depend on several processes",
-            "compile before fully_shard, with shards=n",
-        )  # fmt: skip
-    profile = trace(model, sample)
-    for line in describe_profile(profile):
-        on_stderr(line)
-    return profile

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from relaxc import pipeline
 from relaxc.build import cache
 from relaxc.build.compiler import KERNEL_FLAGS, find
 from relaxc.build.cuda_kernels import CUDA_SOURCE, build_cubin, cubin_name
@@ -26,12 +27,16 @@ from relaxc.compiler.ir.verifier import verify
 from relaxc.compiler.spec.spec import AUTO_CONNECTIONS, Spec
 from relaxc.errors import BuildError, ModelError
 from relaxc.manifest import Manifest, encode
-from relaxc.pipeline import to_checked, to_paths
 from relaxc.protocol.parameters import Parameter
 from relaxc.resources import PLAN_SPEC
 
 if TYPE_CHECKING:
+    from torch import nn
+
     from relaxc.compiler.codegen.plan import PlanSources
+    from relaxc.compiler.spec.spec import Cluster
+    from relaxc.compiler.syntax.diagnostics import Diagnostic
+    from relaxc.compiler.syntax.source import Source
     from relaxc.planner.cost.network import Network
     from relaxc.planner.profile.profile import Profile
 
@@ -39,8 +44,93 @@ NETWORK = "network.json"
 """The file of a plan with the network that its buckets are optimized for."""
 
 
+class Compilation(NamedTuple):
+    """A plan in the cache, and the model and the cluster that it was compiled for."""
+
+    folder: Path
+    parameters: Sequence[Parameter] | None
+    profile: Profile | None
+    cluster: tuple[Network, int] | None
+
+
+def compile_plan(
+    source: Source, settings: Mapping[str, str], name: str, *, model: nn.Module | None = None, sample: Any = None,
+    network: str | None = None, workers: int | None = None, shards: int = 1, cores: int | None = None,
+    targets: Targets | None = None, log: Report = on_stderr, warn: Callable[[Sequence[Diagnostic]], None] | None = None,
+) -> Compilation:  # fmt: skip
+    """Check a spec, optimize it for a model and a cluster if they are given, and build its plan.
+
+    `relaxc.compile` and the command `relaxc compile` both call this function, and describe its arguments and errors.
+    `log` gets a line about each choice for an `auto`, and `warn` gets the warnings about the spec.
+    """
+    if sample is None and (network is not None or workers is not None or shards > 1):
+        raise ModelError(
+            "RX0456", "there is a network, a number of workers or a number of shards, but no sample of the model",
+            "give a model and a sample too",
+        )  # fmt: skip
+    parameters = profile = cluster = None
+    if model is not None:
+        from relaxc.runtime.model.parameters import read_parameters
+
+        parameters = read_parameters(model).parameters
+    if sample is not None:
+        from relaxc.planner.search.choose import cluster_of, resolved
+
+        cluster = _cluster(cluster_of(source, settings), network, workers)  # before the slow measurement
+        profile = _measure(model, sample, shards)
+        if cluster is not None:
+            source = resolved(source, settings, name, profile, *cluster, log, cores)
+    checked = pipeline.to_checked(pipeline.to_spec(source, settings))
+    if counts := pipeline.counts_of(checked.spec) if cluster is None else [cluster[1]]:
+        checked = pipeline.with_worker_counts(checked, counts)
+    if warn is not None:
+        warn(checked.warnings)
+    folder = build(checked, settings, name, parameters, profile=profile, cluster=cluster, targets=targets)
+    return Compilation(folder, parameters, profile, cluster)
+
+
+def _cluster(declared: Cluster | None, text: str | None, workers: int | None) -> tuple[Network, int] | None:
+    """The network and the number of workers to optimize for. None if nothing asks for an optimized plan.
+
+    `declared` is the `cluster` of the spec, and `text` describes a network. Raises ModelError (RX044x, RX0456).
+    """
+    from relaxc.planner.cost.network_file import require_workers
+    from relaxc.planner.cost.network_text import network_of, parse_network
+
+    if text is not None:
+        network = parse_network(text)
+    elif workers is None and (declared is None or declared.workers is None):
+        return None
+    elif declared is not None:
+        network = network_of(declared)
+    else:
+        remedy = 'give a network such as "1Gbps, 200us", or a cluster { } in the spec'
+        raise ModelError("RX0456", "there is a number of workers, but no network", remedy)
+    count = network.workers if workers is None else workers
+    if count is None:
+        raise ModelError("RX0456", "there is a network, but no number of workers", "give the number of workers too")
+    require_workers(network, count)
+    return network, count
+
+
+def _measure(model: nn.Module | None, sample: Any, shards: int) -> Profile:
+    """Run and time the model. Raises ModelError (RX042x)."""
+    from relaxc.planner.profile.profile import with_shards
+    from relaxc.planner.profile.tracer import trace
+    from relaxc.runtime.model.sharded_parameter import uses_fsdp
+
+    if model is None:
+        raise ModelError("RX0421", "there is a sample, but no model to call with it", "give the model too")
+    if uses_fsdp(model):
+        raise ModelError(
+            "RX0422", "the model is sharded, so its times depend on several processes",
+            "compile before fully_shard, with shards=n",
+        )  # fmt: skip
+    return with_shards(trace(model, sample), shards)
+
+
 def build(
-    spec: Spec,
+    checked: CheckedProgram,
     settings: Mapping[str, str],
     name: str,
     parameters: Sequence[Parameter] | None,
@@ -59,13 +149,12 @@ def build(
     Raises SpecError, ModelError (RX0401) if no statement governs one of the parameters, and BuildError (RX05) if there
     is no working compiler.
     """
-    compiled_for = targets or Targets()
+    spec, compiled_for = checked.spec, targets or Targets()
 
     def write(folder: Path) -> None:
         text = with_settings(spec.source, settings)
         _write_plan(checked, text, name, parameters, report, compiled_for, folder, profile, cluster)
 
-    checked = to_checked(spec)
     identity = _identity(checked.program, spec, settings, name, parameters, profile, cluster)
     key = cache.key_of([*identity, repr(compiled_for)])
     return cache.get_or_build("plans", key, write, what=f"the plan {name}", report=report or on_stderr)
@@ -97,7 +186,7 @@ def _write_plan(
 
     program = verify(checked.program)
     connections = _connections(checked.spec, None if cluster is None else cluster[0])
-    sources = emit(program, to_paths(program), checked.facts, name, parameters, connections)
+    sources = emit(program, pipeline.to_paths(program), checked.facts, name, parameters, connections)
     if parameters is not None:
         govern(sources.manifest, parameters)  # or attach would refuse the plan
     if profile is not None:

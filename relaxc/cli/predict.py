@@ -92,13 +92,11 @@ def resolved(
 
     Raises SpecError.
     """
-    from relaxc.planner.search.choose import resolved as choose
+    from relaxc.planner.search import choose
 
-    def cluster_of(declared: Cluster | None) -> tuple[Network, int]:
-        link = network_of(network, declared)
-        return link, workers_of(workers[0] if workers else None, link)
-
-    return choose(source, settings, "explained", profile, cluster_of, print, cores)
+    link = network_of(network, choose.cluster_of(source, settings))
+    count = workers_of(workers[0] if workers else None, link)
+    return choose.resolved(source, settings, "explained", profile, link, count, print, cores)
 
 
 def write(*files: tuple[Path, str]) -> None:

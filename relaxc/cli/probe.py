@@ -64,7 +64,8 @@ def codec_plan() -> Path | None:
     parameters = [Parameter(n, name, (1,), "f32") for n, name in enumerate(("exact", "bf16", "8bit", "4bit"))]
     try:
         build_runtime()
-        return plan_builder.build(pipeline.to_spec(Source("probe", SPEC), {}), {}, "probe", parameters)
+        checked = pipeline.to_checked(pipeline.to_spec(Source("probe", SPEC), {}))
+        return plan_builder.build(checked, {}, "probe", parameters)
     except BuildError as error:
         _print_progress(f"no codecs: {error.message}")
         return None

@@ -60,9 +60,7 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
         read_plan(Path(spec))
         return Path(spec).resolve()
     source = spec_commands.read_spec(spec)
-    program = spec_commands.check_spec(source, settings)
-    spec_commands.show(program.warnings)
-    built = plan_builder.build(program.spec, settings, spec_commands.name_of(source), None)
+    built = plan_builder.compile_plan(source, settings, spec_commands.name_of(source), warn=spec_commands.show).folder
     # `built` is not a plan that `relaxc.load` takes: the workers would compile its spec a second time.
     entry = cache.get_or_build(
         "runs",

@@ -154,7 +154,7 @@ def _iteration_seconds(
     from relaxc.simulate.task_profile import task_profile
 
     profile = task_profile(parameters, computation)
-    chosen = resolved(source, settings, "simulated", profile, lambda _: (network, workers), lambda _: None)
+    chosen = resolved(source, settings, "simulated", profile, network, workers, lambda _: None)
     manifest = pipeline.manifest_of(chosen, settings, "simulated", workers)
     return fitted(manifest, profile, network, workers, cores_of(network)).timeline.iteration
 

@@ -58,7 +58,9 @@ def test_a_driver_older_than_the_cubin() -> None:
 def test_without_nvrtc_the_error_of_the_driver_is_reported() -> None:
     spec = pipeline.to_spec(Source("<text>", "relax gradients { compress = bf16 }"), {})
     parameters = (Parameter(0, "weight", (8,), "f32"),)
-    plan = open_plan(plan_builder.build(spec, {}, "text", parameters, targets=Targets(False, ("sm_80",))))
+    plan = open_plan(
+        plan_builder.build(pipeline.to_checked(spec), {}, "text", parameters, targets=Targets(False, ("sm_80",)))
+    )
     no_nvrtc = patch.object(nvrtc, "_candidates", lambda: iter(()))
     with no_nvrtc, gpu.settings(load_error=NO_BINARY_FOR_GPU), pytest.raises(RelaxError, match="RX0536"):
         device_library(plan.folder, plan.manifest, torch.device("cuda", 0))

@@ -57,9 +57,8 @@ def cluster_of(source: Source, settings: Mapping[str, str]) -> Cluster | None:
 
 
 def resolved(
-    source: Source, settings: Mapping[str, str], name: str, profile: Profile,
-    target_of: Callable[[Cluster | None], tuple[Network, int] | None], log: Callable[[str], None],
-    cores: int | None = None,
+    source: Source, settings: Mapping[str, str], name: str, profile: Profile, network: Network, workers: int,
+    log: Callable[[str], None], cores: int | None = None,
 ) -> Source:  # fmt: skip
     """Return the spec with a codec and a route in place of each `auto`.
 
@@ -68,18 +67,16 @@ def resolved(
         settings: The values of its params.
         name: The name of the plan.
         profile: The traced model.
-        target_of: Takes the cluster that the spec describes, and returns the network and the number of workers. If it
-            returns None, the spec is returned unchanged.
+        network: The links between the workers.
+        workers: The number of workers.
         log: Takes lines that describe the choices.
         cores: The cores of each worker. The default is `cores_of(network)`.
 
     Raises:
         SpecError, ModelError: As `choose` does.
     """
-    cluster = target_of(cluster_of(source, settings)) if is_open(source) else None
-    if cluster is None:
+    if not is_open(source):
         return source
-    network, workers = cluster
     selection = choose(source, settings, name, Target(profile, network, workers, cores_of(network, cores)))
     for line in (*map(describe_codecs, selection.codecs), *describe_routes(selection.best)):
         log(line)

@@ -37,7 +37,7 @@ GPUS = (Parameter(0, "weight", (8, 5), "f32"),)
 
 def compiled(targets: Targets, text: str = CODED) -> Plan:
     spec = pipeline.to_spec(Source("<text>", text), {})
-    return open_plan(plan_builder.build(spec, {}, "text", GPUS, targets=targets))
+    return open_plan(plan_builder.build(pipeline.to_checked(spec), {}, "text", GPUS, targets=targets))
 
 
 @pytest.fixture(scope="module")

@@ -237,7 +237,8 @@ def test_cores_of(monkeypatch: pytest.MonkeyPatch) -> None:
             {},
             "spec",
             profile(2),
-            lambda _: (Network(LinearCost(1e-4, 8e-9)), 4),
+            Network(LinearCost(1e-4, 8e-9)),
+            4,
             lambda line: None,
             cores,
         )
