@@ -20,10 +20,10 @@ ROOT = Path(__file__).resolve().parents[2]
 EXTENSION = ROOT / "editors" / "vscode"
 
 SESSION = """
-local function wait(done) assert(vim.wait(60000, done, 10)) end
+local function wait(done) assert(vim.wait(300000, done, 10)) end
 local function ask(method, character)
   local params = { textDocument = { uri = vim.uri_from_bufnr(0) }, position = { line = 0, character = character } }
-  return vim.lsp.buf_request_sync(0, "textDocument/" .. method, params, 60000)[1].result
+  return vim.lsp.buf_request_sync(0, "textDocument/" .. method, params, 300000)[1].result
 end
 local seen = {}
 vim.cmd.edit("my.relax")
@@ -36,7 +36,7 @@ seen.token = vim.lsp.semantic_tokens.get_at_pos(0, 0, 1)[1].type
 vim.cmd("1s/7bit/8bit/")
 wait(function() return #vim.diagnostic.get(0) == 0 end)
 seen.hover = ask("hover", 1).contents.value
-vim.lsp.buf.format({ timeout_ms = 60000 })
+vim.lsp.buf.format({ timeout_ms = 300000 })
 seen.formatted = vim.api.nvim_buf_get_lines(0, 0, -1, false)
 io.stdout:write(vim.json.encode(seen))
 """

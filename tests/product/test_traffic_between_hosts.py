@@ -45,6 +45,7 @@ def step():
 step()
 dist.barrier()
 before = interface_traffic("eth0").sent
+dist.barrier()  # no worker sends before all have read the counter
 for _ in range(int(sys.argv[2])):
     step()
 dist.barrier()

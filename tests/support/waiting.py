@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 HANG = 300
@@ -18,3 +18,30 @@ def until(condition: Callable[[], T]) -> T:
         assert time.monotonic() < end, f"the condition has not held within {HANG} s"
         time.sleep(0.005)
     return result
+
+
+def repeat_until_all(action: Callable[[], object], condition: Callable[[], object], group: Any = None) -> None:
+    """Call `action` on all workers of `group` equally often, until `condition` holds on each of them. Collective."""
+    import torch
+    import torch.distributed as dist
+
+    def holds_on_all() -> bool:
+        missing = torch.tensor([int(not condition())])
+        dist.all_reduce(missing, group=group)
+        if missing:
+            action()
+        return not missing
+
+    until(holds_on_all)
+
+
+def while_waiting(relaxed: Any, action: Callable[[], object]) -> None:
+    """Call `action` repeatedly whenever the training loop of the attached plan waits for an exchange."""
+    failures = relaxed._attachment.connection.failures
+    check = failures.raise_if_failed
+    failures.raise_if_failed = lambda: (action(), check())
+
+
+def time_out(relaxed: Any) -> None:
+    """Close the connections of the attached plan now, as Gloo does at its timeout."""
+    relaxed._attachment.connection.groups.abort()

@@ -10,6 +10,7 @@ from types import ModuleType
 
 import pytest
 import torch
+from waiting import HANG
 
 SCRIPT = Path(__file__).resolve().parents[3] / "benchmarks" / "gpu" / "check.py"
 
@@ -36,13 +37,13 @@ def test_it_has_both_tools_of_the_sanitizer(
 
 
 def test_a_check_that_fails_or_does_not_end_has_failed(script: ModuleType) -> None:
-    def outcome(code: str, left: float = 60.0) -> tuple[bool, str]:
-        result = script.run(script.Check("tests", (sys.executable, "-c", code), 60), left)
+    def outcome(code: str, left: float = HANG, limit: float = HANG) -> tuple[bool, str]:
+        result = script.run(script.Check("tests", (sys.executable, "-c", code), limit), left)
         return result.failed, result.message
 
     assert outcome("print('3 passed')") == (False, "3 passed")
     assert outcome("print('1 failed'); raise SystemExit(1)") == (True, "1 failed")
-    assert outcome("import time; time.sleep(60)", left=5.5) == (True, "did not end in time")
+    assert outcome("import time; time.sleep(600)", limit=0.1) == (True, "did not end in time")
     assert outcome("print('3 passed')", left=1.0) == (True, "left out: no time")
 
 

@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -95,7 +94,7 @@ def test_a_full_disk_raises_an_error_with_advice(root: Path) -> None:
 # --- other processes
 
 BUILDER = """
-import sys, time
+import sys
 from pathlib import Path
 from relaxc.build import cache
 
@@ -104,7 +103,7 @@ cache.REPORT_WAIT_AFTER = 0.2
 def make(folder):
     (folder / "thing").write_text("half")
     print("building", flush=True)
-    time.sleep(float(sys.argv[1]))
+    sys.stdin.read()
     (folder / "thing").write_text("whole")
 
 entry = cache.get_or_build("things", "k", make, what="a thing", report=lambda line: print(line, flush=True))
@@ -112,8 +111,9 @@ print((entry / "thing").read_text(), flush=True)
 """
 
 
-def builder(seconds: float) -> subprocess.Popen[str]:
-    return subprocess.Popen([sys.executable, "-c", BUILDER, str(seconds)], stdout=subprocess.PIPE, text=True)
+def builder() -> subprocess.Popen[str]:
+    """Start a process whose build ends when its input is closed."""
+    return subprocess.Popen([sys.executable, "-c", BUILDER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
 def line(process: subprocess.Popen[str]) -> str:
@@ -122,16 +122,18 @@ def line(process: subprocess.Popen[str]) -> str:
 
 
 def test_one_process_builds_and_the_other_waits(root: Path) -> None:
-    first = builder(1.0)
+    first = builder()
     assert line(first) == "building"
-    second = builder(1.0)
+    second = builder()
     assert line(second) == "waiting for another process that builds a thing"
+    assert first.stdin is not None
+    first.stdin.close()
     assert [line(first), line(second)] == ["whole", "whole"]
     assert [first.wait(), second.wait()] == [0, 0]
 
 
 def test_an_interrupted_build_is_removed_and_repeated(root: Path) -> None:
-    killed = builder(60)
+    killed = builder()
     assert line(killed) == "building"
     left = list((root / "things").glob(".k.????????"))
     killed.send_signal(signal.SIGKILL)
@@ -146,10 +148,9 @@ def test_an_interrupted_build_is_removed_and_repeated(root: Path) -> None:
 def test_waiting_for_a_lock_ends_after_the_timeout(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache, "REPORT_WAIT_AFTER", 0.1)
     monkeypatch.setattr(cache, "LOCK_TIMEOUT", 0.3)
-    holder = builder(60)
+    holder = builder()
     assert line(holder) == "building"
     lines: list[str] = []
-    started = time.monotonic()
     try:
         with pytest.raises(BuildError, match="another process has been building a thing") as caught:
             get_thing(report=lines.append)
@@ -158,7 +159,6 @@ def test_waiting_for_a_lock_ends_after_the_timeout(root: Path, monkeypatch: pyte
         holder.wait()
     assert caught.value.code == "RX0505"
     assert lines == ["waiting for another process that builds a thing"]
-    assert time.monotonic() - started < 10
 
 
 def test_a_waiter_reports_each_new_status_once(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

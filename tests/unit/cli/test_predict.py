@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from efficiencies import table
@@ -42,6 +44,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "s.relax").write_text("relax gradients { compress = 4bit }\n")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("relaxc.planner.search.measurements.shipped", table)
+    ticks = SimpleNamespace(perf_counter=itertools.count(0, 1e-5).__next__)  # the choices depend on the measured times
+    monkeypatch.setattr("relaxc.planner.profile.clock.time", ticks)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.delitem(sys.modules, "toy_to_predict", raising=False)
     return tmp_path

@@ -15,8 +15,9 @@ from relaxc.runtime.membership.store import serve
 
 
 @pytest.fixture
-def port() -> Iterator[int]:
+def port(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     """The port of a store whose next port has the service that calls back."""
+    monkeypatch.setattr(call_back, "TIMEOUT", HANG)
     with call_back.serve("127.0.0.1", -1) as service:
         yield service.getsockname()[1] - 1
         service.shutdown(socket.SHUT_RDWR)

@@ -3,13 +3,12 @@
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from waiting import HANG
+from waiting import HANG, until
 
 from relaxc.hosts import hosts as hosts_module
 from relaxc.hosts.hosts import (
@@ -115,7 +114,6 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
 PACKETS = """
 import socket, sys, time
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-    client.settimeout(2)
     start, answers = time.monotonic(), 0
     for n in range(200):
         client.sendto(b"x", (sys.argv[1], 5000))
@@ -124,6 +122,8 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.recv(100)
             print(time.monotonic() - start, flush=True)
             answers += 1
+            if answers > 40:  # from here on, a slow machine can only lower a number that has an upper limit
+                client.settimeout(0.5)
     except TimeoutError:
         pass
 """
@@ -168,13 +168,8 @@ def in_use(namespace: str) -> bool:
     return False
 
 
-def gone(pids: list[int], namespace: str, seconds: float = 20) -> bool:
-    end = time.monotonic() + seconds
-    while any(map(alive, pids)) or in_use(namespace):
-        if time.monotonic() > end:
-            return False
-        time.sleep(0.05)
-    return True
+def gone(pids: list[int], namespace: str) -> bool:
+    return until(lambda: not any(map(alive, pids)) and not in_use(namespace))
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL, signal.SIGTERM])

@@ -7,11 +7,11 @@ import signal
 import socket
 import subprocess
 import sys
-import time
+from types import SimpleNamespace
 
 import pytest
 from detectors import answering_socket, silent_socket
-from waiting import until
+from waiting import HANG, until
 
 import relaxc
 from relaxc.runtime.detection import liveness, waits
@@ -29,7 +29,7 @@ own_socket().record_event(7)
 end, other_end = os.pipe()
 if os.fork() == 0:  # like the workers of a data loader, which outlive a killed process for some seconds
     os.write(other_end, b"1")
-    time.sleep(60)
+    time.sleep(600)
 os.read(end, 1)
 print(*own_socket().process, flush=True)
 ctypes.PyDLL(None).sleep(600)  # holds the GIL
@@ -58,17 +58,21 @@ def test_a_process_answers_while_it_holds_the_gil_is_silent_while_stopped_and_ha
         tracker.ask([process], 0)
         return tracker[process].verdict(silent)
 
-    until(lambda: verdict(1.0) or (tracker[process].answer and tracker[process].answer.idle > 1.5))
-    assert tracker[process].verdict(1.0) is None and tracker[process].answer.iteration == 7
+    def answers_after_idling() -> bool:
+        verdict(HANG)
+        return tracker[process].no_answer is None and tracker[process].answer.idle > 1.5
+
+    until(answers_after_idling)
+    assert tracker[process].verdict(0.5) is None and tracker[process].answer.iteration == 7
     program.send_signal(signal.SIGSTOP)
     os.waitpid(program.pid, os.WUNTRACED)
     assert verdict(0.5) is None  # one missing answer is never enough
-    assert verdict(0.5) == "it has not answered for 0.5 s"
+    assert until(lambda: verdict(0.5)) == "it has not answered for 0.5 s"
     program.send_signal(signal.SIGCONT)
-    until(lambda: verdict(0.5) is None)
+    until(answers_after_idling)
     program.kill()
     program.wait()
-    assert verdict(1000) == ENDED
+    assert until(lambda: verdict(1000)) == ENDED
 
 
 def test_a_refusal_is_no_end_if_the_process_has_never_answered() -> None:
@@ -84,7 +88,7 @@ def test_a_refusal_is_no_end_if_the_process_has_never_answered() -> None:
 
 def test_a_later_process_with_the_same_port_is_another_one() -> None:
     before = answering_socket().process._replace(name="before")
-    assert ask([before], 20) == {before: NoAnswer.REFUSED}
+    assert ask([before], HANG) == {before: NoAnswer.REFUSED}
 
 
 def test_the_socket_answers_with_its_name_and_progress_and_reads_nothing() -> None:
@@ -93,7 +97,7 @@ def test_the_socket_answers_with_its_name_and_progress_and_reads_nothing() -> No
     with socket.create_connection((own.process.host, own.process.port)) as connection:
         assert connection.recv(1000).decode().startswith(f"{own.process.name} 12 ")
         assert connection.recv(1000) == b""
-    answer = ask([own.process], 20)[own.process]
+    answer = ask([own.process], HANG)[own.process]
     assert isinstance(answer, Answer) and (answer.iteration, answer.waits) == (12, False)
 
 
@@ -108,10 +112,13 @@ def test_only_an_awaited_worker_is_judged() -> None:
     assert detector.lost == {}  # a verdict counts when it comes back from the store
 
 
-def test_a_long_wait_is_logged_again_when_it_has_doubled(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_long_wait_is_logged_again_when_it_has_doubled(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(waits, "time", SimpleNamespace(monotonic=lambda: 100))
     log = WaitLog("rank 0")
     for seconds in (1, 29, 31, 45, 63, 70, 2, 31):
-        log.update("attach", time.monotonic() - seconds, lambda: "rank 3")
+        log.update("attach", 100 - seconds, lambda: "rank 3")
     assert waits.LONG_WAIT == 30
     assert [message.split(" s ")[1] for message in caplog.messages] == ["in attach for rank 3"] * 3
 

@@ -6,17 +6,21 @@ import os
 import signal
 import subprocess
 import sys
+from functools import partial
 
+import pytest
 from detectors import answering_socket
+from waiting import HANG
 
 from relaxc.runtime.detection.liveness import Process
+from relaxc.runtime.membership import back_off
 from relaxc.runtime.membership.back_off import Start, count_start, seconds_to_wait
 
 ENDED = Process("ended", "127.0.0.1", 1)
 LAUNCHER = """
 import os, subprocess, sys, time
 worker = subprocess.Popen([sys.executable, "-c", sys.argv[1]], env={**os.environ, "TORCHELASTIC_RUN_ID": "a"})
-time.sleep(60)
+time.sleep(600)
 """
 WORKER = """
 import time
@@ -24,7 +28,7 @@ from torch._C._distributed_c10d import HashStore
 from relaxc.runtime.membership.membership import Membership
 membership = Membership(HashStore)
 print("started", flush=True)
-time.sleep(60)
+time.sleep(600)
 """
 
 
@@ -48,8 +52,9 @@ def test_a_worker_that_has_trained_for_a_while_does_not_wait() -> None:
     assert waits([5, 5, 5, 300, 5, 5, 5, 5]) == [0, 0, 0, 60, 0, 0, 0, 60]
 
 
-def test_processes_of_one_host_that_all_still_run_do_not_wait() -> None:
+def test_processes_of_one_host_that_all_still_run_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without LOCAL_RANK they all count as starts of the same worker."""
+    monkeypatch.setattr(back_off, "ask", partial(back_off.ask, timeout=HANG))
     assert waits([1] * 6, answering_socket().process) == [0] * 6
 
 

@@ -9,6 +9,7 @@ import torch
 from profile_orders import by_gradient, by_need, sound
 from torch import nn
 
+from relaxc.planner.profile.estimate import Rates
 from relaxc.planner.profile.tracer import trace
 
 
@@ -23,10 +24,10 @@ def test_an_mlp() -> None:
 
 
 def test_a_slow_layer_delays_the_times_after_it() -> None:
-    """2^29 multiplications in the middle layer, at most 2^21 in the others."""
+    """2^29 multiplications in the middle layer, at most 2^21 in the others. The clock counts them."""
     widths = (8, 8, 2048, 2048, 8, 8)
     model = nn.Sequential(*(nn.Linear(*sides) for sides in itertools.pairwise(widths)))
-    profile = trace(model, (torch.randn(128, 8),), runs=5)
+    profile = trace(model, (torch.randn(128, 8),), rates=Rates(1.0, 1e30))
     at = {p.name: p for p in profile.parameters}
     needed, ready = [at[f"{i}.weight"].needed for i in range(5)], [at[f"{i}.weight"].ready for i in range(5)]
     assert needed[3] - needed[2] > 3 * (needed[1] - needed[0])
