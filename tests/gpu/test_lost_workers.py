@@ -7,6 +7,8 @@ import os
 import signal
 import time
 from contextlib import nullcontext
+from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 from unittest.mock import patch
 
@@ -16,9 +18,11 @@ import torch
 import torch.distributed as dist
 from fixed_gradients import gradient, model_of
 from pool import Pool
+from waiting import HANG
 
 import relaxc
 from relaxc.errors import ExchangeError
+from relaxc.runtime.comm import nccl
 
 SHAPES = {"a": (9, 37), "b": (1,), "c": (130,)}
 SPECS = {
@@ -30,8 +34,10 @@ SPECS = {
     "asynchronous": "swarm",
 }
 WORKERS, FAILS_IN = 3, 3
-TIMEOUT = 8
-"""Seconds."""
+TIMEOUT = 20
+"""Seconds. NCCL's watchdog gets its limit at attach, so the healthy iterations have this limit, too."""
+CONNECT_TIMEOUT = 8
+"""Seconds for the sum that tests a new NCCL group, in which the last worker never takes part."""
 
 
 class Model(torch.nn.Module):
@@ -58,11 +64,12 @@ def fail(how: str) -> None:
 
 
 def prepared(rank: int, spec: str) -> tuple[Any, torch.optim.Optimizer, Any]:
-    """Return a model, its optimizer and a plan whose kernels are built, so that a short timeout suffices."""
+    """Return a model, its optimizer and a plan whose kernels are built, when all workers have them."""
     model = Model(model_of(SHAPES)).to(gpu.use_device(rank))
     plan = relaxc.compile(spec)
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
     plan.attach(model, optimizer).detach()
+    dist.barrier()
     return model, optimizer, plan
 
 
@@ -114,12 +121,17 @@ def test_the_others_name_the_lost_worker_and_keep_their_weights(
 def connect_until_the_error(rank: int, _workers: int, how: str) -> str:
     model, optimizer, plan = prepared(rank, SPECS["exact"])
     failing = patch("relaxc.runtime.comm.nccl._make_group", lambda *_: fail(how))
-    with failing if rank == WORKERS - 1 else nullcontext(), pytest.raises(ExchangeError) as raised:
-        plan.attach(model, optimizer, timeout=TIMEOUT, transport="nccl")
+    wait, limit = nccl._wait_until, timedelta(seconds=CONNECT_TIMEOUT if how == "hangs" else HANG)
+    with (
+        failing if rank == WORKERS - 1 else nullcontext(),
+        patch.object(nccl, "_wait_until", lambda condition, groups: wait(condition, replace(groups, timeout=limit))),
+        pytest.raises(ExchangeError) as raised,
+    ):
+        plan.attach(model, optimizer, transport="nccl")
     return str(raised.value)
 
 
-@pytest.mark.parametrize(("how", "said"), [("killed", "rank 2 is lost"), ("hangs", f"within {TIMEOUT} s")])
+@pytest.mark.parametrize(("how", "said"), [("killed", "rank 2 is lost"), ("hangs", f"within {CONNECT_TIMEOUT} s")])
 def test_connecting_over_nccl_ends_if_a_worker_stays_away(pool: Pool, how: str, said: str) -> None:
     gpu.needs_devices(WORKERS)
     for error in pool.run(connect_until_the_error, WORKERS, how, failing=1):
@@ -131,9 +143,8 @@ def train_as_a_member(
 ) -> bytes:
     """Return the average of the weights, some iterations after the others have gone on alone."""
     model, optimizer, plan = prepared(rank, spec)
-    dist.barrier()
     dist.destroy_process_group()
-    membership = relaxc.membership(f"127.0.0.1:{port}", min_workers=2, silent=4, backend=backend)
+    membership = relaxc.membership(f"127.0.0.1:{port}", min_workers=2, backend=backend)
     relaxed = plan.attach(model, optimizer, membership=membership, offload=offload)
     assert relaxed.stats()["transport"] == "gloo"
     together = alone = 0

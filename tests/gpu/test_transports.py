@@ -64,8 +64,8 @@ def chosen(rank: int, _workers: int, backend: str, spec: str, of_last_rank: dict
     """Return the transport of the stats, the line of the log, and NCCL's launches in two steps."""
     device, options = gpu.use_nccl(backend), dict(of_last_rank) if rank == 1 else {}
     with ExitStack() as stack:
-        if options.pop("far", False):  # each answer of the store takes 20 ms
-            stack.enter_context(patch("timeit.Timer.timeit", return_value=0.02))
+        round_trip = 0.02 if options.pop("far", False) else 0.0001  # seconds for each answer of the store
+        stack.enter_context(patch("timeit.Timer.timeit", return_value=round_trip))
         lines = stack.enter_context(log_lines())
         model, optimizer, relaxed = attach(spec, device, **options)
     with gpu.counting() as counts:

@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
+import torch.distributed as dist
 from cases import pairs
 from loops import plan
 from manual_async_plan import plan as by_hand
 from pool import Pool
+from waiting import repeat_until_all, until, while_waiting
 
 READY = "relax weights { topology = ready_pairs(complete), delay = async }"
 PAIRS = "relax weights { topology = random_pairs, delay = async }"
@@ -59,6 +60,11 @@ def step(weights: Any, optimizer: Any, rank: int) -> None:
     optimizer.step()
 
 
+def exchange_until(applied: int, weights: Any, optimizer: Any, relaxed: Any, group: Any = None) -> None:
+    """Take steps with a gradient of 0 until each worker of `group` has applied so many exchanges."""
+    repeat_until_all(lambda: step(weights, optimizer, -1), lambda: relaxed.stats()["applied"] >= applied, group)
+
+
 def whole(weights: Any) -> float:
     weights.state_dict()
     return float(sum(p.double().sum() for p in weights)) / sum(p.numel() for p in weights)
@@ -71,6 +77,7 @@ def wander(rank: int, workers: int, spec: str, steps: list[int]) -> Any:
         for _ in range(steps[rank]):
             step(weights, optimizer, rank)
             time.sleep(0.001 * (1 + (rank + part) % 2))
+        exchange_until(1, weights, optimizer, relaxed)
         with relaxed.consensus():
             means.append(whole(weights))
     stats = relaxed.stats()
@@ -108,28 +115,29 @@ def test_a_synchronous_gradient_beside_an_asynchronous_exchange(pool: Pool) -> N
     assert sum(last for _, last, _ in found) == pytest.approx(2 * 60 * 1.5)
 
 
-def race(rank: int, workers: int, spec: str, seconds: float) -> Any:
-    weights, optimizer, relaxed = start(rank, spec)
-    begun, steps = time.monotonic(), 0
-    while time.monotonic() - begun < seconds:
-        step(weights, optimizer, rank)
-        time.sleep(0.05 if rank == workers - 1 else 0.01)
-        steps += 1
+def stand_still(rank: int, workers: int) -> tuple[int, Any]:
+    """The last worker pauses until the others have applied three exchanges. Return the applied exchanges at that time,
+    and the final stats."""
+    others = dist.new_group(list(range(workers - 1)))
+    weights, optimizer, relaxed = start(rank, READY)
+    step(weights, optimizer, rank)
+    weights.state_dict()  # requests an exchange
+    if rank < workers - 1:
+        exchange_until(3, weights, optimizer, relaxed, others)
+    dist.barrier()
+    after_pause = relaxed.stats()["applied"]
+    exchange_until(2, weights, optimizer, relaxed)
     stats = relaxed.stats()
     relaxed.detach()
-    return steps, stats
+    return after_pause, stats
 
 
 def test_a_slow_worker_does_not_slow_the_others(pool: Pool) -> None:
-    """The slow worker sleeps five times as long as the others. It takes a fraction of their steps, and exchanges with
-    some."""
-    found = pool.run(race, 4, READY, 3.0)
-    slow, fast = found[3], found[:3]
-    for steps, stats in fast:
-        assert steps > 2.5 * slow[0]
+    *fast, (slow_after_pause, slow) = pool.run(stand_still, 4)
+    for after_pause, stats in fast:
+        assert after_pause >= 3 > slow_after_pause
         assert stats["exposed_seconds"] == pytest.approx(stats["control_seconds"])
-        assert stats["applied"] > slow[1]["applied"]
-    assert slow[1]["applied"] >= 2
+    assert slow["applied"] >= 2
 
 
 def bounded(rank: int, workers: int, most: int) -> Any:
@@ -152,19 +160,21 @@ def test_staleness_is_bounded(pool: Pool, most: int) -> None:
     assert min(stats["staleness"] for _, stats in found) <= most
 
 
-def left_behind(rank: int, workers: int) -> float:
-    """Return the seconds of 100 iterations, whose exchange waits for a worker that has finished."""
+def left_behind(rank: int, workers: int) -> set[int]:
+    """Return in which of 100 iterations training has waited. Rank 0 finishes after its first iteration."""
     weights, optimizer, relaxed = start(rank, "relax weights { topology = random_pairs, delay = async(max = 1) }")
-    begun = time.monotonic()
+    waits: list[int] = []
+    while_waiting(relaxed, lambda: waits.append(relaxed.iterations))
     for _ in range(100 if rank else 1):
         step(weights, optimizer, rank)
-    seconds = time.monotonic() - begun
+    of_training = set(waits)
     relaxed.detach()
-    return seconds
+    return of_training
 
 
 def test_a_finished_worker_is_waited_for_once(pool: Pool) -> None:
-    assert pool.run(left_behind, 2)[1] < 2.5
+    """The only round of rank 0 may cause two more waits: for its request, and for its messages."""
+    assert 1 <= len(pool.run(left_behind, 2)[1]) <= 3
 
 
 IN_STEP = """algorithm both() {
@@ -198,6 +208,7 @@ def applies_late(rank: int, workers: int) -> int:
         weights.state_dict()  # requests the exchange
         time.sleep(0.05)
         step(weights, optimizer, rank)
+    exchange_until(2, weights, optimizer, relaxed)
     applied = relaxed.stats()["applied"]
     relaxed.detach()
     return applied
@@ -210,7 +221,6 @@ def test_an_async_exchange_after_a_synchronous_one_is_not_waited_for(pool: Pool)
 def interrupted(rank: int, workers: int, spec: str, folder: str) -> Any:
     """Train, save and continue. Then a second plan resumes from the saved state."""
     import torch
-    import torch.distributed as dist
 
     weights, optimizer, relaxed = start(rank, spec)
     for _ in range(10 + 5 * rank):
@@ -358,15 +368,12 @@ def test_only_one_record_at_a_time(pool: Pool, tmp_path: Path) -> None:
 
 
 def waits_at_the_limit(rank: int, workers: int) -> float:
-    """Worker 1 starts when worker 0 has reached the limit of two iterations."""
+    """Worker 1 starts when worker 0 waits at the limit of two iterations."""
     weights, optimizer, relaxed = start(rank, "relax weights { delay = async(max = 2) }")
-    store = torch.distributed.distributed_c10d._get_default_store()
-    if rank == 1:
-        store.wait(["at the limit"])
-        time.sleep(0.3)
-    for t in range(4):
-        if rank == 0 and t == 2:
-            store.set("at the limit", "")
+    store = dist.distributed_c10d._get_default_store()
+    while_waiting(relaxed, lambda: store.set("at the limit", ""))
+    until(lambda: rank == 0 or store.check(["at the limit"]))
+    for _ in range(4):
         step(weights, optimizer, rank)
     exposed = relaxed.stats()["exposed_seconds"] - relaxed.stats()["control_seconds"]
     relaxed.detach()

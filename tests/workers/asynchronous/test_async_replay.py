@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import time
 from pathlib import Path
@@ -21,8 +22,6 @@ from relaxc.reference.replay import read_record, replay
 SHAPES = {"a": ((40, 30), "f32"), "b": ((7,), "f32"), "c": ((5, 120), "f64")}
 PARAMETERS = [Parameter(n, name, shape, dtype) for n, (name, (shape, dtype)) in enumerate(SHAPES.items())]
 RATE, ITERATIONS = 0.1, (25, 40, 32, 28)
-MAX_EXTRA_ITERATIONS = 300
-"""Additional iterations on a busy machine, until an exchange has been applied."""
 
 CODED = "let code = encode(weight, minmax(4, block = 64, rounding = stochastic))"
 SPECS = {
@@ -85,10 +84,15 @@ def train(rank: int, workers: int, spec: str, path: str) -> tuple[list[list[Any]
     relaxed = relaxc.compile(spec).attach(model, optimizer)
     draw, seen = random.Random(rank), []
     tensors = [model[p.name] for p in PARAMETERS]
+    store = torch.distributed.distributed_c10d._get_default_store()
     with relaxed.record(path):
-        for iteration in range(ITERATIONS[rank] + MAX_EXTRA_ITERATIONS):
-            if iteration >= ITERATIONS[rank] and relaxed.stats()["applied"]:
-                break
+        for iteration in itertools.count():
+            if relaxed.stats()["applied"]:
+                store.set("applied", "")
+            if iteration >= ITERATIONS[rank]:  # training goes on until any worker has applied an exchange
+                if store.check(["applied"]):
+                    break
+                time.sleep(0.05)  # keeps the record short
             made = [torch.from_numpy(gradient(rank, iteration, p)).reshape(p.shape) for p in PARAMETERS]
             optimizer.zero_grad()
             torch.autograd.backward(tensors, made)
@@ -123,7 +127,7 @@ class Sgd:
 def test_the_interpreter_repeats_a_record(pool: Pool, name: str, workers: int, tmp_path: Path) -> None:
     answers = pool.run(train, workers, SPECS[name], str(tmp_path))
     found, applied = zip(*answers, strict=True)
-    assert sum(applied) >= 1  # a worker that finishes before the others begin may have applied no exchange
+    assert sum(applied) >= 1
     program = pipeline.to_program(pipeline.to_spec(Source("spec", SPECS[name]), {}))
     wanted = replay(
         program, PARAMETERS, workers, SEED, [first_weight(p) for p in PARAMETERS], Sgd,

@@ -12,6 +12,7 @@ import pytest
 from cases import pairs
 from manual_async_plan import plan
 from pool import Pool
+from waiting import repeat_until_all
 
 PAIRS = ["random_pairs", []]
 READY = ["ready_pairs", [["complete", []]]]
@@ -46,6 +47,7 @@ def train(rank: int, workers: int, kind: str, topology: Any, steps: list[int], p
         for _ in range(steps[rank]):
             step(weights, optimizer, rank)
             time.sleep(pause[rank])
+        repeat_until_all(lambda: step(weights, optimizer, -1), lambda: relaxed.stats()["applied"])  # a gradient of 0
         with relaxed.consensus():
             mean = [p.detach().clone() for p in weights]
         relaxed.detach()
@@ -73,7 +75,7 @@ def test_the_sum_of_the_weights_is_preserved(
     started = [stats["started"] for _, _, stats in found]
     applied = [stats["applied"] for _, _, stats in found]
     assert all(0 <= a - b <= 1 for a, b in zip(started, applied, strict=True))
-    assert max(applied) >= 1
+    assert min(applied) >= 1
     assert all(stats["dropped"] == 0 for _, _, stats in found)
 
 

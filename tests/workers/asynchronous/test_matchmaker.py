@@ -7,6 +7,7 @@ import datetime as dt
 import random
 import threading
 import time
+from types import SimpleNamespace
 from typing import Any, Self
 
 import pytest
@@ -14,9 +15,9 @@ import torch.distributed as dist
 from cases import one_in
 from detectors import answering_socket, silent_socket
 from torch._C._distributed_c10d import PrefixStore
-from waiting import until
+from waiting import HANG, until
 
-from relaxc.runtime.asynchronous import matchmaking
+from relaxc.runtime.asynchronous import barrier, matchmaking
 from relaxc.runtime.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
 from relaxc.runtime.comm.failure import FailureLog
 from relaxc.runtime.detection.detector import FailureDetector
@@ -33,7 +34,7 @@ def stores(request, tmp_path):
         elif request.param == "file":
             inner = [dist.FileStore(str(tmp_path / "store"), workers) for _ in range(workers)]
         else:
-            limit = dt.timedelta(seconds=20)
+            limit = dt.timedelta(seconds=HANG)
             host = dist.TCPStore("127.0.0.1", 0, None, True, limit, wait_for_workers=False)
             inner = [host, *(dist.TCPStore("127.0.0.1", host.port, None, False, limit) for _ in range(workers - 1))]
         return [PrefixStore("a", store) for store in inner]
@@ -42,11 +43,12 @@ def stores(request, tmp_path):
 
 
 class Team:
-    def __init__(self, stores: list[Any], timeout: float = 20.0, silent: int = -1) -> None:
-        """The socket of rank `silent` does not answer."""
+    def __init__(self, stores: list[Any], timeout: float = HANG, silent: int = -1) -> None:
+        """The socket of rank `silent` does not answer. Only then does `timeout` also limit the silence."""
+        silence = timeout if silent >= 0 else HANG
         self.sockets = [silent_socket() if rank == silent else answering_socket() for rank in range(len(stores))]
         processes = [socket.process for socket in self.sockets]
-        detectors = [FailureDetector(processes, rank, timeout, Tracker()) for rank in range(len(stores))]
+        detectors = [FailureDetector(processes, rank, silence, Tracker()) for rank in range(len(stores))]
         self.logs = [FailureLog(store, detector) for store, detector in zip(stores, detectors, strict=True)]
         self.makers = [Matchmaker(store, detector, timeout) for store, detector in zip(stores, detectors, strict=True)]
         for part in (*self.logs, *self.makers):
@@ -68,14 +70,15 @@ class Started:
 
     def __init__(self, maker: Matchmaker, number: int, **who: Any) -> None:
         self.begun, self.match = threading.Event(), Match((), -1)
-        maker.request(MatchRequest("place", number, self._begin, **who))
+        self.request = MatchRequest("place", number, self._begin, **who)
+        maker.request(self.request)
 
     def _begin(self, match: Match) -> None:
         self.match = match
         self.begun.set()
 
     def wait(self) -> Match:
-        assert self.begun.wait(20)
+        assert self.begun.wait(HANG)
         return self.match
 
 
@@ -111,17 +114,18 @@ def all_start(team: Team, number: int) -> None:
 
 
 def test_a_waiting_request_polls_less_often_and_only_missing_peers() -> None:
-    """Polling every 10 ms would read 200 keys in two seconds, which costs time of the training and of the store's
-    host."""
+    """Polling every 10 ms would cost time of the training and of the store's host."""
     counting = Counting(PrefixStore("a", (store := dist.HashStore())))
     with Team([counting, *(PrefixStore("a", store) for _ in range(2))]) as team:
         all_start(team, 0)
         ahead = [Started(team.makers[rank], 1, members=(0, 1, 2)) for rank in (0, 1)]
-        time.sleep(0.5)  # until worker 0 has seen that worker 1 is there too
+        maker = team.makers[0]
+        until(lambda: maker.missing(ahead[0].request) == [2])
+        maker.poller.stop(HANG)
         counting.asked.clear()
-        time.sleep(2)
-        assert set(counting.asked) == {"0/rounds/place/2"}
-        assert len(counting.asked) < 100
+        pauses = [maker._poll() for _ in range(30)]
+        assert counting.asked == ["0/rounds/place/2"] * 30
+        assert pauses == sorted(pauses) and pauses[-1] > 0.02
         assert not any(started.begun.is_set() for started in ahead)
 
 
@@ -130,16 +134,12 @@ def test_poll_soon_polls_at_once(monkeypatch) -> None:
     with Team([counting, PrefixStore("a", store)]) as team:
         all_start(team, 0)
         monkeypatch.setattr(matchmaking, "POLL_BACKOFF", 1e6)  # only now: the first round may need several polls
-        monkeypatch.setattr(matchmaking, "MAX_POLL_INTERVAL", 600.0)
+        monkeypatch.setattr(matchmaking, "MAX_POLL_INTERVAL", 2 * HANG)
         Started(team.makers[0], 1, members=(0, 1))
         time.sleep(0.2)
         for _ in range(3):
             counting.asked.clear()
-            end = time.monotonic() + 20
-            while not counting.asked and time.monotonic() < end:
-                team.makers[0].poll_soon()
-                time.sleep(0.001)
-            assert counting.asked
+            until(lambda: team.makers[0].poll_soon() or counting.asked)
 
 
 def test_peers_exchange_only_in_the_same_round(stores) -> None:
@@ -174,7 +174,7 @@ def test_ready_workers_pair_up_and_both_sides_agree(stores) -> None:
         for thread in threads:
             thread.start()
         for thread in threads:
-            thread.join(60)
+            thread.join(HANG)
     matches = {(rank, number): match for rank, of in enumerate(seen) for number, match in of}
     assert len(matches) >= starts
     tags: dict[tuple[int, int], list[int]] = {}
@@ -255,33 +255,36 @@ def test_a_barrier_returns_the_members_that_are_alive(stores) -> None:
         for thread in threads:
             thread.start()
         for thread in threads:
-            thread.join(20)
+            thread.join(HANG)
         assert found == [(0, 1), (0, 1)]
         late = team.makers[2]
         with pytest.raises(Exception, match="RX0624"):
             late.barrier.wait(lambda: None)
 
 
-@pytest.mark.parametrize("trains", [True, False])
-def test_a_barrier_waits_only_for_workers_that_make_progress(stores, trains: bool) -> None:
-    """If the other worker trains, the barrier waits for it for more than three times the timeout."""
-    with Team(stores(2), timeout=2.0) as team:
+def test_a_barrier_waits_beyond_its_timeout_for_a_worker_that_trains(stores, monkeypatch) -> None:
+    """The barrier's clock is ahead by three times the timeout."""
+    ahead = SimpleNamespace(monotonic=lambda: time.monotonic() + 3 * HANG, sleep=time.sleep)
+    monkeypatch.setattr(barrier, "time", ahead)
+    with Team(stores(2)) as team:
         waiting, other = team.makers
+        team.sockets[1].record_event(7)
+        answers = []
 
         def train() -> None:
-            for iteration in range(80):
-                team.sockets[1].record_event(iteration)
-                time.sleep(0.1)
+            until(lambda: sum(answer is not None for answer in answers) > 3)
             other.barrier.wait(lambda: None)
 
-        thread = threading.Thread(target=train if trains else lambda: None)
+        thread = threading.Thread(target=train, daemon=True)
         thread.start()
-        if trains:
-            assert waiting.barrier.wait(lambda: None) == (0, 1)
-        else:
-            with pytest.raises(Exception, match="RX0629: rank 0: rank 1 is alive"):
-                waiting.barrier.wait(lambda: None)
-        thread.join(20)
+        process = team.sockets[1].process
+        assert waiting.barrier.wait(lambda: answers.append(waiting.detector.tracker[process].answer)) == (0, 1)
+        thread.join(HANG)
+
+
+def test_a_barrier_names_a_worker_that_neither_trains_nor_comes(stores) -> None:
+    with Team(stores(2), timeout=0.2) as team, pytest.raises(Exception, match="RX0629: rank 0: rank 1 is alive"):
+        team.makers[0].barrier.wait(lambda: None)
 
 
 def test_a_barrier_leaves_out_a_silent_worker(stores) -> None:
@@ -292,19 +295,16 @@ def test_a_barrier_leaves_out_a_silent_worker(stores) -> None:
 
 
 def test_a_lost_store_ends_the_thread_with_an_error() -> None:
-    limit = dt.timedelta(seconds=5)
+    limit = dt.timedelta(seconds=HANG)
     host = dist.TCPStore("127.0.0.1", 0, None, True, limit, wait_for_workers=False)
     client = dist.TCPStore("127.0.0.1", host.port, None, False, limit)
     maker = Matchmaker(
-        PrefixStore("a", client), FailureDetector([answering_socket().process] * 2, 1, 20.0, Tracker()), 20.0
+        PrefixStore("a", client), FailureDetector([answering_socket().process] * 2, 1, HANG, Tracker()), HANG
     )
     maker.poller.start()
     Started(maker, 0, members=(0, 1))
     time.sleep(0.1)
     assert maker.poller.error is None
     del host
-    end = time.monotonic() + 20
-    while maker.poller.error is None and time.monotonic() < end:
-        time.sleep(0.05)
-    assert isinstance(maker.poller.error, RuntimeError)
+    assert isinstance(until(lambda: maker.poller.error), RuntimeError)
     maker.poller.stop()

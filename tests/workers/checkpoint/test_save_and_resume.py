@@ -49,8 +49,12 @@ def test_a_resumed_run_has_the_same_bits(pool: Pool, tmp_path: Path, family: str
     """The hosts share no file system."""
     whole, resumed = (lives(pool, 2, family, f"{tmp_path}/{{}}", has_membership and free_port()) for _ in range(2))
     assert [first for _, first, _ in whole + resumed] == [0, 0, SAVED, SAVED]
-    for (*_, expected), (*_, weights) in zip(whole, resumed, strict=True):
-        loops.close(weights, expected, 0.1) if family == "asynchronous" else loops.same(weights, expected)
+    if family == "asynchronous":  # the timing decides when the workers mix, but mixing keeps their mean
+        means = [[(a + b) / 2 for a, b in zip(one[2], other[2], strict=True)] for one, other in (resumed, whole)]
+        loops.close(*means, 0.1)
+    else:
+        for (*_, expected), (*_, weights) in zip(whole, resumed, strict=True):
+            loops.same(weights, expected)
 
 
 def test_a_step_that_a_scaler_skips_counts(pool: Pool, tmp_path: Path) -> None:

@@ -115,16 +115,13 @@ def test_zeroed_in_place(pool: Pool) -> None:
 
 
 def beside_training(rank: int, workers: int) -> None:
-    """The exchange of a slow iteration is waited for only in the iteration that applies it."""
-    import time
-
+    """Rank 0 ends its first backward pass before rank 1 begins: it would hang if it waited for the exchange."""
     model = nn.Linear(6, 3)
     relaxed = loops.attach("relax gradients { delay = 1, compensate = none }", model)
-    if rank == 1:
-        time.sleep(1.5)
-    start = time.monotonic()
-    loops.backward(model, rank, 0)
-    assert time.monotonic() - start < 1.0, "waited for an exchange before it was due"
+    for turn in range(workers):
+        if turn == rank:
+            loops.backward(model, rank, 0)
+        torch.distributed.barrier()
     loops.idle_step(relaxed)
     loops.backward(model, rank, 1)
     relaxed.detach()

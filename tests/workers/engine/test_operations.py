@@ -14,7 +14,7 @@ import pytest
 import torch
 from cases import pairs
 from pool import Pool
-from waiting import HANG
+from waiting import HANG, until
 
 from relaxc.build.runtime_library import load_runtime
 from relaxc.manifest import ExchangePlan, TransferPlan
@@ -37,6 +37,7 @@ class Watch:
 
     def __init__(self) -> None:
         self.waits = 0
+        self.groups: Any = None
         self.broken: list[int] = []
 
     def on_wait(self, _seconds: float, _peer: int) -> None:
@@ -52,12 +53,14 @@ class Watch:
         self.broken.append(iteration)
 
 
-def operations(timeout: float = HANG, watch: Watch | None = None) -> Any:
-    groups = make_groups(rendezvous_of(None), timeout)
+def operations(watch: Watch | None = None) -> Any:
+    groups = make_groups(rendezvous_of(None), HANG)
+    watch = watch or Watch()
+    watch.groups = groups
     torch.distributed.barrier()  # no worker may leave the group while another still connects
     runtime = load_runtime()
     made = runtime.Engine(
-        runtime.Channel(groups.gradients), groups.rank, groups.workers, SEED, str(by_hand.library()), watch or Watch()
+        runtime.Channel(groups.gradients), groups.rank, groups.workers, SEED, str(by_hand.library()), watch
     )
     return made, runtime
 
@@ -324,8 +327,15 @@ def test_arguments_of_kernels(pool: Pool) -> None:
         assert got["range"] == ["relaxc::tell/bucket1"]
 
 
+class TimingOut(Watch):
+    """Closes the connections during a wait, as Gloo does at its timeout."""
+
+    def on_wait(self, _seconds: float, _peer: int) -> None:
+        self.groups.abort()
+
+
 def abandoned(rank: int, _workers: int) -> str:
-    made, runtime = operations(timeout=2)
+    made, runtime = operations(TimingOut())
     job = made.make_exchange([runtime.Piece(3, [torch.zeros(4, dtype=torch.uint8)], [[action(runtime, rank)]])])
     if rank == 1:  # never starts
         try:
@@ -370,13 +380,14 @@ def interrupted(rank: int, _workers: int) -> tuple[bool, float]:
     values = torch.ones(1)
     job = made.make_exchange([runtime.Piece(0, sums=[values])])
     seen = rank == 1
-    if rank == 1:
-        time.sleep(0.3)
+    store = torch.distributed.distributed_c10d._get_default_store()
+    until(lambda: rank == 0 or store.check(["interrupted"]))
     made.start(job, 0)
     try:
         made.wait(job)
     except KeyboardInterrupt:
         seen = True
+        store.set("interrupted", "")
     made.wait(job)
     made.drain()
     made.stop()

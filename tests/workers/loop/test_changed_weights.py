@@ -10,6 +10,7 @@ import pytest
 import torch
 from pool import Pool
 from torch import nn
+from waiting import time_out
 
 from relaxc.errors import ExchangeError
 
@@ -279,7 +280,7 @@ def test_gradients_that_are_dropped(pool: Pool) -> None:
 def apart(rank: int, workers: int) -> str:
     """Worker 1 skips a step and keeps its gradients."""
     model = loops.mlp()
-    _relaxed, optimizer = attached(LATE, model, timeout=8)
+    relaxed, optimizer = attached(LATE, model)
     try:
         for t in range(6):
             model.zero_grad(set_to_none=False)
@@ -287,8 +288,11 @@ def apart(rank: int, workers: int) -> str:
             if not (rank == 1 and t == 1):
                 optimizer.step()
         model.state_dict()
+        time_out(relaxed)  # this worker has finished, so nothing more can arrive at the other worker
     except ExchangeError as error:
         return error.code
+    finally:
+        torch.distributed.barrier()
     return "nothing"
 
 

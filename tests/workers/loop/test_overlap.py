@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -17,6 +16,7 @@ from cases import one_in
 from pool import Pool
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+from waiting import until
 
 from relaxc.manifest import PathPlan
 from relaxc.runtime.session import AttachedPlan
@@ -69,10 +69,8 @@ def starts_in_backward(rank: int, _workers: int, name: str) -> None:
         before, seen = relaxed.stats()["program_exchanges"], []
 
         def wait_for_exchange(_gradient: torch.Tensor, before: float = before, seen: list[bool] = seen) -> None:
-            end = time.monotonic() + 20  # the exchange thread counts; the backward pass can't go on meanwhile
-            while relaxed.stats()["program_exchanges"] == before and time.monotonic() < end:
-                time.sleep(0.001)
-            seen.append(relaxed.stats()["program_exchanges"] > before and model.first.weight.grad is None)
+            until(lambda: relaxed.stats()["program_exchanges"] > before)  # the exchange thread counts
+            seen.append(model.first.weight.grad is None)
 
         loss(model, rank, t, "", wait_for_exchange).backward()
         assert seen == [True], t

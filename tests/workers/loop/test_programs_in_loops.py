@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 import pickle
+import time
 import weakref
 from typing import Any
 
@@ -13,6 +14,9 @@ import pytest
 import torch
 from pool import Pool
 from torch import nn
+from waiting import time_out, while_waiting
+
+from relaxc.runtime.comm.failure import IDLE_AFTER
 
 ATC = "relax with dpsgd_atc"
 AHEAD = "relax with dpsgd"
@@ -649,15 +653,18 @@ def test_a_parameter_is_frozen_and_unfrozen(pool: Pool) -> None:
 
 
 def alone_at_last(rank: int, workers: int) -> str:
-    """Worker 1 stops training. Worker 0 raises an error that names it, within the timeout."""
+    """Worker 1 stops training. Worker 0 raises an error that names it when its wait times out."""
     model = loops.mlp()
     optimizer = loops.sgd(model)
-    loops.plan(AHEAD).attach(model, optimizer, timeout=3)
+    relaxed = loops.plan(AHEAD).attach(model, optimizer)
     for t in range(2):
         loops.step(model, optimizer, rank, t)
+    time.sleep(IDLE_AFTER)  # from now on worker 1 counts as idle
+    torch.distributed.barrier()
     if rank == 1:
         torch.distributed.barrier()  # stay alive until worker 0 has raised its error
         return ""
+    while_waiting(relaxed, lambda: time_out(relaxed))
     try:
         for t in range(2, 5):
             loops.step(model, optimizer, rank, t)

@@ -47,18 +47,32 @@ class Outcome(NamedTuple):
 
 def member(number: int, workers: int, port: int, family: str, faults: dict[int, str], scaled: bool = False) -> Any:
     """Rank 0, which would be the donor among equal members, has the `faults`, by iteration."""
+    store = torch.distributed.distributed_c10d._get_default_store()
     membership, faults = join(number, workers, port), dict(faults)
     options = {"scaler": torch.amp.GradScaler("cpu", init_scale=1024.0)} if scaled else {}
     training = Training(family, membership, check_every=8, **options)
     relaxed, first_view, is_victim = training.relaxed, membership.view.number, membership.rank == 0
+
+    def is_finite() -> bool:
+        return all(v.isfinite().all() for state in training.optimizer.state.values() for v in state.values())
+
+    def goes_on() -> bool:
+        """An asynchronous worker may be far ahead, so it trains until the victim has been healed."""
+        if relaxed.iterations < 24 or (is_victim and faults):
+            return True
+        if is_victim and is_finite():
+            store.set("healed", "")
+        return family == "asynchronous" and not store.check(["healed"])
+
     with logged() as lines:
-        while (t := relaxed.iterations) < 24 or (is_victim and faults):
+        while goes_on():
+            t = relaxed.iterations
             fault = faults.pop(min(faults)) if is_victim and faults and min(faults) <= t else ""
             training.step(t, spoil(training, fault))
             assert is_victim or all(w.isfinite().all() for w in loops.weights(training.model))
         common = training.common_weights() if relaxed.has_common_weights else []
         relaxed.detach()
-    assert all(v.isfinite().all() for state in training.optimizer.state.values() for v in state.values())
+    assert is_finite()
     assert not scaled or training.scaler.get_scale() == 512 or not is_victim
     changes = membership.view.number - first_view
     return tuple(Outcome(membership.rank, loops.weights(training.model), common, changes, "\n".join(lines)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -16,6 +17,7 @@ from ports import free_port
 import relaxc
 from relaxc.errors import ExchangeError
 from relaxc.runtime.detection.liveness import LivenessSocket
+from relaxc.runtime.membership.verdicts import Timers
 
 CHANGES = 50
 stores: list[Any] = []
@@ -78,22 +80,29 @@ def test_training_and_its_metrics_go_on_over_three_views(pool: Pool) -> None:
 
 
 def wait_alone(rank: int, _workers: int, port: int) -> None:
-    membership = join(rank, port, min_workers=2, timeout=2)
+    """The timeout has passed as soon as this worker has found that it is alone."""
+    membership, seconds = join(rank, port, min_workers=2, timeout=777), Timers.seconds
+
+    def hurried(timers: Timers, key: Any, holds: bool) -> float:
+        return math.inf if key == "too few" and holds else seconds(timers, key, holds)
+
     assert not membership.change_requested
-    membership.change()
+    with patch.object(Timers, "seconds", hurried):
+        membership.change()
 
 
 def test_too_few_workers_end_with_an_error(pool: Pool) -> None:
-    with pytest.raises(WorkerError, match="RX0650: 1 of at least 2 workers within 2 s"):
+    with pytest.raises(WorkerError, match="RX0650: 1 of at least 2 workers within 777 s"):
         pool.run(wait_alone, 1, free_port())
 
 
 def begin_again(rank: int, _workers: int, port: int) -> None:
     """All workers of a run are lost. Its iteration is still in the store."""
-    membership = join(rank, port, timeout=2)
+    membership = join(rank, port)
     membership.store.set("iteration", "100")
     model = torch.nn.Linear(2, 1)
     relaxc.compile("relax gradients").attach(model, torch.optim.SGD(model.parameters()), membership=membership)
+    membership.limits = membership.limits._replace(timeout=0.1)  # only the wait for the weights follows
     model(torch.ones(2))
 
 

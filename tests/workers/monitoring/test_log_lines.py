@@ -14,7 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from cases import one_in
-from waiting import until
+from waiting import HANG, until
 
 from relaxc.runtime.detection import waits
 
@@ -38,9 +38,9 @@ def logged(on_line: Callable[[str], None]) -> Iterator[None]:
 def attach_and_train(rank: int, _workers: int, spec: str) -> tuple[list[str], float]:
     """Return the lines, and the bytes that 12 iterations have sent, relative to DDP's bytes for two workers."""
     model, lines = loops.mlp(width=512), []
-    optimizer = loops.sgd(model, 0.001)
-    with logged(lines.append):
-        relaxed = loops.plan(spec).attach(model, optimizer)
+    optimizer, plan = loops.sgd(model, 0.001), loops.plan(spec)
+    with logged(lines.append), patch.object(waits, "LONG_WAIT", HANG):
+        relaxed = plan.attach(model, optimizer)
         of_attach = relaxed.stats()["bytes_sent"]
         for iteration in range(12):
             loops.step(model, optimizer, rank, iteration)

@@ -15,6 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from pool import Pool
+from waiting import until, while_waiting
 
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.loop import drift
@@ -42,10 +43,8 @@ class Run:
 
     def drift(self) -> float:
         """Wait for the first estimate, which a thread computes."""
-        end = time.monotonic() + 30
-        while "drift" not in (metrics := self.relaxed.metrics("drift")) and time.monotonic() < end:
-            time.sleep(0.01)
-        return float(metrics["drift"])
+        until(lambda: "drift" in self.relaxed.metrics("drift"))
+        return float(self.relaxed.metrics("drift")["drift"])
 
 
 def readers(rank: int, workers: int, spec: str) -> None:
@@ -88,21 +87,25 @@ def test_rank_0_logs_a_line_every_100_iterations(pool: Pool) -> None:
 
 
 def waited(rank: int, _workers: int) -> Any:
-    run = Run(loops.EXACT, rank)
+    """Rank 1 pauses until rank 0 waits for it. Return the metrics, and the seconds of the pause."""
+    run, store = Run(loops.EXACT, rank), dist.distributed_c10d._get_default_store()
     run.train(1)
     before = run.relaxed.stats()["exposed_seconds"]
     run.relaxed.metrics()
-    time.sleep(0.2 * rank)
+    while_waiting(run.relaxed, lambda: store.set("waits", ""))
+    start = time.perf_counter()
+    until(lambda: rank == 0 or store.check(["waits"]))
+    pause = time.perf_counter() - start
     run.train(1)
     metrics, exposed = run.relaxed.metrics(), run.relaxed.stats()["exposed_seconds"] - before
     assert metrics["wait_share"] * metrics["seconds"] == pytest.approx(exposed)
     run.relaxed.detach()
-    return metrics
+    return metrics, pause
 
 
 def test_a_pause_of_a_worker_is_not_counted_as_its_wait(pool: Pool) -> None:
-    early, late = pool.run(waited, 2)
-    assert 0 < early["wait_share"] <= 1 and (1 - late["wait_share"]) * late["seconds"] >= 0.2
+    (early, _), (late, pause) = pool.run(waited, 2)
+    assert 0 < early["wait_share"] <= 1 and (1 - late["wait_share"]) * late["seconds"] >= pause
 
 
 def true_drift(weights: list[torch.Tensor], workers: int) -> float:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,6 +18,7 @@ import torch
 import torch.distributed as dist
 from cases import one_in
 from pool import Pool
+from waiting import until
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
@@ -30,6 +30,7 @@ from relaxc.reference.interpreter import Interpreter
 from relaxc.runtime.loop.uneven import paced_loop
 from relaxc.runtime.loop.uneven.pace import Pace
 from relaxc.runtime.loop.uneven.refusals import check_plan
+from relaxc.runtime.loop.uneven.step_times import StepTimes
 
 UPDATES = "relax updates { every = 3, compress = 8bit, rate = 0.7, momentum = 0.5 }"
 SLOWMO = "relax with slowmo { period = 3 }"
@@ -103,11 +104,16 @@ def train_by_the_clock(rank: int, _workers: int, spec: str) -> int:
     model, now = loops.mlp(), [0.0]
     optimizer = torch.optim.Adam(model.parameters())
     relaxed = loops.plan(spec).attach(model, optimizer)
-    with patch.object(paced_loop, "time", SimpleNamespace(perf_counter=lambda: now[0])):
+    shared: list[StepTimes] = []
+    with (
+        patch.object(paced_loop, "time", SimpleNamespace(perf_counter=lambda: now[0])),
+        patch.object(paced_loop, "StepTimes", lambda groups: shared.append(StepTimes(groups)) or shared[-1]),
+    ):
         for t in relaxed.paced(72):
             loops.step(model, optimizer, rank, t)
             now[0] += 4000 if rank else 1000
-            time.sleep(0.02)  # lets the thread read the other worker's time
+            if shared[-1].own is not None:
+                until(lambda: shared[-1].fastest)  # a thread reads the other worker's time
     skipped = int(relaxed.stats()["skipped"])
     assert {int(state["step"]) for state in optimizer.state.values()} == {72 - skipped}
     relaxed.detach()
