@@ -255,14 +255,9 @@ class PathPlan(msgspec.Struct, frozen=True):
     captures: tuple[tuple[int, str, Number], ...] = ()
 
     @property
-    def overlap(self) -> Stage | None:
-        """The stage whose first exchange may start during the backward pass, if there is such a stage."""
-        return next((stage for stage, operations in self.stages.items() if any(o.is_early for o in operations)), None)
-
-    @property
-    def is_tentative(self) -> bool:
-        """Whether an exchange may start early that has to be repeated if the loop changes the gradients."""
-        return self.overlap not in (None, Stage.BACKWARD)
+    def overlaps(self) -> bool:
+        """Whether the first exchange of the backward stage may start during the backward pass."""
+        return any(operation.is_early for operation in self.stage(Stage.BACKWARD))
 
     def stage(self, stage: Stage) -> tuple[OperationPlan, ...]:
         return self.stages.get(stage, ())

@@ -88,7 +88,7 @@ def explain(
         "\n".join(_statement(program, manifest, body, path, summary, number, workers, analyzed))
         for number, (body, path, summary) in enumerate(statements, 1)
     ) + "\n"  # fmt: skip
-    if sum(any(path.overlap for path in body.paths) for body in paths.bodies) > 1:
+    if sum(any(path.overlaps for path in body.paths) for body in paths.bodies) > 1:
         text = f"{text}\n{ONE_QUEUE}\n"
     replicated = [_has_replicated_gradient(*body) for body in zip(paths.bodies, summaries, strict=True)]
     return text if all(replicated) or not any(replicated) else f"{text}\n{CLIPPING}\n"

@@ -60,13 +60,13 @@ def stage_parts(
 
 def early_parts(groups: Sequence[G], exchange_key: Callable[[G, int], Hashable]) -> list[list[StagePart[G]]]:
     """Return the parts that may run during the backward pass, in lists like `stage_parts`."""
-    early = [_next_part(group, group.stage(group.path.overlap)) for group in groups if group.path.overlap]
+    early = [_next_part(group, group.stage(Stage.BACKWARD)) for group in groups if group.path.overlaps]
     return _by_exchange(early, exchange_key)
 
 
 def early_operations(group: LockstepParameters) -> Sequence[OperationPlan]:
     """Return the operations of a group that may run during the backward pass."""
-    return _next_part(group, group.stage(group.path.overlap)).operations if group.path.overlap else ()
+    return _next_part(group, group.stage(Stage.BACKWARD)).operations if group.path.overlaps else ()
 
 
 def parts_of(program: ProgramPlan, path: PathPlan) -> Iterator[Sequence[OperationPlan]]:

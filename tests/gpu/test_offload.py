@@ -37,7 +37,7 @@ FAMILIES = {
     "gossip": SPECS["choco"],
     "asynchronous": SPECS["asynchronous"],
     "in backward": "algorithm a { grad = mean(2 * grad, compress = 8bit)  step }\nrelax with a",
-    "tentative": "algorithm a { weight -= lr * mean(grad, compress = 8bit) }\nrelax with a",
+    "in the step": "algorithm a { weight -= lr * mean(grad, compress = 8bit) }\nrelax with a",
     "optimizer state": "algorithm a { step  weight = mean(weight - optimizer.momentum_buffer / 64) }\nrelax with a",
 }
 
@@ -96,7 +96,7 @@ def test_offload_with_a_grad_scaler(family: str, pool: Pool) -> None:
 
 
 def unusual_loop(rank: int, spec: str, device: torch.device, offload: bool) -> bytes:
-    """Train in bf16, keep the graph of the gradients, and clip them, which undoes a tentative exchange."""
+    """Train in bf16, keep the graph of the gradients, and clip them."""
     model = loops.mlp().to(device, torch.bfloat16)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     relaxed = relaxc.compile(spec, model=model).attach(model, optimizer, offload=offload)
@@ -116,7 +116,7 @@ def compare_unusual_loops(rank: int, _workers: int, spec: str) -> None:
     assert unusual_loop(rank, spec, device, True) == unusual_loop(rank, spec, device, False)
 
 
-@pytest.mark.parametrize("family", ["compressed", "tentative"])
+@pytest.mark.parametrize("family", ["compressed", "in the step"])
 def test_offload_with_bf16_clipping_and_a_graph_of_the_gradients(family: str, pool: Pool) -> None:
     pool.run(compare_unusual_loops, 2, FAMILIES[family])
 
@@ -152,7 +152,7 @@ def counts_in_hooks(rank: int, _workers: int, spec: str) -> list[gpu.Counts]:
 
 
 @gpu.only_stand_in
-@pytest.mark.parametrize("family", ["exact", "compressed", "delayed", "in backward", "tentative", "DiLoCo"])
+@pytest.mark.parametrize("family", ["exact", "compressed", "delayed", "in backward", "DiLoCo"])
 def test_gradients_are_copied_on_a_side_stream_and_no_hook_waits(family: str, pool: Pool) -> None:
     """DiLoCo reads no gradient, so it copies none."""
     parameters, elements = (0, 0) if family == "DiLoCo" else (12, 6 * 521 * 520)
@@ -200,7 +200,7 @@ def added_bytes(rank: int, _workers: int, spec: str, folder: Path) -> dict[str, 
     return added
 
 
-@pytest.mark.parametrize("family", ["exact", "delayed", "DiLoCo", "asynchronous", "tentative"])
+@pytest.mark.parametrize("family", ["exact", "delayed", "DiLoCo", "asynchronous", "in the step"])
 def test_offload_adds_at_most_half_a_byte_for_each_parameter(family: str, pool: Pool, tmp_path: Path) -> None:
     for added in pool.run(added_bytes, 2, FAMILIES[family], tmp_path):
         assert max(added.values()) <= 0.5, added

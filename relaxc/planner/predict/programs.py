@@ -190,7 +190,7 @@ class Programs:
             group.commit()
 
     def stage(self, name: Stage) -> Thread:
-        started = [group for group in self.groups if group.path.overlap == name]
+        started = [group for group in self.groups if name == Stage.BACKWARD and group.path.overlaps]
         for group in self.groups if self._costs.network.offload is not None else ():
             for bucket in group.buckets:
                 yield from self.copies(bucket, len(stage_operands(group, name, group in started)))
@@ -205,10 +205,7 @@ class Programs:
 
     def early_buckets(self) -> Iterator[tuple[ScheduledBucket, int, Thread]]:
         """Start the exchanges that overlap with the backward pass. Yield each bucket, the number of its operands that
-        offload copies to the host first, and the work that sends it.
-
-        The loop is assumed to leave the gradients unchanged, so that tentative exchanges are not repeated.
-        """
+        offload copies to the host first, and the work that sends it."""
         for starting in early_parts(self.groups, self._exchange_key):
             fetched = {b.number: len(early_operands(part.group)) for part in starting for b in part.group.buckets}
             yield from ((bucket, fetched[bucket.number], send) for bucket, send in self._by_bucket(starting))

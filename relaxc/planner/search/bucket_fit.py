@@ -139,8 +139,8 @@ def _buckets_of_size(
 
 def _sends_in_backward(program: ProgramPlan) -> bool:
     """Whether some paths overlap with the backward pass, and no other path overlaps with the next forward pass."""
-    overlaps = any(path.overlap for path in program.paths)
-    return overlaps and all(path.overlap or not path.stage(Stage.DEFERRED) for path in program.paths)
+    overlaps = any(path.overlaps for path in program.paths)
+    return overlaps and all(path.overlaps or not path.stage(Stage.DEFERRED) for path in program.paths)
 
 
 def _divide(

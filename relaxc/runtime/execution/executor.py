@@ -72,10 +72,6 @@ class Executor:
         order = [(part.group, bucket) for starting in parts for part, bucket in _by_bucket(starting)]
         return order, (step for starting in parts for step in self._run_parts(starting))
 
-    def drain(self) -> None:
-        """Wait until no synchronous exchange is in flight."""
-        self._engine.drain()
-
     def _run_parts(self, starting: Sequence[StagePart[LockstepGroup]]) -> Iterator[None]:
         """Run parts that start the same exchange, or none. Yield after each bucket."""
         send = None

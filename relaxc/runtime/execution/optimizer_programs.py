@@ -156,7 +156,8 @@ class OptimizerPrograms:
             self.deferred = DeferredWork(self.lockstep_groups, self.executor)
 
     def _run(self, stage: Stage, reached: Reached) -> None:
-        self.executor.run_stage(self.lockstep_groups, stage, self.overlap.confirm(stage))
+        started = self.overlap.finish() if stage == Stage.BACKWARD else []
+        self.executor.run_stage(self.lockstep_groups, stage, started)
         self.reached = reached
 
     # --- iterations that differ from the ordinary one
@@ -196,7 +197,6 @@ class OptimizerPrograms:
 
     def restore(self) -> None:
         """Undo the start of the iteration."""
-        self.overlap.undo()
         for group, snapshot in zip(self.lockstep_groups, self.snapshots, strict=True):
             restore(group, flatten(snapshot))
         self.reached = Reached.IDLE
@@ -205,7 +205,6 @@ class OptimizerPrograms:
         """Forget the iteration that has started, since states are about to be loaded."""
         self.reached, self.backwards, self.deferred = Reached.IDLE, 0, None
         self.needs_initial_states, self.resumed = False, True
-        self.overlap.forget()
 
     # --- checks that nothing else has changed the weights
 

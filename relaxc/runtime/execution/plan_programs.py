@@ -170,7 +170,9 @@ class PlanPrograms:
                 "accumulate within relaxed.no_sync(), all micro-batches but the last",
             )  # fmt: skip
         for group in programs.lockstep_groups:
-            for bucket in group.buckets if group.path.overlap != Stage.BACKWARD else ():  # `send` unscales the others
+            if group.path.overlaps:  # `send` has unscaled these gradients
+                continue
+            for bucket in group.buckets:
                 multiply_gradients(bucket.sources.values(), 1 / scale)
         programs.backward()
         multiply_gradients(programs.sources, scale)
@@ -265,7 +267,7 @@ class PlanPrograms:
 def _runs_in_backward(programs: OptimizerPrograms) -> bool:
     """Whether a program of this optimizer does anything in the backward pass of some iterations."""
     paths = (path for group in programs.lockstep_groups for path in group.program.paths)
-    return any(path.overlap or path.stage(Stage.BACKWARD) for path in paths)
+    return any(path.stage(Stage.BACKWARD) for path in paths)
 
 
 def _incomplete_weights() -> ExchangeError:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -73,10 +72,6 @@ def make_programs(
         for n in range(len(training.optimizers))
     ]
     programs = PlanPrograms(engine, transfers, by_optimizer_number, training.scaler, exchanges.all())
-    # Allow tentative exchanges, except where they would often be repeated: a GradScaler changes the gradients before
-    # each step, and with several optimizers a backward pass may precede the step of any optimizer.
-    if len(programs.per_optimizer) == 1 and workers > 1 and not (training.scaler and training.scaler.is_enabled()):
-        programs.per_optimizer[0].overlap.on_any_worker = partial(_on_any_worker, groups, failures)
     programs.waits = find_waits(manifest, training.model, programs.per_optimizer)
     if programs.async_exchanges is not None:
         programs.async_exchanges.set_has_sync_exchanges(manifest.exchanges_gradients or programs.is_synchronous)
@@ -85,12 +80,6 @@ def make_programs(
     with torch.no_grad():
         executor.initialize_states(programs.lockstep_groups)
     return programs
-
-
-def _on_any_worker(groups: ProcessGroups, failures: FailureMonitor, condition: bool) -> bool:
-    """Whether `condition` is true on any worker. Collective."""
-    with failures.diagnose_failures(-1):
-        return any(groups.gather_tensors(torch.tensor([int(condition)], device="cpu")))
 
 
 class _AsyncExchangeMaker:

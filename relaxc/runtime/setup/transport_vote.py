@@ -55,7 +55,7 @@ def plan_obstacle(manifest: Manifest) -> str:
         return "the plan has asynchronous exchanges"
     if any(exchange.codec is not None and exchange.codec.has_decode_check for exchange in exchanges):
         return "the codec has a guard"  # the messages depend on the result of the decode check
-    if manifest.exchanges_gradients and any(path.overlap for program in programs for path in program.paths):
+    if manifest.exchanges_gradients and any(path.overlaps for program in programs for path in program.paths):
         # Their launches would interleave in the order in which gradients become ready, which may differ by worker.
         return "the gradient exchange and a program both send during backward()"
     return ""

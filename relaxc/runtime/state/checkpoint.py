@@ -61,8 +61,6 @@ class Checkpoint:
             programs.complete()
             programs.quiesce()
             programs.drain()
-            for of_optimizer in programs.per_optimizer:
-                of_optimizer.overlap.undo()
         state = self._current()
         if programs is not None and programs.async_exchanges is not None:
             # A worker that continued now could complete a round that a slower worker would still save as applied.

@@ -23,12 +23,10 @@ from relaxc.runtime.session import AttachedPlan
 
 SPECS = {
     "powersgd": "powersgd",
-    "qadam": "relax with qadam { warmup = 2, eps = 1e-3 }",
     "one_bit_adam": "relax with one_bit_adam { warmup = 2, eps = 1e-3 }",
     "post_local_sgd": "relax with post_local_sgd { start = 5 }",
     "gossipgrad": "gossipgrad",
 }
-TENTATIVE_WITH_STEP = "algorithm a() { weight -= 0.1 * mean(grad, compress = 4bit)  step }\nrelax with a"
 STEPS = 5
 
 
@@ -72,8 +70,13 @@ def starts_in_backward(rank: int, _workers: int, name: str) -> None:
             until(lambda: relaxed.stats()["program_exchanges"] > before)  # the exchange thread counts
             seen.append(model.first.weight.grad is None)
 
-        loss(model, rank, t, "", wait_for_exchange).backward()
-        assert seen == [True], t
+        if name == "one_bit_adam" and t >= 2:  # after its warm-up, the exchange waits for the step
+            loss(model, rank, t).backward()
+            relaxed._attachment.connection.drain()
+            assert relaxed.stats()["program_exchanges"] == before
+        else:
+            loss(model, rank, t, "", wait_for_exchange).backward()
+            assert seen == [True], t
         optimizer.step()
         optimizer.zero_grad()
     assert relaxed.stats()["program_exchanges"] == STEPS or name == "powersgd"
@@ -82,13 +85,13 @@ def starts_in_backward(rank: int, _workers: int, name: str) -> None:
 
 @pytest.mark.parametrize("name", SPECS)
 def test_an_exchange_starts_before_the_first_layer_has_its_gradient(pool: Pool, name: str) -> None:
-    """With qadam and one_bit_adam this holds during the warm-up and after it, and no exchange is repeated."""
+    """With one_bit_adam this holds only during the warm-up."""
     pool.run(starts_in_backward, 2, name)
 
 
 @contextmanager
 def without_overlap() -> Iterator[None]:
-    with patch.object(PathPlan, "overlap", None):
+    with patch.object(PathPlan, "overlaps", False):
         yield
 
 
@@ -105,8 +108,6 @@ def trained(rank: int, name: str, way: str) -> list[torch.Tensor]:
             scaler.scale(overflow * loss(model, rank, t, way if rank == 1 else "")).backward()
             if way == "clip":
                 nn.utils.clip_grad_norm_(model.parameters(), 0.01)
-            if way == "data" and (rank, t) == (1, 3):
-                model.last.bias.grad.data.mul_(2)
             if way == "state_dict" and t == 3 and "adam" in name:
                 relaxed.load_state_dict(relaxed.state_dict())
             scaler.step(optimizer)
@@ -122,15 +123,10 @@ def same_bits(rank: int, _workers: int, name: str, way: str) -> None:
     loops.same(trained(rank, name, way), wanted)
 
 
-WAYS = ["", "unused", "first bucket last", "checkpoint", "no_sync", "clip", "data", "state_dict", "scaler", "join"]
+WAYS = ["", "unused", "first bucket last", "checkpoint", "no_sync", "clip", "state_dict", "scaler", "join"]
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_tentative_exchanges_change_no_bit(pool: Pool, way: str) -> None:
-    pool.run(same_bits, 2, "one_bit_adam", way)
-
-
-@pytest.mark.parametrize(("name", "way"), one_in(3, [(n, w) for n in SPECS if n != "one_bit_adam" for w in WAYS]))
+@pytest.mark.parametrize(("name", "way"), one_in(3, [(n, w) for n in SPECS for w in WAYS]))
 def test_the_overlap_changes_no_bit(pool: Pool, name: str, way: str) -> None:
     pool.run(same_bits, 2, name, way)
 
@@ -138,63 +134,35 @@ def test_the_overlap_changes_no_bit(pool: Pool, name: str, way: str) -> None:
 def same_bits_with_shards(_rank: int, _workers: int) -> None:
     """One rank of each replica has no element of the last layer."""
     mesh, setting = sharded.make_mesh(), sharded.Setting(build=lambda: sharded.Net(outputs=1))
-    for spec in ("gossipgrad", TENTATIVE_WITH_STEP):
-        with without_overlap():
-            wanted = sharded.train(setting, mesh, spec)
-        loops.same(sharded.train(setting, mesh, spec), wanted)
+    with without_overlap():
+        wanted = sharded.train(setting, mesh, "gossipgrad")
+    loops.same(sharded.train(setting, mesh, "gossipgrad"), wanted)
 
 
 def test_the_overlap_changes_no_bit_of_a_sharded_model(pool: Pool) -> None:
     pool.run(same_bits_with_shards, 4)
 
 
-def clips(rank: int, _workers: int) -> None:
-    model, optimizer, relaxed = attached("qadam")
-    with patch("relaxc.runtime.execution.backward_overlap.logger") as logger:
-        for t in range(STEPS):
-            loss(model, rank, t).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 0.01)
-            optimizer.step()
-            optimizer.zero_grad()
-    assert relaxed.stats()["program_exchanges"] == STEPS + 1
-    assert logger.info.call_count == (rank == 0)
-    relaxed.detach()
-
-
-def test_a_loop_that_clips_repeats_one_exchange_and_is_told(pool: Pool) -> None:
-    pool.run(clips, 2)
-
-
-def ascends(rank: int, _workers: int) -> None:
-    model = nn.Linear(6, 4).double()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    relaxed = loops.plan(TENTATIVE_WITH_STEP).attach(model, optimizer, timeout=30)
-    before = model.bias.detach().clone()
-    model(loops.batch(rank, 0)[0].double()).sum().backward()
-    for parameter in model.parameters():
-        parameter.grad.neg_()
-    optimizer.step()
-    assert (model.bias > before).all()
-    relaxed.detach()
-
-
-def test_changed_signs_of_float64_gradients_repeat_the_exchange(pool: Pool) -> None:
-    pool.run(ascends, 2)
-
-
 def lone_consensus(rank: int, _workers: int) -> None:
-    model = nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3))
+    """With a GradScaler, the workers tell each other at the end of backward() whether a gradient has overflowed."""
+    model, scaler = loops.mlp(), torch.amp.GradScaler("cpu", init_scale=2.0)
     optimizer = loops.sgd(model)
-    relaxed = loops.plan(TENTATIVE_WITH_STEP).attach(model, optimizer, timeout=30)
-    loops.step(model, optimizer, rank, 0)
+    relaxed = loops.plan("dpsgd_atc").attach(model, optimizer, scaler=scaler, timeout=30)
+
+    def backward() -> None:
+        scaler.scale(model(loops.batch(rank, 0)[0]).sum()).backward()
+
+    backward()
+    scaler.step(optimizer)
+    scaler.update()
     if rank == 0:
         threading.Timer(1, relaxed._attachment.connection.groups.abort).start()  # in place of the timeout
-    call = relaxed.consensus().__enter__ if rank == 0 else lambda: loops.step(model, optimizer, rank, 1)
+    call = relaxed.consensus().__enter__ if rank == 0 else backward
     assert "rank 0 called consensus()" in loops.refused("RX0603", call)
     relaxed._attachment._finalizer()
 
 
-def test_consensus_on_one_worker_is_not_paired_with_the_check_of_a_tentative_exchange(pool: Pool) -> None:
+def test_consensus_on_one_worker_is_not_paired_with_the_collective_call_of_a_step(pool: Pool) -> None:
     pool.run(lone_consensus, 2)
 
 

@@ -194,4 +194,4 @@ def _sends_at_start(program: ProgramPlan) -> bool:
     early = (
         operation for path in program.paths for operation in (*path.stage(Stage.START), *path.stage(Stage.BACKWARD))
     )
-    return any(operation.kind == OperationKind.START for operation in early) or any(p.overlap for p in program.paths)
+    return any(operation.kind == OperationKind.START for operation in early)

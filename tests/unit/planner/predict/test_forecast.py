@@ -294,7 +294,7 @@ def test_the_latencies_of_pipelined_pieces_overlap() -> None:
 
 
 @pytest.mark.parametrize(
-    "statements", ["grad = sum(grad)  step", "grad = mix(grad, ring)  step", "weight -= lr * mean(grad)"]
+    "statements", ["grad = sum(grad)  step", "grad = mix(grad, ring)  step"]
 )
 def test_the_exchange_of_a_program_overlaps_with_the_backward_pass(statements: str) -> None:
     """The large gradient is ready 1.5 s before the backward pass ends, and takes 0.4 s to send."""
