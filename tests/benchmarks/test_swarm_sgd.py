@@ -103,12 +103,13 @@ def test_real_workers_train_and_are_evaluated() -> None:
 import torch
 from benchmarks.quality.data import Data
 from benchmarks.swarm_sgd import study, task, training
+from waiting import HANG
 torch.set_num_threads(1)
 labels = torch.arange(400) // 40
 batch = torch.randn(task.CLASSES, task.PIXELS)[labels], labels
 task.images = lambda: Data(batch, batch)
 for name in ("swarm_8bit", study.DDP):
-    losses = training.measure(study.Run(name, 2, "equal"), 0.02, seconds=20, network="")["losses"]
+    losses = training.measure(study.Run(name, 2, "equal"), 0.02, seconds=HANG, network="")["losses"]
     assert losses[-1] <= study.TARGET < min(losses[:-1]), losses
 """
     subprocess.run([sys.executable, "-c", script], cwd=ROOT, check=True)

@@ -12,6 +12,7 @@ from pathlib import Path
 from queue import SimpleQueue
 
 import pytest
+from waiting import HANG
 
 from relaxc.build import cache, compiler, runtime_library, torch_flags
 from relaxc.errors import BuildError
@@ -69,10 +70,10 @@ def test_the_builder_and_a_waiter_count_the_compiled_files(sources: Path, monkey
     with ThreadPoolExecutor(2) as pool:
         builder = pool.submit(runtime_library.build_runtime, built.put)
         try:
-            assert "once; takes about" in built.get(timeout=120)
-            assert built.get(timeout=120) == "the runtime: 2 of 3 files are compiled"
+            assert "once; takes about" in built.get(timeout=HANG)
+            assert built.get(timeout=HANG) == "the runtime: 2 of 3 files are compiled"
             waiter = pool.submit(runtime_library.build_runtime, waited.put)
-            line = waited.get(timeout=120)
+            line = waited.get(timeout=HANG)
         finally:
             gate.write_text("")
         assert builder.result() == waiter.result()
