@@ -29,6 +29,10 @@ class ExchangeError(RelaxError):
     """RX06: the workers don't agree, a worker has failed, or the training loop misuses the plan."""
 
 
+class WorkerLost(ExchangeError):
+    """Another worker has ended, hangs or can't be reached. All other errors would also happen with other workers."""
+
+
 class UsageError(Exception):
     """A command was used wrongly. It ends with exit status 2 and this sentence."""
 

@@ -90,8 +90,8 @@ class Connection:
     gradient_transfers: TransferCache
     reducer: native.GradientReducer
     """Triggers the gradient exchange and reports the end of each backward()."""
-    programs: PlanPrograms | None
-    """None if no parameter has a program."""
+    programs: PlanPrograms
+    """Empty if no parameter has a program."""
     transport: TransportChoice
     pipeline_depth: int
     """How many pieces a worker sends ahead over Gloo. The number is the same on all workers."""
@@ -101,5 +101,4 @@ class Connection:
     def drain(self) -> None:
         """Wait until no synchronous exchange is in flight."""
         self.reducer.drain()
-        if self.programs is not None:
-            self.programs.drain()
+        self.programs.drain()

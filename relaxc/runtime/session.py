@@ -14,11 +14,11 @@ from relaxc.errors import ExchangeError
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import register_module_hooks
+from relaxc.runtime.loop.iteration import Phase
 from relaxc.runtime.loop.monitoring import MonitoredPlan
 from relaxc.runtime.loop.save_and_resume import Resume, Save
 from relaxc.runtime.loop.uneven.paced_loop import PacedLoop
 from relaxc.runtime.loop.uneven.share import share_of
-from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 from relaxc.runtime.state.checkpoint import INCOMPLETE, USE_RESUME, Checkpoint
 
 
@@ -113,18 +113,8 @@ class AttachedPlan(MonitoredPlan):
             ...     outputs = [model(x) for x, y in batches]
             ...     _ = model.load_state_dict(current)
         """
-        paused, programs = self._attachment.iteration.paused, self._programs
-        if not paused:
-            self.complete()
-        drop_gathered_weights(self._attachment.checked.training.model)
-        self._attachment.iteration.paused = True
-        try:
+        with self._attachment.iteration.pause():
             yield
-        finally:
-            self._attachment.iteration.paused = paused
-            drop_gathered_weights(self._attachment.checked.training.model)
-            if programs is not None and not paused:
-                programs.accept_weights()
 
     @contextmanager
     def join(self) -> Iterator[None]:
@@ -154,12 +144,13 @@ class AttachedPlan(MonitoredPlan):
         self._attachment.iteration.begin()  # a worker without a batch runs no forward
         self._attachment.iteration.equal_replicas.finish()
         join.enter()
-        if self._programs is None:  # else the hooks are there
+        if not self._programs:  # else the hooks are there
             handles = register_module_hooks(self._attachment.checked.training.model, self._attachment.iteration)
         try:
-            with self._attachment.report_failed_worker():
+            with self._attachment.collective():
                 yield
-                join.leave()
+                with self._attachment.iteration.within(Phase.SHADOWING):
+                    join.leave()
                 self._attachment.take_longest_progress()
         finally:
             join.active = False
@@ -259,7 +250,7 @@ class AttachedPlan(MonitoredPlan):
             return False
         if self._attachment.options.membership is not None:
             # If a worker has left the view, the all-gather fails, and all workers try again after the next iteration.
-            with self._failures.suppress_lost_worker(), self._attachment.report_failed_worker():
+            with self._attachment.collective():
                 self._attachment.connection.groups.gather_tensors(torch.zeros(1, device="cpu"))
             self._failures.share_end_of_view()
             if self._failures.view_ended:
@@ -359,7 +350,8 @@ class AttachedPlan(MonitoredPlan):
         """
         scheduled, connection = self._attachment.scheduled, self._attachment.connection
         if not self._failures.view_ended:
-            with self._failures.suppress_lost_worker():
+            with self._attachment.collective():
+                self._attachment.iteration.need_own_weights()
                 return (
                     Checkpoint(scheduled, connection).state() | self._attachment.iteration.resumed_replica.checksums()
                 )

@@ -75,7 +75,7 @@ def survivors(processes: WorkerProcesses, workers: list[Worker], lost: int, extr
         error = worker.event("error")
         assert worker.status == 1
         assert not worker.aborted()
-        assert error["kind"] == "ExchangeError"
+        assert error["kind"] in ("WorkerLost", "ExchangeError")
         since = [e["time"] for e in workers[lost].events("act")] or [workers[lost].events("step")[-1]["time"]]
         assert error["time"] - since[0] < TIMEOUT + REPORT_TIMEOUT + SLACK + extra
         errors.append(error)

@@ -22,7 +22,7 @@ from functools import partial
 import torch
 
 from relaxc.build import native
-from relaxc.errors import ExchangeError
+from relaxc.errors import WorkerLost
 from relaxc.kinds import ExchangeKind, OperationKind, Stage
 from relaxc.manifest import OperationPlan, PathPlan, ProgramPlan
 from relaxc.runtime.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
@@ -364,7 +364,7 @@ class AsyncExchange:
             ranks = ", ".join(map(str, sorted(self.matchmaker.detector.lost)))
             failed = f"rank {ranks} has failed" if ranks else f"an unknown rank has failed ({first_line(work.error)})"
             message = f"rank {self._rank}: asynchronous {kind} {work.number} (block {self.block}) needs all ranks, and"
-            raise ExchangeError("RX0622", f"{message} {failed}", RESTART)
+            raise WorkerLost("RX0622", f"{message} {failed}", RESTART)
 
     def kind_for_all_ranks(self) -> str | None:
         """`mean` or `sum` if the block has such an exchange, which needs all ranks."""
@@ -418,7 +418,7 @@ class AsyncExchange:
                     f"rank {self._rank}: asynchronous exchange {work.number} (block {self.block}) reached its "
                     f"staleness limit and timed out waiting for rank {', '.join(map(str, peers))}"
                 )
-                raise ExchangeError("RX0623", message, RESTART)
+                raise WorkerLost("RX0623", message, RESTART)
 
     def _wait_a_moment(self) -> None:
         self._monitor.raise_if_failed()

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from relaxc.errors import ExchangeError
+from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.runtime.detection.detector import FailureDetector
 
 POLL_INTERVAL = 0.005
@@ -65,12 +65,12 @@ class Barrier:
                     f"collective call for {self._timeout:g} s"
                 )
                 help = "call consensus(), state_dict(), detach() and similar functions on all workers, equally often"
-                raise ExchangeError("RX0629", message, help)
+                raise WorkerLost("RX0629", message, help)
 
 
 def excluded_by_others(detector: FailureDetector) -> ExchangeError:
     reason = detector.lost.get(detector.rank, "it was lost")
-    return ExchangeError(
+    return WorkerLost(
         "RX0624", f"rank {detector.rank}: the other workers continue without this worker, since {reason}",
         "restart all workers from a checkpoint to have it back; with relaxc.membership it would join again",
     )  # fmt: skip

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from relaxc.errors import ExchangeError, ModelError
+from relaxc.errors import ExchangeError, ModelError, WorkerLost
 from relaxc.log import logger
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.runtime.detection.detector import FailureDetector, Lost
@@ -169,7 +169,9 @@ class FailureMonitor:
     """
 
     view_ended = False
-    """Whether training goes on with other members (view_monitor.py)."""
+    """Whether training goes on with other members (view_monitor.py). Only `end_view` sets it."""
+    _survivable: tuple[type[Exception], ...] = ()
+    """The errors that end only the view, and not the run."""
 
     def __init__(self, groups: ProcessGroups) -> None:
         self._rank, self._workers = groups.rank, groups.workers
@@ -195,29 +197,41 @@ class FailureMonitor:
         self._log.stop()
 
     @contextmanager
-    def collective_call(self, name: str) -> Iterator[None]:
-        """Within the block, reports and the lines about long waits name the call `name`, such as consensus()."""
-        outer, self._detector.call = self._detector.call, name
+    def collective(
+        self, name: str = "", iteration: Callable[[], int] = lambda: -1, reraise: bool = False
+    ) -> Iterator[None]:
+        """Run a block that needs other workers.
+
+        If a call in the block fails, find out which worker has failed, and raise WorkerLost. With a membership, end the
+        view and leave the block without an error instead.
+
+        Args:
+            name: The user's call, such as "consensus()", for reports and for the lines about long waits.
+            iteration: Returns the iteration that a report names.
+            reraise: Raise the error also with a membership, so that an enclosing block is left too.
+        """
+        outer = self._detector.call
+        self._detector.call = name or outer
         try:
-            yield
+            try:
+                yield
+            except CollectiveError as error:
+                self.on_failure(iteration(), -1, -1, str(error))
+        except self._survivable as error:
+            self.end_view(first_line(str(error)))
+            if reraise:
+                raise
         finally:
             self._detector.call = outer
 
-    @contextmanager
-    def diagnose_failures(self, iteration: int) -> Iterator[None]:
-        """Pass the error of a failed collective call to `on_failure`, which finds out which worker has failed."""
-        try:
-            yield
-        except CollectiveError as error:
-            self.on_failure(iteration, -1, -1, str(error))
-
-    @contextmanager
-    def suppress_lost_worker(self) -> Iterator[None]:
-        """With a membership, suppress the errors that a lost worker causes, and set `view_ended`. Else do nothing."""
-        yield
+    def end_view(self, reason: str) -> None:
+        """Give up all exchanges with the current members. The next iteration begins with a change of the members."""
+        if not self.view_ended:
+            logger.debug("rank %d ends its view: %s", self._rank, reason)
+        self.view_ended = True
 
     def share_end_of_view(self) -> None:
-        """With a membership, set `view_ended` on all shards of this replica if one has it. All shards call this."""
+        """With a membership, end the view on all shards of this replica if it has ended on one. All shards call it."""
 
     def on_wait(self, seconds: float, peer: int) -> None:
         """Called many times while this worker waits in the C++ runtime for `peer`, or for all ranks if `peer` is -1.
@@ -281,10 +295,10 @@ class FailureMonitor:
                 f"{failed}; rank {_list(calls)} called {next(iter(calls.values()))}, and rank "
                 f"{_list(reports.keys() - calls.keys())} did not ({first_line(own.error)})"
             )
-            return ExchangeError("RX0603", message, SAME_CALLS)
+            return WorkerLost("RX0603", message, SAME_CALLS)
         interrupted = any(report.error == INTERRUPTED for report in reports.values())
         advice = RESTART if interrupted else f"{RESTART}; {UNEVEN_LOOPS}"
-        return ExchangeError("RX0603", self._describe(own, reports, missing), advice)
+        return WorkerLost("RX0603", self._describe(own, reports, missing), advice)
 
     def _describe(self, own: FailureReport, reports: Mapping[int, FailureReport], missing: list[int]) -> str:
         """The message for a failure while all workers train."""

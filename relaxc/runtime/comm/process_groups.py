@@ -26,7 +26,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
-from relaxc.errors import ExchangeError
+from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.runtime.comm.group_addresses import CHECK_INTERVAL, abort, connect, read_keys, start_all_to_all
 from relaxc.runtime.detection.detector import FailureDetector
 from relaxc.runtime.detection.liveness import Process, own_socket
@@ -313,14 +313,14 @@ def _absence(rank: int, missing: Sequence[int], limit: timedelta) -> ExchangeErr
         else f"rank {', '.join(map(str, missing))} did not call attach within {seconds}"
     )
     help = "check that every worker starts and calls attach, or raise `timeout`"
-    return ExchangeError("RX0602", f"rank {rank}: {reason}", help)
+    return WorkerLost("RX0602", f"rank {rank}: {reason}", help)
 
 
 def connection_lost(rank: int, error: Exception) -> ExchangeError:
     """The error for a RuntimeError of torch.distributed during attach."""
     reason = (str(error).strip().splitlines() or ["no details"])[0][:160]
     message = f"rank {rank}: the connection to another worker or to the store was lost during attach ({reason})"
-    return ExchangeError("RX0602", message, "restart the run")
+    return WorkerLost("RX0602", message, "restart the run")
 
 
 def join_group(store: Store, name: str, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:

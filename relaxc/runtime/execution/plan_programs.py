@@ -29,7 +29,8 @@ class PlanPrograms:
     other items.
 
     `engine` is the C++ runtime's Engine for synchronous exchanges, and `transfers` has their messages.
-    `async_exchanges` is None if the plan has none.
+    `async_exchanges` is None if the plan has none. If no parameter has a program, the object is false, and its events
+    have no effect.
     """
 
     def __init__(
@@ -44,8 +45,6 @@ class PlanPrograms:
         self._trained_since_load = True
         self.loop_has_other_optimizer = False
         """Whether the optimizer of another model has stepped since attach."""
-        self.shadowing = False
-        """Whether this worker has run out of batches within join(). It then exchanges even without gradients."""
         self.waits: ModuleWaits | None = None
         """Set if a forward waits for each bucket in the module that reads it, and not for all weights at its start."""
         self.announce_step: Callable[[int], None] = lambda _optimizer: None
@@ -57,10 +56,13 @@ class PlanPrograms:
         self.early_buckets: Sequence[BoundBucket] = first.overlap.buckets if first else ()
         """The buckets that may be sent while the backward pass runs."""
 
+    def __bool__(self) -> bool:
+        return bool(self.per_optimizer)
+
     @property
     def results(self) -> int:
         """A count that grows whenever the programs apply a mean or sum over all workers (`Executor.results`)."""
-        return self.per_optimizer[0].executor.results
+        return self.per_optimizer[0].executor.results if self else 0
 
     @property
     def has_backward_stage(self) -> bool:
@@ -121,7 +123,7 @@ class PlanPrograms:
                     raise _incomplete_weights()
                 refuse_early_read(programs, used)
                 programs.start()
-                if self.shadowing or any(used[p.number] for p in programs.parameters):
+                if any(used[p.number] for p in programs.parameters):
                     programs.count_backward()
                     self._exchange_gradients(programs, scale)
 

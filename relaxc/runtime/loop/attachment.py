@@ -5,9 +5,10 @@ from __future__ import annotations
 import warnings
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from operator import itemgetter
+from typing import Any
 
 import torch
 from torch import nn
@@ -18,12 +19,12 @@ from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.comm.failure import FailureMonitor
-from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups
+from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.consensus import Tensors
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.hooks import ModuleHook, register_gradient_hooks, register_hooks, weak_call
-from relaxc.runtime.loop.iteration import Iteration
+from relaxc.runtime.loop.iteration import Iteration, Phase
 from relaxc.runtime.loop.metrics import LOG_INTERVAL, LOG_READER, Intervals, Metrics, log_line, metrics_of
 from relaxc.runtime.loop.sharded_iteration import ShardedIteration
 from relaxc.runtime.loop.stats import COUNTERS, stats_of
@@ -61,7 +62,7 @@ class Attachment:
         self._exchanges = self._requires_sync = True
         self.iteration: Iteration
         if options.membership is None:
-            self.iteration = Iteration(checked, options)
+            self.iteration = Iteration(checked, options, progress)
         else:
             kind = ShardedIteration if options.membership.replica.is_sharded else ElasticIteration
             self.iteration = kind(checked, options, progress, self.change_view)
@@ -79,7 +80,7 @@ class Attachment:
             raise
 
     @property
-    def _programs(self) -> PlanPrograms | None:
+    def _programs(self) -> PlanPrograms:
         return self.connection.programs
 
     @property
@@ -93,7 +94,7 @@ class Attachment:
     @property
     def remaining_groups(self) -> ProcessGroups:
         """The groups of the workers that take part. An asynchronous plan may have gone on without some workers."""
-        exchanges = self._programs.async_exchanges if self._programs is not None else None
+        exchanges = self._programs.async_exchanges
         return self.connection.groups if exchanges is None else exchanges.groups
 
     @property
@@ -130,19 +131,18 @@ class Attachment:
         if scaler is not None:
             self._reducer.set_loss_scale(scaler.get_scale)
         self._failures.start()
-        for bucket in programs.early_buckets if programs is not None else ():
+        for bucket in programs.early_buckets:
             self._reducer.add_program_bucket(list(bucket.sources))
         self._reducer.start(self._failures)
         self._reducer.set_on_program_buckets(weak_call(self.iteration.buckets_ready))
         self._reducer.set_on_backward(weak_call(self.iteration.backward_done))
-        queues = [self.connection.gradient_engine, *((programs.async_exchanges, programs.engine) if programs else ())]
-        queues.append(self.iteration.drift.exchange)
+        drift = self.iteration.drift.exchange
+        queues = [self.connection.gradient_engine, programs.async_exchanges, programs.engine, drift]
         self._finalizer = weakref.finalize(self, _stop, self._reducer, queues, self._failures)
-        if programs is not None:
-            if programs.async_exchanges is not None:
-                programs.async_exchanges.start()
-            with torch.no_grad(), self._failures.suppress_lost_worker():
-                programs.start()
+        if programs.async_exchanges is not None:
+            programs.async_exchanges.start()
+        with torch.no_grad(), self.collective():
+            programs.start()
 
     def change_view(self, load: Callable[[], CarriedState] | None = None) -> None:
         """Leave the view of the members, and go on with the next one. Called between two iterations.
@@ -153,13 +153,13 @@ class Attachment:
         assert membership is not None
         self._earlier_stats = {name: counters[name] for name in COUNTERS if name in counters}
         if not self._failures.view_ended:
-            with self._failures.suppress_lost_worker():
+            with self.collective():
                 self._reducer.drain()  # another worker may still wait for a message of the last iteration
         self.connection.groups.abort()
         self._finalizer()
-        self._failures.view_ended = True  # the hooks on the model do nothing from now on
-        if self.connection.programs is not None:
-            self.progress.add_results(membership.view.number, self.connection.programs.results)
+        self._failures.end_view("the members change")  # the hooks on the model do nothing from now on
+        self.iteration.need_own_weights()
+        self.progress.add_results(membership.view.number, self.connection.programs.results)
         carried = replace(
             collect(self.scheduled, self.connection), is_finite=self.iteration.finite_values.all_are_finite(),
             is_outvoted=self.iteration.equal_replicas.is_outvoted,
@@ -186,21 +186,20 @@ class Attachment:
     def consensus(self, exchange: bool) -> Iterator[None]:
         """See AttachedPlan.consensus."""
         consensus = self.iteration.consensus
-        if consensus.active:
+        if self.iteration.phase is Phase.CONSENSUS:
             yield
         elif not exchange or (call := consensus.collective_call()) is None:
-            with consensus.replaced(consensus.common_weights(self._programs)):
+            with self.iteration.within(Phase.CONSENSUS), consensus.replaced(consensus.common_weights(self._programs)):
                 yield
         else:
             self.iteration.refuse_if_skippable(call)
             try:
-                with self._failures.collective_call(call), consensus.replaced(self._average_replicas()):
+                with self.iteration.within(Phase.CONSENSUS), consensus.replaced(self._average_replicas(call)):
                     yield
             finally:
-                if self._programs is not None:
-                    self._programs.resume_async()
+                self._programs.resume_async()
 
-    def _average_replicas(self) -> Tensors:
+    def _average_replicas(self, call: str) -> Tensors:
         """Return the average of the replicas, after all asynchronous exchanges have completed. Collective."""
         if self.iteration.join.active:
             raise ExchangeError(
@@ -209,8 +208,8 @@ class Attachment:
             )  # fmt: skip
         programs, groups, means = self._programs, self.connection.groups, None
         if not self._failures.view_ended:
-            with self._failures.suppress_lost_worker(), self.report_failed_worker():
-                if programs is not None and programs.async_exchanges is not None:
+            with self.collective(call):
+                if programs.async_exchanges is not None:
                     programs.quiesce()
                     groups = programs.async_exchanges.groups
                 means = self.iteration.consensus.average(groups)
@@ -223,16 +222,9 @@ class Attachment:
         )
         return {}
 
-    @contextmanager
-    def report_failed_worker(self) -> Iterator[None]:
-        """If a collective call fails, find out which worker has failed, and raise ExchangeError with its rank.
-
-        Unlike `FailureMonitor.diagnose_failures`, the block may run many iterations, as in join().
-        """
-        try:
-            yield
-        except CollectiveError as error:
-            self._failures.on_failure(self._reducer.iterations, -1, -1, str(error))
+    def collective(self, name: str = "") -> AbstractContextManager[None]:
+        """Run a block that needs other workers. See FailureMonitor.collective."""
+        return self._failures.collective(name, lambda: self._reducer.iterations)
 
     def take_longest_progress(self) -> None:
         """Count on from the longest loop of join(), so that `every` and `resume` agree on all workers. Collective."""
@@ -259,11 +251,7 @@ class Attachment:
 
     def _end_iteration(self) -> None:
         self._steps += 1
-        if self.iteration.paced is not None:
-            self.iteration.paced.steps += 1
-        iteration = self.progress.iterations + 1
-        if self.options.membership is None:  # a membership counts the iterations of the run, after this call
-            self.progress.iterations = iteration
+        iteration = self.progress.iterations + 1  # `Iteration` counts it after this call
         if iteration % LOG_INTERVAL == 0:
             metrics = self.metrics(LOG_READER)  # on all workers, since another one may become rank 0
             if self.connection.groups.rank == 0:
@@ -280,7 +268,7 @@ class Attachment:
             if membership is not None:
                 announce_detach(membership)
             if not self._failures.view_ended:
-                with self._failures.suppress_lost_worker():
+                with self.collective():
                     self._drain()
             if membership is not None:
                 finish(membership, self.change_view)
@@ -296,13 +284,12 @@ class Attachment:
     def _drain(self) -> None:
         self._reducer.drain()
         self.iteration.complete_deferred()
-        if self._programs is not None:
-            self._programs.quiesce()
-            self._programs.drain()
+        self._programs.quiesce()
+        self._programs.drain()
         self.iteration.equal_replicas.finish()
 
 
-def _stop(reducer: native.GradientReducer, queues: Sequence[native.Engine], failures: FailureMonitor) -> None:
+def _stop(reducer: native.GradientReducer, queues: Sequence[Any], failures: FailureMonitor) -> None:
     reducer.set_on_backward(None)
     reducer.set_on_program_buckets(None)
     reducer.stop()

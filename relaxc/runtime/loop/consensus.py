@@ -40,8 +40,6 @@ class Consensus:
         self._accept_buffers()
         self._last: tuple[torch.Tensor, Tensors] | None = None
         """The result of `_describe` for each worker at the last exchange, and the average of that exchange."""
-        self.active = False
-        """Whether the block of `replaced` is running."""
 
     def _accept_buffers(self) -> None:
         """Record the buffers, which are equal on all workers now."""
@@ -92,7 +90,7 @@ class Consensus:
             self._accept_buffers()
         return self._last[1]
 
-    def common_weights(self, programs: PlanPrograms | None) -> Tensors:
+    def common_weights(self, programs: PlanPrograms) -> Tensors:
         """Return views of the anchors, for the weights that differ between the workers. Nothing is sent.
 
         Raises:
@@ -106,7 +104,7 @@ class Consensus:
             )  # fmt: skip
         anchors = {}
         # Until the first step the weights are the common ones, and may have been loaded after the anchors were set.
-        per_optimizer = programs.per_optimizer if programs else []
+        per_optimizer = programs.per_optimizer
         groups = [g for each in per_optimizer if each.iterations or each.resumed for g in each.lockstep_groups]
         for bucket in (bucket for group in groups for bucket in group.buckets):
             if (anchor := self._bodies[bucket.body].anchor) is not None:
@@ -129,14 +127,12 @@ class Consensus:
         # Weights that happen to be equal are watched too, so that the error doesn't depend on the iteration.
         tensors = {**self._weights, **{name: buffer for name, buffer in self._buffers().items() if name in values}}
         own = {name: _host_copy(tensors[name]) for name in values}
-        self.active = True
         try:
             _write(tensors, values)
             before = fingerprint(list(tensors.values()))
             yield
             changed = (fingerprint(list(tensors.values())) != before).any(1).tolist()
         finally:
-            self.active = False
             _write(tensors, own)
         self._report_writes([name for name, is_changed in zip(tensors, changed, strict=True) if is_changed])
 

@@ -133,7 +133,7 @@ class Drift:
         A synchronous plan is measured in an iteration with an exchange, since its replicas are farthest apart then.
         """
         programs = self._programs
-        if not self._may_differ or programs is None:
+        if not self._may_differ or not programs:
             return
         first = programs.per_optimizer[0]
         if first is not programs.by_optimizer_number[optimizer]:

@@ -13,7 +13,7 @@ from torch._compile import _disable_dynamo
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.loop.checks.finite_values import GradientGuard
-from relaxc.runtime.loop.iteration import Closure, Iteration
+from relaxc.runtime.loop.iteration import Closure, Iteration, Phase
 from relaxc.runtime.membership.lost_weights import wait_for_weights
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.setup.arguments import AttachOptions
@@ -38,12 +38,10 @@ class ElasticIteration(Iteration):
         progress: Progress,
         change_view: Callable[[], None],
     ) -> None:
-        super().__init__(checked, options)
+        super().__init__(checked, options, progress)
         assert options.membership is not None
-        self._membership, self._progress, self._change_view = options.membership, progress, change_view
+        self._membership, self._change_view = options.membership, change_view
         self.guard = GradientGuard(checked.training)
-        self._between_iterations = True
-        """Whether no training forward has run since the last iteration ended."""
         self._stepped: list[int] = []
         """The optimizers that have made a step in this iteration."""
         self._earlier_settings: dict[str, Any] | None = None
@@ -63,7 +61,7 @@ class ElasticIteration(Iteration):
         """Call an event of the plan, unless this iteration is left out."""
         result = None
         if not self.left_out:
-            with self._failures.suppress_lost_worker():
+            with self._failures.collective():
                 result = event(*arguments)
         if self.left_out:
             self._reducer.enabled = False  # backward() goes on without exchanges
@@ -83,7 +81,7 @@ class ElasticIteration(Iteration):
 
     def enter_view(self) -> None:
         """Begin an iteration, in the next view if the current one has ended. Does nothing within an iteration."""
-        if not self._between_iterations or self.paused or not torch.is_grad_enabled():
+        if self.phase is not Phase.BETWEEN or not torch.is_grad_enabled():
             return
         if self._stepped:
             self._check_steps()
@@ -94,9 +92,8 @@ class ElasticIteration(Iteration):
         wait_for_weights(self._membership, self._change_view)
         if self._pre_iteration_hook is not None:
             self._pre_iteration_hook()
-        self._between_iterations, self._stepped, self._earlier_settings = False, [], None
-        self._iterations = self._progress.iterations
-        self._membership.current.begun = self._iterations + 1
+        self.phase, self._stepped, self._earlier_settings = Phase.OPEN, [], None
+        self._membership.current.begun = self._progress.iterations + 1
 
     def _must_change_view(self) -> bool:
         return self.left_out or self._membership.change_requested
@@ -142,7 +139,7 @@ class ElasticIteration(Iteration):
     def _end_view_if_not_finite(self, has_stepped: bool) -> None:
         """End the view before this worker sends values that aren't finite. The next handover replaces them."""
         if not self.left_out and not self.guard.is_healthy(has_stepped):
-            self._failures.view_ended = True
+            self._failures.end_view("values aren't finite")
 
     def _step_without_program(self, number: int) -> None:
         self._run(super()._step_without_program, number)
@@ -156,35 +153,33 @@ class ElasticIteration(Iteration):
         for source in self._sources:
             source.grad = None
 
-    def post_step(self, number: int) -> None:
+    def _after_update(self, number: int) -> None:
         self._restore_gradients(number)
         self._end_view_if_not_finite(has_stepped=True)
         if self._exchanges_gradients and not self.left_out:
             self._progress.add_results(self._membership.view.number, 1)
-        self._run(super().post_step, number)
-        self._finish_step(number)
+        self._run(super()._after_update, number)
 
     def skipped_step(self, number: int) -> None:
         """Count a skipped step too, so that all workers have the same number of iterations."""
         self._end_view_if_not_finite(has_stepped=False)
-        self._run(super().skipped_step, number)
-        if not self._between_iterations:
+        self._run(self._after_skip, number)
+        if self.phase is not Phase.BETWEEN:
             self._finish_step(number)
 
     def _finish_step(self, number: int) -> None:
         self._stepped.append(number)
         if self.left_out and self._earlier_settings is None:
             self._earlier_settings = self._training.copy_settings()
-        if number == len(self._training.optimizers) - 1:
-            self._end_iteration()
-        elif len(self._stepped) > MAX_STEPS_PER_ITERATION:
+        if not self._is_last(number) and len(self._stepped) > MAX_STEPS_PER_ITERATION:
             self._check_steps()
+        super()._finish_step(number)
 
     def _end_iteration(self) -> None:
-        self._between_iterations = True
+        self._move_to(Phase.BETWEEN)
         self.guard.end_iteration()
         if self.left_out:
             self._membership.left_out_count += 1
         else:
-            self._progress.iterations += 1
+            super()._end_iteration()
             self._membership.iteration = self._progress.iterations

@@ -92,15 +92,15 @@ class StepHooks:
         return False
 
 
-def register_hooks(checked: CheckedModel, programs: PlanPrograms | None, iteration: Iteration) -> list[Any]:
+def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Iteration) -> list[Any]:
     """Return the handles that remove the hooks.
 
     The hooks before a forward pass run before all other hooks, such as the hooks by which FSDP gathers the weights. The
     last one that is registered with `prepend` runs first.
     """
     training, model, handles = checked.training, checked.training.model, []
-    follows_all_steps = programs is not None or isinstance(iteration, ElasticIteration)
-    if programs is not None:
+    follows_all_steps = bool(programs) or isinstance(iteration, ElasticIteration)
+    if programs:
         for module in model.modules():
             deferred, load = ModuleHook(iteration.complete_deferred), ModuleHook(iteration.before_load)
             handles.append(module.register_state_dict_pre_hook(deferred))  # type: ignore[no-untyped-call]
@@ -129,7 +129,7 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms | None, iterati
     elif training.scaler is not None:
         handles.append(call_after(training.scaler, "update", weak_call(iteration.scaler_updated)))
     has_delay = any(body.gradient is not None and body.gradient.delay for body in checked.compiled.bodies)
-    needs_step_hooks, note = programs is not None or has_delay, weak_call(iteration.other_model_steps)
+    needs_step_hooks, note = bool(programs) or has_delay, weak_call(iteration.other_model_steps)
     handles.append(_refuse_other_optimizers(checked, step_hooks, needs_step_hooks, note))
     return handles + [_refuse_unfrozen(name, p) for name, p in checked.parameters.frozen if p.is_floating_point()]
 

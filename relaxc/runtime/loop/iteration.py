@@ -6,7 +6,9 @@ its end. The hooks on the model and the optimizers (hooks.py) call the other eve
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from enum import Enum, auto
 from typing import Any
 
 import torch
@@ -30,12 +32,34 @@ from relaxc.runtime.loop.drift import Drift
 from relaxc.runtime.loop.join import UnevenInputs
 from relaxc.runtime.loop.paced_iteration import PacedIteration, collective_call_error
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
+from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 from relaxc.runtime.remedies import or_plain_delay
 from relaxc.runtime.setup.arguments import AttachOptions
 
 Closure = Callable[[], Any]
+
+
+class Phase(Enum):
+    """Where the training loop is. An ordinary loop alternates between BETWEEN and TRAINING."""
+
+    BETWEEN = auto()
+    """The last optimizer has stepped, and no training forward has followed. Only now may the members change."""
+    OPEN = auto()
+    """An iteration is not finished, and its next training forward calls `begin`, as after the first of two steps."""
+    TRAINING = auto()
+    """A training forward has run, and no step has followed."""
+    SWAPPED = auto()
+    """Within swap(), whose block may replace the weights."""
+    CONSENSUS = auto()
+    """Within consensus(), which has replaced the weights."""
+    SHADOWING = auto()
+    """At the end of join(): this worker has no batch left, and takes part in the exchanges of the others."""
+
+
+LOOP_PHASES = (Phase.BETWEEN, Phase.OPEN, Phase.TRAINING)
+"""The phases that events of the loop change. The other phases last until the end of a `with` block."""
 
 
 class Iteration:
@@ -48,17 +72,17 @@ class Iteration:
     5. `complete_deferred`: when something other than a forward reads the weights, such as state_dict().
 
     Each method calls the misuse checks first, then `join`, then the programs.
+
+    `begin` runs at the first training forward after a step, `_step_ended` after each step that was made or skipped, and
+    `need_own_weights` before relaxc itself reads the weights between two iterations.
     """
 
-    def __init__(self, checked: CheckedModel, options: AttachOptions) -> None:
-        self._training, self._options = checked.training, options
+    def __init__(self, checked: CheckedModel, options: AttachOptions, progress: Progress) -> None:
+        self._training, self._options, self._progress = checked.training, options, progress
+        self.phase = Phase.BETWEEN
         self.finite_values = FiniteValues(checked.training, checked.parameters.local)
         self.on_iteration_end: Callable[[], None] = lambda: None
         """Called after the step of the last optimizer. A step that a GradScaler skips counts too."""
-        self._iterations = 0
-        """The finished iterations, which other workers read from the liveness socket."""
-        self.paused = False
-        """Whether consensus() or swap() has replaced the weights. No iteration of a program starts then."""
         self.paced: PacedIteration | None = None
         """The current iteration, within a paced loop."""
 
@@ -76,9 +100,7 @@ class Iteration:
             DroppedGradients(scheduled, connection, training.scaler, n) for n in range(len(training.optimizers))
         ]
         self._forward_checks = ForwardChecks(training, scheduled, connection, self._options.membership is not None)
-        self._step_checks = [
-            StepChecks(training, scheduled, connection, n, self.consensus) for n in range(len(training.optimizers))
-        ]
+        self._step_checks = [StepChecks(training, scheduled, connection, n) for n in range(len(training.optimizers))]
         self.equal_replicas = EqualReplicas(training.optimizers, self._options, scheduled, connection)
         self.resumed_replica = ResumedReplica(training.optimizers, scheduled)
         self._checks = [
@@ -86,25 +108,63 @@ class Iteration:
             self.equal_replicas,
             *loop_checks(training.optimizers, self._options.group, scheduled, connection),
         ]
-        if self._programs is not None and self._options.membership is None and DroppedRounds.is_needed(scheduled):
+        if self._programs and self._options.membership is None and DroppedRounds.is_needed(scheduled):
             self._checks.append(DroppedRounds(self.finite_values, connection))
-        self._has_begun = False
-        """Whether the checks know that the current iteration has begun."""
+        self._begin_again()
         self._hidden: list[list[tuple[native.GradientSource, torch.Tensor | None]]] = [[] for _ in training.optimizers]
         """By optimizer, the gradients that its running step must not see."""
-        if self._programs is not None:
-            self._programs.announce_step = self._announce_step
+        self._programs.announce_step = self._announce_step
+
+    # --- the phase
+
+    @property
+    def paused(self) -> bool:
+        """Whether consensus() or swap() has replaced the weights. No iteration of a program starts then."""
+        return self.phase is Phase.SWAPPED or self.phase is Phase.CONSENSUS
+
+    def _move_to(self, phase: Phase) -> None:
+        if self.phase in LOOP_PHASES:
+            self.phase = phase
+
+    def _begin_again(self) -> None:
+        """Make the next training forward call `begin`."""
+        if self.phase is Phase.TRAINING:
+            self.phase = Phase.OPEN
+
+    @contextmanager
+    def within(self, phase: Phase) -> Iterator[None]:
+        """Stay in `phase` during the block, and then return to the current phase."""
+        before, self.phase = self.phase, phase
+        try:
+            yield
+        finally:
+            self.phase = before
+
+    @contextmanager
+    def pause(self) -> Iterator[None]:
+        """See AttachedPlan.swap."""
+        was_paused = self.paused
+        if not was_paused:
+            self.need_own_weights()
+        drop_gathered_weights(self._model)
+        try:
+            with self.within(self.phase if was_paused else Phase.SWAPPED):
+                yield
+        finally:
+            drop_gathered_weights(self._model)
+            if not was_paused:
+                self._programs.accept_weights()
 
     # --- forward
 
     def pre_forward(self, module: nn.Module) -> None:
         """Before a forward of the whole model."""
         if not torch.compiler.is_compiling():
-            own_socket().record_event(self._iterations)
+            own_socket().record_event(self._progress.iterations)
             self._forward_checks.pre_forward(module)
-        if self._programs is not None or self.join.active:
+        if self._programs or self.join.active:
             self._start(whole=True)
-        elif not torch.compiler.is_compiling() and torch.is_grad_enabled() and not self.paused:
+        elif not torch.compiler.is_compiling() and torch.is_grad_enabled():
             self.begin()
 
     def pre_module_forward(self, _module: nn.Module) -> None:
@@ -112,23 +172,23 @@ class Iteration:
         does. In a compiled model only the forward of the whole model counts: each hook would break its graph."""
         if torch.compiler.is_compiling():
             return
-        if self.join.active or (self._programs is not None and not (self._has_begun and self._programs.reads_are_safe)):
+        is_ready = self.phase is Phase.TRAINING and self._programs.reads_are_safe
+        if self.join.active or (self._programs and not is_ready):
             self._start(whole=False)
 
     @_disable_dynamo  # torch.compiler.disable would import the compiler now
     def _start(self, whole: bool) -> None:
         training = torch.is_grad_enabled()
-        if training and not self.paused:
+        if training:
             self.begin()
         if training and self._reducer.enabled:
             self.join.pre_forward()
-        if self._programs is not None:
-            # The weights may change here. In the middle of a forward, FSDP still needs its gathered weights.
-            if whole and not self._programs.reads_are_safe:
-                drop_gathered_weights(self._model)
-            if not self.paused:
-                with torch.no_grad():
-                    self._programs.pre_forward(training, whole)
+        # The weights may change here. In the middle of a forward, FSDP still needs its gathered weights.
+        if whole and not self._programs.reads_are_safe:
+            drop_gathered_weights(self._model)
+        if not self.paused:
+            with torch.no_grad():
+                self._programs.pre_forward(training, whole)
 
     def start(self) -> None:
         """Complete the weights and start the next iteration now, since a paced loop may skip its forward."""
@@ -145,9 +205,9 @@ class Iteration:
             raise collective_call_error(call)
 
     def begin(self) -> None:
-        """Run the checks that precede an iteration, once for each iteration."""
-        if not self._has_begun:
-            self._has_begun = True
+        """Begin to train, unless this has happened since the last step."""
+        if self.phase is Phase.BETWEEN or self.phase is Phase.OPEN:
+            self.phase = Phase.TRAINING
             for check in self._checks:
                 check.pre_iteration()
 
@@ -155,7 +215,7 @@ class Iteration:
 
     def buckets_ready(self, count: int) -> bool:
         """During backward(), when `count` buckets of programs have their gradients. Return whether any was sent."""
-        return self._programs is not None and self._programs.buckets_ready(count, self._reducer.scale)
+        return self._programs.buckets_ready(count, self._reducer.scale)
 
     def backward_done(self) -> None:
         """At the end of each backward pass outside no_sync()."""
@@ -164,9 +224,10 @@ class Iteration:
         for check in self._checks:
             check.backward_done()
         self.join.backward_done()
-        if self._programs is not None:
-            self._programs.backward_done(self._reducer.used_parameters(), self._reducer.scale)
-        waits = self._programs is not None and self._programs.waits_in_step and not self.join.active
+        if self._programs:
+            used = [True] * len(self._sources) if self.phase is Phase.SHADOWING else self._reducer.used_parameters()
+            self._programs.backward_done(used, self._reducer.scale)
+        waits = self._programs.waits_in_step and not self.join.active
         self._replicated_gradients.backward_done(waits and self.paced is None)
         for dropped in self.dropped_gradients:
             dropped.backward_done()
@@ -175,9 +236,14 @@ class Iteration:
 
     def pre_step(self, number: int, optimizer: torch.optim.Optimizer, closure: Closure | None) -> Closure | None:
         """Return the closure that the step must call instead of `closure`."""
+        if self.phase is Phase.CONSENSUS:
+            raise ExchangeError(
+                "RX0617", "optimizer.step() within relaxed.consensus(), which restores the weights at its end",
+                "train outside of it",
+            )  # fmt: skip
         self._step_checks[number].pre_step(optimizer, closure is not None)
         self.dropped_gradients[number].forget()
-        if self._programs is not None and self._programs.by_optimizer_number[number] is not None:
+        if self._programs.by_optimizer_number[number] is not None:
             if closure is not None:
                 closure = _run_once(closure, self._bodies)
             with torch.no_grad():
@@ -202,49 +268,67 @@ class Iteration:
             self._announce_step(number)
 
     def post_step(self, number: int) -> None:
-        self._iterations += number == len(self._step_checks) - 1
-        own_socket().record_event(self._iterations)
+        self._after_update(number)
+        self._finish_step(number)
+
+    def _after_update(self, number: int) -> None:
+        own_socket().record_event(self._progress.iterations + int(self._is_last(number)))
         self.consensus.forget()
         self._delayed.forget()
         self._restore_gradients(number)
-        self._has_begun = False
         self._step_checks[number].post_step()
         self.dropped_gradients[number].forget()  # the step has also used the gradients of its closure
         for check in self._checks:
             check.post_update(number)
-        if self._programs is not None:
-            with torch.no_grad():
-                self.drift.after_step(number)
-                self._programs.post_step(number)
-        if number == len(self._step_checks) - 1:
-            self._last_step_done()
+        with torch.no_grad():
+            self.drift.after_step(number)
+            self._programs.post_step(number)
+        self._step_ended(number)
 
     def skipped_step(self, number: int) -> None:
         """Called instead of `pre_step` and `post_step` if a GradScaler skips the step."""
+        self._after_skip(number)
+        self._finish_step(number)
+
+    def _after_skip(self, number: int) -> None:
         self._delayed.forget()
         for check in self._checks:
             check.skipped_step(number)
-        if self._programs is not None:
-            with torch.no_grad():
-                self._programs.skipped_step(number)
-        if number == len(self._step_checks) - 1:
-            self._last_step_done()
+        with torch.no_grad():
+            self._programs.skipped_step(number)
+        self._step_ended(number)
 
-    def _last_step_done(self) -> None:
-        self.equal_replicas.end_iteration(self.complete_deferred, self.join.active)
-        self.on_iteration_end()
+    def _step_ended(self, number: int) -> None:
+        """The plan has done its part of a step that was made or skipped."""
+        self._begin_again()
+        if self._is_last(number):
+            self.equal_replicas.end_iteration(self.need_own_weights, self.join.active)
+            if self.paced is not None:
+                self.paced.steps += 1
+            self.on_iteration_end()
+
+    def _finish_step(self, number: int) -> None:
+        """Unlike `_step_ended`, this method also runs in an iteration that a membership leaves out."""
+        if self._is_last(number):
+            self._end_iteration()
+
+    def _is_last(self, number: int) -> bool:
+        return number == len(self._training.optimizers) - 1
+
+    def _end_iteration(self) -> None:
+        self._move_to(Phase.BETWEEN)
+        self._progress.iterations += 1
 
     def scaler_updated(self) -> None:
         """Count an iteration whose step a GradScaler has skipped, for a plan that needs no `skipped_step`."""
-        if self._has_begun and self._training.scaler.get_scale() < self._reducer.scale:
-            self._has_begun = False
+        if self.phase is Phase.TRAINING and self._training.scaler.get_scale() < self._reducer.scale:
             self._delayed.forget()
             self.on_iteration_end()
+            self._end_iteration()
 
     def other_model_steps(self) -> None:
         """Called before the step of an optimizer that has no parameter of this model."""
-        if self._programs is not None:
-            self._programs.loop_has_other_optimizer = True
+        self._programs.loop_has_other_optimizer = True
 
     def undo_pre_step(self, number: int) -> None:
         """The step has raised an exception. It may be tried again with the same gradients."""
@@ -260,7 +344,7 @@ class Iteration:
         if pending:
             ids = set(map(id, parameters_of(optimizer)))
             pending = [source for source in pending if id(source.parameter) in ids]
-        of_optimizer = self._programs.by_optimizer_number[number] if self._programs is not None else None
+        of_optimizer = self._programs.by_optimizer_number[number]
         if of_optimizer is not None:
             pending += [source for source in of_optimizer.updated_by_programs if source not in pending]
         self._hidden[number] = [(source, source.grad) for source in pending]
@@ -288,17 +372,19 @@ class Iteration:
     # --- weights that are read or replaced without a forward
 
     def complete_deferred(self, _module: nn.Module | None = None) -> None:
-        if self._programs is not None:
-            self._programs.complete()
+        self._programs.complete()
+
+    def need_own_weights(self) -> None:
+        """Called before relaxc itself reads this worker's weights between two iterations, as a save does."""
+        self.complete_deferred()
 
     def before_load(self, _module: nn.Module) -> None:
         """Before other weights are loaded into the model."""
-        if self._programs is not None:
-            self._programs.before_load()
+        self._programs.before_load()
 
     def state_loaded(self, state: Mapping[str, Any]) -> None:
         """Called when the plan has loaded `state` from a checkpoint."""
-        self._has_begun = False
+        self._begin_again()
         self._delayed.forget()
         self.resumed_replica.expect(state)
         for step_checks in self._step_checks:
@@ -308,7 +394,7 @@ class Iteration:
 
     def wait_for_module(self, module: nn.Module) -> None:
         """Before a module reads weights, if each module waits for its own."""
-        if torch.compiler.is_compiling() or self._programs is None or self.paused:
+        if torch.compiler.is_compiling() or self.paused:
             return
         if self._programs.waits is not None:
             with torch.no_grad():
@@ -317,7 +403,7 @@ class Iteration:
     @_disable_dynamo
     def post_forward(self, _module: nn.Module) -> None:
         """After a forward of the whole model, also if it raised an exception."""
-        if self._programs is not None and self._programs.waits is not None:
+        if self._programs.waits is not None:
             self._programs.waits.forward_ended()
 
 

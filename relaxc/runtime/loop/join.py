@@ -49,7 +49,7 @@ class UnevenInputs:
 
     def pre_forward(self) -> None:
         """Announce the backward pass that follows this forward."""
-        exchanges = self._exchanges_gradients or (self._programs is not None and self._programs.has_backward_stage)
+        exchanges = self._exchanges_gradients or self._programs.has_backward_stage
         if self.active and not self._announced_backward and exchanges:
             self._announced_backward = True
             self._announce(BACKWARD)
@@ -64,24 +64,22 @@ class UnevenInputs:
     # --- the block
 
     def enter(self) -> None:
-        synchronous = self._exchanges_gradients or self._programs is None or self._programs.is_synchronous
+        synchronous = self._exchanges_gradients or not self._programs or self._programs.is_synchronous
         self.active = synchronous and self._groups.workers > 1
         self._announced_backward, self._last_rank = False, -1
 
     def leave(self) -> None:
         """Shadow the other workers until they have run out of batches, too. If nothing is synchronous, only wait."""
         if not self.active:
-            if self._programs is not None:
-                self._programs.quiesce()
-                self._programs.resume_async()
+            self._programs.quiesce()
+            self._programs.resume_async()
             return
         if self._announced_backward:
             self._shadow_backward()
         while (event := self._announce(DONE)) != DONE:
             self._shadow_backward() if event == BACKWARD else self._shadow_step(event - STEP)
         self.active = False
-        if self._programs is not None:
-            self._programs.complete()
+        self._programs.complete()
         if self._last_rank >= 0:
             self._copy_replicated()
 
@@ -114,26 +112,22 @@ class UnevenInputs:
         The loop may have frozen some parameters since attach.
         """
         self._drop_gradients()
-        if self._programs is not None:
-            with torch.no_grad():
-                self._programs.pre_forward(training=False)
-            self._programs.shadowing = True
+        with torch.no_grad():
+            self._programs.pre_forward(training=False)
         if self._exchanges_gradients:
             parameter = next(s.parameter for s in self._sources if s.parameter.requires_grad)
             torch.autograd.backward([parameter], [torch.zeros_like(parameter)])
             self._delayed.forget()  # only the other workers step
-        elif self._programs is not None:
-            self._programs.backward_done(())
+        else:
+            self._programs.backward_done([True] * len(self._sources))
             self._replicated_gradients.backward_done()
-        if self._programs is not None:
-            self._programs.shadowing = False
         self._announced_backward = False
 
     def _shadow_step(self, optimizer: int) -> None:
-        of_optimizer = self._programs.by_optimizer_number[optimizer] if self._programs is not None else None
+        of_optimizer = self._programs.by_optimizer_number[optimizer]
         self._drop_gradients()
         self._replicated_gradients.pre_step(optimizer, has_batch=False)
-        if self._programs is not None and of_optimizer is not None:
+        if of_optimizer is not None:
             with torch.no_grad():
                 of_optimizer.skip()
                 self._programs.complete_step(of_optimizer)

@@ -20,7 +20,7 @@ class MonitoredPlan:
         self._attachment = attachment
 
     @property
-    def _programs(self) -> PlanPrograms | None:
+    def _programs(self) -> PlanPrograms:
         return self._attachment.connection.programs
 
     def metrics(self, reader: str = "") -> dict[str, float | str]:
@@ -106,7 +106,7 @@ class MonitoredPlan:
             >>> with relaxed.record("events"):
             ...     train_step()
         """
-        exchanges = self._programs.async_exchanges if self._programs is not None else None
+        exchanges = self._programs.async_exchanges
         if exchanges is None:
             raise ExchangeError("RX0626", "the plan has no asynchronous exchanges, so there is nothing to record")
         if self._attachment.is_detached:

@@ -64,7 +64,7 @@ class ReplicatedGradients:
         answers = self._gather(torch.stack([torch.tensor(int(has_batch), device="cpu"), checksum(gradients)]))
         if all(torch.equal(answer, answers[0]) for answer in answers):
             return
-        with self._failures.diagnose_failures(self._reducer.iterations):
+        with self._failures.collective(iteration=lambda: self._reducer.iterations, reraise=True):
             average(gradients, self._groups)
         trained = sum(int(answer[0]) for answer in answers)
         if trained < self._groups.workers:
@@ -72,7 +72,7 @@ class ReplicatedGradients:
                 gradient.mul_(self._groups.workers / trained)
 
     def _gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        with self._failures.diagnose_failures(self._reducer.iterations):
+        with self._failures.collective(iteration=lambda: self._reducer.iterations, reraise=True):
             return self._groups.gather_tensors(tensor)
 
 

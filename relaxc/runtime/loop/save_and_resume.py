@@ -58,13 +58,6 @@ class FolderAccess:
     def _place(self) -> Place:
         return Place(self._groups.rank, self._groups.workers, *shard_of(self._attachment.checked.parameters))
 
-    @contextmanager
-    def _collective(self) -> Iterator[None]:
-        """Run a block with collective calls. A lost worker ends the view, or raises an error without a membership."""
-        failures, report = self._failures, self._attachment.report_failed_worker
-        with failures.collective_call(self._call), failures.suppress_lost_worker(), report():
-            yield
-
     def _gather_shards(self, value: T) -> list[T]:
         if self._membership is not None:
             return self._membership.replica.gather(value)
@@ -76,7 +69,7 @@ class FolderAccess:
         if self._failures.view_ended:
             self._attachment.connection.groups.abort()  # the others would wait until this worker changes the view
         else:
-            with self._collective():
+            with self._attachment.collective(self._call):
                 gathered = self._groups.gather(of_replica)
         self._failures.share_end_of_view()
         return [] if self._failures.view_ended else [each for of_worker in gathered for each in of_worker]
@@ -99,12 +92,13 @@ class Save(FolderAccess):
         """Write a checkpoint, and return whether all workers have finished it."""
         attachment, plan = self._attachment, None
         if not self._failures.view_ended:
-            with self._collective():
+            with self._attachment.collective(self._call):
+                attachment.iteration.need_own_weights()
                 plan = Checkpoint(attachment.scheduled, attachment.connection).state()
                 attachment.iteration.equal_replicas.compare_now("before a save")
         is_finite = attachment.iteration.finite_values.all_are_finite()
         if self._membership is not None and not is_finite:
-            self._failures.view_ended = True  # the next handover replaces this worker's values
+            self._failures.end_view("values aren't finite")  # the next handover replaces this worker's values
         answers = self._gather((attachment.progress.iterations, time.time(), is_finite, self._place.rank))
         if not answers or plan is None:
             return self._not_finished("the members are changing")

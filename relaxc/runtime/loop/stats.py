@@ -14,9 +14,9 @@ COUNTERS = (
 
 def stats_of(scheduled: ScheduledPlan, connection: Connection) -> dict[str, float | int]:
     schedule, programs = scheduled.schedule, connection.programs
-    asynchronous = None if programs is None else programs.async_exchanges
+    asynchronous = programs.async_exchanges
     exchanges = () if asynchronous is None else asynchronous.exchanges
-    engines = [connection.gradient_engine, *([programs.engine] if programs else []), *(e.engine for e in exchanges)]
+    engines = [connection.gradient_engine, programs.engine, *(e.engine for e in exchanges)]
     counters = [engine.counters() for engine in engines]
     of_gradients = counters[0]["exchanges"]
     stats = {key: sum(each[key] for each in counters) for key in counters[0]} | {
@@ -28,7 +28,7 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection) -> dict[str, floa
         "buckets": len(schedule.gradient_buckets),
         "workers": schedule.workers,
     }
-    if programs is not None:
+    if programs:
         stats["program_exchanges"] = sum(each["exchanges"] for each in counters[1:])
         stats["iterations"] = max(of_optimizer.iterations for of_optimizer in programs.per_optimizer)
         stats["predicted_bytes"] += programs.transfers.predicted_bytes

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
 from torch.distributed.rendezvous import rendezvous
 
-from relaxc.errors import ExchangeError, ModelError, RelaxError
+from relaxc.errors import ExchangeError, ModelError, RelaxError, WorkerLost
 from relaxc.runtime.comm.failure import first_line
 from relaxc.runtime.comm.process_groups import BACKEND_TIMEOUT_FACTOR, CollectiveError, make_groups, rendezvous_of
 from relaxc.runtime.detection.detector import FailureDetector, Lost
@@ -112,10 +112,12 @@ class ShardedReplica(Replica):
         try:
             yield
         except (RelaxError, CollectiveError, StaleViewError) as error:
-            own = error if isinstance(error, RelaxError) else ExchangeError("RX0603", first_line(str(error)))
-            self.gather([own.code, own.message, own.help])
+            own = error if isinstance(error, RelaxError) else WorkerLost("RX0603", first_line(str(error)))
+            self.gather([own.code, own.message, own.help, isinstance(own, WorkerLost)])
             raise
-        for code, message, help in filter(None, self.gather(None)):
+        for code, message, help, is_lost in filter(None, self.gather(None)):
+            if is_lost:
+                raise WorkerLost(code, message, help)
             raise (ModelError if code.startswith("RX04") else ExchangeError)(code, message, help)
 
     def _gather(self, gather: Callable[[Any], list[Any]], value: Any) -> list[Any]:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import NoReturn
 
-from relaxc.errors import ExchangeError
+from relaxc.errors import WorkerLost
 from relaxc.runtime.comm.failure import FailureMonitor, first_line
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.membership.current_view import StaleViewError
@@ -15,12 +13,12 @@ from relaxc.runtime.membership.membership import Membership
 
 GRACE = 0.5
 """Seconds that a pending exchange may still take after the view has ended, for example because a process joins."""
-LOST_WORKER_CODES = ("RX0602", "RX0603", "RX0622", "RX0623", "RX0624", "RX0629")
-"""The codes of errors that a lost or hanging worker causes. All other errors would also happen in the next view."""
 
 
 class ViewMonitor(FailureMonitor):
-    """Raises ExchangeError if an exchange fails or the members change. `view_ended` is True from then on."""
+    """Raises WorkerLost if an exchange fails or the members change. `view_ended` is True from then on."""
+
+    _survivable = (WorkerLost, StaleViewError)
 
     def __init__(self, groups: ProcessGroups, membership: Membership) -> None:
         super().__init__(groups)
@@ -30,19 +28,9 @@ class ViewMonitor(FailureMonitor):
         """The membership's watcher writes and reads the verdicts, in the log of the view."""
         self._detector.call = ""
 
-    @contextmanager
-    def suppress_lost_worker(self) -> Iterator[None]:
-        try:
-            yield
-        except StaleViewError:
-            self.view_ended = True
-        except ExchangeError as error:
-            if error.code not in LOST_WORKER_CODES:
-                raise
-            self.view_ended = True
-
     def share_end_of_view(self) -> None:
-        self.view_ended = self._membership.replica.any(self.view_ended)
+        if self._membership.replica.any(self.view_ended):
+            self.end_view("it has ended on another shard")
 
     def raise_if_failed(self) -> None:
         super().raise_if_failed()
@@ -55,9 +43,9 @@ class ViewMonitor(FailureMonitor):
             self.on_failure(-1, -1, -1, "the view has ended")
 
     def on_failure(self, _iteration: int, _bucket: int, _peer: int, error: str) -> NoReturn:
-        self.view_ended = True
+        self.end_view(first_line(error))
         message = f"rank {self._rank}: a worker was lost or wants to join during an exchange ({first_line(error)})"
-        raise ExchangeError("RX0603", message, "call it again after the next iteration, in which all members take part")
+        raise WorkerLost("RX0603", message, "call it again after the next iteration, in which all members take part")
 
     def on_backward_exception(self, iteration: int) -> None:
         """The user's exception ends this worker, which the others notice."""

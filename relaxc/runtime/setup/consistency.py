@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from relaxc import version
-from relaxc.errors import ExchangeError, RelaxError
+from relaxc.errors import ExchangeError, RelaxError, WorkerLost
 from relaxc.kinds import ActionKind
 from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
 from relaxc.runtime.comm.averaging import digest, tensors_of
@@ -167,7 +167,7 @@ def _exclude_minority(answers: Sequence[Mapping[str, Any]], rank: int) -> None:
             "start it again with the plan, model, optimizers and versions of the others",
         )  # fmt: skip
     if different:
-        raise ExchangeError("RX0602", f"rank {different[0]} differs from the other members")
+        raise WorkerLost("RX0602", f"rank {different[0]} differs from the other members")
 
 
 def _raise_refusals(answers: Sequence[Mapping[str, Any]]) -> None:

@@ -37,10 +37,8 @@ def make_programs(
     channel: native.Channel,
     pipeline_depth: int,
     membership: Membership | None,
-) -> PlanPrograms | None:
-    """Return None if no parameter has a program. `channel` is the runtime's Channel of synchronous exchanges."""
-    if not scheduled.schedule.program_buckets:
-        return None
+) -> PlanPrograms:
+    """Make the programs of all optimizers. `channel` is the runtime's Channel of synchronous exchanges."""
     manifest, rank, workers = scheduled.manifest, groups.rank, groups.workers
     training = checked.training
     engine = make_engine(checked, groups, failures, channel)

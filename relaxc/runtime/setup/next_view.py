@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from relaxc.errors import ExchangeError
+from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.comm.failure import first_line
 from relaxc.runtime.comm.group_addresses import lazy_gloo
@@ -14,7 +14,6 @@ from relaxc.runtime.membership.agreement import REACH_EACH_OTHER
 from relaxc.runtime.membership.current_view import StaleViewError
 from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.membership.progress import Progress
-from relaxc.runtime.membership.view_monitor import LOST_WORKER_CODES
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.consistency import run_facts
 from relaxc.runtime.setup.groups import join_members
@@ -86,9 +85,7 @@ def _connect_in_next_view(
                 scheduled = prepare(checked, groups.rank, groups.workers)
                 start_handover = partial(Handover, checked.training, scheduled, groups, membership, progress, carried)
                 connection = connect(checked, scheduled, options, groups, start_handover)
-        except (CollectiveError, StaleViewError, ExchangeError) as error:
-            if isinstance(error, ExchangeError) and error.code not in LOST_WORKER_CODES:
-                raise
+        except (CollectiveError, StaleViewError, WorkerLost) as error:
             extra_attempts = 0 if carried is None else membership.workers - membership.rank
             if failures >= MAX_FAILURES + extra_attempts:
                 raise _not_connected(membership, error) from error

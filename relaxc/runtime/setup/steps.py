@@ -118,7 +118,7 @@ def connect(
     transfers = TransferCache(engine)
     reducer = make_reducer(engine, transfers, buckets, schedule.used_parameters, parameters.parameters, sources)
     programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, depth, membership)
-    buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets] if programs else []
+    buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets]
     connection = Connection(
         groups, failures, sources, tuple(buckets), engine, transfers, reducer, programs, transport, depth
     )

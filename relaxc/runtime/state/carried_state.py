@@ -82,8 +82,6 @@ def collect(scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
             state.owned[entry.key] = entry.first, entry.unscaled()
         elif entry.buffer.kind not in IN_FLIGHT:
             state.tensors[entry.key] = entry.unscaled()
-    if connection.programs is None:
-        return state
     for programs in connection.programs.per_optimizer:
         state.control.update(_control(programs))
     return replace(state, has_lost_a_round=any(map(_has_lost_a_round, connection.programs.per_optimizer)))
@@ -92,8 +90,7 @@ def collect(scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
 def _free_device(connection: Connection) -> None:
     """Make room for the buffers of the next connection, since a device may be too small for both."""
     connection.gradient_transfers.release_messages()
-    if connection.programs is not None:
-        connection.programs.transfers.release_messages()
+    connection.programs.transfers.release_messages()
     for bucket in connection.buckets:
         for buffer in bucket.memory.named():
             if buffer.temporary is None:
@@ -175,7 +172,7 @@ def restore_state(connection: Connection, state: CarriedState) -> None:
             _copy_owned(*state.owned[entry.key], entry.first, entry.view)
         elif entry.key in state.tensors and state.tensors[entry.key].numel() == entry.view.numel():
             entry.view.copy_(state.tensors[entry.key])
-    for group in connection.programs.lockstep_groups if connection.programs is not None and state.control else ():
+    for group in connection.programs.lockstep_groups if state.control else ():
         scalars = state.control.get(control_prefix(group))
         if scalars is None:  # the group is new, since staggered offsets depend on the number of workers
             group.t = int(next(iter(state.control.values()))["t"])

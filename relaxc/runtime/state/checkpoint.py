@@ -49,7 +49,7 @@ class Checkpoint:
     def __init__(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         self._scheduled, self._connection, self._programs = scheduled, connection, connection.programs
         self._rank, self._workers = scheduled.schedule.rank, scheduled.schedule.workers
-        self._groups = [] if self._programs is None else self._programs.lockstep_groups
+        self._groups = self._programs.lockstep_groups
         scalars = frozenset(entry.key for entry in entries(connection) if entry.buffer.flat.is_scalar)
         self.sharding = ShardedState(scheduled.parameters.parameters, connection.sources, scalars)
 
@@ -57,12 +57,11 @@ class Checkpoint:
         """The current state, after all exchanges have completed. Collective if some exchanges are asynchronous."""
         programs = self._programs
         self._connection.reducer.drain()
-        if programs is not None:
-            programs.complete()
-            programs.quiesce()
-            programs.drain()
+        programs.complete()
+        programs.quiesce()
+        programs.drain()
         state = self._current()
-        if programs is not None and programs.async_exchanges is not None:
+        if programs.async_exchanges is not None:
             # A worker that continued now could complete a round that a slower worker would still save as applied.
             programs.async_exchanges.barrier()
             programs.resume_async()
@@ -80,7 +79,7 @@ class Checkpoint:
         own: State = {e.key: e.unscaled().to("cpu", copy=True) for e in entries(self._connection) if e.elements}
         for back, (scale, used) in enumerate(reversed(delayed)):
             common[f"delayed/{back}/scale"], own[f"delayed/{back}/used"] = scale, used
-        for of_optimizer in () if self._programs is None else self._programs.per_optimizer:
+        for of_optimizer in self._programs.per_optimizer:
             for group, scalars in zip(of_optimizer.lockstep_groups, current_scalars(of_optimizer), strict=True):
                 own |= {f"{control_prefix(group)}{key}": value for key, value in scalars.items()}
         return common | {f"{key}/rank{self._rank}": value for key, value in own.items()}
@@ -103,15 +102,13 @@ class Checkpoint:
             for back in reversed(range(state["delayed"]))
         ]
         self._connection.reducer.restore(state["iterations"], delayed)  # waits until no gradients are in flight
-        if self._programs is not None:
-            self._programs.discard_iteration()
+        self._programs.discard_iteration()
         for tensor, value, scale in tensors:
             tensor.copy_(value if scale == 1 else value * scale)
         for group, values in zip(self._groups, scalars, strict=True):
             restore_scalars(group, values)
         release_unused(self._connection)
-        if self._programs is not None:
-            self._programs.resume_async()
+        self._programs.resume_async()
 
     def _open(self, state: Mapping[str, Any]) -> SavedState:
         if INCOMPLETE in state:

@@ -95,13 +95,13 @@ def release_unused(connection: Connection) -> None:
         for buffer in bound.memory.named() if bound.bucket.holds_gradients and bound.stays_encoded(0) else ():
             if buffer.temporary is not None and not _is_in_flight(connection, bound, buffer.temporary):
                 on_demand.release(buffer.flat.tensor)
-    for programs in () if connection.programs is None else connection.programs.per_optimizer:
+    for programs in connection.programs.per_optimizer:
         for group in programs.lockstep_groups:
             programs.executor.temporaries.between_iterations(group)
 
 
 def _is_in_flight(connection: Connection, bucket: BoundBucket, temporary: Version) -> bool:
-    if connection.programs is None or bucket.bucket.holds_gradients:
+    if bucket.bucket.holds_gradients:
         transfer, end = bucket.program.transfers[0], connection.reducer.iterations
         return temporary[1] in (t % transfer.copies for t in range(max(end - transfer.delay, 0), end))
     groups = ((programs, group) for programs in connection.programs.per_optimizer for group in programs.lockstep_groups)
@@ -119,7 +119,7 @@ def _read(connection: Connection, bucket: BoundBucket, temporary: Version, param
     if not was_allocated:
         on_demand.allocate(flat.tensor)
         flat.tensor.zero_()  # a change of members drops the exchanges in flight
-    if connection.programs is None or bucket.bucket.holds_gradients:
+    if bucket.bucket.holds_gradients:
         connection.reducer.decode_to_buffer(bucket.number, version)
     else:
         connection.programs.transfers.decode(bucket, operand.number, version)

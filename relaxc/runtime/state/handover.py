@@ -98,7 +98,7 @@ class Handover:
         restore_state(connection, self._complete())
         if self._saved is not None:
             Checkpoint(self._scheduled, connection).load(self._saved.state)
-        if connection.programs is None:
+        if not connection.programs:
             return connection
         self._catch_up(connection.programs)
         if self._sender is None:

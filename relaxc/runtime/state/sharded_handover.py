@@ -54,7 +54,7 @@ def align_shards(replica: Replica, training: TrainingObjects, progress: Progress
     """
     if not replica.is_sharded:
         return
-    groups = connection.programs.lockstep_groups if connection.programs is not None else []
+    groups = connection.programs.lockstep_groups
     own = {
         "order": [*(group.t - progress.iterations for group in groups), -progress.iterations],
         "progress": [progress.iterations, progress.asked],

@@ -168,7 +168,7 @@ def load_old_states(_rank: int, workers: int) -> None:
     with same_members(workers) as membership:
         relaxed, step = training(SPECS[0], membership)
         old = relaxed.state_dict()
-        relaxed._failures.view_ended = True
+        relaxed._failures.end_view("a test")
         with pytest.warns(UserWarning, match="can't be loaded"):
             incomplete = relaxed.state_dict()
         with pytest.raises(ExchangeError, match="saved while the members of a run changed"):
@@ -191,7 +191,8 @@ def leave_one_out(_rank: int, workers: int) -> tuple[int, int]:
         relaxed = plan("relax gradients").attach(model, optimizer, membership=membership, state=[scheduler])
         for n in range(4):
             model(torch.ones(2)).backward()
-            relaxed._failures.view_ended = n == 1
+            if n == 1:
+                relaxed._failures.end_view("a test")
             optimizer.step()
             scheduler.step()
         relaxed.detach()

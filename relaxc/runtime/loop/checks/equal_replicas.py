@@ -54,7 +54,7 @@ class EqualReplicas(LoopCheck):
         self._reducer, self._programs = connection.reducer, connection.programs
         self._values = replicated_values(scheduled, connection)
         self._exchanges_gradients = scheduled.manifest.exchanges_gradients
-        is_synchronous = self._programs is None or self._exchanges_gradients or self._programs.is_synchronous
+        is_synchronous = not self._programs or self._exchanges_gradients or self._programs.is_synchronous
         self._period = options.check_every if is_synchronous and self._groups.workers > 1 else 0
         self._delay = max(0, *(body.staleness for body in scheduled.manifest.bodies))
         self._has_membership = options.membership is not None
@@ -80,7 +80,7 @@ class EqualReplicas(LoopCheck):
         programs = self._programs
         if self._exchanges_gradients:
             self._exchanged_in = self._reducer.iterations
-        elif programs is not None and (of_optimizer := programs.by_optimizer_number[optimizer]) is not None:
+        elif (of_optimizer := programs.by_optimizer_number[optimizer]) is not None:
             groups = of_optimizer.lockstep_groups
             if any(group.program.starts_exchange(group.path) for group in groups):
                 self._exchanged_in = groups[0].t + 1
@@ -110,8 +110,8 @@ class EqualReplicas(LoopCheck):
     def compare_now(self, moment: str) -> None:
         """Compare the replicas and the numbers of their iterations, between two iterations. Collective."""
         if self._period:
-            programs = None if self._exchanges_gradients else self._programs
-            iteration = self._reducer.iterations if programs is None else programs.lockstep_groups[0].t
+            groups = () if self._exchanges_gradients else self._programs.lockstep_groups
+            iteration = groups[0].t if groups else self._reducer.iterations
             self._interval = iteration // self._period
             self.finish()
             self._send(moment, iteration, 0)
@@ -130,7 +130,7 @@ class EqualReplicas(LoopCheck):
         totals = torch.full((groups.workers, 1), combined([facts]), dtype=torch.int64, device="cpu")
         peers = [rank for rank in range(groups.workers) if rank != groups.rank]
         groups.traffic.bytes_sent += len(peers) * totals[0].nbytes
-        with self._failures.diagnose_failures(iteration - 1):
+        with self._failures.collective(iteration=lambda: iteration - 1, reraise=True):
             try:
                 messages = [groups.control.recv([totals[peer]], peer, CHECKSUM_TAG) for peer in peers]
                 messages += [groups.control.send([totals[groups.rank]], peer, CHECKSUM_TAG) for peer in peers]
@@ -143,7 +143,7 @@ class EqualReplicas(LoopCheck):
         pending, self._pending = self._pending, None
         if pending is None:
             return
-        with self._failures.diagnose_failures(self._reducer.iterations - 1):
+        with self._failures.collective(iteration=lambda: self._reducer.iterations - 1, reraise=True):
             for message in pending.messages:
                 self._groups.collective(partial(_itself, message), sent=0)
             totals = pending.totals.flatten().tolist()
@@ -161,7 +161,8 @@ class EqualReplicas(LoopCheck):
         """
         common, rank = majority(totals), self._groups.rank
         if totals[rank] != common:
-            self.is_outvoted = self._failures.view_ended = True
+            self.is_outvoted = True
+            self._failures.end_view("this replica differs from the majority")
         if totals[rank] != common or rank == totals.index(common):
             minority = ", ".join(str(other) for other, total in enumerate(totals) if total != common)
             winner = "the majority" if 2 * totals.count(common) > len(totals) else f"rank {totals.index(common)}"

@@ -84,7 +84,6 @@ class DroppedRounds(LoopCheck):
     """Without a membership, ends a worker whose weights make the states of all workers drop round after round."""
 
     def __init__(self, values: FiniteValues, connection: Connection) -> None:
-        assert connection.programs is not None
         self._values, self._programs = values, connection.programs
         self._failures, self._rank = connection.failures, connection.groups.rank
         self._pause = self._dropped = 0
@@ -132,8 +131,7 @@ class GradientGuard:
     def connect(self, values: FiniteValues, connection: Connection, name: str) -> None:
         """Use the engines of a new view. `name` is this worker's name in the log."""
         self._values, self._reducer, self._programs, self._name = values, connection.reducer, connection.programs, name
-        groups = self._programs.lockstep_groups if self._programs is not None else ()
-        self._sends_at_start = any(_sends_at_start(group.program) for group in groups)
+        self._sends_at_start = any(_sends_at_start(group.program) for group in self._programs.lockstep_groups)
         self._flags = []
 
     @property
@@ -175,7 +173,7 @@ class GradientGuard:
 
     def _may_send(self) -> bool:
         """Whether a program may send values before the next gradients show whether the weights are finite."""
-        groups = self._programs.lockstep_groups if self._programs is not None else ()
+        groups = self._programs.lockstep_groups
         return self._sends_at_start or any(group.path.numbers_of(OperationKind.START) for group in groups)
 
     def _request_handover(self) -> bool:

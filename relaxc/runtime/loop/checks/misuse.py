@@ -12,7 +12,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
-from relaxc.runtime.loop.consensus import Consensus
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.parameters import refuse_under_ddp
 from relaxc.runtime.model.sharded_parameter import is_sharded
@@ -104,8 +103,7 @@ def _places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place
 def _keeps_scaled_state(scheduled: ScheduledPlan, connection: Connection) -> bool:
     """Whether states made of scaled gradients are used in later iterations."""
     gradients = [body.gradient for body in scheduled.manifest.bodies if body.gradient is not None]
-    programs = connection.programs is not None and connection.programs.has_backward_stage
-    return programs or any(gradient.is_remembered for gradient in gradients)
+    return connection.programs.has_backward_stage or any(gradient.is_remembered for gradient in gradients)
 
 
 def _captures_graph() -> bool:
@@ -122,15 +120,10 @@ class StepChecks:
     """The checks that run before each step of one optimizer."""
 
     def __init__(
-        self,
-        training: TrainingObjects,
-        scheduled: ScheduledPlan,
-        connection: Connection,
-        number: int,
-        consensus: Consensus,
+        self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection, number: int
     ) -> None:
         optimizer = training.optimizers[number]
-        self._reducer, self._model, self._consensus = connection.reducer, training.model, consensus
+        self._reducer, self._model = connection.reducer, training.model
         self._sources = {id(source.parameter): source for source in connection.sources}
         self._known = {
             *self._sources,
@@ -139,21 +132,14 @@ class StepChecks:
         }
         self._bodies = scheduled.manifest.bodies
         self._alone = connection.groups.workers == 1
-        self._has_program = (
-            connection.programs is not None and connection.programs.by_optimizer_number[number] is not None
-        )
+        self._has_program = connection.programs.by_optimizer_number[number] is not None
         self._group_sizes = _group_sizes(optimizer)
         self._iterations = self._reducer.iterations
         """The number of backward passes with an exchange at the end of the last step."""
 
     def pre_step(self, optimizer: torch.optim.Optimizer, has_closure: bool) -> None:
-        """Raises ModelError (RX0409, RX0413, RX0418, RX0475) or ExchangeError (RX0613, RX0614, RX0617)."""
+        """Raises ModelError (RX0409, RX0413, RX0418, RX0475) or ExchangeError (RX0613, RX0614)."""
         refuse_step_in_backward(optimizer)
-        if self._consensus.active:
-            raise ExchangeError(
-                "RX0617", "optimizer.step() within relaxed.consensus(), which restores the weights at its end",
-                "train outside of it",
-            )  # fmt: skip
         self._refuse_converted()
         if self._group_sizes != _group_sizes(optimizer):
             self._refuse_changed_groups(optimizer)

@@ -56,7 +56,7 @@ class GatheredWeights(LoopCheck):
         self._steps += 1
         self._communicates = count_user_calls(self._workers) > self._calls
         if self._communicates and self._before:  # all workers are here, since all have taken part in the calls
-            with self._failures.diagnose_failures(self._steps - 1):
+            with self._failures.collective(iteration=lambda: self._steps - 1, reraise=True):
                 self._refuse_equal(
                     torch.stack(self._groups.gather_tensors(torch.stack([*self._before, self._weight_sums()])))
                 )

@@ -26,7 +26,7 @@ def loop_checks(
     )
     if exchanges_gradients and has_peers and connection.groups.rank == 0:
         yield RepeatedExchanges()
-    if programs is None:
+    if not programs:
         return
     yield ChangedWeights(programs)
     if not has_peers:

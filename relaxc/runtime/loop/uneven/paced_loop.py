@@ -124,7 +124,7 @@ class PacedLoop:
 
 def _waited(connection: Connection) -> float:
     """The seconds for which the host has waited for other workers."""
-    in_exchanges = connection.programs.engine.counters()["exposed_seconds"] if connection.programs else 0.0
+    in_exchanges = connection.programs.engine.counters()["exposed_seconds"]
     return float(in_exchanges + connection.groups.traffic.exposed_seconds)
 
 
@@ -134,7 +134,7 @@ def _ends_round(connection: Connection) -> bool:
         operation.kind == OperationKind.FINISH
         and not operation.delayed
         and not group.program.transfers[operation.number].asynchronous
-        for group in (connection.programs.lockstep_groups if connection.programs else ())
+        for group in connection.programs.lockstep_groups
         for stage in group.path.stages.values()
         for operation in stage
     )

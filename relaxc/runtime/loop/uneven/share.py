@@ -18,7 +18,7 @@ def share_of(samples: float, attachment: Attachment) -> float:
     of_replica = mean_over_replica(samples, attachment.checked.parameters)
     groups, failures = attachment.connection.groups, attachment.connection.failures
     if not failures.view_ended:
-        with failures.suppress_lost_worker(), failures.collective_call("share()"), attachment.report_failed_worker():
+        with attachment.collective("share()"):
             counts = groups.gather_tensors(torch.tensor([of_replica], dtype=torch.float64, device="cpu"))
             total = float(torch.cat(counts).sum())
             return samples * groups.workers / total if total else 0.0
