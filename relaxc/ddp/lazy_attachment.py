@@ -23,6 +23,7 @@ from relaxc.runtime.comm.averaging import digest
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import weak_call
 from relaxc.runtime.loop.step_watchers import watch_steps
+from relaxc.runtime.model.plain_tensors import plain_parts
 from relaxc.runtime.model.registry import KeepAlive
 from relaxc.runtime.model.sharded_parameter import is_sharded, local_part
 from relaxc.runtime.plan import Plan
@@ -205,7 +206,7 @@ class LazyAttachment:
         optimized = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
         trained = [p for p in self.trainable() if p.requires_grad or id(p) in optimized]
         previous, state = self.relaxed, None
-        kept = [] if self._has_membership else list(self._module.buffers())
+        kept = [] if self._has_membership else [part for b in self._module.buffers() for part in plain_parts(b)]
         if previous is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
             previous.complete()
             # The checksums would report the state of the new optimizer as a wrong checkpoint.

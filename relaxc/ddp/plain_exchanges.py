@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import warnings
+import weakref
+from collections.abc import Callable, Sequence
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.utils import _sync_module_states, _verify_param_shape_across_processes
+from torch.distributed.utils import _verify_param_shape_across_processes
 
 from relaxc.ddp.arguments import ignored_names
 from relaxc.runtime.comm.averaging import digest
+from relaxc.runtime.model.plain_tensors import plain_parts
 
 BROADCAST_BUCKET_BYTES = 250 << 20
 """The size of the buckets in which DDP broadcasts tensors."""
@@ -21,8 +24,9 @@ def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers:
 
     Equal weights are not sent, to save minutes on a slow link.
     """
-    parameters: list[torch.Tensor] = list(module.parameters())
-    tensors = [*parameters, *(module.buffers() if with_buffers else ())]
+    parameters, ignored = list(module.parameters()), ignored_names(module)
+    named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
+    tensors = [tensor for name, tensor in named if name not in ignored]
     values = digest(tensors)
     own = torch.tensor(list(bytes.fromhex(values)), dtype=torch.uint8, device=parameters[0].device)
     digests = [torch.empty_like(own) for _ in range(group.size())]
@@ -30,8 +34,7 @@ def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers:
     if all(torch.equal(own, other) for other in digests):
         return 0
     _verify_param_shape_across_processes(group, parameters)
-    _sync_module_states(module, group, BROADCAST_BUCKET_BYTES, 0, ignored_names(module), with_buffers)
-    return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+    return _broadcast(tensors, group)
 
 
 def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> int:
@@ -43,10 +46,20 @@ def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> int:
     for name, buffer in module.named_buffers():
         path, _, key = name.rpartition(".")
         if name not in ignored and key not in module.get_submodule(path)._non_persistent_buffers_set:  # noqa: SLF001
-            buffers.append(buffer.data)  # Autograd must not see a write: an earlier forward may have saved the buffer.
-    if buffers:
-        dist._broadcast_coalesced(group, buffers, BROADCAST_BUCKET_BYTES, 0)  # type: ignore[attr-defined]  # noqa: SLF001
-    return sum(buffer.numel() * buffer.element_size() for buffer in buffers)
+            buffers.append(buffer)
+    return _broadcast(buffers, group)
+
+
+def _broadcast(tensors: Sequence[torch.Tensor], group: dist.ProcessGroup) -> int:
+    """Give all workers the values of rank 0, and return their size in bytes.
+
+    Autograd doesn't see the write, which matters since an earlier forward may have saved a buffer.
+    """
+    parts = [part for tensor in tensors for part in plain_parts(tensor)]
+    parts = [part.view(torch.uint8) if part.element_size() == 1 else part for part in parts]  # Gloo has no float8
+    if parts:
+        dist._broadcast_coalesced(group, parts, BROADCAST_BUCKET_BYTES, 0)  # type: ignore[attr-defined]  # noqa: SLF001
+    return sum(part.nbytes for part in parts)
 
 
 class PlainAverage:
@@ -55,7 +68,9 @@ class PlainAverage:
     def __init__(self, module: nn.Module, group: dist.ProcessGroup) -> None:
         self.require_backward_grad_sync = True
         self.bytes_sent = 0
-        self._group, self._is_queued = group, False
+        self._group = group
+        self._queued: weakref.ref[Callable[[], None]] | None = None
+        """The callback that waits for the end of backward(). Autograd frees it if an exception ends the pass."""
         self._parameters = [p for p in module.parameters() if p.requires_grad]
         self._handles = [p.register_post_accumulate_grad_hook(self._queue) for p in self._parameters]  # type: ignore[no-untyped-call]
 
@@ -64,13 +79,14 @@ class PlainAverage:
             handle.remove()
 
     def _queue(self, _parameter: torch.Tensor) -> None:
-        if self.require_backward_grad_sync and not self._is_queued:
-            self._is_queued = True
-            torch.autograd.Variable._execution_engine.queue_callback(self._average)  # noqa: SLF001 - no public name
+        if self.require_backward_grad_sync and (self._queued is None or self._queued() is None):
+            callback = self._average
+            self._queued = weakref.ref(callback)
+            torch.autograd.Variable._execution_engine.queue_callback(callback)  # noqa: SLF001 - no public name
 
     @torch.no_grad()
     def _average(self) -> None:
-        self._is_queued = False
+        self._queued = None
         if self._group.rank() == 0:
             warnings.warn(
                 "no torch.optim.Optimizer has the model's parameters yet. Until one does, the spec has no effect, and "

@@ -84,8 +84,8 @@ def broadcast_model(model: nn.Module, groups: ProcessGroups) -> None:
 def digest(tensors: Iterable[torch.Tensor]) -> str:
     """A hash of the values. Tensors with equal digests need not be sent."""
     result = hashlib.sha256()
-    for tensor in tensors:
-        result.update(bytes_of(tensor).numpy().data)
+    for part in (part for tensor in tensors for part in plain_parts(tensor)):
+        result.update(bytes_of(part).numpy().data)
     return result.hexdigest()
 
 

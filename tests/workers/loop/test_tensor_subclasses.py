@@ -10,6 +10,7 @@ import torch
 from pool import Pool
 from torch import nn
 
+import relaxc
 from relaxc.runtime.comm.objects import decode, encode
 from relaxc.runtime.state.handover_messages import _copy, _tensors, _without_data
 
@@ -46,6 +47,34 @@ def frozen_base(rank: int, workers: int, spec: str) -> None:
 @pytest.mark.parametrize("spec", [loops.CODED, "relax with local_sgd { period = 2 }"])
 def test_a_frozen_nf4_weight_becomes_that_of_rank_0(pool: Pool, spec: str) -> None:
     pool.run(frozen_base, 2, spec)
+
+
+def wrapped(rank: int, _workers: int, seed_by_rank: bool) -> None:
+    def make(seed: int) -> Any:
+        model = quantized(seed)
+        model.register_buffer("edges", (torch.eye(3) * (seed + 1)).to_sparse())
+        model.register_buffer("scales", torch.full((3,), seed + 1.0).to(torch.float8_e4m3fn))
+        return model
+
+    def values(model: Any) -> list[torch.Tensor]:
+        quantized_ones = [tensor.get_original_weight() for tensor in (model[1].weight, model.table)]
+        return [*quantized_ones, model.edges.to_dense(), model.scales.float()]
+
+    model = relaxc.DistributedDataParallel(make(rank if seed_by_rank else 0), spec=loops.plan(loops.CODED))
+    loops.same(values(model.module), values(make(0)))
+    optimizer = loops.sgd(model)
+    for t in range(2):
+        loops.step(model, optimizer, rank, t)
+    model.broadcast_buffers = False
+    model.module.edges = make(rank).edges
+    loops.step(model, loops.sgd(model), rank, 2)  # another optimizer: the plan is attached again
+    assert model.module.edges.to_dense()[0, 0] == rank + 1, "each worker keeps its buffers"
+    model.detach()
+
+
+@pytest.mark.parametrize("seed_by_rank", [False, True])
+def test_the_wrapper_takes_quantized_and_sparse_tensors(pool: Pool, seed_by_rank: bool) -> None:
+    pool.run(wrapped, 2, seed_by_rank)
 
 
 READS_STATE = "algorithm reads() {\n grad = mean(grad)\n weight = optimizer.exp_avg\n}\nrelax with reads"

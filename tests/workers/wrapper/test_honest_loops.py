@@ -147,3 +147,22 @@ def bytes_before_attach(rank: int, workers: int) -> int:
 
 def test_the_broadcast_at_the_wrap_and_an_average_without_an_optimizer_are_counted(pool: Pool) -> None:
     assert pool.run(bytes_before_attach, 2) == [2, 1]
+
+
+def gradient_after_an_exception(rank: int, _workers: int) -> float:
+    def run_out_of_memory(_gradient: torch.Tensor) -> None:
+        raise MemoryError
+
+    model = wrap(nn.Linear(1, 1), loops.EXACT)
+    hidden = torch.ones(1, requires_grad=True) * 1
+    hidden.register_hook(run_out_of_memory)  # it runs after the parameters have got their gradients
+    with pytest.raises(MemoryError):
+        model(hidden).backward()
+    model.zero_grad()
+    with warnings.catch_warnings(action="ignore"):
+        model(torch.tensor([float(rank)])).backward()
+    return model.module.weight.grad.item()
+
+
+def test_without_an_optimizer_gradients_are_averaged_after_an_exception_in_backward(pool: Pool) -> None:
+    assert pool.run(gradient_after_an_exception, 2) == [0.5, 0.5]
