@@ -280,6 +280,7 @@ void ExchangeQueue::run_queue() {
       at::ThreadLocalStateGuard guard(work->thread_state);
       set_num_threads(work->threads);
       run_work(*work);
+      release_orphans();
     } catch (const std::exception& error) {
       record_failure(*work, {work->iteration, -1, -1, error.what()});
     }
@@ -451,11 +452,7 @@ void ExchangeQueue::fail(WorkState& state, const std::string& what) {
     transport_->abort();
     return wait_for_stream();
   }
-  for (auto& receives : state.receives)
-    for (auto& request : receives)
-      if (request) orphaned_requests_.push_back(std::move(request));
-  for (auto& send : state.sends)
-    if (send.request) orphaned_requests_.push_back(std::move(send.request));
+  keep_orphans(state);
 }
 
 void ExchangeQueue::record_failure(Work& work, Failure failure) {

@@ -120,6 +120,8 @@ class ExchangeQueue {
   void post_receives_ahead(WorkState& state, size_t piece);
   void wait_sends(WorkState& state, int bucket = -1);  // -1: of all buckets
   void wait_request(WorkState& state, Request& request, int bucket, int peer);
+  void keep_orphans(WorkState& state);
+  void release_orphans();
 
   // The memory of transient messages (piece_memory.cpp).
   bool may_post(const WorkState& state, size_t piece, size_t started) const;
@@ -135,6 +137,10 @@ class ExchangeQueue {
   std::atomic<int> awaited_peer_{-1};
   const int pid_;
   const c10::Device device_;
+  // The messages of failed exchanges, which keep their buffers. Gloo can't cancel a message, and a connection stops for good
+  // if it finds a buffer gone. Only the thread uses these two members.
+  std::vector<std::unique_ptr<Request>> orphaned_requests_;
+  uint64_t works_since_failure_ = 0;
 
   mutable std::mutex mutex_;  // guards all below
   std::condition_variable work_available_;     // the thread waits here
@@ -148,8 +154,6 @@ class ExchangeQueue {
   StreamEvent last_event_;               // of the last work that finished
   uint64_t last_launches_ = 0;           // Transport::launches() at that time
   std::optional<Failure> failure_;
-  // Receives of failed exchanges. Their buffers are kept, because a late message may still be written to them.
-  std::vector<std::unique_ptr<Request>> orphaned_requests_;
   bool stopping_ = false;
   bool thread_ended_ = false;  // the thread has ended, and its stream is idle
   std::thread thread_;

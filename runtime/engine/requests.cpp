@@ -84,4 +84,24 @@ void ExchangeQueue::wait_request(WorkState& state, Request& request, int bucket,
   } while (!request.wait(slice_ms));
 }
 
+void ExchangeQueue::keep_orphans(WorkState& state) {
+  auto keep = [&](std::unique_ptr<Request>& request) {
+    if (request) orphaned_requests_.push_back(std::move(request));
+  };
+  for (auto& receives : state.receives) std::for_each(receives.begin(), receives.end(), keep);
+  for (auto& resent : state.resent)
+    for (ResentBlocks& blocks : resent) keep(blocks.request);
+  for (auto& send : state.sends) keep(send.request);
+  works_since_failure_ = 0;
+}
+
+// Frees the orphans that have ended. Asking an orphan in flight takes a millisecond, and the orphans of a stopped worker never
+// end. So they are asked after the failed work, and then after 1, 2, 4, 8 and so on further works.
+void ExchangeQueue::release_orphans() {
+  const uint64_t works = works_since_failure_++;
+  if ((works & (works - 1)) != 0) return;
+  auto& all = orphaned_requests_;
+  all.erase(std::remove_if(all.begin(), all.end(), [](const auto& request) { return request->has_ended(); }), all.end());
+}
+
 }  // namespace relaxc

@@ -6,9 +6,11 @@
 #include <torch/csrc/distributed/c10d/Work.hpp>
 
 #include <chrono>
+#include <future>
 #include <list>
 #include <mutex>
 #include <stdexcept>
+#include <thread>
 #include <utility>
 #include <vector>
 
@@ -20,12 +22,31 @@ class Message final : public Request {
   explicit Message(c10::intrusive_ptr<c10d::Work> work) : work_(std::move(work)) {}
   bool wait(int) override {
     if (!work_->wait()) throw std::runtime_error("aborted");
-    return true;
+    return has_ended_ = true;
   }
   void abort() override { work_->abort(); }
 
+  // Gloo reports the end of a message only to wait(), and closes all connections if a wait times out. So a second thread
+  // aborts a wait that doesn't return at once. The message itself stays in flight.
+  bool has_ended() override {
+    if (has_ended_) return true;
+    std::promise<void> returned;
+    std::thread aborter([this, waiting = returned.get_future()] {
+      if (waiting.wait_for(std::chrono::milliseconds(1)) == std::future_status::timeout) work_->abort();
+    });
+    try {
+      has_ended_ = work_->wait();
+    } catch (const std::exception&) {
+      has_ended_ = true;
+    }
+    returned.set_value();
+    aborter.join();
+    return has_ended_;
+  }
+
  private:
   c10::intrusive_ptr<c10d::Work> work_;
+  bool has_ended_ = false;
 };
 
 // Keeps the groups of collectives that were given up. A collective runs on a thread of its process group, and the destructor

@@ -33,6 +33,7 @@ class StagedRequest final : public Request {
   void abort() override {
     if (staged_->request) staged_->request->abort();
   }
+  bool has_ended() override { return !staged_->request || staged_->request->has_ended(); }
 
  private:
   std::shared_ptr<Staged> staged_;

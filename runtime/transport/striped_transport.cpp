@@ -21,6 +21,9 @@ class StripedRequest final : public Request {
   void abort() override {
     for (auto& part : parts_) part->abort();
   }
+  bool has_ended() override {
+    return std::all_of(parts_.begin(), parts_.end(), [](const auto& part) { return part->has_ended(); });
+  }
 
  private:
   const std::vector<std::unique_ptr<Request>> parts_;

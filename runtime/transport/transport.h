@@ -18,6 +18,8 @@ class Request {
   // `ms`, because it can't be aborted.
   virtual bool wait(int ms) = 0;
   virtual void abort() = 0;
+  // Whether a message is complete or its connection is broken, so that the request may be destroyed. It waits for no worker.
+  virtual bool has_ended() { return false; }
 };
 
 class Transport {
