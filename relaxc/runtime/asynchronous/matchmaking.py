@@ -91,7 +91,7 @@ class Matchmaker:
         self._store_call_since: float | None = None
         """When the current poll began, or None between two polls."""
         self._pause = MIN_POLL_INTERVAL
-        self.poller = Poller("relaxc matchmaker", self._poll)
+        self.poller = Poller("relaxc matchmaker", self._poll, ends_with=Exception)  # `check` raises it
 
     def _wake(self) -> None:
         self._pause = MIN_POLL_INTERVAL

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import msgspec
+from torch.distributed import DistError
 
 from relaxc.errors import ExchangeError, ModelError, WorkerLost
 from relaxc.log import logger
@@ -79,7 +80,7 @@ class FailureLog:
         """By rank, when this worker first read that the rank has finished."""
         self.last_wait = 0.0
         """When this worker last waited for an exchange, in seconds of the monotonic clock."""
-        self.poller = Poller("relaxc failure log", self._poll)
+        self.poller = Poller("relaxc failure log", self._poll, ends_with=DistError)  # RX0604 reports a lost store
         self._store, self._detector, self._rank = store, detector, detector.rank
         self._complete = self._all_complete = False
         """`_complete` is True once this worker knows that every rank has reported or is lost. `_all_complete` is True

@@ -27,7 +27,7 @@ from relaxc.runtime.loop.hooks import ModuleHook, register_gradient_hooks, regis
 from relaxc.runtime.loop.iteration import Iteration, Phase
 from relaxc.runtime.loop.metrics import LOG_INTERVAL, LOG_READER, Intervals, Metrics, log_line, metrics_of
 from relaxc.runtime.loop.sharded_iteration import ShardedIteration
-from relaxc.runtime.loop.stats import COUNTERS, stats_of
+from relaxc.runtime.loop.stats import carried_over, stats_of
 from relaxc.runtime.membership.end_of_run import announce_detach, finish
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.registry import register, unregister
@@ -151,7 +151,7 @@ class Attachment:
         """
         membership, counters = self.options.membership, self.stats()
         assert membership is not None
-        self._earlier_stats = {name: counters[name] for name in COUNTERS if name in counters}
+        self._earlier_stats = carried_over(counters, self.connection)
         if not self._failures.view_ended:
             with self.collective():
                 self._reducer.drain()  # another worker may still wait for a message of the last iteration
@@ -241,7 +241,8 @@ class Attachment:
         stats["ddp_bytes"] = self._steps * ddp_bytes(self.checked.parameters.parameters, self.connection.groups.workers)
         stats["bytes_sent"] += control.bytes_sent
         stats["exposed_seconds"] += control.exposed_seconds
-        return {name: value + self._earlier_stats.get(name, 0) for name, value in stats.items()}
+        totals = {name: value + self._earlier_stats.get(name, 0) for name, value in stats.items()}
+        return totals | {"staleness": max(stats["staleness"], self._earlier_stats.get("staleness", 0))}
 
     def metrics(self, reader: str) -> Metrics:
         """See AttachedPlan.metrics."""

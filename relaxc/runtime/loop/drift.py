@@ -10,15 +10,18 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 
 import msgspec
 import numpy as np
 import torch
+from torch.distributed import DistError
 
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import part_elements
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.detection.poller import Poller
+from relaxc.runtime.membership.current_view import StaleViewError
 
 ITERATIONS_BETWEEN_SKETCHES = 50
 SECONDS_BETWEEN_SKETCHES = 20.0
@@ -93,6 +96,11 @@ class SketchExchange:
             self._poller.stop()
 
     def _poll(self) -> float:
+        with suppress(DistError, StaleViewError):  # while the store is lost, the last drift holds
+            return self._exchange()
+        return IDLE
+
+    def _exchange(self) -> float:
         if self._unsent:
             (self._moment, message), self._pauses = self._unsent.pop(), iter(PAUSES)
             if message:

@@ -12,6 +12,12 @@ COUNTERS = (
 """The keys whose values only grow while a plan is attached."""
 
 
+def carried_over(stats: dict[str, float | int], connection: Connection) -> dict[str, float | int]:
+    """Return the part of `stats` that the next view would lose. Only the reducer hands over its `iterations`."""
+    names = (*COUNTERS, "staleness", *(() if connection.programs is None else ("iterations",)))
+    return {name: stats[name] for name in names if name in stats}
+
+
 def stats_of(scheduled: ScheduledPlan, connection: Connection) -> dict[str, float | int]:
     schedule, programs = scheduled.schedule, connection.programs
     asynchronous = programs.async_exchanges

@@ -182,7 +182,8 @@ class Membership:
             >>> membership.change_requested
             False
         """
-        return self.current.has_ended or self.iteration >= self.current.last_iteration
+        has_failed = self.watcher.poller.error is not None  # `change` raises the error
+        return has_failed or self.current.has_ended or self.iteration >= self.current.last_iteration
 
     def change(self, iteration: int | None = None) -> View:
         """Join the run, or end the current view, and wait until the next view has formed. An attached plan calls it.
@@ -221,6 +222,7 @@ class Membership:
         if self.replica.any(self._end.terminated_at is not None):
             self.close()
             terminate()
+        self._raise_error_of_watcher()
         self._end.catch_sigterm()
         if not self.replica.is_sharded:
             _close_default_group()
@@ -259,13 +261,16 @@ class Membership:
             return self.watcher.store.call_shared(function, EXIT_TIMEOUT)
         return None
 
+    def _raise_error_of_watcher(self) -> None:
+        if (error := self.watcher.poller.error) is not None:
+            raise error
+
     def _wait(self, condition: Callable[[], bool], pause: float = 0.005) -> None:
         """Wait for `condition`. Raises ExchangeError RX0604 if the store is lost for the timeout meanwhile."""
         store, timers = self.watcher.store, Timers()
         while not condition():
             own_socket().record_wait()
-            if (error := self.watcher.poller.error) is not None:
-                raise error
+            self._raise_error_of_watcher()
             is_lost = timers.seconds("unavailable", store.is_unavailable) > self.limits.timeout
             if is_lost or not self.watcher.poller.is_alive():
                 raise ExchangeError(

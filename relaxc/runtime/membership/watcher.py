@@ -51,7 +51,8 @@ class Watcher:
         self._restored_at: float | None = None
         self._is_lost = self._is_stopped = False
         self._to_ask: dict[Process, float] = {}
-        self.poller, self._asker = Poller("relaxc membership", self._poll), Poller("relaxc liveness", self._ask)
+        self.poller = Poller("relaxc membership", self._poll, ends_with=Exception)  # `Membership` raises it
+        self._asker = Poller("relaxc liveness", self._ask)
         self.poller.start()
         self._asker.start()
 

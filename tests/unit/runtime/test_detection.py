@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import socket
 import subprocess
@@ -110,6 +111,20 @@ def test_only_an_awaited_worker_is_judged() -> None:
     detector.stop()
     assert verdicts == [Lost(processes[2].name, processes[0].name, "it has not answered for 0.5 s")]
     assert detector.lost == {}  # a verdict counts when it comes back from the store
+
+
+def test_detection_says_that_it_lacks_file_descriptors_and_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+    processes = [answering_socket().process, silent_socket().process]
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        detector = FailureDetector(processes, 0, 0.5, Tracker())
+        until(lambda: "`relaxc detector` has failed, and tries again: OSError(24" in caplog.text)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    with detector.waiting():
+        assert until(detector.take_verdicts)[0].member == processes[1].name
+    detector.stop()
 
 
 def test_a_long_wait_is_logged_again_when_it_has_doubled(

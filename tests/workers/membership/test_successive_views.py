@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import loops
 import msgspec
 import pytest
 import torch
 import torch.distributed as dist
 from pool import Pool, WorkerError
 from ports import free_port
+from waiting import until
 
 import relaxc
 from relaxc.errors import ExchangeError, WorkerLost
@@ -77,6 +79,40 @@ def train_in_three_views(rank: int, workers: int, port: int) -> list[float]:
 def test_training_and_its_metrics_go_on_over_three_views(pool: Pool) -> None:
     first, second = pool.run(train_in_three_views, 2, free_port())
     assert first == second
+
+
+def count_in_three_views(rank: int, workers: int, port: int, spec: str) -> int:
+    membership, model = join(rank, port, min_workers=workers), loops.mlp()
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan(spec).attach(model, optimizer, membership=membership)
+    for iteration in range(6):
+        if iteration in {2, 4}:
+            membership.current.has_ended = True
+        loops.step(model, optimizer, rank, iteration)
+    assert membership.view.number == 3
+    iterations = relaxed.stats()["iterations"]
+    relaxed.detach()
+    return iterations
+
+
+@pytest.mark.parametrize("spec", [loops.EXACT, "relax with local_sgd { period = 2 }"])
+def test_the_iterations_of_stats_count_on_in_the_next_view(pool: Pool, spec: str) -> None:
+    assert pool.run(count_in_three_views, 1, free_port(), spec) == [6]
+
+
+def train_with_a_failed_watcher(rank: int, _workers: int, port: int) -> None:
+    membership, model = join(rank, port), loops.mlp()
+    optimizer = loops.sgd(model)
+    loops.plan(loops.EXACT).attach(model, optimizer, membership=membership)
+    with patch("relaxc.runtime.membership.watcher.poll_interval", side_effect=RuntimeError("the watcher fails")):
+        until(lambda: membership.watcher.poller.error)
+    with pytest.raises(RuntimeError, match="the watcher fails"):
+        loops.step(model, optimizer, rank, 0)
+    membership.close()
+
+
+def test_the_next_iteration_raises_the_error_that_has_ended_the_thread_of_the_membership(pool: Pool) -> None:
+    pool.run(train_with_a_failed_watcher, 1, free_port())
 
 
 def wait_alone(rank: int, _workers: int, port: int) -> None:
