@@ -33,7 +33,7 @@ def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers:
     dist.all_gather(digests, own, group)
     if all(torch.equal(own, other) for other in digests):
         return 0
-    _verify_param_shape_across_processes(group, parameters)
+    _verify_param_shape_across_processes(group, [*parameters])
     return _broadcast(tensors, group)
 
 
