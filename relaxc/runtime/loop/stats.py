@@ -14,7 +14,7 @@ COUNTERS = (
 
 def carried_over(stats: dict[str, float | int], connection: Connection) -> dict[str, float | int]:
     """Return the part of `stats` that the next view would lose. Only the reducer hands over its `iterations`."""
-    names = (*COUNTERS, "staleness", *(() if connection.programs is None else ("iterations",)))
+    names = (*COUNTERS, "staleness", *(("iterations",) if connection.programs else ()))
     return {name: stats[name] for name in names if name in stats}
 
 
