@@ -9,13 +9,15 @@ from __future__ import annotations
 import gc
 import itertools
 import weakref
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from functools import wraps
 from typing import Any
 
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
+
+from relaxc.runtime.model.optimizer_groups import inner_optimizers
 
 _numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 """The optimizers and scalers that exist, numbered in the order of their construction.
@@ -73,16 +75,11 @@ def _without_wrappers(optimizers: list[Optimizer]) -> list[Optimizer]:
     """
     left_out: list[Optimizer] = []
     for outer in optimizers:
-        inner = [o for o in optimizers if o is not outer and any(o is value for value in _attributes(outer))]
+        inner = [o for o in inner_optimizers(outer) if o in optimizers]
         if inner:
             is_covered = _parameter_ids(outer) <= set().union(*map(_parameter_ids, inner))
             left_out += [outer] if is_covered else inner
     return [optimizer for optimizer in optimizers if optimizer not in left_out]
-
-
-def _attributes(optimizer: Optimizer) -> Iterator[Any]:
-    for value in vars(optimizer).values():
-        yield from value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
 
 
 def _parameter_ids(optimizer: Optimizer) -> set[int]:

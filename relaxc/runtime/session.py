@@ -149,6 +149,7 @@ class AttachedPlan(MonitoredPlan):
         try:
             with self._attachment.collective():
                 yield
+                self._attachment.iteration.finish_skipped_step()
                 with self._attachment.iteration.within(Phase.SHADOWING):
                     join.leave()
                 self._attachment.take_longest_progress()
@@ -243,6 +244,7 @@ class AttachedPlan(MonitoredPlan):
             2
             4
         """
+        self._attachment.iteration.finish_skipped_step()
         progress, paced = self._attachment.progress, self._attachment.iteration.paced
         if paced is not None:
             paced.note_period(period, self._failures.view_ended)

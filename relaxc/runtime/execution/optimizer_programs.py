@@ -216,16 +216,20 @@ class OptimizerPrograms:
         """Return torch's counters of in-place changes. They miss changes through `.data`."""
         return [weight._version for weight in self._weights]  # noqa: SLF001 - there is no public name
 
+    @property
+    def changed_since_backward(self) -> bool:
+        """Whether weights were changed in place after a backward pass of this iteration."""
+        return self.backwards > 0 and self._current_versions() != self._backward_versions
+
     def count_backward(self) -> None:
         """Count a backward pass. Raises RX0620 if the weights changed since the previous one of this iteration."""
-        versions = self._current_versions()
-        if self.backwards and versions != self._backward_versions:
+        if self.changed_since_backward:
             raise ExchangeError(
                 "RX0620", f"weights of {self._first_changed(self._backward_versions)} changed between two backward "
                 "passes without a step of the optimizer that the plan is attached to",
                 "step with that optimizer; a pass that no step follows goes into relaxed.no_sync()",
             )  # fmt: skip
-        self._backward_versions = versions
+        self._backward_versions = self._current_versions()
         self.backwards += 1
 
     def _sent_weights_at_start(self) -> bool:

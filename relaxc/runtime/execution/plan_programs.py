@@ -1,13 +1,12 @@
 """The programs of a plan, and their actions at each event of the training loop.
 
 `OptimizerPrograms` has the programs of one optimizer's parameters. `PlanPrograms` advances the programs of all
-optimizers, and handles asynchronous exchanges, the loss scale, and steps that a GradScaler has skipped.
+optimizers, and handles asynchronous exchanges, the loss scale, and skipped steps.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
 
@@ -35,16 +34,13 @@ class PlanPrograms:
 
     def __init__(
         self, engine: native.Engine, transfers: TransferCache, by_optimizer_number: Sequence[OptimizerPrograms | None],
-        scaler: Any, async_exchanges: AsyncExchanges | None = None,
+        async_exchanges: AsyncExchanges | None = None,
     ) -> None:  # fmt: skip
         self.engine, self.transfers, self.async_exchanges = engine, transfers, async_exchanges
         self.by_optimizer_number = tuple(by_optimizer_number)
         self.per_optimizer = [programs for programs in by_optimizer_number if programs is not None]
         self.lockstep_groups = [group for programs in self.per_optimizer for group in programs.lockstep_groups]
-        self._scaler = scaler
         self._trained_since_load = True
-        self.loop_has_other_optimizer = False
-        """Whether the optimizer of another model has stepped since attach."""
         self.waits: ModuleWaits | None = None
         """Set if a forward waits for each bucket in the module that reads it, and not for all weights at its start."""
         self.announce_step: Callable[[int], None] = lambda _optimizer: None
@@ -98,8 +94,6 @@ class PlanPrograms:
             for programs in self.per_optimizer:
                 programs.complete()
             return
-        for programs in self.per_optimizer:
-            self._refuse_dropped_gradients(programs)
         if self.waits is None or not (whole and self.waits.forward_started()):
             self.start()
 
@@ -182,27 +176,12 @@ class PlanPrograms:
     # --- steps that the optimizer doesn't make
 
     def skipped_step(self, optimizer: int) -> None:
-        """Run the programs of a step that a GradScaler has skipped, because the other workers wait for them."""
+        """Run the programs of a skipped step, because the other workers wait for them."""
         programs = self.by_optimizer_number[optimizer]
         if programs is not None and programs.backwards:
             self.announce_step(optimizer)
             programs.skip()
             self.complete_step(programs)
-
-    def _refuse_dropped_gradients(self, programs: OptimizerPrograms) -> None:
-        """Raises ExchangeError (RX0621) if the gradients were set to None after backward() without a step.
-
-        The check is off with a GradScaler or with several optimizers, as in a GAN, where this is normal. It is also
-        off if the programs exchange nothing, since no worker waits for the step then.
-        """
-        alone = len(self.per_optimizer) == 1 and not self.loop_has_other_optimizer and self._scaler is None
-        exchanges = any(group.program.transfers for group in programs.lockstep_groups)
-        if alone and exchanges and programs.backwards and all(source.grad is None for source in programs.sources):
-            raise ExchangeError(
-                "RX0621", "gradients were dropped without an optimizer.step(), for which the other workers wait",
-                "step with the optimizer that attach was given; where a GradScaler left the step out: attach(..., "
-                "scaler=scaler); a pass that no step follows goes into relaxed.no_sync()",
-            )  # fmt: skip
 
     # --- weights that the user replaces
 

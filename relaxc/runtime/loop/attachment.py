@@ -266,6 +266,7 @@ class Attachment:
         try:
             if self.is_detached:  # a change of the members has stopped the engines, and then failed
                 return
+            self.iteration.finish_skipped_step()
             if membership is not None:
                 announce_detach(membership)
             if not self._failures.view_ended:

@@ -81,6 +81,7 @@ class ElasticIteration(Iteration):
 
     def enter_view(self) -> None:
         """Begin an iteration, in the next view if the current one has ended. Does nothing within an iteration."""
+        self.finish_skipped_step()
         if self.phase is not Phase.BETWEEN or not torch.is_grad_enabled():
             return
         if self._stepped:

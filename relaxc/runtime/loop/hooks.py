@@ -20,7 +20,7 @@ from relaxc.runtime.loop.iteration import Iteration
 from relaxc.runtime.loop.scaler_hooks import ScalerHooks, call_after
 from relaxc.runtime.loop.sharded_iteration import ShardedIteration
 from relaxc.runtime.loop.step_watchers import watch_steps
-from relaxc.runtime.model.optimizer_groups import parameters_of
+from relaxc.runtime.model.optimizer_groups import inner_optimizers, parameters_of
 
 Step = tuple[tuple[Any, ...], dict[str, Any]]
 """The arguments of a step. The first is the optimizer."""
@@ -163,6 +163,9 @@ def _refuse_other_optimizers(
         if optimizer in checked.training.optimizers or any(hooks.running for hooks in step_hooks):
             return  # a wrapper's step calls the step of the optimizer within it
         trained = {id(p) for p in checked.parameters.tensors}
+        for inner in inner_optimizers(optimizer):  # the hooks of an inner optimizer run when the outer one steps it
+            if inner in checked.training.optimizers:
+                trained -= set(map(id, parameters_of(inner)))
         if not any(id(p) in trained for p in parameters_of(optimizer)):
             other_model_steps()
             return
@@ -171,7 +174,7 @@ def _refuse_other_optimizers(
             raise ModelError(
                 "RX0432",
                 f"{type(optimizer).__name__} updates parameters of an attached model, and was not given to attach",
-                "detach, and attach again with the new optimizer",
+                "create each optimizer right before its first backward pass; with attach(), detach and attach again",
             )
 
     return watch_steps(refuse)

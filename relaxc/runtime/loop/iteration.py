@@ -32,6 +32,7 @@ from relaxc.runtime.loop.drift import Drift
 from relaxc.runtime.loop.join import UnevenInputs
 from relaxc.runtime.loop.paced_iteration import PacedIteration, collective_call_error
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
+from relaxc.runtime.loop.unused_pass import UnusedPass
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
@@ -99,6 +100,7 @@ class Iteration:
         self.dropped_gradients = [
             DroppedGradients(scheduled, connection, training.scaler, n) for n in range(len(training.optimizers))
         ]
+        self._unused_pass = UnusedPass(connection.programs)
         self._forward_checks = ForwardChecks(training, scheduled, connection, self._options.membership is not None)
         self._step_checks = [StepChecks(training, scheduled, connection, n) for n in range(len(training.optimizers))]
         self.equal_replicas = EqualReplicas(training.optimizers, self._options, scheduled, connection)
@@ -179,7 +181,9 @@ class Iteration:
     @_disable_dynamo  # torch.compiler.disable would import the compiler now
     def _start(self, whole: bool) -> None:
         training = torch.is_grad_enabled()
+        self.finish_skipped_step()
         if training:
+            self._unused_pass.watch_next_pass()
             self.begin()
         if training and self._reducer.enabled:
             self.join.pre_forward()
@@ -219,6 +223,8 @@ class Iteration:
 
     def backward_done(self) -> None:
         """At the end of each backward pass outside no_sync()."""
+        if self._unused_pass.was_dropped_late():
+            self._skip_all_steps()
         self.begin()  # a loop may compute its loss from the parameters, without any forward
         self._delayed.backward_done()
         for check in self._checks:
@@ -229,6 +235,8 @@ class Iteration:
             self._programs.backward_done(used, self._reducer.scale)
         waits = self._programs.waits_in_step and not self.join.active
         self._replicated_gradients.backward_done(waits and self.paced is None)
+        if self.phase is Phase.TRAINING:
+            self._unused_pass.backward_done()
         for dropped in self.dropped_gradients:
             dropped.backward_done()
 
@@ -241,6 +249,7 @@ class Iteration:
                 "RX0617", "optimizer.step() within relaxed.consensus(), which restores the weights at its end",
                 "train outside of it",
             )  # fmt: skip
+        self._unused_pass.forget()
         self._step_checks[number].pre_step(optimizer, closure is not None)
         self.dropped_gradients[number].forget()
         if self._programs.by_optimizer_number[number] is not None:
@@ -286,9 +295,18 @@ class Iteration:
         self._step_ended(number)
 
     def skipped_step(self, number: int) -> None:
-        """Called instead of `pre_step` and `post_step` if a GradScaler skips the step."""
+        """Called instead of `pre_step` and `post_step` if a GradScaler or the loop skips the step."""
         self._after_skip(number)
         self._finish_step(number)
+
+    def finish_skipped_step(self) -> None:
+        """If the loop has dropped the gradients of a backward pass without any step, do the plan's part of the step."""
+        if self.phase is Phase.TRAINING and self._unused_pass.is_dropped():
+            self._skip_all_steps()
+
+    def _skip_all_steps(self) -> None:
+        for number in range(len(self._training.optimizers)):
+            self.skipped_step(number)
 
     def _after_skip(self, number: int) -> None:
         self._delayed.forget()
@@ -309,6 +327,7 @@ class Iteration:
 
     def _finish_step(self, number: int) -> None:
         """Unlike `_step_ended`, this method also runs in an iteration that a membership leaves out."""
+        self._unused_pass.forget()
         if self._is_last(number):
             self._end_iteration()
 
@@ -328,7 +347,7 @@ class Iteration:
 
     def other_model_steps(self) -> None:
         """Called before the step of an optimizer that has no parameter of this model."""
-        self._programs.loop_has_other_optimizer = True
+        self._unused_pass.forget()
 
     def undo_pre_step(self, number: int) -> None:
         """The step has raised an exception. It may be tried again with the same gradients."""
@@ -376,6 +395,7 @@ class Iteration:
 
     def need_own_weights(self) -> None:
         """Called before relaxc itself reads this worker's weights between two iterations, as a save does."""
+        self.finish_skipped_step()
         self.complete_deferred()
 
     def before_load(self, _module: nn.Module) -> None:
@@ -384,6 +404,7 @@ class Iteration:
 
     def state_loaded(self, state: Mapping[str, Any]) -> None:
         """Called when the plan has loaded `state` from a checkpoint."""
+        self._unused_pass.forget()
         self._begin_again()
         self._delayed.forget()
         self.resumed_replica.expect(state)

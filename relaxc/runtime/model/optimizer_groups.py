@@ -33,6 +33,16 @@ class OptimizerGroup:
     stagger_offsets: tuple[tuple[int, int], ...]
 
 
+def inner_optimizers(outer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """Return the optimizers that `outer` holds in its attributes, and the optimizers that they hold."""
+    found = [outer]
+    for optimizer in found:  # the list grows during the loop
+        for value in vars(optimizer).values():
+            items = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
+            found += [item for item in items if isinstance(item, torch.optim.Optimizer) and item not in found]
+    return found[1:]
+
+
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Return the parameters of all groups of an optimizer, in order."""
     return [p for group in optimizer.param_groups for p in group["params"]]

@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Sequence
 from typing import Any
 
+import torch
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -27,8 +28,12 @@ class KeepAlive:
         return KeepAlive, ()
 
 
+def is_attached(parameter: torch.Tensor) -> bool:
+    return parameter in _attached and _attached[parameter]() is not None
+
+
 def refuse_attached(parameters: Sequence[nn.Parameter]) -> None:
-    if any(p in _attached and _attached[p]() is not None for p in parameters):
+    if any(map(is_attached, parameters)):
         raise ModelError("RX0411", "a plan is attached to this model already", "call detach() on it first")
 
 

@@ -69,7 +69,7 @@ def make_programs(
         OptimizerPrograms(lockstep_groups[n], executor) if n in lockstep_groups else None
         for n in range(len(training.optimizers))
     ]
-    programs = PlanPrograms(engine, transfers, by_optimizer_number, training.scaler, exchanges.all())
+    programs = PlanPrograms(engine, transfers, by_optimizer_number, exchanges.all())
     programs.waits = find_waits(manifest, training.model, programs.per_optimizer)
     if programs.async_exchanges is not None:
         programs.async_exchanges.set_has_sync_exchanges(manifest.exchanges_gradients or programs.is_synchronous)

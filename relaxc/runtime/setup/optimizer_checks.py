@@ -29,10 +29,8 @@ def check_optimizers(
     Raises ModelError: RX0419 for an optimizer that communicates itself, RX0429 for one of another model.
     """
     trained = {id(p) for p in model.tensors}
-    known = trained | {id(p) for _, p in model.frozen}
     bodies = manifest.bodies
     gradients_alone = all(body.program is None for body in bodies)
-    messages = []
     for optimizer in optimizers:
         name = type(optimizer).__name__
         if _communicates(optimizer) and not gradients_alone:
@@ -51,12 +49,7 @@ def check_optimizers(
                 "RX0429", f"{name} has no parameter that the model trains",
                 "create the optimizer after the last change of the model, from model.parameters()",
             )  # fmt: skip
-        if any(p.requires_grad and id(p) not in known for p in parameters):
-            messages.append(
-                f"{name} also has parameters of another model, whose gradients this plan doesn't exchange. "
-                "Ignore this warning if that model is wrapped or has a plan, too"
-            )
-    return messages + momentum_warnings(_groups_with_prediction(manifest, model, optimizers))
+    return momentum_warnings(_groups_with_prediction(manifest, model, optimizers))
 
 
 def _groups_with_prediction(

@@ -259,34 +259,14 @@ def test_parameter_groups_changed(pool: Pool) -> None:
     pool.run(regrouped, 2)
 
 
-def dropped(rank: int, workers: int) -> None:
-    model = loops.mlp()
-    relaxed, optimizer = attached(LATE, model)
-    with relaxed.no_sync():
-        loops.backward(model, rank, 0)
-    optimizer.zero_grad()
-    loops.step(model, optimizer, rank, 1)
-    relaxed.complete()
-    assert relaxed.stats()["iterations"] == 1
-    loops.backward(model, rank, 2)
-    optimizer.zero_grad()
-    loops.refused("RX0621", lambda: loops.backward(model, rank, 3))
-
-
-def test_gradients_that_are_dropped(pool: Pool) -> None:
-    pool.run(dropped, 2)
-
-
 def apart(rank: int, workers: int) -> str:
-    """Worker 1 skips a step and keeps its gradients."""
+    """Worker 1 skips a whole iteration."""
     model = loops.mlp()
     relaxed, optimizer = attached(LATE, model)
     try:
         for t in range(6):
-            model.zero_grad(set_to_none=False)
-            loops.backward(model, rank, t)
             if not (rank == 1 and t == 1):
-                optimizer.step()
+                loops.step(model, optimizer, rank, t)
         model.state_dict()
         time_out(relaxed)  # this worker has finished, so nothing more can arrive at the other worker
     except ExchangeError as error:
@@ -296,7 +276,7 @@ def apart(rank: int, workers: int) -> str:
     return "nothing"
 
 
-def test_a_skipped_step_ends_in_an_error(pool: Pool) -> None:
+def test_a_skipped_iteration_ends_in_an_error(pool: Pool) -> None:
     """Messages of different iterations are never matched. The worker that is ahead at the end waits in vain and raises
     an error."""
     assert pool.run(apart, 2) == ["RX0603", "nothing"]

@@ -9,6 +9,7 @@ from typing import Any
 import loops
 import pytest
 import torch
+from families import logged
 from pool import Pool, WorkerError
 from torch import nn
 
@@ -232,19 +233,50 @@ def test_equal_plans_may_have_different_names(pool: Pool, tmp_path: Path) -> Non
     pool.run(renamed, 2, str(tmp_path))
 
 
-def with_foreign_parameters(_rank: int, _workers: int) -> list[str]:
-    model, other = loops.mlp(), nn.Linear(2, 2)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        loops.plan(GRADIENTS).attach(
-            model, torch.optim.SGD([*model.parameters(), *other.parameters()], lr=0.1)
-        ).detach()
-    return [str(warning.message) for warning in caught]
+def with_foreign_parameters(rank: int, _workers: int, wraps_both: bool) -> list[str]:
+    models: list[nn.Module] = [loops.mlp(), loops.mlp(1)]
+    optimizer = torch.optim.SGD([p for model in models for p in model.parameters()], lr=0.1)
+    wrappers = [relaxc.DistributedDataParallel(model, spec=GRADIENTS) for model in models[: 1 + wraps_both]]
+    with logged() as lines, warnings.catch_warnings():
+        warnings.simplefilter("error")
+        for t in range(2):
+            for model in [*wrappers, *models[len(wrappers) :]]:
+                loops.backward(model, rank, t)
+            optimizer.step()
+    for wrapper in wrappers:
+        wrapper.detach()
+    return [line for line in lines if "outside of the model" in line]
 
 
-def test_parameters_of_another_model_are_named_once(pool: Pool) -> None:
-    first, second = pool.run(with_foreign_parameters, 2)
-    assert len(first) == 1 and "SGD also has parameters of another model" in first[0] and second == []
+@pytest.mark.parametrize("wraps_both", [False, True])
+def test_parameters_of_another_model_are_named_once_unless_it_is_wrapped(pool: Pool, wraps_both: bool) -> None:
+    assert list(map(len, pool.run(with_foreign_parameters, 2, wraps_both))) == [0 if wraps_both else 1, 0]
+
+
+class Container(torch.optim.Optimizer):
+    """Steps one optimizer for the matrices and one for the other parameters."""
+
+    def __init__(self, parameters: list[nn.Parameter]) -> None:
+        super().__init__(parameters, {})
+        self.parts = [torch.optim.SGD([p for p in parameters if p.ndim == n], lr=0.1) for n in (1, 2)]
+
+    def step(self) -> None:
+        for part in self.parts:
+            part.step()
+
+
+def nested(rank: int, _workers: int) -> list[torch.Tensor]:
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec="relax with local_sgd { period = 4 }", advise=False)
+    optimizer = Container(list(model.parameters()))
+    for t in range(4):
+        loops.step(model, optimizer, rank, t)
+    model.detach()
+    return loops.weights(model)
+
+
+def test_an_optimizer_may_step_other_optimizers(pool: Pool) -> None:
+    first, second = pool.run(nested, 2)
+    assert all(map(torch.equal, first, second))
 
 
 def own_scheduler(rank: int, _workers: int) -> str:

@@ -11,9 +11,11 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.errors import ExchangeError, ModelError
+from relaxc.log import logger
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.parameters import refuse_under_ddp
+from relaxc.runtime.model.registry import is_attached
 from relaxc.runtime.model.sharded_parameter import is_sharded
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.remedies import or_plain_delay
@@ -130,6 +132,9 @@ class StepChecks:
             *(id(t) for _, t in scheduled.parameters.frozen),
             *map(id, parameters_of(optimizer)),
         }
+        foreign = (p for p in parameters_of(optimizer) if p.requires_grad and id(p) not in self._sources)
+        self._foreign = list(foreign) if connection.groups.rank == 0 else []
+        """The optimizer's parameters that no plan is known to exchange. Another model may get its plan later."""
         self._bodies = scheduled.manifest.bodies
         self._alone = connection.groups.workers == 1
         self._has_program = connection.programs.by_optimizer_number[number] is not None
@@ -153,6 +158,13 @@ class StepChecks:
 
     def post_step(self) -> None:
         self._iterations = self._reducer.iterations
+        self._foreign = [p for p in self._foreign if not is_attached(p)]
+        if any(p.grad is not None for p in self._foreign):
+            self._foreign = []
+            logger.warning(
+                "the optimizer also updates parameters outside of the model, whose gradients relaxc doesn't exchange. "
+                "Unless the script averages them, they differ between the workers"
+            )
 
     def state_loaded(self) -> None:
         """The number of backward passes may have gone back."""

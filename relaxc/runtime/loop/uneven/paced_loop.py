@@ -67,6 +67,7 @@ class PacedLoop:
         if computes:
             checks = BodyChecks(self._attachment, self._schedulers)
             yield t
+            self._attachment.iteration.finish_skipped_step()
             if not connection.failures.view_ended:
                 checks.check(paced)
         else:

@@ -293,9 +293,7 @@ def test_the_latencies_of_pipelined_pieces_overlap() -> None:
     assert predict(manifest, profile_of([2 * MILLION], ready=[2.0]), network, 2).exposed < 2.1  # with 8 pieces
 
 
-@pytest.mark.parametrize(
-    "statements", ["grad = sum(grad)  step", "grad = mix(grad, ring)  step"]
-)
+@pytest.mark.parametrize("statements", ["grad = sum(grad)  step", "grad = mix(grad, ring)  step"])
 def test_the_exchange_of_a_program_overlaps_with_the_backward_pass(statements: str) -> None:
     """The large gradient is ready 1.5 s before the backward pass ends, and takes 0.4 s to send."""
     manifest = manifest_of(f"algorithm a() {{ {statements} }}\nrelax with a")

@@ -1,0 +1,91 @@
+"""A worker whose loop skips a step takes part in the exchanges of that step, as after a GradScaler's skip."""
+
+from __future__ import annotations
+
+import loops
+import pytest
+import torch
+from families import FAMILIES
+from pool import Pool
+from same_members import same_members
+
+STEPS = 8
+BAD_STEPS = (3, 4, 7)
+"""Two steps in a row, of which the first ends a round, and the last step of the run."""
+
+
+def train(rank: int, spec: str, zero_grad: str, skips: bool) -> list[torch.Tensor]:
+    """Rank 1 skips the bad steps, or else makes them without gradients, which doesn't change the weights either."""
+    model = loops.mlp()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    relaxed = loops.plan(spec).attach(model, optimizer)
+    for t in range(STEPS):
+        is_bad = rank == 1 and t in BAD_STEPS
+        loss = loops.loss(model, loops.batch(rank, t))
+        if zero_grad == "before backward":
+            optimizer.zero_grad()
+        (loss * (torch.nan if is_bad else 1)).backward()
+        if is_bad and not skips:
+            optimizer.zero_grad()
+        if not (is_bad and skips):
+            optimizer.step()
+        if zero_grad != "before backward" or t == STEPS - 1:
+            optimizer.zero_grad(set_to_none=zero_grad != "in place")
+    relaxed.detach()
+    assert relaxed.iterations == STEPS
+    return loops.weights(model)
+
+
+def compare(rank: int, _workers: int, spec: str, zero_grad: str) -> None:
+    skipped = train(rank, spec, zero_grad, skips=True)
+    assert all(weight.isfinite().all() for weight in skipped)
+    if zero_grad != "before backward" and spec != FAMILIES["asynchronous"]:  # else results arrive at other moments
+        assert all(map(torch.equal, skipped, train(rank, spec, zero_grad, skips=False)))
+
+
+@pytest.mark.parametrize("zero_grad", ["to None", "in place", "before backward"])
+@pytest.mark.parametrize(
+    "family",
+    ["local", *(pytest.param(f, marks=pytest.mark.slow) for f in ("diloco", "streaming", "gossip", "asynchronous"))],
+)
+def test_one_worker_skips_steps(pool: Pool, family: str, zero_grad: str) -> None:
+    pool.run(compare, 2, FAMILIES[family], zero_grad)
+
+
+def passes_that_are_no_steps(rank: int, _workers: int) -> int:
+    model, other = loops.mlp(), torch.optim.SGD(loops.mlp().parameters(), lr=0.1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    relaxed = loops.plan(FAMILIES["local"]).attach(model, optimizer)
+    with relaxed.no_sync():
+        loops.backward(model, rank, 0)
+    optimizer.zero_grad()
+    loops.backward(model, rank, 1)  # as the pass of a GAN's generator
+    other.step()
+    optimizer.zero_grad()
+    for factor in (0, 1, 1):  # an accumulation whose first gradients are zero
+        (factor * loops.loss(model, loops.batch(rank, 2))).backward()
+    optimizer.step()
+    relaxed.detach()
+    return relaxed.iterations
+
+
+def test_other_passes_without_a_step_are_no_iterations(pool: Pool) -> None:
+    assert pool.run(passes_that_are_no_steps, 2) == [1, 1]
+
+
+def skip_as_member(rank: int, workers: int) -> int:
+    with same_members(workers) as membership:
+        model = loops.mlp()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        relaxed = loops.plan(FAMILIES["local"]).attach(model, optimizer, membership=membership)
+        for t in range(STEPS):
+            loops.backward(model, rank, t)
+            if not (rank == 1 and t in BAD_STEPS):
+                optimizer.step()
+            optimizer.zero_grad()
+        relaxed.detach()
+    return relaxed.iterations
+
+
+def test_a_member_skips_steps(pool: Pool) -> None:
+    assert pool.run(skip_as_member, 2) == [STEPS, STEPS]
