@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from functools import cache
 from typing import Any
 
 
@@ -30,3 +31,12 @@ class _VisibleByDefault(logging.LoggerAdapter[logging.Logger]):
 
 
 logger = _VisibleByDefault(logging.getLogger("relaxc"))
+
+
+@cache
+def advise(text: str) -> None:
+    """Log a warning about the user's script or spec, once in a process.
+
+    Python's `warnings` would not reach the user, since many training scripts silence all of them.
+    """
+    logger.warning("%s", text)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import warnings
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -19,6 +18,7 @@ from relaxc.ddp import plain_exchanges
 from relaxc.ddp.advice import advice_for
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.errors import ExchangeError, ModelError
+from relaxc.log import advise
 from relaxc.runtime.comm.averaging import digest
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import weak_call
@@ -191,10 +191,9 @@ class LazyAttachment:
             return self._arguments["scaler"]
         scalers = find_scalers()
         if sum(scaler is not self._scaler for scaler in scalers) > 1:
-            warnings.warn(
+            advise(
                 "the script has several GradScalers, and relaxc follows the newest one. If this model uses another "
-                "one, call model.attach(scaler=scaler)",
-                stacklevel=1,
+                "one, call model.attach(scaler=scaler)"
             )
         return scalers[-1] if scalers else None
 
@@ -213,7 +212,7 @@ class LazyAttachment:
             state = {key: value for key, value in previous.state_dict().items() if not key.startswith(CHECKSUM)}
             kept += [] if self._plan.manifest.keeps_replicas_equal else map(local_part, trained)
         elif previous is not None and self.group.rank() == 0:
-            warnings.warn("other parameters train now, so the plan starts anew from rank 0's weights", stacklevel=1)
+            advise("other parameters train now, so the plan starts anew from rank 0's weights")
         values = [tensor.detach().to("cpu", copy=True) for tensor in kept]  # attach overwrites them with rank 0's
         averaged = 0 if self._plain_average is None else self._plain_average.bytes_sent
         self.detach()
@@ -255,7 +254,7 @@ class LazyAttachment:
     def _advise(self) -> None:
         if self._advises and self.group.rank() == 0 and self.group.size() > 1:
             for advice in advice_for(self._plan.manifest):
-                warnings.warn(advice, stacklevel=1)
+                advise(advice)
         self._advises = False
 
 

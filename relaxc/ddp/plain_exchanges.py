@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Callable, Sequence
 
@@ -12,6 +11,7 @@ from torch import nn
 from torch.distributed.utils import _verify_param_shape_across_processes
 
 from relaxc.ddp.arguments import ignored_names
+from relaxc.log import advise
 from relaxc.runtime.comm.averaging import digest
 from relaxc.runtime.model.plain_tensors import plain_parts
 
@@ -88,10 +88,9 @@ class PlainAverage:
     def _average(self) -> None:
         self._queued = None
         if self._group.rank() == 0:
-            warnings.warn(
+            advise(
                 "no torch.optim.Optimizer has the model's parameters yet. Until one does, the spec has no effect, and "
-                "gradients are averaged in full precision",
-                stacklevel=1,
+                "gradients are averaged in full precision"
             )
         gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in self._parameters]
         used = torch.tensor([p.grad is not None for p in self._parameters], device=gradients[0].device)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from relaxc.ddp.optimizers import skip_search_for_older_objects
 from relaxc.ddp.wrapper import DistributedDataParallel
+from relaxc.log import advise
 from relaxc.run_environment import MARKER
 
 
@@ -36,9 +36,8 @@ class _FirstStepCheck:
             return
         self._is_done = True
         if dist.get_rank() == 0 and MARKER in os.environ and Path(os.environ[MARKER]).exists():
-            warnings.warn(
+            advise(
                 "the script trains without DistributedDataParallel, so the spec of `relaxc run` has no effect. It "
                 "doesn't reach fully_shard, FSDP or DeepSpeed. For fully_shard, attach the plan in the script: "
-                'relaxc.compile(spec).attach(model, optimizer, group=mesh["replicate"])',
-                stacklevel=1,
+                'relaxc.compile(spec).attach(model, optimizer, group=mesh["replicate"])'
             )

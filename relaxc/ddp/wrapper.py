@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
@@ -21,6 +20,7 @@ from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
 
 import relaxc
+from relaxc import log
 from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
 from relaxc.ddp.arguments import sort_arguments
 from relaxc.errors import ModelError
@@ -268,7 +268,7 @@ class DistributedDataParallel(TorchDDP):
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Warn that the hook is not called, since the spec says how gradients are exchanged."""
         name = getattr(hook, "__name__", hook)
-        warnings.warn(f"relaxc's spec replaces the communication hook {name}", stacklevel=2)
+        log.advise(f"relaxc's spec replaces the communication hook {name}")
 
     def _register_builtin_comm_hook(self, comm_hook_type: Any) -> None:
         self.register_comm_hook(None, comm_hook_type)

@@ -7,7 +7,6 @@ the file of each worker also has its trained weights, its buffers and the states
 from __future__ import annotations
 
 import os
-import warnings
 import zipfile
 from collections.abc import Sequence
 from glob import escape
@@ -19,6 +18,7 @@ import torch.distributed as dist
 
 import relaxc
 from relaxc.errors import ExchangeError
+from relaxc.log import advise
 
 
 def changing_tensors(model: relaxc.DistributedDataParallel, with_weights: bool = True) -> dict[str, torch.Tensor]:
@@ -117,7 +117,7 @@ def _report_missing(path: Path, ranks: Sequence[int], model: relaxc.DistributedD
         )  # fmt: skip
     if model.process_group.rank() == 0:
         message = f"rank {ranks[0]} finds no file {names}, so the plan starts anew from the weights of the checkpoint"
-        warnings.warn(message, stacklevel=2)
+        advise(message)
 
 
 def _file(path: Path) -> Path:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -16,7 +15,7 @@ from torch import nn
 from relaxc.build.plan_directory import MANIFEST, read_plan, usable_library
 from relaxc.build.runtime_library import carried_runtime, load_runtime
 from relaxc.errors import BuildError, ExchangeError, RelaxError
-from relaxc.log import logger
+from relaxc.log import advise, logger
 from relaxc.manifest import Manifest, decode
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.comm.transport_choice import check_transport
@@ -125,9 +124,9 @@ class Plan:
             checked = self._check_model(build_error, training, options)
             scheduled, connection = join_run(checked, options, progress)
         for message in (*checked.warnings, *scheduled.warnings) if connection.groups.rank == 0 else ():
-            warnings.warn(message, stacklevel=2)
+            advise(message)
         if checked.kernels.warning:
-            warnings.warn(f"rank {connection.groups.rank}: {checked.kernels.warning}", stacklevel=2)
+            advise(f"rank {connection.groups.rank}: {checked.kernels.warning}")
         if connection.groups.rank == 0:
             logger.info(summary(scheduled, connection.transport))
         return AttachedPlan(Attachment(checked, scheduled, connection, options, progress))
@@ -165,7 +164,7 @@ class Plan:
             except LowRankDeviceError:  # on all workers
                 warning = checked.kernels.warning if checked.device.type == "cpu" else OFFLOADS_FOR_LOW_RANK
                 if warning:
-                    warnings.warn(f"rank {groups.rank}: {warning}", stacklevel=4)
+                    advise(f"rank {groups.rank}: {warning}")
                 return run_steps(replace(options, offload=True))
 
         return run_steps(options)

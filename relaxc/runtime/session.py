@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any
 import torch
 
 from relaxc.errors import ExchangeError
+from relaxc.log import logger
 from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import register_module_hooks
@@ -357,7 +357,7 @@ class AttachedPlan(MonitoredPlan):
                 return (
                     Checkpoint(scheduled, connection).state() | self._attachment.iteration.resumed_replica.checksums()
                 )
-        warnings.warn("the members of the run are changing, so this state_dict() can't be loaded", stacklevel=2)
+        logger.warning("the members of the run are changing, so this state_dict() can't be loaded")
         return {INCOMPLETE: 1}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

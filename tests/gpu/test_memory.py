@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from unittest.mock import patch
 
 import fixed_gradients
@@ -10,6 +9,7 @@ import gpu
 import pytest
 import torch
 from gpu_memory import Weights, added_bytes
+from log_lines import warned
 from pool import Pool
 
 import relaxc
@@ -102,10 +102,9 @@ def test_attach_compares_the_count_with_the_free_memory(pool: Pool) -> None:
 def warnings_of_topk(rank: int, workers: int, device: str, offload: bool) -> list[str]:
     model = fixed_gradients.model_of({"embedding": (1024, 512)}).to(device)
     plan = relaxc.compile("relax gradients { compress = topk(1%) }", model=model)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with warned() as caught:
         plan.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), offload=offload).detach()
-    return [str(warning.message) for warning in caught if "RX0384" in str(warning.message)]
+    return [line for line in caught if "RX0384" in line]
 
 
 def test_only_kernels_on_a_gpu_warn_of_a_large_block(pool: Pool) -> None:

@@ -16,6 +16,7 @@ import sharded
 import torch
 import torch.distributed as dist
 from fixed_gradients import LOW_RANK, SPECS, gradient, model_of, plan_of
+from log_lines import warned
 from pool import Pool
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -124,7 +125,7 @@ def test_offload_with_bf16_clipping_and_a_graph_of_the_gradients(family: str, po
 def low_rank(rank: int, _workers: int) -> None:
     device = gpu.use_device(rank)
     wanted = train(rank, LOW_RANK, "cpu", False)
-    with nullcontext() if rank == 1 else pytest.warns(match="rank 0: this worker goes on with offload=True"):
+    with nullcontext() if rank == 1 else warned("rank 0: this worker goes on with offload=True"):
         assert train(rank, LOW_RANK, device, rank == 1) == wanted
 
 

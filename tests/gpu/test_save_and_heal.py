@@ -9,7 +9,8 @@ import gpu
 import loops
 import pytest
 import torch
-from families import Training, join, logged
+from families import Training, join
+from log_lines import warned
 from pool import Pool
 from ports import free_port
 
@@ -20,7 +21,7 @@ def life(number: int, workers: int, family: str, folder: str, port: int, offload
     membership = join(number, workers, port) if port else None
     training = Training(family, membership, device=device, check_every=4, offload=offload)
     first = training.relaxed.resume(folder, scheduler=training.scheduler)
-    with logged() as lines:
+    with warned() as lines:
         while (t := training.relaxed.iterations) < 9:
             training.step(t, math.nan if port and (training.rank, t) == (0, 6) else 1.0)
             if training.relaxed.every(5):

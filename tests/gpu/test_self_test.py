@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import warnings
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -14,6 +13,7 @@ import gpu
 import pytest
 import torch
 from fixed_gradients import SPECS, backward, model_of, plan_of
+from log_lines import warned
 from pool import Pool
 
 import relaxc
@@ -66,11 +66,10 @@ def with_fault_on_rank_1(rank: int, _workers: int, name: str, folder: Path) -> t
     plan = plan_of(SPEC, SHAPES)
     wanted, _ = train(rank, plan, "cpu")
     device, name = gpu.use_nccl(), name if rank == 1 else ""
-    with fault(name), warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with fault(name), warned() as caught:
         found, transport = train(rank, with_wrong_kernel(plan, folder) if name == "wrong" else plan, device)
     assert found == wanted
-    return [str(w.message) for w in caught if "offload" in str(w.message)], transport
+    return [line for line in caught if "offload" in line], transport
 
 
 @gpu.only_stand_in

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import warnings
 from unittest.mock import patch
 
 import gpu
@@ -12,6 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from fixed_gradients import backward, model_of, plan_of
+from log_lines import warned
 from pool import Pool
 
 from relaxc.resources import folder
@@ -65,9 +65,9 @@ def compare_with_cpu(rank: int, workers: int, name: str) -> None:
     with patch.dict(os.environ, LOCAL_WORLD_SIZE="2", LOCAL_RANK=str(rank % 2)):
         wanted, _ = train(plan, uses_adam, "cpu")
         for options in ways:
-            with gpu.counting() as counts, warnings.catch_warnings():
-                warnings.filterwarnings("error", ".*goes on with offload")  # the self-test must pass
+            with gpu.counting() as counts, warned() as lines:
                 found, transport = train(plan, uses_adam, device, **options)
+            assert not any("goes on with offload" in line for line in lines)  # the self-test must pass
             assert transport == options.get("transport", "gloo")
             if gpu.IS_STAND_IN:
                 assert (counts.launches > 0) == (bool(plan.manifest.launches) and "offload" not in options)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import warnings
-
 import pytest
+from log_lines import warned
 from pool import Pool
 
 from relaxc import pipeline
@@ -54,10 +53,9 @@ def attach(rank: int, workers: int, spec: str) -> list[str]:
 
     model = torch.nn.Linear(2, 2)
     plan = relaxc.compile(spec, model=model)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with warned() as caught:
         plan.attach(model, torch.optim.AdamW(model.parameters())).detach()
-    return [str(warning.message) for warning in caught if "RX0334" in str(warning.message)]
+    return [line for line in caught if "RX0334" in line]
 
 
 def test_attach_warns_once_on_rank_0(pool: Pool) -> None:

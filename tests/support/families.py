@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
@@ -76,16 +73,3 @@ class Training:
         """The weights that must be equal on all workers: the model's, or the anchor."""
         with self.relaxed.consensus(exchange=False):
             return loops.weights(self.model)
-
-
-@contextmanager
-def logged() -> Iterator[list[str]]:
-    """Collect the warnings of relaxc's log."""
-    lines: list[str] = []
-    handler = logging.Handler(logging.WARNING)
-    handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
-    logging.getLogger("relaxc").addHandler(handler)
-    try:
-        yield lines
-    finally:
-        logging.getLogger("relaxc").removeHandler(handler)

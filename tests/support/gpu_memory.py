@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import gc
 import time
-import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from unittest.mock import patch
@@ -66,7 +65,6 @@ def added_bytes(
         if spec == DDP:
             trained = nn.parallel.DistributedDataParallel(model, init_sync=False)
         else:
-            stack.enter_context(warnings.catch_warnings(action="ignore"))
             attached = relaxc.compile(spec, model=model).attach(model, optimizer, offload=offload)
             stack.callback(attached.detach)
         torch.cuda.reset_peak_memory_stats()

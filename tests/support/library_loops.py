@@ -11,9 +11,7 @@ import doctest
 import json
 import os
 import sys
-import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,10 +19,10 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+from log_lines import warned
 from torch.utils.data import DataLoader, DistributedSampler
 from transformers import GPT2Config, GPT2LMHeadModel
 
-import relaxc
 from relaxc.errors import RelaxError
 
 ITERATIONS, SAVED, MICRO_BATCHES = 6, 3, 2
@@ -59,17 +57,6 @@ def copy_of(model: torch.nn.Module) -> dict[str, torch.Tensor]:
 
 def equal(a: dict[str, torch.Tensor], b: dict[str, torch.Tensor]) -> bool:
     return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
-
-
-@contextmanager
-def warned() -> Iterator[list[str]]:
-    """Collect the texts of relaxc's warnings. The list is filled when the block ends."""
-    texts: list[str] = []
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        yield texts
-    folder = str(Path(relaxc.__file__).parent)
-    texts += [str(w.message) for w in caught if w.filename.startswith(folder) and "RX0334" not in str(w.message)]
 
 
 def same_everywhere(model: torch.nn.Module) -> bool:
@@ -380,7 +367,7 @@ if __name__ == "__main__":
     for name, spec in (text.split("=", 1) for text in specs):
         with warned() as texts_of_warnings:
             results[name] = globals()[f"with_{library}"](spec, f"{folder}/{name}")
-        results[name]["warnings"] = texts_of_warnings
+        results[name]["warnings"] = [text for text in texts_of_warnings if "RX0334" not in text]
     if not ON_GPU and (features := globals().get(f"features_of_{library}")):
         results["features"] = features(f"{folder}/features")
     Path(folder, f"rank{dist.get_rank()}.json").write_text(json.dumps(results))

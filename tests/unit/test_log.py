@@ -33,3 +33,9 @@ def test_lines_are_visible_once_unless_the_application_decides_otherwise(configu
     script = f"import logging, relaxc.log\nassert not logging.root.handlers\n{configuration}{LINES}"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert (result.stdout, result.stderr.splitlines()) == ("", lines)
+
+
+def test_advice_is_shown_once_in_a_script_that_silences_warnings() -> None:
+    script = "from relaxc.log import advise\nfor _ in range(3): advise('50% of it')"
+    result = subprocess.run([sys.executable, "-W", "ignore", "-c", script], capture_output=True, text=True, check=True)
+    assert result.stderr == "relaxc: 50% of it\n"

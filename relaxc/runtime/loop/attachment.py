@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -217,9 +216,7 @@ class Attachment:
         if means is not None and not self._failures.view_ended:
             return means
         # A second attempt could wait in vain: other workers may have got the average and gone on.
-        warnings.warn(
-            "consensus() could not average, since the members change: it uses this worker's weights", stacklevel=6
-        )
+        logger.warning("consensus() could not average, since the members change: it uses this worker's weights")
         return {}
 
     def collective(self, name: str = "") -> AbstractContextManager[None]:

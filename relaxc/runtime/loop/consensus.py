@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -12,6 +11,7 @@ import torch
 from torch import nn
 
 from relaxc.errors import ExchangeError
+from relaxc.log import advise
 from relaxc.runtime.attach_results import ScheduledPlan
 from relaxc.runtime.comm.averaging import average, broadcast, fingerprint
 from relaxc.runtime.comm.process_groups import ProcessGroups
@@ -145,10 +145,9 @@ class Consensus:
                 "it and optimizer.train() after it",
             )  # fmt: skip
         if names:
-            warnings.warn(
+            advise(
                 f"buffer {names[0]} was changed within consensus(), whose end has undone the change: call model.eval() "
-                "before you evaluate",
-                stacklevel=2,
+                "before you evaluate"
             )
 
     def _model_buffers(self) -> dict[str, torch.Tensor]:
@@ -185,7 +184,7 @@ def _differing(names: list[str], replicas: torch.Tensor) -> Iterator[str]:
     for name, (layout, *values) in zip(names, (replicas != replicas[0]).any(0).tolist(), strict=True):
         if layout:
             message = f"the shape of buffer {name} differs between workers, so consensus() leaves it as it is"
-            warnings.warn(message, stacklevel=2)
+            advise(message)
         elif any(values):
             yield name
 

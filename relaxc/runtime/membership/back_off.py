@@ -6,10 +6,10 @@ The other workers stop for each process that joins, and once more when it fails.
 from __future__ import annotations
 
 import time
-import warnings
 
 import msgspec
 
+from relaxc.log import advise
 from relaxc.runtime.detection.liveness import Answer, Process, ask
 
 SHORT_LIFE = 120.0
@@ -54,10 +54,9 @@ def wait_before_joining(previous: bytes, name: str, process: Process) -> bytes:
     except (msgspec.DecodeError, ValueError):  # there is none, or it is malformed
         start = count_start(None, time.time(), process)
     if seconds := seconds_to_wait(start):
-        warnings.warn(
+        advise(
             f"{start.count - 1} processes before {name} have joined the run and failed soon after. "
-            f"All workers stop for each, so this one waits {seconds:g} s",
-            stacklevel=4,
+            f"All workers stop for each, so this one waits {seconds:g} s"
         )
         time.sleep(seconds)
     return msgspec.json.encode(msgspec.structs.replace(start, time=time.time()))

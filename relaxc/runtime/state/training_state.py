@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 
 from relaxc.errors import ExchangeError
+from relaxc.log import advise
 from relaxc.runtime.attach_results import CheckedModel
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights, is_sharded
@@ -85,7 +85,7 @@ class TrainingState:
                 )  # fmt: skip
         used = {_saved_key(names, saved["extra"]) for _, names in self._objects.values()}
         for key in saved["extra"].keys() - used:
-            warnings.warn(f"the checkpoint has the state of `{key}`, and resume() got no such object", stacklevel=5)
+            advise(f"the checkpoint has the state of `{key}`, and resume() got no such object")
 
     def load(self, saved: Mapping[str, Any], with_random_state: bool) -> None:
         """Replace the state of all objects by a state that has passed `check`."""

@@ -11,7 +11,8 @@ import loops
 import pytest
 import torch
 from cases import one_in, pairs
-from families import FAMILIES, Training, join, logged
+from families import FAMILIES, Training, join
+from log_lines import warned
 from pool import Pool
 from ports import free_port
 
@@ -173,7 +174,7 @@ def test_new_workers_continue_a_run_whose_workers_were_all_lost(pool: Pool, tmp_
 
 def resume(rank: int, _workers: int, folder: str, family: str = "exact") -> tuple[int | str, str]:
     training = Training(family)
-    with logged() as lines:
+    with warned() as lines:
         try:
             return training.relaxed.resume(folder.format(rank), scheduler=training.scheduler), "".join(lines)
         except ExchangeError as error:
@@ -241,7 +242,7 @@ def save(rank: int, _workers: int, folder: str, fault: str = "") -> str:
     training.step(0, math.nan if fault == "nan" else 1.0)
     if fault == "drift":
         training.model[0].weight.data += rank
-    with logged() as lines:
+    with warned() as lines:
         try:
             training.relaxed.save(f"/proc/{folder}" if fault == "disk" and rank else folder)
         except ExchangeError as error:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import warnings
-
 import loops
 import pytest
 import torch
+from log_lines import warned
 from pool import Pool
 from same_members import end_view, same_members
 from torch import nn
@@ -212,10 +211,9 @@ def momentum_warnings(rank: int, workers: int) -> dict[str, list[str]]:
     }
     found = {}
     for name, (spec, optimizer) in cases.items():
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
+        with warned() as caught:
             loops.plan(spec).attach(model, optimizer).detach()
-        if messages := [str(warning.message) for warning in caught if "RX0433" in str(warning.message)]:
+        if messages := [line for line in caught if "RX0433" in line]:
             found[name] = messages
     return found
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from cases import pairs
+from log_lines import warned
 from pool import Pool, WorkerError
 from workers.conformance import test_gradients as plans
 from workers.conformance import test_programs as programs
@@ -109,12 +110,9 @@ def torchrun(rank: int, sizes: list[int], numbers: list[int] | None = None) -> I
 def train_under(
     rank: int, workers: int, spec: str, sizes: list[int], numbers: list[int] | None = None
 ) -> tuple[Any, list[str]]:
-    import warnings
-
-    with torchrun(rank, sizes, numbers), warnings.catch_warnings(record=True) as told:
-        warnings.simplefilter("always")
+    with torchrun(rank, sizes, numbers), warned() as told:
         gradients = plans.train(rank, workers, spec)
-        return gradients, [str(w.message) for w in told if "dropped without optimizer.step()" not in str(w.message)]
+        return gradients, [line for line in told if "dropped without optimizer.step()" not in line]
 
 
 @pytest.mark.parametrize("name", ["worker", "exact"])

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import replace
 
 import loops
 import pytest
 import torch
+from log_lines import warned
 from pool import Pool, WorkerError
 from torch import nn
 
@@ -70,10 +70,9 @@ def test_workers_with_different_buckets_are_refused(pool: Pool) -> None:
 
 def told(rank: int, workers: int) -> list[str]:
     net = model()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with warned() as caught:
         fitted(loops.CODED, NAMES).attach(net, torch.optim.SGD(net.parameters(), lr=0.05)).detach()
-    return [str(w.message) for w in caught if "optimized for" in str(w.message)]
+    return [line for line in caught if "optimized for" in line]
 
 
 def test_a_plan_for_another_number_of_workers_warns_once(pool: Pool) -> None:

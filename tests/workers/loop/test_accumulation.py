@@ -82,7 +82,6 @@ def second_pass(rank: int, _workers: int, spec: str, loop: str) -> str:
     return message
 
 
-@pytest.mark.filterwarnings("ignore:gradients were exchanged")
 @pytest.mark.parametrize("loop", ["accumulates", "drops"])
 @pytest.mark.parametrize("spec", DELAYS)
 def test_a_delay_refuses_a_second_exchange_before_the_step(pool: Pool, spec: str, loop: str) -> None:
@@ -108,7 +107,6 @@ def left_out_steps(rank: int, _workers: int, spec: str, loop: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.filterwarnings("ignore:gradients were exchanged")
 @pytest.mark.parametrize(("spec", "loop"), [*product(DELAYS, ["scaler", "join"]), (DELAYS[1], "unknown scaler")])
 def test_a_delay_allows_the_steps_that_an_overflow_or_join_leaves_out(pool: Pool, spec: str, loop: str) -> None:
     pool.run(left_out_steps, 2, spec, loop)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import copy
-import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from log_lines import warned
 from pool import Pool
 from torch import nn
 
@@ -41,16 +40,6 @@ def adam(model: nn.Module, lr: float = 0.01) -> torch.optim.Adam:
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: range) -> None:
     for t in steps:
         loops.step(model, optimizer, rank, t)
-
-
-@contextmanager
-def warned() -> Iterator[list[str]]:
-    """Collect the texts of the warnings of the block. The list is filled when the block ends."""
-    texts: list[str] = []
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        yield texts
-    texts += [str(warning.message) for warning in caught]
 
 
 def ordinary(rank: int, workers: int, family: str) -> list[str]:

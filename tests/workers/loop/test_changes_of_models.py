@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
 from pathlib import Path
 from typing import Any
 
 import loops
 import pytest
 import torch
-from families import logged
+from log_lines import warned
 from pool import Pool, WorkerError
 from torch import nn
 
@@ -115,7 +114,7 @@ def grown_buffer(rank: int, workers: int) -> None:
     optimizer = loops.sgd(model)
     relaxed = loops.plan(GRADIENTS).attach(model, optimizer)
     model.positions, model.mean = torch.arange(2.0 + 3 * rank), torch.full((2,), float(rank))
-    with pytest.warns(UserWarning, match="buffer positions differs between workers"), relaxed.consensus():
+    with warned("buffer positions differs between workers"), relaxed.consensus():
         assert len(model.positions) == 2 + 3 * rank and float(model.mean[0]) == (workers - 1) / 2
     relaxed.detach()
 
@@ -237,8 +236,7 @@ def with_foreign_parameters(rank: int, _workers: int, wraps_both: bool) -> list[
     models: list[nn.Module] = [loops.mlp(), loops.mlp(1)]
     optimizer = torch.optim.SGD([p for model in models for p in model.parameters()], lr=0.1)
     wrappers = [relaxc.DistributedDataParallel(model, spec=GRADIENTS) for model in models[: 1 + wraps_both]]
-    with logged() as lines, warnings.catch_warnings():
-        warnings.simplefilter("error")
+    with warned() as lines:
         for t in range(2):
             for model in [*wrappers, *models[len(wrappers) :]]:
                 loops.backward(model, rank, t)
@@ -303,10 +301,9 @@ def without_biases(_rank: int, _workers: int) -> list[list[str]]:
     model = nn.Linear(4, 4, bias=False)
     messages = []
     for statement in ("relax gradients for ndim < 2", 'relax gradients for "head"'):
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
+        with warned() as caught:
             loops.plan(f"{statement}\n{GRADIENTS}").attach(model, loops.sgd(model)).detach()
-        messages.append([str(w.message) for w in caught])
+        messages.append(caught)
     return messages
 
 

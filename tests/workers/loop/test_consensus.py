@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import copy
-import warnings
 from typing import Any
 from unittest.mock import patch
 
 import loops
 import pytest
 import torch
+from log_lines import warned
 from pool import Pool
 from torch import nn
 
@@ -235,12 +235,13 @@ def written(rank: int, _workers: int, steps: int) -> None:
         with pytest.raises(ExchangeError, match=r"RX0664: parameter body\.2\.bias"), torch.no_grad():  # noqa: SIM117
             with relaxed.consensus():
                 write()
-    with pytest.warns(UserWarning, match="buffer norm.running_mean was changed"), relaxed.consensus():
+    with warned("buffer norm.running_mean was changed"), relaxed.consensus():
         model(loops.batch(rank, 9)[0])
-    with warnings.catch_warnings(action="error"), relaxed.consensus():  # a swap that is undone
+    with warned() as lines, relaxed.consensus():  # a swap that is undone
         kept = copy.deepcopy(model.state_dict())
         bias.data.zero_()
         bias.data.copy_(kept["body.2.bias"])
+    assert not lines
     relaxed.detach()
 
 

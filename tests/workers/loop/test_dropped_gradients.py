@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
 from contextlib import nullcontext
 from typing import Any
 
 import loops
 import pytest
 import torch
+from log_lines import warned
 from pool import Pool
 
 
@@ -24,8 +24,7 @@ def warnings_of(rank: int, workers: int, spec: str, loop: str) -> list[str]:
             before()
         (scaler.scale(loss) if scaler is not None else loss).backward()
 
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with warned() as caught:
         for t in range(4):
             if loop == "skipped":  # a step that the GradScaler leaves out
                 optimizer.zero_grad()
@@ -43,7 +42,7 @@ def warnings_of(rank: int, workers: int, spec: str, loop: str) -> list[str]:
                 with relaxed.no_sync() if loop == "no_sync" else nullcontext():
                     backward(t + 10)  # of another loss, whose gradients in this model are not used
     relaxed.detach()
-    return [str(warning.message) for warning in caught if "dropped" in str(warning.message)]
+    return [line for line in caught if "dropped" in line]
 
 
 @pytest.mark.parametrize("loop", ["dropped", "zeroed"])

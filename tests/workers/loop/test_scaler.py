@@ -5,6 +5,7 @@ from __future__ import annotations
 import loops
 import pytest
 import torch
+from log_lines import warned
 from pool import Pool
 from torch import nn
 
@@ -120,12 +121,9 @@ def test_residuals_and_delayed_gradients_follow_the_scale(pool: Pool, spec: str)
 
 
 def autocast_without(rank: int, workers: int) -> None:
-    import warnings
-
     model = loops.mlp()
     relaxed = loops.attach(loops.CODED, model)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
+    with warned() as said:
         for _ in range(3):
             with torch.autocast("cpu", dtype=torch.bfloat16):
                 model(loops.batch(rank, 0)[0])
@@ -133,7 +131,7 @@ def autocast_without(rank: int, workers: int) -> None:
         for _ in range(3):
             with torch.autocast("cpu", dtype=torch.float16):
                 model(loops.batch(rank, 0)[0])
-    assert len(said) == 1 and "scaler=scaler" in str(said[0].message)
+    assert len(said) == 1 and "scaler=scaler" in said[0]
     relaxed.detach()
 
 

@@ -10,7 +10,8 @@ import loops
 import pytest
 import torch
 from cases import one_in
-from families import FAMILIES, Training, join, logged
+from families import FAMILIES, Training, join
+from log_lines import warned
 from pool import Pool
 from ports import free_port
 
@@ -64,7 +65,7 @@ def member(number: int, workers: int, port: int, family: str, faults: dict[int, 
             store.set("healed", "")
         return family == "asynchronous" and not store.check(["healed"])
 
-    with logged() as lines:
+    with warned() as lines:
         while goes_on():
             t = relaxed.iterations
             fault = faults.pop(min(faults)) if is_victim and faults and min(faults) <= t else ""
@@ -124,7 +125,7 @@ def receive_a_wrong_bit(number: int, workers: int, port: int) -> tuple[list[torc
         return message
 
     training = Training("exact", join(number, workers, port), check_every=0)
-    with patch.object(handover_messages, "receive", damage_once), logged() as lines:
+    with patch.object(handover_messages, "receive", damage_once), warned() as lines:
         while (t := training.relaxed.iterations) < 4:
             training.step(t, spoil(training, "weights") if t == 2 and training.rank == 1 and not damaged else 1.0)
         training.relaxed.detach()
@@ -139,7 +140,7 @@ def test_a_state_that_arrives_damaged_is_sent_again(pool: Pool) -> None:
 
 def without_scaler(number: int, workers: int, port: int) -> None:
     training = Training("exact", join(number, workers, port))
-    with pytest.warns(UserWarning, match="scaler=scaler"), torch.autocast("cpu", dtype=torch.float16):
+    with warned("scaler=scaler"), torch.autocast("cpu", dtype=torch.float16):
         training.step(0)
     training.relaxed.detach()
 
@@ -202,7 +203,6 @@ def load_different_steps(rank: int, _workers: int, family: str) -> str:
     return loops.refused("RX0605", lambda: training.step(0))
 
 
-@pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("family", one_in(2, ["exact", "diloco", "gossip"]))
 def test_states_of_different_steps_are_refused(pool: Pool, family: str) -> None:
     for message in pool.run(load_different_steps, 2, family):

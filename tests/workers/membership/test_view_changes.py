@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from log_lines import warned
 from loops import plan
 from pool import Pool, WorkerError
 from same_members import end_view, same_members
@@ -169,7 +170,7 @@ def load_old_states(_rank: int, workers: int) -> None:
         relaxed, step = training(SPECS[0], membership)
         old = relaxed.state_dict()
         relaxed._failures.end_view("a test")
-        with pytest.warns(UserWarning, match="can't be loaded"):
+        with warned("can't be loaded"):
             incomplete = relaxed.state_dict()
         with pytest.raises(ExchangeError, match="saved while the members of a run changed"):
             relaxed.load_state_dict(incomplete)

@@ -5,20 +5,18 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from log_lines import warned
 from pool import Pool, WorkerError
 
 
 def train(rank: int, workers: int, spec: str, spoil: bool) -> list[str]:
-    import warnings
-
     import torch
 
     import relaxc
 
     model = torch.nn.Linear(5, 3)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
+    with warned() as said:
         relaxed = relaxc.compile(spec).attach(model, optimizer, check_every=2)
     try:
         for step in range(6):
@@ -30,7 +28,7 @@ def train(rank: int, workers: int, spec: str, spoil: bool) -> list[str]:
                 model.weight.data[1, 2] += 1
     finally:
         relaxed.detach()
-    return [str(w.message) for w in said]
+    return said
 
 
 AVERAGED = "algorithm averaged() { step  weight = mean(weight) }\nrelax with averaged"
@@ -51,36 +49,30 @@ def test_a_replica_that_was_changed_is_named(pool: Pool, spec: str) -> None:
 
 
 def attach_in_parts(rank: int, workers: int, folder: str) -> list[str]:
-    import warnings
-
     import torch
 
     import relaxc
 
     model = torch.nn.Linear(5, 3)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
+    with warned() as said:
         relaxc.compile(f"{folder}/apart.relax").attach(model, torch.optim.SGD(model.parameters(), 0.1)).detach()
-    return [str(w.message) for w in said]
+    return said
 
 
 def corrected_over(rank: int, workers: int, folder: str, topology: str) -> list[str]:
-    import warnings
-
     import torch
 
     import relaxc
     from relaxc.errors import RelaxError
 
     model = torch.nn.Linear(5, 3)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
+    with warned() as said:
         try:
             plan = relaxc.compile(Path(f"{folder}/{topology}.relax"))
             plan.attach(model, torch.optim.SGD(model.parameters(), 0.1)).detach()
         except RelaxError as error:
             return [error.code]
-    return [str(w.message) for w in said]
+    return said
 
 
 def test_an_unstable_topology_is_warned_of(pool: Pool, tmp_path: Path) -> None:

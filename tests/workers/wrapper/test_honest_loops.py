@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import pickle
-import warnings
 from collections.abc import Callable
 from contextlib import nullcontext
 
@@ -12,6 +11,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
+from log_lines import warned
 from pool import Pool
 from torch import nn
 from torch.nn.utils import prune
@@ -62,9 +62,9 @@ def weights_switched_after_a_resume(model: relaxc.DistributedDataParallel, rank:
 
 def run_loop(rank: int, workers: int, loop: Callable[..., None], spec: str) -> None:
     model = wrap(loops.mlp(), spec)
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", UserWarning)
+    with warned() as lines:
         loop(model, rank)
+    assert not lines
     model.detach()
     assert b"relaxc" not in pickle.dumps(model.module)
     loops.same(*loops.everywhere(loops.weights(model), workers))
@@ -138,7 +138,7 @@ def bytes_before_attach(rank: int, workers: int) -> int:
     """Return the bytes that were sent before attach, in units of the model's size."""
     torch.manual_seed(rank)
     model = relaxc.DistributedDataParallel(nn.Linear(500, 500, bias=False), spec="quickstart")
-    with pytest.warns(UserWarning, match="full precision") if rank == 0 else nullcontext():
+    with warned("full precision") if rank == 0 else nullcontext():
         model(torch.ones(500)).sum().backward()
     sent = model.attach(loops.sgd(model)).stats()["bytes_sent"]
     model.detach()
@@ -159,8 +159,7 @@ def gradient_after_an_exception(rank: int, _workers: int) -> float:
     with pytest.raises(MemoryError):
         model(hidden).backward()
     model.zero_grad()
-    with warnings.catch_warnings(action="ignore"):
-        model(torch.tensor([float(rank)])).backward()
+    model(torch.tensor([float(rank)])).backward()
     return model.module.weight.grad.item()
 
 

@@ -5,15 +5,14 @@ from __future__ import annotations
 import copy
 import gc
 import pickle
-import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from typing import Any
 
 import loops
 import pytest
 import torch
 import torch.distributed as dist
+from log_lines import warned
 from pool import Pool
 from torch import nn
 from torch.distributed.algorithms.join import Join
@@ -53,15 +52,6 @@ def by_hand(spec: str, rank: int, steps: int) -> list[torch.Tensor]:
         optimizer.zero_grad()
     relaxed.detach()
     return loops.weights(model)
-
-
-@contextmanager
-def recorded_warnings() -> Iterator[list[str]]:
-    messages: list[str] = []
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        yield messages
-    messages += [str(warning.message) for warning in caught]
 
 
 # --- specs and optimizers
@@ -117,7 +107,7 @@ def test_a_run_that_is_resumed_as_advised_has_the_bits_of_an_uninterrupted_run(p
 def older_optimizer_first(rank: int, _workers: int, spec: str) -> None:
     model = wrap(loops.mlp(), spec)
     older, newer = (torch.optim.SGD(model.parameters(), 0.1) for _ in range(2))
-    with recorded_warnings() as messages:
+    with warned() as messages:
         train(model, older, rank, range(4))
         train(model, newer, rank, range(4, 8))
     model.detach()
@@ -193,7 +183,7 @@ def without_optimizer(rank: int, workers: int) -> list[str]:
     model = wrap(loops.mlp(), DILOCO)
     if rank == 0:
         model(torch.zeros(1, 6))
-    with recorded_warnings() as messages:
+    with warned() as messages:
         loops.backward(model, rank, 0)
     loops.close(loops.gradients(model), loops.mean_alone(loops.mlp(), workers, lambda m, r: loops.backward(m, r, 0)))
     model.zero_grad()
@@ -422,7 +412,7 @@ def refusals(_rank: int, _workers: int) -> None:
     model = wrap(loops.mlp(), "allreduce")
     loops.refused("RX0458", lambda: model.relaxed)
     loops.refused("RX0457", model.join(throw_on_early_termination=True).__enter__)
-    with pytest.warns(UserWarning, match="spec replaces the communication hook print"):
+    with warned("spec replaces the communication hook print"):
         model.register_comm_hook(None, print)
 
 
@@ -431,7 +421,7 @@ def test_what_no_plan_can_do_is_refused(pool: Pool) -> None:
 
 
 def advice(rank: int, _workers: int, spec: str) -> list[str]:
-    with recorded_warnings() as messages:
+    with warned() as messages:
         model = wrap(loops.mlp(), spec, advise=True)
         for _ in range(2):
             train(model, loops.sgd(model), rank, range(1))

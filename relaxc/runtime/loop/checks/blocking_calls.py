@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import warnings
-
 import torch.distributed as dist
 
+from relaxc.log import advise
 from relaxc.runtime.comm.user_calls import count_user_calls
 from relaxc.runtime.loop.checks.loop_check import LoopCheck
 
@@ -30,10 +29,9 @@ class BlockingCalls(LoopCheck):
         if self._in_a_row == ITERATIONS_IN_A_ROW:
             self._remaining = 0
             if dist.get_rank(self._workers) == 0:
-                warnings.warn(
+                advise(
                     "this loop makes a collective call of torch.distributed in every iteration, so each step waits for "
                     "the slowest worker and for the network, which the plan avoids. Reduce losses and metrics less "
                     "often, and don't use SyncBatchNorm. Trainer and Lightning make such calls themselves, which "
-                    "RelaxTrainer and RelaxStrategy turn off",
-                    stacklevel=2,
+                    "RelaxTrainer and RelaxStrategy turn off"
                 )

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import warnings
-
+from relaxc.log import advise
 from relaxc.runtime.comm.averaging import checksum
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.checks.loop_check import LoopCheck
@@ -40,11 +39,10 @@ class ChangedWeights(LoopCheck):
         ]
         if name := next(filter(None, changed), None):
             self._with_copy = []
-            warnings.warn(
+            advise(
                 f"weights of {name} were changed outside of optimizer.step(), and the plan takes the change for "
                 "progress of this worker. If you loaded weights, load relaxed.state_dict() with them, or attach after "
-                "loading. A swap that is undone goes into `with relaxed.swap():`",
-                stacklevel=2,
+                "loading. A swap that is undone goes into `with relaxed.swap():`"
             )
 
     def post_update(self, _optimizer: int) -> None:

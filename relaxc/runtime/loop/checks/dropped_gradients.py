@@ -6,11 +6,11 @@ Dropped gradients still affect later steps, through error feedback or a delay.
 
 from __future__ import annotations
 
-import warnings
 from typing import Any
 
 import torch
 
+from relaxc.log import advise
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 
 
@@ -42,11 +42,10 @@ class DroppedGradients:
         dropped = gradient is None or not (is_late or bool(gradient.any()))
         # A lower scale means that the scaler has skipped the step.
         if dropped and (self._scaler is None or self._scaler.get_scale() >= self._scale):
-            warnings.warn(
+            advise(
                 f"gradients were exchanged and then dropped without optimizer.step(), for example for {self._name}. "
                 "Error feedback or a delay still adds them to later gradients. Put a backward() that no step follows "
-                "into `with relaxed.no_sync():`. If you replaced the optimizer, detach and attach again.",
-                stacklevel=6,  # the line that calls backward()
+                "into `with relaxed.no_sync():`. If you replaced the optimizer, detach and attach again."
             )
             self.source = None
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -11,7 +10,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.log import logger
+from relaxc.log import advise, logger
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.parameters import refuse_under_ddp
@@ -50,10 +49,9 @@ class ForwardChecks:
             self._refuse_replaced()
         if self._warn_of_autocast and _uses_fp16_autocast(module):
             self._warn_of_autocast = False
-            warnings.warn(
+            advise(
                 "fp16 autocast with residuals, delays or a membership: pass attach(..., scaler=scaler), so that the "
-                "plan follows the loss scale and its overflows",
-                stacklevel=2,
+                "plan follows the loss scale and its overflows"
             )
 
     def _refuse_replaced(self) -> None:

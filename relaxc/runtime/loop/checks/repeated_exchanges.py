@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import warnings
-
+from relaxc.log import advise
 from relaxc.runtime.loop.checks.loop_check import LoopCheck
 
 STEPS_IN_A_ROW = 3
@@ -24,10 +23,9 @@ class RepeatedExchanges(LoopCheck):
             self._in_a_row = self._in_a_row + 1 if self._exchanges > 1 else 0
         if self._in_a_row == STEPS_IN_A_ROW and not self._warned:
             self._warned = True
-            warnings.warn(
+            advise(
                 f"each step follows {self._exchanges} exchanges of the gradients, which send {self._exchanges} times "
-                "the bytes of one. Put all micro-batches but the last into `with relaxed.no_sync():`",
-                stacklevel=2,
+                "the bytes of one. Put all micro-batches but the last into `with relaxed.no_sync():`"
             )
 
     def post_update(self, _optimizer: int) -> None:

@@ -5,13 +5,13 @@ Most tools assume equal replicas: torch.distributed.checkpoint keeps one copy of
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 
 from relaxc.errors import ExchangeError
+from relaxc.log import advise
 from relaxc.runtime.attach_results import ScheduledPlan
 from relaxc.runtime.comm.averaging import checksum
 from relaxc.runtime.loop.checks.loop_check import LoopCheck
@@ -65,7 +65,7 @@ class ResumedReplica(LoopCheck):
             )  # fmt: skip
         if differ:
             message = f"rank {self._rank} resumes with another state of the optimizer than it had: {OWN_KEY}"
-            warnings.warn(message, stacklevel=2)
+            advise(message)
 
     def _current(self) -> dict[str, int]:
         if not self._replicas_differ:
