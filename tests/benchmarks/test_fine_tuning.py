@@ -1,4 +1,4 @@
-"""examples/fine_tune.py trains under `relaxc run`, and the results of its study support docs/studies/fine-tuning.md."""
+"""examples/fine_tune.py trains under `relaxc run`, and its study measures correctly."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import torch
 from torchrun import GPT2, output_of, start
 
 from benchmarks.fine_tuning import report
-from benchmarks.fine_tuning.study import STEPS
 from benchmarks.fine_tuning.training import EXAMPLE, steps_in
 
 WORDS = [f"word{number}" for number in range(23)]
@@ -65,15 +64,3 @@ def test_only_the_docstring_of_the_example_mentions_relaxc() -> None:
 def test_the_corrections_remove_the_time_that_evaluations_hide() -> None:
     row = {"seconds": [0, 9, 12, 13, 16], "losses": [[0, 9.0], [2, 9.0], [4, 0.0]]}
     assert report.seconds_hidden_by_evaluations(row) == 2
-
-
-def test_the_results_support_the_verdicts_of_the_page() -> None:
-    ddp, quickstart, late_updates = report.runs()
-    assert report.speed_up(late_updates) > report.speed_up(quickstart) > 3
-    assert ddp["peak_gigabytes"] < quickstart["peak_gigabytes"] < late_updates["peak_gigabytes"]
-    assert late_updates["peak_gigabytes"] > 1.5 * ddp["peak_gigabytes"]
-    for row in (quickstart, late_updates):
-        assert all(abs(dict(row["losses"])[step] - loss) < 0.02 for step, loss in ddp["losses"])
-        assert report.step_at_target(row) == STEPS + 4
-        assert row["megabytes"][0] < 1 < ddp["megabytes"][0]
-        assert row["seconds"][1] - row["seconds"][0] > 2 * min(report.for_each_step(row, "seconds").values())

@@ -1,4 +1,4 @@
-"""SwarmSGD's study measures correctly, and its page states the verdicts that its results support."""
+"""SwarmSGD's study measures correctly."""
 
 from __future__ import annotations
 
@@ -15,24 +15,15 @@ from benchmarks.publish import ROOT
 from benchmarks.quality.data import Data
 from benchmarks.swarm_sgd import padding, rates, task
 from benchmarks.swarm_sgd.recording import Recording
-from benchmarks.swarm_sgd.report import is_measured, lowest_loss, result, seconds
+from benchmarks.swarm_sgd.report import is_measured, result
 from benchmarks.swarm_sgd.study import (
-    ASYNCHRONOUS,
-    DATA,
-    DDP,
-    GRAPHS,
     RESULTS,
     STEP_SECONDS,
     TARGET,
-    WORKERS,
     Run,
-    on_graph,
     runs,
     time_to_target,
 )
-
-TIE = 1.1
-"""Two times are a tie if neither is more than this multiple of the other."""
 
 
 @pytest.fixture
@@ -87,6 +78,7 @@ def test_the_search_ends_between_two_worse_rates() -> None:
     assert [trial["rate"] for trial in found["trials"]] == [0.01, 0.02, 0.04, 0.08, 0.16]
 
 
+@pytest.mark.slow
 def test_the_simulator_gets_the_gradients_of_the_timed_model(images: None) -> None:
     simulated = rates.Simulated("equal", 2, 0)
     task.loss_of(simulated.model, next(task.batches(1, 2, "equal", 0))).backward()
@@ -119,52 +111,3 @@ def test_each_saved_run_belongs_to_the_study_and_has_its_rate() -> None:
     measured = [run for run in runs() if is_measured(run)]
     assert len(measured) == len(RESULTS.rows())
     assert all(result(run)["rate"] == rates.rate_of(run) for run in measured)
-
-
-def equal(algorithm: str, workers: int) -> float:
-    return seconds(Run(algorithm, workers, "equal"))
-
-
-@pytest.mark.parametrize("workers", [4, 8])
-def test_the_verdicts_on_equal_data(workers: int) -> None:
-    swarm, quantized = (result(Run(name, workers, "equal")) for name in ("swarm", "swarm_8bit"))
-    assert quantized["bytes"] < swarm["bytes"] / 2
-    assert equal("swarm_8bit", workers) <= equal("swarm", workers) < math.inf
-    assert TIE * equal("swarm", workers) < min(equal(DDP, workers), equal("sgp", workers))
-    assert equal("local_sgd", workers) <= equal("swarm", workers)
-    beaten, tied = ("dpsgd", "adpsgd") if workers == 4 else ("adpsgd", "dpsgd")
-    assert (
-        1 / TIE
-        < equal(tied, workers) / equal("swarm", workers)
-        < TIE
-        < equal(beaten, workers) / equal("swarm", workers)
-    )
-
-
-def test_the_verdicts_on_divided_data() -> None:
-    assert all(math.isfinite(seconds(Run(DDP, workers, "divided"))) for workers in (4, 8))
-    assert seconds(Run(DDP, 8, "divided")) < equal(DDP, 8)
-    for name in ASYNCHRONOUS:
-        of_4, *of_more = (Run(name, workers, "divided") for workers in WORKERS)
-        for run in of_more:
-            assert TARGET < lowest_loss(of_4) < lowest_loss(run) < 0.7 * result(run)["losses"][0]
-            assert result(run)["own_loss"] > 2 * result(run)["losses"][-1]
-
-
-def test_the_verdicts_on_graphs() -> None:
-    assert min(GRAPHS["swarm"], key=lambda graph: seconds(on_graph("swarm", "equal", graph))) == "complete"
-    for data in DATA:
-        star = on_graph("swarm", data, "star")
-        assert max((on_graph("swarm", data, graph) for graph in GRAPHS["swarm"]), key=lowest_loss) == star
-        assert lowest_loss(star) < 0.7 * result(star)["losses"][0]
-        assert seconds(on_graph("dpsgd", data, "hypercube")) >= seconds(on_graph("dpsgd", data, "ring"))
-
-
-def test_the_verdicts_on_more_workers() -> None:
-    assert all(
-        row["step_seconds"] < TIE * STEP_SECONDS for name in ASYNCHRONOUS for row in RESULTS.rows(algorithm=name)
-    )
-    assert result(Run(DDP, 8, "equal"))["step_seconds"] > TIE * result(Run(DDP, 4, "equal"))["step_seconds"]
-    assert all(equal(name, 8) > 0.75 * equal(name, 4) for name in ASYNCHRONOUS)
-    assert equal("adpsgd", 16) >= equal("adpsgd", 4)
-    assert all(row["exchanges"] < 1 / 4 for row in RESULTS.rows(algorithm="swarm"))

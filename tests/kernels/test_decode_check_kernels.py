@@ -10,7 +10,6 @@ from typing import Any
 import manual_codecs as codecs
 import numpy as np
 import pytest
-from cases import short_or_full
 from kernel_calls import KEY, Part, call, real_of, unaligned
 
 from relaxc.build.kernels import build_kernels
@@ -21,6 +20,8 @@ from relaxc.compiler.numerics.codecs import decode, decode_reference, encode, pa
 from relaxc.protocol.collectives.routes import gather_kernels
 from relaxc.protocol.message_layout import Layout
 from relaxc.protocol.random_numbers import parameter_keys
+
+pytestmark = pytest.mark.slow
 
 LENGTHS = (1, 7, 511, 512, 513, 1511)
 MODULO = codecs.guarded(8, 0.001)
@@ -57,7 +58,7 @@ def random_values(seed: int, real: Any) -> list[list[Any]]:
 @pytest.mark.parametrize(("number", "name", "dtype"), [(n, *case) for n, case in enumerate(CASES)])
 def test_kernels_with_a_decode_check_equal_the_definition(library: Any, number: int, name: str, dtype: str) -> None:
     codec, real, failed = CODECS[name], real_of(dtype), 0
-    for seed in range(short_or_full(3, 8)):
+    for seed in range(8):
         segments = random_values(seed, real)
         encoded = [[encode(codec, v, parameter_keys(KEY, 0)) for v in values] for values in segments]
         messages = [b"".join(of[worker] for of in encoded) for worker in range(3)]

@@ -125,9 +125,9 @@ CASES += [
     ),
 ]
 CASES = [
-    *one_in(5, CASES),
+    *one_in(13, CASES),
     *((codec, KEPT, DTYPES[n % 4]) for n, codec in enumerate(LIBRARY)),
-    *((codec, GATHER if codec.selects else KERNELS[2], DTYPES[(n + 1) % 4]) for n, codec in enumerate(LIBRARY)),
+    *one_in(3, [(c, GATHER if c.selects else KERNELS[2], DTYPES[(n + 1) % 4]) for n, c in enumerate(LIBRARY)]),
 ]
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import short_or_full
 from fused_kernel_cases import body
 from kernel_calls import Array, Part, call, from_bits, real_of, to_bits
 from operands import store_to
@@ -21,7 +20,9 @@ from relaxc.compiler.ir.program import Apply, Constant, Expression, Let, Read, R
 from relaxc.compiler.numerics.arithmetic import Evaluator, keep_where_nonfinite
 from relaxc.protocol.scalar_expressions import evaluate as number
 
-COUNT, DEPTH, ELEMENTS = short_or_full(32, 60), 4, 517
+pytestmark = pytest.mark.slow
+
+COUNT, DEPTH, ELEMENTS = 60, 4, 517
 NUMBERS = {"lr": 0.1, "t": 7.0, "workers": 3.0, "rate.now": -0.25}
 STATES = ("a", "b")
 CELL = "size"

@@ -74,6 +74,7 @@ def content_of(plot: Path) -> tuple[list[str], list[float]]:
     return texts, [float(number) for number in re.findall(r"-?\d+\.?\d*", places)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", publish.folders())
 def test_the_plots_show_the_saved_results(folder: str, tmp_path: Path) -> None:
     for name, draw in publish.report(folder).PLOTS.items():

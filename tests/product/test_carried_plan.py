@@ -7,9 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from waiting import HANG
 
 from relaxc.cli.main import status
+
+pytestmark = pytest.mark.slow
 
 TRAIN = """
 import importlib.abc, sys

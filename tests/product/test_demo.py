@@ -12,6 +12,8 @@ from worker_processes import exists
 
 from relaxc.demo.session import run
 
+pytestmark = pytest.mark.slow
+
 DEMO = "from relaxc.demo.session import run; import sys, signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
 
 

@@ -7,7 +7,7 @@ The blocks of a page run in one folder, in their order:
 - `diff` blocks are fragments, too: their new version runs.
 
 An HTML comment before a block changes that. `<!-- file: NAME -->` saves the block as NAME, or applies a diff to NAME.
-`<!-- not run: REASON -->` leaves the block out, `<!-- slow -->` leaves it to `make test-all`.
+`<!-- not run: REASON -->` leaves the block out. `make test` runs the README, and `make test-all` all pages.
 """
 
 from __future__ import annotations
@@ -23,10 +23,9 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from cases import all_cases
+from cases import some_of
 from pool import Pool
 from ports import free_port
-from torchrun import GPT2, torchrun
 from waiting import HANG
 
 from relaxc import pipeline
@@ -46,8 +45,6 @@ ERRORS = (
 )  # its examples must fail; tests/unit/test_error_reference.py runs them
 WRITTEN = {path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "generated"}
 PAGES = [ROOT / "README.md", *sorted(WRITTEN - {ERRORS})]
-TUTORIAL_RUN = "torchrun --nproc-per-node 4 train.py 20\n"
-"""`make test` runs this block with fewer workers and steps."""
 BLOCK = re.compile(
     r"^(?:<!-- (?P<note>[^\n]*) -->\n)?```(?P<language>\w+)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL
 )
@@ -131,21 +128,16 @@ def run_fragments(rank: int, _workers: int, fragments: list[str], folder: str) -
         names["model"].detach()
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize("page", some_of(PAGES, ROOT / "README.md"), ids=lambda page: str(page.relative_to(ROOT)))
 def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, capsys: pytest.CaptureFixture[str]) -> None:
     fragments = []
     for number, block in enumerate(blocks(page)):
-        if block.note == "slow" and not all_cases():
-            continue
         if block.file is not None:
             save(block, tmp_path / block.file)
         if block.language == "relax":
             name = block.file or f"block{number}.relax"
             (tmp_path / name).write_text(block.text)
             assert (status(["check", str(tmp_path / name)]), capsys.readouterr().err) == (0, "")
-        elif block.text == TUTORIAL_RUN and not all_cases():
-            with chdir(tmp_path):
-                torchrun(tmp_path / "train.py", "3", imports=[GPT2, "transformers.optimization"])
         elif block.language == "sh":
             run(block.text, tmp_path)
         elif block.file is None and block.language in ("python", "diff"):
@@ -154,6 +146,7 @@ def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, capsys
         pool.run(run_fragments, 2, fragments, str(tmp_path))
 
 
+@pytest.mark.slow
 def test_the_site_builds(tmp_path: Path) -> None:
     """The build must give no warning, for example about a broken link."""
     pytest.importorskip("sphinx")

@@ -9,7 +9,6 @@ import signal
 import subprocess
 
 import pytest
-from cases import one_in
 from ports import free_port
 from torchrun import ROOT, output_of, start, torchrun
 
@@ -33,7 +32,8 @@ LOOPS = {
 }
 
 
-@pytest.mark.parametrize("name", one_in(5, list(LOOPS)))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", list(LOOPS))
 def test_an_example_under_torchrun(name: str) -> None:
     for package in ("accelerate", "transformers"):
         if name.startswith("with_") and importlib.util.find_spec(package) is None:

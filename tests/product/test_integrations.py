@@ -9,10 +9,10 @@ from functools import cache
 from typing import Any
 
 import pytest
-from cases import all_cases
+from cases import some_of
 from torchrun import GPT2, ROOT, torchrun
 
-LIBRARIES = ["transformers", "accelerate", "lightning", *(["peft"] if all_cases() else [])]
+LIBRARIES = some_of(["transformers", "accelerate", "lightning", "peft"], "accelerate")
 FAMILIES = {
     "exact": "allreduce",
     "compressed": "quickstart",
@@ -60,6 +60,7 @@ def test_a_loop_trains_evaluates_logs_saves_and_resumes(results: Results, librar
     assert {"relaxc/wait_share", "relaxc/bytes_share", "relaxc/members"} <= set(workers[0]["logged"])
 
 
+@pytest.mark.slow
 def test_features_of_trainer(results: Results) -> None:
     """A subclass makes a schedule-free optimizer, and a second trainer trains the same model twice."""
     for worker in results("transformers"):
@@ -79,6 +80,7 @@ def test_features_of_accelerate(results: Results) -> None:
         }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_features_of_lightning(results: Results) -> None:
     for worker in results("lightning"):
         assert worker["features"] == {"finder": [True, True], "membership": "RX0484", "example": ""}

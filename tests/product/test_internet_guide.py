@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 from waiting import HANG
 
+pytestmark = pytest.mark.slow
+
 GUIDE = (Path(__file__).resolve().parents[2] / "docs" / "how-to" / "internet.md").read_text()
 COMMANDS = re.findall(r"<!-- not run: on machines? ([^\n]*) -->\n```sh\n(.*?)```", GUIDE, re.DOTALL)
 """The machines of each block, and its commands."""

@@ -128,6 +128,7 @@ def check_it(python: Path, empty: Path, expected: Path) -> None:
     assert "Token.Keyword\t'relax'" in tokens
 
 
+@pytest.mark.slow
 def test_the_wheel_works_in_a_fresh_environment(dist: Path, tmp_path: Path) -> None:
     python = environment(tmp_path / "venv")
     install(python, only(dist, "*.whl"))
@@ -181,6 +182,7 @@ def test_the_wheel_trains_with_its_declared_dependencies_only(dist: Path, tmp_pa
     shutil.rmtree(venv)  # pytest keeps its last folders, and torch is large
 
 
+@pytest.mark.slow
 def test_an_editable_install_works(tmp_path: Path) -> None:
     python = environment(tmp_path / "venv")
     install(python, "--editable", ROOT)

@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from cases import some_of
 from ports import free_port
 from torchrun import output_of, start, torchrun
 from waiting import HANG
@@ -60,7 +61,7 @@ def check_against_ddp(name: str, output: str) -> None:
     assert f"exchanges {STEPS}\n" in output and "no effect" not in output, output
 
 
-@pytest.mark.parametrize("name", IMPORTS)
+@pytest.mark.parametrize("name", some_of(IMPORTS, "gpt"))
 def test_allreduce_gives_the_losses_of_ddp(name: str) -> None:
     check_against_ddp(name, forked("allreduce", SCRIPTS / f"{name}.py"))
 

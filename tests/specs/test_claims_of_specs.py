@@ -6,9 +6,10 @@ The loss of worker r is sum(a_r * (w - b_r)^2) / 2, so the optimum of all is sum
 from __future__ import annotations
 
 import pytest
-from cases import all_cases, one_in
 from pool import Pool
 from references.harness.team import SHAPES, problem, start
+
+pytestmark = pytest.mark.slow
 
 WORKERS, STEPS = 4, 250
 
@@ -37,12 +38,12 @@ def distance(rank: int, workers: int, spec: str, rate: float, falls: bool) -> fl
     return float((model[0] - optimum).abs().max().detach())
 
 
-@pytest.mark.parametrize("spec", one_in(2, ["d2", "allreduce", "gradient_tracking"]))
+@pytest.mark.parametrize("spec", ["d2", "allreduce", "gradient_tracking"])
 def test_specs_that_reach_the_optimum_with_different_data(pool: Pool, spec: str) -> None:
     assert max(pool.run(distance, WORKERS, spec, 0.1, False)) < 1e-5
 
 
-@pytest.mark.parametrize("spec", one_in(4, ["dpsgd", "dpsgd_atc", "local_sgd", "gossipgrad"]))
+@pytest.mark.parametrize("spec", ["dpsgd", "dpsgd_atc", "local_sgd", "gossipgrad"])
 def test_specs_that_miss_the_optimum_with_different_data(pool: Pool, spec: str) -> None:
     assert max(pool.run(distance, WORKERS, spec, 0.1, False)) > 0.1
 
@@ -60,7 +61,7 @@ FALLING = {
 optimum, signs without error feedback and votes do not. The training starts at a distance of 4."""
 
 
-@pytest.mark.parametrize("spec", FALLING if all_cases() else ["ef_signsgd", "majority_vote"])
+@pytest.mark.parametrize("spec", FALLING)
 def test_signs_need_error_feedback(pool: Pool, spec: str) -> None:
     least, most = FALLING[spec]
     assert least <= max(pool.run(distance, WORKERS, spec, 0.3, True)) < most

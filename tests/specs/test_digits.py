@@ -7,10 +7,11 @@ from contextlib import nullcontext
 from typing import Any
 
 import pytest
-from cases import one_in
 from pool import Pool
 
 from relaxc.resources import folder
+
+pytestmark = pytest.mark.slow
 
 ASYNCHRONOUS = {"adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bit"}
 """test_digits_async.py tests these."""
@@ -98,7 +99,7 @@ def train(rank: int, workers: int, digits: Any, spec: str | None, settings: tupl
     return accuracy
 
 
-@pytest.mark.parametrize("name", one_in(24, SPECS))
+@pytest.mark.parametrize("name", SPECS)
 def test_a_shipped_spec_trains(pool: Pool, digits: Any, name: str) -> None:
     accuracies = pool.run(train, WORKERS, digits, SHORT.get(name, name), SETTINGS.get(name, SGD))
     assert min(accuracies) > BARS.get(name, BAR), accuracies

@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import one_in
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
@@ -19,6 +18,8 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.reference.async_schedule import FixedDelay
 from relaxc.reference.replay import Workers
 from relaxc.resources import folder
+
+pytestmark = pytest.mark.slow
 
 SPECS = ("adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bit")
 SPEEDS = (0.8, 1.0, 1.25)
@@ -91,7 +92,7 @@ def turns() -> list[int]:
     return [w for end, w in sorted(ends) if end <= ITERATIONS * min(SPEEDS)]
 
 
-@pytest.mark.parametrize("name", one_in(4, SPECS))
+@pytest.mark.parametrize("name", SPECS)
 def test_an_asynchronous_spec_trains(name: str) -> None:
     shipped = (folder("specs") / f"{name}.relax").read_text()
     assert trained(program_of(SHORT.get(name, shipped))) > BAR

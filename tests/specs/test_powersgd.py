@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import one_in
 from pool import Pool
 
 from relaxc import pipeline
@@ -18,6 +17,8 @@ from relaxc.compiler.ir.program import Assign, Exchange
 from relaxc.compiler.syntax.source import Source
 from relaxc.protocol.low_rank import first_q
 from relaxc.resources import folder
+
+pytestmark = pytest.mark.slow
 
 STEPS, MOMENTUM = 50, 0.9
 SHAPES = ((40, 30), (7,), (1,), (3, 4, 2, 2), (5, 2))
@@ -107,7 +108,7 @@ def simulated(workers: int, number: int) -> list[Any]:
     return made
 
 
-@pytest.mark.parametrize("workers", one_in(2, [1, 2, 3, 4]))
+@pytest.mark.parametrize("workers", [1, 2, 3, 4])
 def test_powersgd_is_the_published_algorithm(pool: Pool, workers: int) -> None:
     wanted = [simulated(workers, number) for number in range(len(SHAPES))]
     for found in pool.run(train, workers):

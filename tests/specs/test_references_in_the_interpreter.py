@@ -66,6 +66,7 @@ def test_a_spec(name: str) -> None:
     close(interpreted(spec, setup(of), workers, 0, steps), simulated(spec, of, settings, workers, steps))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", one_in(4, list(VARIANTS)))
 def test_a_variant(variant: str, tmp_path: Path) -> None:
     this = VARIANTS[variant]

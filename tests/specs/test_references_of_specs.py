@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cases import one_in, pairs
+from cases import pairs, some_of
 from pool import Pool
 from reference_runs import Weights, close, reference, simulated, steps_for, text_of, with_links
 from references.harness.team import Setup, problem, rate, setup, start
@@ -28,6 +28,18 @@ uses records of real workers."""
 KNOWN = sorted(path.stem for path in REFERENCES.glob("*.py") if path.stem != "asynchronous")
 
 SYNCHRONOUS = [name for name in SPECS if name in KNOWN or name not in ASYNCHRONOUS]
+COMMON = (
+    "allreduce",
+    "bf16",
+    "quickstart",
+    "late_gradients",
+    "late_updates",
+    "late_signs",
+    "local_sgd",
+    "diloco",
+    "choco",
+)
+"""The recommended specs, and one spec of each other family. Each spec needs a library of kernels."""
 
 # --- real workers
 
@@ -75,23 +87,25 @@ def same(pool: Pool, spec: str, of: Any, settings: dict[str, Any], workers: int,
     close(pool.run(train, workers, spec, setup(of), inner, steps), simulated(spec, of, settings, workers, steps))
 
 
-@pytest.mark.parametrize(("name", "workers"), [*pairs(SYNCHRONOUS, (4, 2)), *pairs(sorted(FIVE), (5,))])
+@pytest.mark.parametrize(
+    ("name", "workers"), [*pairs(some_of(SYNCHRONOUS, *COMMON), (4, 2)), *pairs(some_of(sorted(FIVE), "dpsgd"), (5,))]
+)
 def test_a_spec_equals_its_reference(pool: Pool, name: str, workers: int) -> None:
-    assert name in KNOWN, f"write tests/references/{name}.py: an implementation of the paper in plain torch"
     of = reference(name)
     same(pool, text_of(name), of, getattr(of, "SETTINGS", {}), workers)
 
 
-@pytest.mark.parametrize(
-    ("variant", "workers"), one_in(4, [(name, n) for name, of in VARIANTS.items() for n in of.workers[::-1]])
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("variant", "workers"), [(name, n) for name, of in VARIANTS.items() for n in of.workers[::-1]])
 def test_a_variant_equals_its_reference(pool: Pool, variant: str, workers: int, tmp_path: Path) -> None:
     this = VARIANTS[variant]
     spec = with_links(this.text, this.links, tmp_path)
     same(pool, spec, reference(this.of), this.settings, workers, this.inner)
 
 
-def test_every_reference_has_a_spec() -> None:
+def test_specs_and_references_belong_together() -> None:
+    for name in SYNCHRONOUS:
+        assert name in KNOWN, f"write tests/references/{name}.py: an implementation of the paper in plain torch"
     assert set(KNOWN) <= set(SPECS), f"references without a spec: {set(KNOWN) - set(SPECS)}"
     assert not ASYNCHRONOUS & set(KNOWN), (
         f"these specs have a reference, so remove them from ASYNCHRONOUS: {ASYNCHRONOUS & set(KNOWN)}"
@@ -142,6 +156,7 @@ def apart(one: Weights, other: Weights) -> float:
     return float((one[0][-1][0] - other[0][-1][0]).abs().max())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", VARIANTS["near"].workers)
 def test_some_blocks_of_moniqua_exceed_its_range(workers: int) -> None:
     this, block = VARIANTS["near"], 512

@@ -38,6 +38,11 @@ def one_in(n: int, cases: Sequence[T]) -> list[T]:
     return list(cases if all_cases() else cases[::n])
 
 
+def some_of(cases: Iterable[T], *chosen: T) -> list[T]:
+    """Return the cases that are among `chosen`, or all cases when all cases run."""
+    return [case for case in cases if all_cases() or case in chosen]
+
+
 def examples(count: int) -> int:
     """How many examples hypothesis draws: a fifth of `count`, or `count` when all cases run."""
     return count if all_cases() else max(10, count // 5)

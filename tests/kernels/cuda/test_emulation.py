@@ -119,6 +119,7 @@ MUTANTS = [(codecs.minmax(8, 512), 0, 2), (codecs.onebit(512), 1, 3)]
 """The codec, the route and the number of barriers."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "route", "barriers"), MUTANTS, ids=["minmax", "onebit"])
 def test_every_barrier_of_a_kernel_is_needed(codec: Any, route: int, barriers: int, tmp_path: Path) -> None:
     kernel = build_kernel(SYMBOL, codec, ROUTES[route], "f32")

@@ -47,6 +47,7 @@ def test_a_check_that_fails_or_does_not_end_has_failed(script: ModuleType) -> No
     assert outcome("print('3 passed')", left=1.0) == (True, "left out: no time")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
 def test_without_a_gpu_nothing_is_checked(script: ModuleType) -> None:
     done = subprocess.run([sys.executable, str(SCRIPT)], capture_output=True, text=True, check=False)

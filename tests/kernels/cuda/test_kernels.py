@@ -8,7 +8,6 @@ from typing import Any
 
 import manual_codecs as codecs
 import pytest
-from cases import all_cases, one_in
 from cuda_emulation import BACKWARD, FORWARD, SHUFFLED, Emulated, LaunchConfig, emulated
 from kernel_calls import Part
 from kernel_cases import ROUTES, by_routes, by_specs, fused_kernels
@@ -20,8 +19,8 @@ from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import exchanges
 from relaxc.compiler.syntax.source import Source
 
-OF_ROUTES = one_in(2, by_routes())
-ALL = [*OF_ROUTES, *one_in(2, fused_kernels()), *one_in(11, by_specs())]
+OF_ROUTES = by_routes()
+ALL = [*OF_ROUTES, *fused_kernels(), *by_specs()]
 WAYS = [
     (LaunchConfig(1, FORWARD, 0), LaunchConfig(3, SHUFFLED, 1, 7)),
     (LaunchConfig(2, BACKWARD, 0), LaunchConfig(64, SHUFFLED, 3, 5)),
@@ -36,6 +35,7 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], dict
     return compile_for_cpu(ALL, where), emulated(ALL, where)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", range(len(ALL)), ids=[k.symbol for k in ALL])
 def test_both_targets_give_the_same_bytes(number: int, both: tuple[dict[str, Any], dict[str, Emulated]]) -> None:
     kernel, (functions, cuda) = ALL[number], both
@@ -48,12 +48,11 @@ def test_both_targets_give_the_same_bytes(number: int, both: tuple[dict[str, Any
         assert all(map(same, held, memory)), how
 
 
-QUICK = [n for n, kernel in enumerate(OF_ROUTES) if all_cases() or kernel.block != 1]
-"""`make test` leaves out blocks of one element, which take as long as all others together."""
 STARTS = (LaunchConfig(2, FORWARD, 0), LaunchConfig(3, BACKWARD, 1), LaunchConfig(5, SHUFFLED, 3, 11))
 
 
-@pytest.mark.parametrize("number", QUICK, ids=[OF_ROUTES[n].symbol for n in QUICK])
+@pytest.mark.slow
+@pytest.mark.parametrize("number", range(len(OF_ROUTES)), ids=[k.symbol for k in OF_ROUTES])
 def test_codecs_at_every_length_and_start_with_every_special_number(
     number: int, both: tuple[dict[str, Any], dict[str, Emulated]]
 ) -> None:
@@ -62,7 +61,7 @@ def test_codecs_at_every_length_and_start_with_every_special_number(
     of_it = cuda[kernel.symbol]
     given = drawn(kernel, of_it.launch, number, every(kernel))
     message, memory = run_on_cpu(functions[kernel.symbol], given)
-    for how in STARTS if all_cases() else [STARTS[number % len(STARTS)]]:
+    for how in STARTS:
         made, held = run_emulated(of_it, given, how)
         assert made == message, how
         assert all(map(same, held, memory)), how

@@ -15,6 +15,8 @@ from waiting import HANG
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.resources import folder
 
+pytestmark = pytest.mark.slow
+
 FLAGS = ("-arch=sm_80", "--fmad=false", "-std=c++17", "-Xptxas", "-v", "-diag-suppress", "177")
 SAMPLE = [*by_routes()[::12], *fused_kernels()[::12], *of_specs()[::48]]
 

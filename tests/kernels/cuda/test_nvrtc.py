@@ -10,7 +10,7 @@ from typing import Any
 
 import nvcc
 import pytest
-from cases import one_in, pairs
+from cases import pairs
 from waiting import HANG
 
 from relaxc import pipeline
@@ -76,7 +76,8 @@ def compiled(source: str, architecture: str, log: Path) -> Compiled:
     return cuda_kernels.compile_for(nvrtc.find(), source, architecture, log)
 
 
-@pytest.mark.parametrize(("name", "architecture"), pairs(one_in(2, list(SAMPLE)), cuda_kernels.ARCHITECTURES))
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "architecture"), pairs(list(SAMPLE), cuda_kernels.ARCHITECTURES))
 def test_every_kernel_compiles_without_spills(
     name: str, architecture: str, sources: dict[str, str], symbols: dict[str, set[str]], tmp_path: Path
 ) -> None:
@@ -197,6 +198,7 @@ def compile_it(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int
     return status, said.out, said.err
 
 
+@pytest.mark.slow
 def test_a_plan_for_gpus_and_one_for_a_cpu_have_the_same_hash(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
