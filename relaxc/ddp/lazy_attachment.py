@@ -19,7 +19,7 @@ from relaxc.ddp.advice import advice_for
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
-from relaxc.runtime.comm.averaging import digest
+from relaxc.runtime.comm.averaging import checksum
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import weak_call
 from relaxc.runtime.loop.step_watchers import watch_steps
@@ -272,7 +272,7 @@ def _unfrozen(parameters: Sequence[nn.Parameter]) -> Iterator[None]:
 def _restore(relaxed: AttachedPlan, tensors: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:
     """Give the tensors this worker's own values back. consensus() must learn whether they differ between workers."""
     attachment = relaxed._attachment  # noqa: SLF001
-    if any(attachment.connection.groups.gather(digest(tensors) != digest(values))):
+    if any(attachment.connection.groups.gather(bool(checksum(tensors) != checksum(values)))):
         attachment.iteration.consensus.expect_different_buffers()
         for tensor, value in zip(tensors, values, strict=True):
             tensor.data.copy_(value)

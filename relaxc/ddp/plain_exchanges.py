@@ -12,7 +12,7 @@ from torch.distributed.utils import _verify_param_shape_across_processes
 
 from relaxc.ddp.arguments import ignored_names
 from relaxc.log import advise
-from relaxc.runtime.comm.averaging import digest
+from relaxc.runtime.comm.averaging import checksum, checksums, differing
 from relaxc.runtime.model.plain_tensors import plain_parts
 
 BROADCAST_BUCKET_BYTES = 250 << 20
@@ -22,19 +22,22 @@ BROADCAST_BUCKET_BYTES = 250 << 20
 def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers: bool) -> int:
     """Give all workers the weights of rank 0, and return the size of the broadcast in bytes.
 
-    Equal weights are not sent, to save minutes on a slow link.
+    Equal tensors are not sent, to save minutes on a slow link.
     """
     parameters, ignored = list(module.parameters()), ignored_names(module)
     named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
     tensors = [tensor for name, tensor in named if name not in ignored]
-    values = digest(tensors)
-    own = torch.tensor(list(bytes.fromhex(values)), dtype=torch.uint8, device=parameters[0].device)
-    digests = [torch.empty_like(own) for _ in range(group.size())]
-    dist.all_gather(digests, own, group)
-    if all(torch.equal(own, other) for other in digests):
+
+    def gather(own: torch.Tensor) -> list[torch.Tensor]:
+        gathered = [torch.empty_like(own, device=parameters[0].device) for _ in range(group.size())]
+        dist.all_gather(gathered, own.to(parameters[0].device), group)
+        return gathered
+
+    sums = checksums(tensors)
+    if len({int(total) for total in gather(checksum([sums]).view(1))}) == 1:
         return 0
     _verify_param_shape_across_processes(group, [*parameters])
-    return _broadcast(tensors, group)
+    return _broadcast(differing(tensors, gather(sums)), group)
 
 
 def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> int:

@@ -104,5 +104,5 @@ def _do_nothing() -> None:
 
 
 def _worker_files_of(checkpoint: str | Path) -> Path:
-    """Return the path with which the names of the workers' files begin."""
+    """Return the folder of the workers' files."""
     return Path(f"{checkpoint}.relaxc")

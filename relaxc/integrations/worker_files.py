@@ -1,15 +1,13 @@
-"""Files with the state of each worker, beside the checkpoint of a library. They are named `PATH-RANK-of-WORKERS.pt`.
+"""The state of each worker, beside the checkpoint of a library: a folder of parts, as `relaxed.save()` writes them.
 
 Checkpoints of these libraries have the model and the optimizer of one worker. If the weights differ between workers,
-the file of each worker also has its trained weights, its buffers and the states of its optimizers.
+the part of each worker also has its trained weights, its buffers and the states of its optimizers.
 """
 
 from __future__ import annotations
 
-import os
-import zipfile
 from collections.abc import Sequence
-from glob import escape
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +17,8 @@ import torch.distributed as dist
 import relaxc
 from relaxc.errors import ExchangeError
 from relaxc.log import advise
+from relaxc.runtime.state import checkpoint_folder as files
+from relaxc.runtime.state.distributed_checkpoint import read_parts, write_part
 
 
 def changing_tensors(model: relaxc.DistributedDataParallel, with_weights: bool = True) -> dict[str, torch.Tensor]:
@@ -29,74 +29,63 @@ def changing_tensors(model: relaxc.DistributedDataParallel, with_weights: bool =
 
 
 def save_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: Sequence[Any]) -> None:
-    """Write the file of this worker. Only a plan with asynchronous exchanges needs the other workers for this."""
+    """Write the part of this worker. Only a plan with asynchronous exchanges needs the other workers for this."""
     saved: dict[str, Any] = {"plan": model.relaxed.state_dict()}
     if not model.plan.manifest.keeps_replicas_equal:
         saved |= {
             "model": changing_tensors(model),
             "optimizers": {n: o.state_dict() for n, o in enumerate(optimizers)},
         }
-    path.parent.mkdir(parents=True, exist_ok=True)  # rank 0 may create it later, or on another machine
-    partial = _file(path).with_suffix(".partial")
-    with partial.open("wb") as opened:
-        torch.save(saved, opened)
-        opened.flush()
-        os.fsync(opened.fileno())
-    partial.replace(_file(path))
-    for file in _files(path):
-        if not file.name.endswith(f"-of-{dist.get_world_size()}.pt"):
-            file.unlink(missing_ok=True)  # it belongs to an older checkpoint with this name
+    folder, own = files.address_of(path), _place()
+    write_part(saved, f"{folder}/{own}")
+    for place in files.stored_checkpoint(folder).parts:
+        if place.workers != own.workers:
+            files.remove(f"{folder}/{place}")  # it belongs to an older checkpoint with this name
 
 
 def load_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: Sequence[Any]) -> None:
-    """Load this worker's file, or the files of all workers if their number has changed. Collective.
+    """Load this worker's part, or the parts of all workers if their number has changed. Collective.
 
-    If a worker finds no file, the plan starts anew on all workers, after a warning.
+    If a worker finds no part, the plan starts anew on all workers, after a warning.
 
     Raises:
-        ExchangeError: (RX0684) The weights differ between workers, and only some workers find their file. (RX0702)
-            A file is damaged. (RX0703) The files of another number of workers are of different steps.
+        ExchangeError: (RX0684) The weights differ between workers, and only some workers find their part. (RX0702)
+            A file is damaged. (RX0703) The parts of another number of workers are of different steps.
     """
-    relaxed = model.relaxed
-    own, others = _file(path), [f for f in _files(path) if not f.name.endswith(f"-of-{dist.get_world_size()}.pt")]
-    if missing := _ranks_without_file(own.exists() or bool(others), model):
+    relaxed, own, stored = model.relaxed, _place(), files.stored_checkpoint(files.address_of(path))
+    others = [place for place in stored.parts if place.workers != own.workers]
+    if missing := _ranks_without_file(own in stored.parts or bool(others), model):
         _report_missing(path, missing, model)
-    elif own.exists():
-        saved = _read(own)
+    elif own in stored.parts:
+        saved = _read(f"{stored.path}/{own}")
         model.module.load_state_dict(saved.get("model", {}), strict=False)
         for number, state in saved.get("optimizers", {}).items():
             optimizers[number].load_state_dict(state)
         relaxed.load_state_dict(saved["plan"])
     else:
-        states = [_read(file, mmap=True)["plan"] for file in others]
+        states = [_read(f"{stored.path}/{place}", ["plan"])["plan"] for place in others]
         _refuse_different_steps(path, states, model)
         relaxed.load_state_dict({key: value for state in states for key, value in state.items()})
 
 
 def remove_worker(path: Path) -> None:
-    """Delete the file of this worker."""
-    _file(path).unlink(missing_ok=True)
+    """Delete the part of this worker, and the folder if no other part is left."""
+    files.remove(f"{files.address_of(path)}/{_place()}")
+    with suppress(OSError):
+        path.rmdir()
 
 
-def _read(file: Path, mmap: bool = False) -> Any:
-    """Load a file after its checksums are verified. It is a ZIP archive, whose checksums torch.load ignores."""
-    try:
-        with zipfile.ZipFile(file) as archive:
-            damaged = archive.testzip()
-        if damaged is None:
-            return torch.load(file, map_location="cpu", mmap=mmap)
-    except (OSError, EOFError, ValueError, RuntimeError, zipfile.BadZipFile) as error:
-        damaged = str(error)
-    raise ExchangeError(
-        "RX0702", f"the file {file} of the checkpoint is damaged ({damaged})", "resume from an earlier checkpoint"
-    )
+def _read(part: str, sections: Sequence[str] | None = None) -> dict[str, Any]:
+    if file := files.damaged_file(part):
+        raise ExchangeError("RX0702", f"the file {file} is damaged or missing", "resume from an earlier checkpoint")
+    return read_parts([part], sections, lambda *_: None)[0]
 
 
 def _refuse_different_steps(path: Path, states: Sequence[Any], model: relaxc.DistributedDataParallel) -> None:
     """The workers of an asynchronous plan are in different steps. A worker's own file is compared after the load."""
     steps = {max((v for key, v in s.items() if "/t/rank" in key), default=s["iterations"]) for s in states}
     if len(steps) > 1 and not model.plan.manifest.has_asynchronous_exchanges:
-        raise ExchangeError("RX0703", f"the files {path}-*.pt are of different steps", "resume from another checkpoint")
+        raise ExchangeError("RX0703", f"the files in {path} are of different steps", "resume from another checkpoint")
 
 
 def _ranks_without_file(has_file: bool, model: relaxc.DistributedDataParallel) -> list[int]:
@@ -108,21 +97,15 @@ def _ranks_without_file(has_file: bool, model: relaxc.DistributedDataParallel) -
 
 def _report_missing(path: Path, ranks: Sequence[int], model: relaxc.DistributedDataParallel) -> None:
     """Warn that the plan starts anew, or raise RX0684 if this would drop the saved weights of some workers."""
-    names = f"{path}-RANK-of-{dist.get_world_size()}.pt"
     if len(ranks) < model.process_group.size() and not model.plan.manifest.keeps_replicas_equal:
         raise ExchangeError(
-            "RX0684", f"the checkpoint has a file {names} for some workers, but not for rank {ranks[0]}",
+            "RX0684", f"{path} has files for some workers, but not for rank {ranks[0]}",
             "save on all workers, and copy the files to their machines; or delete all of these files, so that the plan "
             "starts anew from the weights of the checkpoint",
         )  # fmt: skip
     if model.process_group.rank() == 0:
-        message = f"rank {ranks[0]} finds no file {names}, so the plan starts anew from the weights of the checkpoint"
-        advise(message)
+        advise(f"rank {ranks[0]} has no files in {path}, so the plan starts anew from the saved weights")
 
 
-def _file(path: Path) -> Path:
-    return Path(f"{path}-{dist.get_rank()}-of-{dist.get_world_size()}.pt")
-
-
-def _files(path: Path) -> list[Path]:
-    return sorted(path.parent.glob(f"{escape(path.name)}-*-of-*.pt"))
+def _place() -> files.Place:
+    return files.Place(dist.get_rank(), dist.get_world_size())

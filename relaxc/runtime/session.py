@@ -278,15 +278,16 @@ class AttachedPlan(MonitoredPlan):
         """
         self._attachment.iteration.complete_deferred()
 
-    def save(self, folder: str | Path, **extra: Any) -> bool:
+    def save(self, folder: str | Path, *, keep: int | None = 2, **extra: Any) -> bool:
         """Save the model, the optimizers, the plan's state, the iteration and torch's random state.
 
         All workers must call it after the same step; with a membership, under `if relaxed.every(period):`. Each process
-        writes its own files with torch.distributed.checkpoint, so the hosts need not share a file system. The previous
-        checkpoint in the folder is deleted once all processes have written the new one.
+        writes its own files with torch.distributed.checkpoint, so the hosts need not share a file system. Older
+        checkpoints are deleted only after all processes have written the new one. Interrupted saves are deleted first.
 
         Args:
-            folder: The folder for the checkpoints of this run.
+            folder: The folder for the checkpoints of this run: a path, or a URL of fsspec such as "s3://bucket/run".
+            keep: How many checkpoints stay in the folder, including the new one. None keeps all.
             **extra: Further objects with `state_dict()` and `load_state_dict()`, such as `scheduler=scheduler`. The
                 `scaler` and the objects of `state=` that attach was given are saved anyway.
 
@@ -303,13 +304,16 @@ class AttachedPlan(MonitoredPlan):
             >>> relaxed.save("checkpoints")
             True
         """
-        return Save(self._attachment, Path(folder), extra, "save()").run()
+        return Save(self._attachment, folder, extra, "save()").run(keep)
 
     def resume(self, folder: str | Path, **extra: Any) -> int:
         """Continue from the newest checkpoint that `save()` has written. All workers must call it, after attach.
 
         With the same numbers of workers and shards, a synchronous plan continues with the same bits. With a membership
         the checkpoint is used only if it is ahead of the run, and all members then receive its state.
+
+        A worker that lacks its files receives a state from another worker. If the newest checkpoint can't be used, an
+        older one is taken. The log has a warning whenever saved values are lost.
 
         Args:
             folder: The folder of `save()`. It need not exist. Its files are unpickled, so you must trust them.
@@ -319,7 +323,7 @@ class AttachedPlan(MonitoredPlan):
             The number of iterations that the run has finished: 0 for a new run whose folder has no checkpoint.
 
         Raises:
-            ExchangeError: (RX0702) A file is damaged. (RX0703) Files are missing, or are of different steps. (RX0606)
+            ExchangeError: No checkpoint can be used, since (RX0702) files are damaged or (RX0703) missing. (RX0606)
                 The checkpoint belongs to another model, optimizer or plan.
 
         Example:
@@ -329,7 +333,7 @@ class AttachedPlan(MonitoredPlan):
             >>> relaxed.resume("new_run")
             3
         """
-        return Resume(self._attachment, Path(folder), extra, "resume()").run()
+        return Resume(self._attachment, folder, extra, "resume()").run()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the plan's state for a checkpoint: residuals, states of algorithms, and results in flight.

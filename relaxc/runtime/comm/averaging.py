@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Iterator, Sequence
+from zlib import crc32
 
 import torch
 from torch import nn
@@ -76,17 +76,15 @@ def broadcast(tensors: Sequence[torch.Tensor], rank: int, groups: ProcessGroups)
 
 
 def broadcast_model(model: nn.Module, groups: ProcessGroups) -> None:
-    """Replace all parameters and buffers by their values on rank 0. Collective."""
-    with torch.no_grad():
-        broadcast(tensors_of(model), 0, groups)
+    """Replace all parameters and buffers by their values on rank 0. Only tensors that differ are sent. Collective."""
+    tensors = tensors_of(model)
+    broadcast(differing(tensors, groups.gather_tensors(checksums(tensors))), 0, groups)
 
 
-def digest(tensors: Iterable[torch.Tensor]) -> str:
-    """A hash of the values. Tensors with equal digests need not be sent."""
-    result = hashlib.sha256()
-    for part in (part for tensor in tensors for part in plain_parts(tensor)):
-        result.update(bytes_of(part).numpy().data)
-    return result.hexdigest()
+def differing(tensors: Sequence[torch.Tensor], sums: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Return the tensors that differ between the workers. `sums` has their `checksums` on each worker."""
+    flags = (torch.stack(list(sums)) != sums[0]).any(0).tolist()
+    return [tensor for tensor, differs in zip(tensors, flags, strict=True) if differs]
 
 
 def tensors_of(model: nn.Module) -> list[torch.Tensor]:
@@ -105,36 +103,40 @@ def _set_bytes(tensor: torch.Tensor, raw: torch.Tensor) -> None:
     tensor.detach().copy_(raw.view(tensor.dtype).reshape(tensor.shape))
 
 
-INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""The integer type for each size of an element in bytes."""
+INTEGERS = {1: torch.uint8, 2: torch.int16}
+"""The integer type as which elements of each size in bytes are read. Larger elements are read as i32."""
+BASE, MODULUS = 0x5851F42D4C957F2D, 1 << 63
+
+
+def checksums(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return a checksum of the bits of each tensor: i64[tensors], on the CPU. The host waits once for each device.
+
+    A checksum is the polynomial `n + w1 * BASE + w2 * BASE**2 + ...` of the tensor's n integers, modulo 2^63. So any
+    single flipped bit changes it, and it also depends on the order of the elements.
+    """
+    plain = [(number, part) for number, tensor in enumerate(tensors) for part in plain_parts(tensor) if part.numel()]
+    size = min(part_elements(t for _, t in plain), max((t.numel() for _, t in plain), default=0))
+    totals, counts = [0] * len(tensors), [0] * len(tensors)
+    for device in dict.fromkeys(t.device for _, t in plain):
+        powers = torch.full((size,), BASE, dtype=torch.int64, device=device).cumprod_(0)
+        parts = ((n, part) for n, t in plain if t.device == device for part in torch.split(_integers(t), size))
+        sums = [(n, len(part), (part * powers[: len(part)]).sum()) for n, part in parts]
+        for (number, count, _), value in zip(sums, torch.stack([total for *_, total in sums]).tolist(), strict=True):
+            totals[number] += count + value * pow(BASE, counts[number], MODULUS)
+            counts[number] += count
+    return torch.tensor([total % MODULUS for total in totals], dtype=torch.int64, device="cpu")
 
 
 def checksum(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """The sum of the bits of all tensors as integers, modulo 2^64: i64, on the CPU."""
-    size = part_elements(tensors)  # the sum makes a copy in i64
-    total = torch.zeros((), dtype=torch.int64, device=tensors[0].device)
-    for part in (part for t in tensors for part in torch.split(_integers(t.detach()), size)):
-        total += part.sum(dtype=torch.int64)
-    return total.cpu()
+    """Return one checksum for all tensors: i64, on the CPU."""
+    return checksums([checksums(tensors)])[0]
+
+
+def combined(values: Sequence[object]) -> int:
+    """Return one checksum for a list of numbers or strings."""
+    return crc32(repr(list(values)).encode())
 
 
 def _integers(tensor: torch.Tensor) -> torch.Tensor:
-    dense = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).contiguous()
-    return dense.as_strided((dense.numel(),), (1,)).view(INTEGERS[dense.element_size()])
-
-
-def fingerprint(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Two checksums of the bits of each plain tensor: i64[tensors, 2], on the CPU."""
-    size = part_elements(tensors)
-    checksums = [_fingerprint(t.detach(), size).tolist() for t in tensors]
-    return torch.tensor(checksums, dtype=torch.int64, device="cpu").view(len(tensors), 2)
-
-
-def _fingerprint(tensor: torch.Tensor, part_size: int) -> torch.Tensor:
-    """The sum of the elements as integers, and their sum weighted by position, both modulo 2^64."""
-    total, first = torch.zeros(2, dtype=torch.int64, device=tensor.device), 1
-    for part in torch.split(_integers(tensor), part_size):
-        positions = torch.arange(first, first + part.numel(), dtype=torch.int64, device=part.device)
-        total += torch.stack([part.sum(dtype=torch.int64), positions.mul_(part).sum()])
-        first += part.numel()
-    return total
+    dense = tensor.contiguous()
+    return dense.as_strided((dense.numel(),), (1,)).view(INTEGERS.get(dense.element_size(), torch.int32))

@@ -13,7 +13,7 @@ from torch import nn
 from relaxc.errors import ExchangeError
 from relaxc.log import advise
 from relaxc.runtime.attach_results import ScheduledPlan
-from relaxc.runtime.comm.averaging import average, broadcast, fingerprint
+from relaxc.runtime.comm.averaging import average, broadcast, checksums
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.model.plain_tensors import plain_parts
@@ -129,9 +129,9 @@ class Consensus:
         own = {name: _host_copy(tensors[name]) for name in values}
         try:
             _write(tensors, values)
-            before = fingerprint(list(tensors.values()))
+            before = checksums(list(tensors.values()))
             yield
-            changed = (fingerprint(list(tensors.values())) != before).any(1).tolist()
+            changed = (checksums(list(tensors.values())) != before).tolist()
         finally:
             _write(tensors, own)
         self._report_writes([name for name, is_changed in zip(tensors, changed, strict=True) if is_changed])
@@ -173,19 +173,19 @@ def _buffer_places(model: nn.Module) -> Iterator[tuple[str, tuple[nn.Module, str
 
 
 def _describe(tensors: list[torch.Tensor | None]) -> torch.Tensor:
-    """Return i64[tensors, 3]: a hash of each tensor's dtype and shape, and its fingerprint."""
+    """Return i64[tensors, 2]: a hash of each tensor's dtype and shape, and its checksum."""
     layouts = [0 if t is None else crc32(f"{t.dtype}{list(t.shape)}".encode()) for t in tensors]
-    values = fingerprint([torch.empty(0, device="cpu") if t is None else t for t in tensors])
-    return torch.cat([torch.tensor(layouts, dtype=torch.int64, device="cpu").unsqueeze(1), values], 1)
+    values = checksums([torch.empty(0, device="cpu") if t is None else t for t in tensors])
+    return torch.stack([torch.tensor(layouts, dtype=torch.int64, device="cpu"), values], 1)
 
 
 def _differing(names: list[str], replicas: torch.Tensor) -> Iterator[str]:
     """Yield the tensors whose values differ. `replicas` has the result of `_describe` for each worker."""
-    for name, (layout, *values) in zip(names, (replicas != replicas[0]).any(0).tolist(), strict=True):
+    for name, (layout, values) in zip(names, (replicas != replicas[0]).any(0).tolist(), strict=True):
         if layout:
             message = f"the shape of buffer {name} differs between workers, so consensus() leaves it as it is"
             advise(message)
-        elif any(values):
+        elif values:
             yield name
 
 

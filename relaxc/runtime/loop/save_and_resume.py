@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from relaxc.errors import ExchangeError, RelaxError
 from relaxc.log import logger
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.loop.attachment import Attachment
+from relaxc.runtime.loop.checks.finite_values import has_nan, plan_is_finite
+from relaxc.runtime.loop.file_work import FILE_TIMEOUT, Gather, run_file_work
 from relaxc.runtime.loop.replica_calls import gather_over_replica, shard_of
 from relaxc.runtime.state import checkpoint_folder as files
 from relaxc.runtime.state.carried_state import CarriedState, SavedPart, carry_saved
 from relaxc.runtime.state.checkpoint import Checkpoint, renumbered
 from relaxc.runtime.state.checkpoint_folder import Place, StoredCheckpoint
+from relaxc.runtime.state.handover import depends_on_neighbours
+from relaxc.runtime.state.handover_messages import broadcast_state, refuse_unsafe
 from relaxc.runtime.state.sharded_state import SHARD
 from relaxc.runtime.state.training_state import TrainingState
 from relaxc.schedule.nodes import local_sizes_of
@@ -31,8 +35,8 @@ class FolderAccess:
     Raises ExchangeError: RX0617 if the call is not possible now, RX0653 for an object that other members would lack.
     """
 
-    def __init__(self, attachment: Attachment, folder: Path, extra: Mapping[str, Any], call: str) -> None:
-        self._attachment, self._folder, self._call = attachment, folder, call
+    def __init__(self, attachment: Attachment, folder: str | Path, extra: Mapping[str, Any], call: str) -> None:
+        self._attachment, self._folder, self._call = attachment, files.address_of(folder), call
         self._failures, self._membership = attachment.connection.failures, attachment.options.membership
         if attachment.is_detached or attachment.iteration.paused or attachment.iteration.join.active:
             raise ExchangeError(
@@ -74,78 +78,74 @@ class FolderAccess:
         self._failures.share_end_of_view()
         return [] if self._failures.view_ended else [each for of_worker in gathered for each in of_worker]
 
-    def _share_errors(self, action: Callable[[], T], gather: Callable[[Any], list[Any]]) -> T:
-        """Run an action with files. If it raises an error in one process, raise this error in all processes."""
-        try:
-            with _file_errors(self._folder):
-                result = action()
-        except RelaxError as error:
-            gather([error.code, f"{self._place}: {error.message}", error.help])
-            raise
-        for code, message, help in filter(None, gather(None)):
-            raise ExchangeError(code, message, help)
-        return result
+    def _with_files(self, action: Callable[[], T], gather: Gather) -> T:
+        return run_file_work(action, gather, self._attachment, self._folder, str(self._place))
 
 
 class Save(FolderAccess):
-    def run(self) -> bool:
+    _has_written = False
+
+    def run(self, keep: int | None) -> bool:
         """Write a checkpoint, and return whether all workers have finished it."""
+        if keep is not None and not (isinstance(keep, int) and keep >= 1):
+            raise ExchangeError("RX0607", f"keep={keep!r}", "pass a positive number of checkpoints, or None for all")
         attachment, plan = self._attachment, None
         if not self._failures.view_ended:
-            with self._attachment.collective(self._call):
+            with attachment.collective(self._call):
                 attachment.iteration.need_own_weights()
                 plan = Checkpoint(attachment.scheduled, attachment.connection).state()
                 attachment.iteration.equal_replicas.compare_now("before a save")
-        is_finite = attachment.iteration.finite_values.all_are_finite()
-        if self._membership is not None and not is_finite:
+        state = self._training.sections() | {"plan": plan or {}}
+        if (not_finite := self._not_finite(state)) and self._membership is not None:
             self._failures.end_view("values aren't finite")  # the next handover replaces this worker's values
-        answers = self._gather((attachment.progress.iterations, time.time(), is_finite, self._place.rank))
+        answers = self._gather((attachment.progress.iterations, time.time(), not_finite, self._place.rank))
         if not answers or plan is None:
             return self._not_finished("the members are changing")
-        for *_, is_finite, rank in answers:
-            if not is_finite:
+        for *_, not_finite, rank in answers:
+            if not_finite:
                 raise ExchangeError(
-                    "RX0701", f"the values of rank {rank} aren't finite, so they don't replace the last checkpoint",
-                    "resume from that checkpoint, perhaps with a lower learning rate",
+                    "RX0701", f"{not_finite} of rank {rank} aren't finite, so no checkpoint is written",
+                    "resume from the last checkpoint, perhaps with a lower learning rate",
                 )  # fmt: skip
         iteration, seconds, *_ = min(answers)  # the workers of an asynchronous plan are in different iterations
-        checkpoint = self._folder / files.checkpoint_name(iteration, seconds)
-        write = partial(self._write, checkpoint, plan)
-        if self._membership is None:
-            self._share_errors(write, self._gather)
-        elif reason := self._write_as_member(write):
-            return self._not_finished(reason)
-        with _file_errors(self._folder):
-            ahead = files.finish_checkpoint(checkpoint)
-        if ahead:
-            logger.warning(
-                "%s is ahead of the run, so it is kept, and resume() would take it", self._folder / ahead[-1]
-            )
+        name = files.checkpoint_name(iteration, seconds)
+        try:
+            self._with_files(partial(self._write, name, state), self._gather)
+        except RelaxError as error:
+            if self._membership is None or not self._has_written:  # only the member that can't write ends
+                raise
+            return self._not_finished(error.message)
+        if self._failures.view_ended:
+            return self._not_finished("the members are changing")
+        self._with_files(partial(self._finish, name, keep), self._gather)
         return True
 
-    def _write(self, checkpoint: Path, plan: Mapping[str, Any]) -> None:
-        from relaxc.runtime.state.distributed_checkpoint import write_state
+    def _not_finite(self, state: Mapping[str, Any]) -> str:
+        """Return which values of `state` aren't finite, or an empty string."""
+        if not self._attachment.iteration.finite_values.all_are_finite():
+            return "the weights, buffers or optimizer states"
+        if not plan_is_finite(state["plan"], self._attachment.checked.training):
+            return "the plan's states or results in flight"
+        return next((f"the values in `{name}`" for name, values in state["extra"].items() if has_nan(values)), "")
 
+    def _write(self, name: str, state: dict[str, Any]) -> None:
+        from relaxc.runtime.state.distributed_checkpoint import write_part
+
+        for other, stored in files.stored_checkpoints(self._folder).items():
+            if not stored.is_finished and other != name:  # an interrupted save may take the room of this save
+                files.remove(stored.path)
         progress, place, schedule = self._attachment.progress, self._place, self._attachment.scheduled.schedule
         if place.workers != schedule.workers:
-            plan = renumbered(plan, schedule.rank, place.rank, place.workers)
-        state = self._training.sections() | {"plan": plan, "progress": [progress.iterations, progress.asked]}
-        with files.new_part(checkpoint / str(place)) as part:
-            write_state(state, part)
+            state["plan"] = renumbered(state["plan"], schedule.rank, place.rank, place.workers)
+        write_part(state | {"progress": [progress.iterations, progress.asked]}, f"{self._folder}/{name}/{place}")
+        self._has_written = True
 
-    def _write_as_member(self, write: Callable[[], None]) -> str:
-        """Write this member's part. Return why the checkpoint is not finished, or an empty string.
-
-        An error is raised only on the member that can't write.
-        """
-        try:
-            with _file_errors(self._folder):
-                write()
-        except RelaxError:
-            self._gather(f"{self._place} could not write its files")
-            raise
-        reasons = self._gather("")
-        return next(filter(None, reasons), "") if reasons else "the members are changing"
+    def _finish(self, name: str, keep: int | None) -> None:
+        files.mark_finished(f"{self._folder}/{name}")
+        files.remove_older(self._folder, name, keep)
+        for other, stored in files.stored_checkpoints(self._folder).items():
+            if stored.is_finished and files.iteration_of(other) > files.iteration_of(name):
+                logger.warning("%s is ahead of the run, so it is kept, and resume() would take it", stored.path)
 
     def _not_finished(self, reason: str) -> bool:
         logger.warning(
@@ -154,46 +154,141 @@ class Save(FolderAccess):
         return False
 
 
+class Found(NamedTuple):
+    """A checkpoint, and which workers can read which of its parts."""
+
+    name: str
+    stored: StoredCheckpoint
+    workers: int
+    """The number of workers that saved it."""
+    readable: list[set[int]]
+    """For each worker that resumes, the saved ranks whose files it has found intact."""
+    damaged: list[str]
+    """The files that some process has found damaged."""
+
+    @property
+    def ranks(self) -> set[int]:
+        """The saved ranks whose files some worker can read."""
+        return set().union(*self.readable)
+
+    def source_of(self, rank: int) -> int:
+        """Return the saved rank whose state stands for saved rank `rank`: itself, unless its files are lost."""
+        return rank if rank in self.ranks else min(self.ranks)
+
+    @property
+    def stand_ins(self) -> dict[int, int]:
+        return {rank: self.source_of(rank) for rank in set(range(self.workers)) - self.ranks}
+
+
 class Resume(FolderAccess):
     def run(self) -> int:
-        """Load the newest checkpoint, and return the iteration with which the loop continues."""
-        if self._membership is None:
-            self._resume_together()
-        else:
-            self._resume_as_member()
+        """Load the newest checkpoint that can be used, and return the iteration with which the loop continues."""
+        if (found := self._choose()) is not None:
+            (self._resume_together if self._membership is None else self._resume_as_member)(found)
         return self._attachment.progress.iterations
 
-    def _resume_together(self) -> None:
+    def _gather_readers(self, value: T) -> list[T]:
+        """Return the `value` of each process that resumes with this one. A member resumes without the others."""
+        return self._gather(value) if self._membership is None else self._gather_shards(value)
+
+    def _choose(self) -> Found | None:
+        """Return the newest checkpoint that can be used. A member takes only a checkpoint that is ahead of the run.
+
+        Raises ExchangeError (RX0702, RX0703) if a save has finished and no checkpoint can be used.
+        """
+        stored = self._with_files(partial(files.stored_checkpoints, self._folder), self._gather_readers)
+        own = [(name, max((p.workers for p in c.parts), default=0), c.is_finished) for name, c in stored.items()]
+        listed = [each for of_process in self._gather_readers(own) for each in of_process]
+        errors = []
+        for name, workers in sorted({name: workers for name, workers, _ in sorted(listed)}.items(), reverse=True):
+            if self._membership is not None and files.iteration_of(name) <= self._attachment.progress.iterations:
+                return None
+            found = self._examine(name, stored.get(name, StoredCheckpoint(f"{self._folder}/{name}")), workers)
+            is_finished = any(other == name and finished for other, _, finished in listed)
+            if self._is_usable(found, is_finished):
+                if not found.stored.is_finished:
+                    with suppress(OSError):  # the folder may be read-only
+                        files.mark_finished(found.stored.path)  # so that the next save doesn't delete it
+                return found
+            if is_finished:
+                errors.append(_unusable(found))
+                logger.warning("%s, so it is left out", errors[-1].message)
+                continue
+            logger.warning("%s is left out, since its save was interrupted", found.stored.path)
+            if abs(time.time() - files.seconds_of(name)) > FILE_TIMEOUT:  # else another run may still be writing it
+                files.remove(found.stored.path)
+        if errors:
+            raise errors[0]
+        return None
+
+    def _examine(self, name: str, stored: StoredCheckpoint, workers: int) -> Found:
+        """Verify the files that this worker needs. If a worker lacks some of them, all verify all their files."""
+        place, intact, damaged = self._place, list[int](), list[str]()
+
+        def verify(ranks: Collection[int]) -> Found:
+            def read() -> None:
+                for rank in ranks:
+                    parts = stored.parts_of(rank, place)
+                    damaged.extend(of_rank := list(filter(None, map(files.damaged_file, parts))))
+                    intact.extend([rank] if parts and not of_rank else [])
+
+            self._with_files(read, self._gather_readers)
+            answers = self._gather_readers([intact, damaged])
+            of_workers = (answers[first : first + place.shards] for first in range(0, len(answers), place.shards))
+            readable = [set.intersection(*(set(ranks) for ranks, _ in shards)) for shards in of_workers]
+            return Found(name, stored, workers, readable, [file for _, each in answers for file in each])
+
+        found = verify(needed := self._needed(place.rank, workers))
+        readers = range(place.workers) if self._membership is None else [place.rank]
+        if all(self._needed(rank, workers) <= has for rank, has in zip(readers, found.readable, strict=True)):
+            return found
+        return verify(set(range(workers)) - needed)
+
+    def _needed(self, rank: int, workers: int) -> set[int]:
+        """Return the ranks of the `workers` that saved whose states worker `rank` needs."""
+        if self._membership is not None:
+            return {rank % max(workers, 1)}
+        # The residuals of a hierarchy are divided anew if the nodes have another size.
+        needs_all = workers != self._place.workers or local_sizes_of(self._attachment.scheduled.manifest)
+        return set(range(workers)) if needs_all else {rank}
+
+    def _is_usable(self, found: Found, is_finished: bool) -> bool:
+        if not found.ranks or self._membership is not None:  # a handover completes the state of a member
+            return bool(found.ranks)
+        # A worker's copies of the values of its neighbours would not fit a neighbour that has another state.
+        has_copies = any(map(depends_on_neighbours, self._attachment.scheduled.manifest.bodies))
+        return not found.stand_ins or (is_finished and not has_copies)
+
+    def _resume_together(self, found: Found) -> None:
         attachment, place = self._attachment, self._place
-        stored = self._share_errors(partial(files.stored_checkpoints, self._folder), self._gather)
-        usable = {name: [0] if self._ranks_to_read(checkpoint) else [] for name, checkpoint in stored.items()}
-        if (choice := self._choose(stored, usable, self._gather)) is None:
-            return
-        state = self._share_errors(partial(self._read_for_rank, stored[choice[0]]), self._gather)
-        Checkpoint(attachment.scheduled, attachment.connection).load(state["plan"])
-        self._load(state, place.rank < stored[choice[0]].workers)
+        state = self._state_of_worker(found)
+        is_regrouped = found.workers != place.workers or bool(found.stand_ins)
+        own_objects = self._differing_objects() if is_regrouped else set()
+        Checkpoint(attachment.scheduled, attachment.connection).load(state["plan"], found.stand_ins)
+        self._load(state, place.rank in found.ranks)
         attachment.iteration.state_loaded({})
         attachment.iteration.equal_replicas.pre_iteration()  # now, since one worker may run the next forward alone
+        own_objects |= self._differing_objects() if is_regrouped else set()
         if place.rank == place.shard == 0:
-            logger.info("resumed from %s", stored[choice[0]].path)
+            _log_resume(found, own_objects)
 
-    def _resume_as_member(self) -> None:
-        """Load a checkpoint that is ahead of the run, and end the view. The handover gives it to the other members."""
+    def _differing_objects(self) -> set[str]:
+        """Return the names of the further objects whose states differ between the workers. Collective."""
+        answers, shards = self._gather(self._training.object_checksums()), self._place.shards
+        return {name for n, sums in enumerate(answers) for name in sums if sums[name] != answers[n % shards].get(name)}
+
+    def _resume_as_member(self, found: Found) -> None:
+        """Load a checkpoint, and end the view. The handover gives the checkpoint to the other members."""
         attachment, place = self._attachment, self._place
-        stored = self._share_errors(partial(files.stored_checkpoints, self._folder), self._gather_shards)
-        stored = {name: c for name, c in stored.items() if files.iteration_of(name) > attachment.progress.iterations}
-        usable = {name: [r for r in range(c.workers) if c.parts_of(r, place)] for name, c in stored.items()}
-        if (choice := self._choose(stored, usable, self._gather_shards)) is None:
-            return
-        name, ranks = choice
-        rank = place.rank if place.rank in ranks else min(ranks)
-
-        def read() -> tuple[dict[str, Any], CarriedState]:
-            self._training.check(state := self._read(stored[name], rank))
-            part = SavedPart(name, rank, stored[name].workers, state["plan"])
-            return state, carry_saved(part, attachment.scheduled, attachment.connection)
-
-        state, carried = self._share_errors(read, self._gather_shards)
+        rank = found.source_of(place.rank)
+        state = self._with_files(partial(self._read, found, rank), self._gather_shards)
+        assert self._membership is not None
+        with self._membership.replica.together():
+            self._training.check(state)
+            part = SavedPart(found.name, rank, found.workers, state["plan"])
+            carried = carry_saved(part, attachment.scheduled, attachment.connection)
+        for file in found.damaged:
+            logger.warning("the file %s is damaged or missing, so this member takes the files of rank %d", file, rank)
 
         def load() -> CarriedState:
             self._load(state, rank == place.rank)
@@ -201,60 +296,45 @@ class Resume(FolderAccess):
 
         attachment.change_view(load)
 
-    def _choose(
-        self,
-        stored: Mapping[str, StoredCheckpoint],
-        usable: Mapping[str, list[int]],
-        gather: Callable[[Any], list[Any]],
-    ) -> tuple[str, Collection[int]] | None:
-        """Return the name of the newest checkpoint that all processes can use, and the ranks that all can read.
-
-        `usable` has, for each checkpoint, the saved ranks that this process can read. Without a membership each
-        process reads other ranks, so `usable` has [0] if the process has the files that it needs, and else [].
-
-        Raises ExchangeError (RX0703) if a newer checkpoint was finished, and some of its files are missing.
-        """
-        answers = gather([str(self._place), usable, [name for name, each in stored.items() if each.is_finished]])
-        for name in sorted({name for _, found, _ in answers for name in found}, reverse=True):
-            if common := set.intersection(*(set(found.get(name, ())) for _, found, _ in answers)):
-                return name, common
-            if any(name in finished for *_, finished in answers):
-                place, found, _ = min(answers, key=lambda answer: len(answer[1].get(name, ())))
-                older = max(filter(found.get, found), default="no checkpoint")
-                raise ExchangeError(
-                    "RX0703", f"{place} lacks files of the checkpoint {self._folder / name}, and has {older}",
-                    "give each host the rank that it had, or copy the folders of all hosts into one; with another "
-                    "number of workers or shards, each host needs all files",
-                )  # fmt: skip
-            logger.warning("%s is left out, since its save was interrupted", self._folder / name)
-        return None
-
-    def _ranks_to_read(self, checkpoint: StoredCheckpoint) -> Sequence[int]:
-        """Return the saved ranks whose states this worker needs. The result is empty if files are missing."""
-        place, everyone = self._place, range(checkpoint.workers)
-        has_all = all(checkpoint.parts_of(rank, place) for rank in everyone)
-        # The residuals of a hierarchy are divided anew if the nodes have another size.
-        if checkpoint.workers != place.workers or (has_all and local_sizes_of(self._attachment.scheduled.manifest)):
-            return everyone if has_all else ()
-        return [place.rank] if checkpoint.parts_of(place.rank, place) else ()
-
-    def _read_for_rank(self, checkpoint: StoredCheckpoint) -> dict[str, Any]:
-        """Return the state that this worker continues with.
+    def _state_of_worker(self, found: Found) -> dict[str, Any]:
+        """Return the state that this worker continues with. It receives the states whose files it lacks.
 
         With another number of workers, it has the plan's states of all saved workers, and the average of their weights.
         """
-        own = self._place.rank % checkpoint.workers
-        self._training.check(state := self._read(checkpoint, own))
-        names = self._averaged_weights() if checkpoint.workers != self._place.workers else []
-        sums: dict[str, Any] = dict.fromkeys(state["model"].keys() & names, 0)
-        for rank in self._ranks_to_read(checkpoint):
-            other = state if rank == own else self._read(checkpoint, rank, ["plan", "model"] if sums else ["plan"])
-            state["plan"] |= other["plan"]
-            for name in sums:
-                sums[name] += other["model"][name].double()
-        for name, total in sums.items():
-            state["model"][name] = (total / checkpoint.workers).to(state["model"][name].dtype)
-        return state
+        place, state, plan = self._place, dict[str, Any](), dict[str, Any]()
+        sources = [[*map(found.source_of, self._needed(rank, found.workers))] for rank in range(place.workers)]
+        own, lacking = found.source_of(place.rank % found.workers), {*sources[place.rank]} - found.readable[place.rank]
+        averaged, sums = self._averaged_weights() if found.workers != place.workers else [], dict[str, Any]()
+
+        def add(rank: int, saved: dict[str, Any]) -> None:
+            state.update(saved if rank == own else {})
+            plan.update(saved["plan"])
+            for name in saved.get("model", {}).keys() & averaged:
+                sums[name] = sums.get(name, 0) + saved["model"][name].double() * sources[place.rank].count(rank)
+
+        def read_own_files() -> None:
+            for rank in sorted({*sources[place.rank]} - lacking):
+                add(rank, self._read(found, rank, None if rank == own else ["plan", "model"] if averaged else ["plan"]))
+
+        self._with_files(read_own_files, self._gather)
+        for rank in sorted({r for needed, has in zip(sources, found.readable, strict=True) for r in {*needed} - has}):
+            saved = self._share(found, rank)
+            if rank in lacking:
+                add(rank, saved)
+        self._with_files(partial(self._training.check, state), self._gather)
+        state["model"] |= {name: (total / found.workers).to(state["model"][name].dtype) for name, total in sums.items()}
+        return state | {"plan": plan}
+
+    def _share(self, found: Found, rank: int) -> dict[str, Any]:
+        """Return the state of saved worker `rank` on all workers. The first worker that has its files sends it."""
+        from relaxc.runtime.state.distributed_checkpoint import with_dtensors
+
+        sender = next(worker for worker, ranks in enumerate(found.readable) if rank in ranks)
+        is_sender = self._place.rank == sender
+        saved = self._with_files(lambda: refuse_unsafe(self._read(found, rank)) if is_sender else {}, self._gather)
+        with self._attachment.collective(self._call):
+            saved = broadcast_state(saved, sender, self._groups)
+        return with_dtensors(saved, self._training.layout)
 
     def _averaged_weights(self) -> list[str]:
         """Return the names of the weights that may differ between the saved workers."""
@@ -263,14 +343,11 @@ class Resume(FolderAccess):
         parameters = checked.training.model.named_parameters(remove_duplicate=False)
         return [name for name, parameter in parameters if id(parameter) in trained]
 
-    def _read(self, checkpoint: StoredCheckpoint, rank: int, sections: Sequence[str] | None = None) -> dict[str, Any]:
+    def _read(self, found: Found, rank: int, sections: Sequence[str] | None = None) -> dict[str, Any]:
         """Return the state of saved worker `rank`, as far as this shard needs it."""
-        from relaxc.runtime.state.distributed_checkpoint import read_states
+        from relaxc.runtime.state.distributed_checkpoint import read_parts
 
-        parts = checkpoint.parts_of(rank, self._place)
-        for part in parts:
-            files.verify_part(part)
-        states = read_states(parts, sections, self._training.layout)
+        states = read_parts(found.stored.parts_of(rank, self._place), sections, self._training.layout)
         plan = {key: value for state in states for key, value in state["plan"].items() if not key.startswith(SHARD)}
         return states[self._place.shard % len(states)] | {"plan": plan}
 
@@ -282,12 +359,25 @@ class Resume(FolderAccess):
             self._membership.iteration = progress.iterations
 
 
-@contextmanager
-def _file_errors(folder: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise ExchangeError(
-            "RX0704", f"a checkpoint in {folder} can't be written or read ({error})",
-            "check the permissions and the free space; the last finished checkpoint is unchanged",
-        ) from error  # fmt: skip
+def _unusable(found: Found) -> ExchangeError:
+    remedy = "restore the files from a copy; to begin anew, delete the folder"
+    if found.damaged:
+        return ExchangeError("RX0702", f"the file {found.damaged[0]} of a checkpoint is damaged or missing", remedy)
+    rank = min(set(range(found.workers)) - found.ranks, default=0)
+    return ExchangeError("RX0703", f"no worker has the files of rank {rank} in {found.stored.path}", remedy)
+
+
+def _log_resume(found: Found, own_objects: Collection[str]) -> None:
+    logger.info("resumed from %s", found.stored.path)
+    for file in found.damaged:
+        logger.warning("the file %s is damaged or missing", file)
+    for rank, source in found.stand_ins.items():
+        logger.warning(
+            "no worker has the files of rank %d in %s, so the state of rank %d takes their place, without compression "
+            "errors", rank, found.stored.path, source,
+        )  # fmt: skip
+    for name in sorted(own_objects):
+        logger.warning(
+            "`%s` differs between the workers, but the checkpoint doesn't have one state of it for each worker. Workers "
+            "may now read the same data or skip data: set its state anew after resume()", name,
+        )  # fmt: skip

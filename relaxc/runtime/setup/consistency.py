@@ -13,7 +13,7 @@ from relaxc import version
 from relaxc.errors import ExchangeError, RelaxError, WorkerLost
 from relaxc.kinds import ActionKind
 from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
-from relaxc.runtime.comm.averaging import digest, tensors_of
+from relaxc.runtime.comm.averaging import checksum, tensors_of
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
 from relaxc.runtime.comm.transport_choice import TransportChoice, Vote, choose_transport
 from relaxc.runtime.membership.facts import Facts, difference, hash_of
@@ -53,7 +53,7 @@ def compare_workers(
     if is_handed_over:  # they were compared in detail before the workers joined
         facts = {"facts": hash_of(facts)}
     messages = _message_sizes(scheduled.schedule.pieces)
-    values = "" if is_handed_over else digest(tensors_of(checked.training.model))
+    values = 0 if is_handed_over else int(checksum(tensors_of(checked.training.model)))
     answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
     answers = _gather(groups, answer | messages | {"vote": vote})
     _raise_refusals(answers)

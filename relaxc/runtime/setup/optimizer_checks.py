@@ -11,7 +11,7 @@ from relaxc.errors import ModelError
 from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import assign
 from relaxc.protocol.weight_prediction import momentum_warnings
-from relaxc.runtime.comm.averaging import fingerprint
+from relaxc.runtime.comm.averaging import checksums
 from relaxc.runtime.model.optimizer_groups import optimizer_settings, parameters_of
 from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.model.plain_tensors import is_plain, plain_parts
@@ -96,5 +96,5 @@ def _summary(state: dict[str, Any]) -> str:
     tensors = {key: value for key, value in state.items() if isinstance(value, torch.Tensor) and value.numel()}
     if not tensors:
         return "empty"
-    samples = fingerprint([plain_parts(value)[0].reshape(-1)[:SAMPLE] for value in tensors.values()])
-    return ", ".join(f"{key} {int(sample[0]) & 0xFFFFFFFF:08x}" for key, sample in zip(tensors, samples, strict=True))
+    samples = checksums([plain_parts(value)[0].reshape(-1)[:SAMPLE] for value in tensors.values()])
+    return ", ".join(f"{key} {int(sample) & 0xFFFFFFFF:08x}" for key, sample in zip(tensors, samples, strict=True))

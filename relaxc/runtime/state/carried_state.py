@@ -15,6 +15,7 @@ import torch
 from relaxc.kinds import OperationKind
 from relaxc.manifest import Operand, ProgramPlan
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.comm.averaging import checksum
 from relaxc.runtime.exchange import on_demand
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
@@ -22,7 +23,7 @@ from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, t
 from relaxc.runtime.state.checkpoint import Checkpoint
 from relaxc.runtime.state.control_state import control_prefix, restore_scalars
 from relaxc.runtime.state.entries import KINDS, RESIDUAL_KINDS, entries
-from relaxc.runtime.state.replica_values import checksums, combined, replicated_values
+from relaxc.runtime.state.replica_values import replicated_values
 from relaxc.runtime.state.saved_state import another_plan
 
 IN_FLIGHT = ("saved", "buffer")
@@ -73,10 +74,10 @@ def collect(scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
 
     Tensors may share the memory of the old buffers.
     """
-    checksum = combined(checksums(list(replicated_values(scheduled, connection).values())))
+    of_replicated = int(checksum(list(replicated_values(scheduled, connection).values())))
     if any(bucket.memory.on_demand for bucket in connection.buckets):
         _free_device(connection)
-    state = CarriedState(backwards=connection.reducer.iterations, checksum=checksum)
+    state = CarriedState(backwards=connection.reducer.iterations, checksum=of_replicated)
     for entry in entries(connection):
         if entry.buffer.kind == "owner":
             state.owned[entry.key] = entry.first, entry.unscaled()

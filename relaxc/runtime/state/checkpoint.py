@@ -84,12 +84,15 @@ class Checkpoint:
                 own |= {f"{control_prefix(group)}{key}": value for key, value in scalars.items()}
         return common | {f"{key}/rank{self._rank}": value for key, value in own.items()}
 
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load(self, state: Mapping[str, Any], stand_ins: Mapping[int, int] | None = None) -> None:
         """Continue from `state`. Collective if some exchanges are asynchronous.
+
+        `stand_ins` has, for each saved rank whose keys are lost, the rank whose values take their place.
 
         Raises ExchangeError RX0606 if the state belongs to another plan or model; then nothing has changed.
         """
         saved, own = self._open(state), list(entries(self._connection))
+        saved.stand_ins = stand_ins or {}
         self._refuse_unknown_keys(saved, own)
         loaded = [entry for entry in own if entry.elements and entry.key not in saved.other_parts]
         if saved.other_parts:  # with other shards this worker owns other blocks, for which the state may have no key

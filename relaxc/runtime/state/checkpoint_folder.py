@@ -2,12 +2,11 @@
 
     FOLDER/iteration-000001000-20260101T120000.000/     one checkpoint: the iteration, and the time of the save
         worker-0-of-4/                                  a part: a checkpoint of torch.distributed.checkpoint
-            checksums.json                              the SHA-256 of its other files
-        worker-1-of-4.partial/                          a part that is being written; it is renamed at the end
+            checksums.json                              the SHA-256 of its other files, written last
         finished                                        all workers have written their parts
 
 The parts of a sharded worker are named `worker-0-of-4-shard-1-of-2`. Older checkpoints are deleted only after the new
-checkpoint is finished.
+checkpoint is finished. Paths are strings, since they may be URLs of fsspec. No folder is renamed, since buckets can't.
 """
 
 from __future__ import annotations
@@ -18,17 +17,18 @@ import os
 import re
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from relaxc.errors import ExchangeError
 
 CHECKSUMS, FINISHED = "checksums.json", "finished"
-CHECKPOINT_NAME = re.compile(r"iteration-(\d+)-[\dT.]+")
+CHECKPOINT_NAME = re.compile(r"iteration-(\d+)-\d{8}T\d{6}\.\d+")
 PART_NAME = re.compile(r"worker-(\d+)-of-(\d+)(?:-shard-(\d+)-of-(\d+))?")
+TIME_FORMAT = "%Y%m%dT%H%M%S.%f"
 
 
 class Place(NamedTuple):
@@ -46,108 +46,159 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True)
 class StoredCheckpoint:
-    """A checkpoint as this process sees it. It has at least one part."""
+    """A checkpoint as this process sees it."""
 
-    path: Path
-    parts: tuple[Place, ...]
-    is_finished: bool
+    path: str
+    parts: tuple[Place, ...] = ()
+    is_finished: bool = False
 
-    @property
-    def workers(self) -> int:
-        return self.parts[0].workers
-
-    def parts_of(self, rank: int, reader: Place) -> list[Path]:
+    def parts_of(self, rank: int, reader: Place) -> list[str]:
         """Return the parts of saved worker `rank` that `reader` needs, or none if one of them is missing.
 
         With another number of shards, the reader needs the parts of all shards.
         """
-        shards = self.parts[0].shards
+        _, workers, _, shards = self.parts[0] if self.parts else reader
         needed = [reader.shard] if shards == reader.shards else range(shards)
-        places = [Place(rank, self.workers, shard, shards) for shard in needed]
-        return [self.path / str(place) for place in places] if set(places) <= set(self.parts) else []
+        places = [Place(rank, workers, shard, shards) for shard in needed]
+        return [f"{self.path}/{place}" for place in places] if set(places) <= set(self.parts) else []
+
+
+def address_of(folder: str | Path) -> str:
+    """Return the URL or the absolute path of a folder. Raises ExchangeError (RX0704) for a URL that can't be used."""
+    text = os.fspath(folder)
+    if re.match(r"\w{2,}:/[^/]", text):
+        raise ExchangeError("RX0704", f"{text} is a URL that has lost a slash", "pass a URL as a string, not as a Path")
+    if "://" not in text:
+        return str(Path(text).expanduser().absolute())
+    try:
+        _file_system(text)
+    except (ImportError, ValueError) as error:
+        raise ExchangeError(
+            "RX0704", f"fsspec can't open {text} ({error})",
+            "install its package for this protocol, such as s3fs or gcsfs, or pass a local folder",
+        ) from error  # fmt: skip
+    return text.rstrip("/")
 
 
 def checkpoint_name(iteration: int, seconds: float) -> str:
     """The name of a checkpoint. The alphabetical order of the names is the order of their iterations."""
-    return f"iteration-{iteration:09d}-{datetime.fromtimestamp(seconds, UTC):%Y%m%dT%H%M%S.%f}"[:-3]
+    return f"iteration-{iteration:09d}-{datetime.fromtimestamp(seconds, UTC):{TIME_FORMAT}}"[:-3]
 
 
 def iteration_of(name: str) -> int:
     return int(name.split("-")[1])
 
 
-def _checkpoint_paths(folder: Path) -> list[Path]:
-    return [path for path in folder.glob("iteration-*") if CHECKPOINT_NAME.fullmatch(path.name)]
+def seconds_of(name: str) -> float:
+    return datetime.strptime(name.split("-")[2], TIME_FORMAT).replace(tzinfo=UTC).timestamp()
 
 
-def stored_checkpoints(folder: Path) -> dict[str, StoredCheckpoint]:
-    """Return the checkpoints in a folder by name. The folder need not exist.
+def stored_checkpoint(path: str) -> StoredCheckpoint:
+    """List the parts in a folder, which need not exist. The parts may be incomplete."""
+    names = _names_in(path)
+    matches = filter(None, map(PART_NAME.fullmatch, names))
+    parts = sorted(Place(*(int(number) for number in match.groups() if number)) for match in matches)
+    return StoredCheckpoint(path, tuple(parts), FINISHED in names)
+
+
+def stored_checkpoints(folder: str) -> dict[str, StoredCheckpoint]:
+    """Return the checkpoints in a folder by name, the oldest first. The folder need not exist.
 
     Raises ExchangeError (RX0703) if the path is a file or a single checkpoint, so that the run doesn't begin anew.
     """
-    if folder.is_file() or any(PART_NAME.fullmatch(part.name) for part in folder.glob("worker-*-of-*")):
+    if _file_system(folder).isfile(folder) or stored_checkpoint(folder).parts:
         raise ExchangeError(
             "RX0703", f"{folder} is a file or a single checkpoint, and not a folder of checkpoints",
-            "pass the folder that save() was given, which has folders named iteration-*",
+            "pass the folder that has folders named iteration-*; to go back, move the newer ones out of it",
         )  # fmt: skip
-    found = {}
-    for path in _checkpoint_paths(folder):
-        matches = (PART_NAME.fullmatch(part.name) for part in path.glob("worker-*"))
-        parts = sorted(Place(*(int(number) for number in match.groups() if number)) for match in matches if match)
-        if parts:
-            found[path.name] = StoredCheckpoint(path, tuple(parts), (path / FINISHED).exists())
-    return found
+    return {name: stored_checkpoint(f"{folder}/{name}") for name in filter(CHECKPOINT_NAME.fullmatch, _names_in(folder))}
 
 
 @contextmanager
-def new_part(part: Path) -> Iterator[Path]:
-    """Yield an empty folder, which gets checksums and the name `part` if the block succeeds. Raises OSError."""
-    partial = part.with_name(f"{part.name}.partial")
-    partial.mkdir(parents=True)
+def new_part(part: str) -> Iterator[None]:
+    """Make an empty folder. It gets its checksums if the block succeeds, and is deleted otherwise. Raises OSError."""
+    remove(part)
+    _file_system(part).makedirs(part, exist_ok=True)
     try:
-        yield partial
-        (partial / CHECKSUMS).write_text(json.dumps({file.name: _digest(file) for file in partial.iterdir()}))
-        _flush(partial / CHECKSUMS, partial)
-        partial.rename(part)
-        _flush(part.parent, part.parent.parent)
+        yield
+        _write(f"{part}/{CHECKSUMS}", json.dumps({name: _digest(f"{part}/{name}") for name in _names_in(part)}))
+    except BaseException:
+        remove(part)
+        raise
+
+
+def damaged_file(part: str) -> str:
+    """Return the path of a file of the part that is missing or has changed, or an empty string."""
+    name = CHECKSUMS
+    with suppress(FileNotFoundError, ValueError):
+        for name, digest in json.loads(_file_system(part).cat_file(f"{part}/{CHECKSUMS}")).items():
+            if _digest(f"{part}/{name}") != digest:
+                break
+        else:
+            return ""
+    return f"{part}/{name}"
+
+
+def mark_finished(checkpoint: str) -> None:
+    _write(f"{checkpoint}/{FINISHED}", "")
+
+
+def remove_older(folder: str, name: str, keep: int | None) -> None:
+    """Delete the finished checkpoints before `name`, so that `keep` iterations are left. None keeps all iterations."""
+    finished = [other for other, each in stored_checkpoints(folder).items() if each.is_finished and other != name]
+    older = [other for other in reversed(finished) if iteration_of(other) < iteration_of(name)]
+    replaced = [other for other in finished if iteration_of(other) == iteration_of(name)]
+    for other in replaced + ([] if keep is None else older[keep - 1 :]):
+        remove(f"{folder}/{other}")
+
+
+def remove(path: str) -> None:
+    """Delete a folder as far as possible. Other processes may delete the same files meanwhile."""
+    with suppress(OSError):
+        _file_system(path).rm_file(f"{path}/{FINISHED}")  # so that the next save deletes the rest
+    if "://" not in path:
+        shutil.rmtree(path, ignore_errors=True)  # fsspec would stop at the first file that is gone
+    else:
+        with suppress(OSError):
+            _file_system(path).rm(path, recursive=True)
+
+
+def _file_system(path: str) -> Any:
+    import fsspec
+
+    return fsspec.url_to_fs(path)[0] if "://" in path else fsspec.filesystem("file")
+
+
+def _names_in(folder: str) -> list[str]:
+    file_system = _file_system(folder)
+    file_system.invalidate_cache()  # other processes write too
+    try:
+        return sorted(path.rstrip("/").rpartition("/")[2] for path in file_system.ls(folder, detail=False))
+    except FileNotFoundError:
+        return []
+
+
+def _digest(file: str) -> str:
+    digest = hashlib.sha256()
+    with _file_system(file).open(file, "rb") as opened:
+        while block := opened.read(1 << 20):
+            digest.update(block)
+    return digest.hexdigest()
+
+
+def _write(file: str, text: str) -> None:
+    """Write a file. On a local disk, wait until it and its folders would survive the loss of the host's power."""
+    _file_system(file).pipe_file(file, text.encode())
+    if "://" not in file:
+        _flush(Path(file))
+        for folder in Path(file).parents[:3]:
+            with suppress(OSError):  # a mounted bucket can't flush folders
+                _flush(folder)
+
+
+def _flush(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
     finally:
-        shutil.rmtree(partial, ignore_errors=True)
-
-
-def verify_part(part: Path) -> None:
-    """Raises ExchangeError (RX0702) if a file of the part is missing or has changed."""
-    try:
-        expected = json.loads((part / CHECKSUMS).read_text())
-        damaged = [name for name in expected if not (part / name).exists() or _digest(part / name) != expected[name]]
-    except (FileNotFoundError, ValueError):
-        damaged = [CHECKSUMS]
-    if damaged:
-        raise ExchangeError(
-            "RX0702", f"the file {part / damaged[0]} of the checkpoint is damaged or missing",
-            "restore it from a copy; to begin anew, delete the folder",
-        )  # fmt: skip
-
-
-def finish_checkpoint(checkpoint: Path) -> list[str]:
-    """Mark a checkpoint as finished, and delete the older ones. Return the names of the checkpoints ahead of it."""
-    (checkpoint / FINISHED).touch()
-    _flush(checkpoint)
-    for path in _checkpoint_paths(checkpoint.parent):
-        if path != checkpoint and iteration_of(path.name) <= iteration_of(checkpoint.name):
-            shutil.rmtree(path, ignore_errors=True)  # other processes delete the same files
-    return sorted(name for name in stored_checkpoints(checkpoint.parent) if name > checkpoint.name)
-
-
-def _digest(file: Path) -> str:
-    with file.open("rb") as opened:
-        return hashlib.file_digest(opened, "sha256").hexdigest()
-
-
-def _flush(*paths: Path) -> None:
-    """Wait until files and folders are on the disk, so that they survive the loss of the host's power."""
-    for path in paths:
-        descriptor = os.open(path, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        os.close(descriptor)

@@ -11,11 +11,11 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch.distributed.checkpoint import default_planner, state_dict_loader, state_dict_saver
+from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import Metadata
@@ -25,6 +25,8 @@ from torch.utils._pytree import tree_map_with_path
 
 from relaxc.runtime.model.plain_tensors import is_plain
 from relaxc.runtime.model.sharded_parameter import as_dtensor, is_sharded
+from relaxc.runtime.state.checkpoint_folder import new_part
+from relaxc.runtime.state.sharded_handover import is_unwrapped, wrap
 
 OBJECTS = "objects"
 Layout = Callable[[Sequence[Any], bool], Any]
@@ -49,8 +51,8 @@ class _PartPlanner(default_planner.DefaultSavePlanner):
         return self.global_plan, self.metadata
 
 
-def write_state(state: Mapping[str, Any], folder: Path) -> None:
-    """Write a nested state into an empty folder. Raises OSError if it can't be written."""
+def write_part(state: Mapping[str, Any], folder: str) -> None:
+    """Write a nested state into a folder, with checksums. Raises OSError if it can't be written."""
     tensors: dict[str, torch.Tensor] = {}
 
     def take_tensor(path: Sequence[Any], value: Any) -> Any:
@@ -64,11 +66,11 @@ def write_state(state: Mapping[str, Any], folder: Path) -> None:
 
     torch.save(tree_map_with_path(take_tensor, dict(state)), objects := io.BytesIO())
     tensors[OBJECTS] = torch.frombuffer(objects.getbuffer(), dtype=torch.uint8)
-    with _one_process():
+    with new_part(folder), _one_process():
         state_dict_saver.save(tensors, checkpoint_id=folder, planner=_PartPlanner(), no_dist=True)
 
 
-def read_states(folders: Sequence[Path], sections: Sequence[str] | None, layout: Layout) -> list[dict[str, Any]]:
+def read_parts(folders: Sequence[str], sections: Sequence[str] | None, layout: Layout) -> list[dict[str, Any]]:
     """Return the state in each folder, or only its `sections`. All tensors are on the CPU. Raises OSError.
 
     The folders belong to shards of one worker. A tensor that was saved sharded is the same object in all returned
@@ -79,9 +81,10 @@ def read_states(folders: Sequence[Path], sections: Sequence[str] | None, layout:
 
 
 def _read_state(
-    folder: Path, sections: Sequence[str] | None, layout: Layout, shared: dict[str, torch.Tensor]
+    folder: str, sections: Sequence[str] | None, layout: Layout, shared: dict[str, torch.Tensor]
 ) -> dict[str, Any]:
-    reader, tensors = FileSystemReader(folder), dict[str, torch.Tensor]()
+    reader = FsspecReader(folder) if "://" in folder else FileSystemReader(folder)
+    tensors: dict[str, torch.Tensor] = {}
 
     def make_tensor(path: Sequence[Any], value: Any) -> Any:
         if not isinstance(value, StoredTensor):
@@ -100,6 +103,15 @@ def _read_state(
         state: dict[str, Any] = tree_map_with_path(make_tensor, {name: objects[name] for name in sections or objects})
         state_dict_loader.load(tensors, storage_reader=reader, no_dist=True)
     return state
+
+
+def with_dtensors(state: dict[str, Any], layout: Layout) -> dict[str, Any]:
+    """Return a state that another worker has sent, with its DTensors on the mesh of this worker."""
+
+    def convert(path: Sequence[Any], value: Any) -> Any:
+        return wrap(layout(_names(path), True), value) if is_unwrapped(value) else value
+
+    return dict(tree_map_with_path(convert, state, is_leaf=is_unwrapped))
 
 
 def _empty(stored: StoredTensor, like: Any) -> torch.Tensor:
@@ -127,4 +139,7 @@ def _one_process() -> Iterator[None]:
             warnings.filterwarnings("ignore", "torch.distributed is")
             yield
     except CheckpointException as error:
-        raise OSError(str(next(iter(error.failures.values()))[0])) from error
+        cause = next(iter(error.failures.values()))[0]
+        while not isinstance(cause, OSError) and cause.__context__ is not None:  # torch.save hides a full disk
+            cause = cause.__context__
+        raise OSError(str(cause)) from error

@@ -132,7 +132,7 @@ class Handover:
         bodies = [scheduled.manifest.bodies[body] for body in scheduled.schedule.bodies]
         parameters = zip(scheduled.parameters.parameters, scheduled.parameters.local, bodies, strict=True)
         restarted = {
-            parameter.name: tensor.data for parameter, tensor, body in parameters if _depends_on_neighbours(body)
+            parameter.name: tensor.data for parameter, tensor, body in parameters if depends_on_neighbours(body)
         }
         if restarted:
             carried = self._complete()
@@ -156,7 +156,8 @@ def _log_choice(choice: DonorChoice, statuses: Sequence[MemberStatus], own_rank:
         logger.info("the run continues from iteration %d, the checkpoint of rank %d", donor.iterations, own_rank)
 
 
-def _depends_on_neighbours(body: BodyPlan) -> bool:
+def depends_on_neighbours(body: BodyPlan) -> bool:
+    """Whether the states of a program are valid only together with the states of the worker's neighbours."""
     program = body.program
     if program is None or all(t.exchange.topology is None for t in program.transfers):
         return False

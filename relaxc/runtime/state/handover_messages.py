@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils._pytree import tree_flatten, tree_map, tree_map_only, tree_unflatten
 
 from relaxc.log import logger
-from relaxc.runtime.comm.averaging import broadcast, bytes_of, digest
+from relaxc.runtime.comm.averaging import broadcast, bytes_of, checksums
 from relaxc.runtime.comm.objects import (
     broadcast_object,
     decode,
@@ -52,9 +52,15 @@ def copy_state(
         "optimizers": [_copy(tree_map(unwrap, optimizer.state_dict()["state"])) for optimizer in training.optimizers],
         "plan": carried.without_residuals(),  # the old engine's memory, which nothing else uses
     }
-    encode(_without_data(state))  # an error in the thread would only make the receiver wait
+    refuse_unsafe(state)  # an error in the thread would only make the receiver wait
     changing = sum(t.nbytes for key in ("trained", "optimizers", "plan") for t in _tensors(state[key]))
     logger.info("sending the state of the run to rank %s: %s", ", ".join(map(str, ranks)), format_bytes(changing))
+    return state
+
+
+def refuse_unsafe(state: dict[str, Any]) -> dict[str, Any]:
+    """Return `state`. Raises ExchangeError (RX0653) if another worker would refuse to load it."""
+    encode(_without_data(tree_map(unwrap, state)))
     return state
 
 
@@ -96,9 +102,9 @@ def _send(state: Mapping[str, Any], rank: int, groups: ProcessGroups) -> int:
 
     Return the checksum of the tensors.
     """
-    known = receive_object(rank, groups)
+    own, known = checksums(state["frozen"]).tolist(), receive_object(rank, groups)
     with received_from(rank):
-        frozen = [None if digest([t]) == other else t for t, other in zip(state["frozen"], known, strict=True)]
+        frozen = [None if here == there else t for t, here, there in zip(state["frozen"], own, known, strict=True)]
     state = {**state, "frozen": frozen}
     send_object(_without_data(state), rank, groups)
     checksum = 0
@@ -120,7 +126,7 @@ def receive_state(
     Raises CollectiveError if the view ends first, or the state arrives damaged. This worker's state is then unchanged.
     """
     started = time.monotonic()
-    send_object([digest([t]) for t in _frozen(training.model, parameters)], rank, groups)
+    send_object(checksums(_frozen(training.model, parameters)).tolist(), rank, groups)
     with received_from(rank):
         state, latest = _receive(rank, groups)
         targets = _frozen(training.model, parameters) + _trained(parameters)
@@ -155,17 +161,23 @@ def _receive(rank: int, groups: ProcessGroups) -> tuple[dict[str, Any], dict[str
     return tree_unflatten(leaves, structure), latest
 
 
+def broadcast_state(state: dict[Any, Any], rank: int, groups: ProcessGroups) -> dict[Any, Any]:
+    """Return the nested `state` of worker `rank`, with its DTensors unwrapped. Collective."""
+    state = tree_map(unwrap, state)
+    structure = broadcast_object(_without_data(state), rank, groups)
+    if groups.rank != rank:
+        state = tree_map_only(torch.Tensor, lambda t: torch.empty_like(t, device="cpu") if t.is_meta else t, structure)
+    broadcast(_tensors(state), rank, groups)
+    return state
+
+
 def broadcast_optimizer_states(
     optimizer: torch.optim.Optimizer, positions: Collection[int], rank: int, groups: ProcessGroups
 ) -> None:
     """Replace the states of the parameters at `positions` by their states on worker `rank`. Collective."""
     own = optimizer.state_dict()
     selected = {n: state for n, state in own["state"].items() if n in positions and groups.rank == rank}
-    states = _copy(tree_map(unwrap, selected))
-    structure = broadcast_object(_without_data(states), rank, groups)
-    if groups.rank != rank:
-        states = tree_map_only(torch.Tensor, lambda t: torch.empty_like(t, device="cpu") if t.is_meta else t, structure)
-    broadcast(_tensors(states), rank, groups)
+    states = broadcast_state(selected, rank, groups)
     if groups.rank != rank:
         load_exactly(optimizer, own | {"state": {n: s for n, s in own["state"].items() if n not in positions} | states})
 

@@ -10,6 +10,7 @@ import torch
 from relaxc.errors import ExchangeError
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange.buffers import real_type
+from relaxc.runtime.state.entries import RESIDUAL_KINDS
 from relaxc.schedule.residuals import ResidualShare
 
 LOCAL_SIZES = "machines"
@@ -34,6 +35,8 @@ class SavedState:
         values."""
         self.workers = int(state["workers"])
         """The number of workers that saved the state."""
+        self.stand_ins: Mapping[int, int] = {}
+        """For each saved rank whose keys are lost, the rank whose values take their place. Its residuals are zero."""
         self._rank, self._new_workers, self._local_sizes = rank, workers, local_sizes
 
     @property
@@ -50,7 +53,9 @@ class SavedState:
         return self.of_rank(key, self._rank, elements)
 
     def of_rank(self, key: str, rank: int, elements: int) -> torch.Tensor:
-        tensor = self.state.get(f"{key}/rank{rank}")
+        if rank in self.stand_ins and key.partition("/")[0] in RESIDUAL_KINDS:
+            return torch.zeros(elements, dtype=torch.float32, device="cpu")
+        tensor = self.state.get(f"{key}/rank{self.stand_ins.get(rank, rank)}")
         if tensor is None:
             if not any(saved.startswith(f"{key}/rank") for saved in self.state):
                 raise another_plan(f"no {key}, which this plan needs")

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves
 
 from relaxc.errors import ExchangeError
 from relaxc.log import advise
 from relaxc.runtime.attach_results import CheckedModel
+from relaxc.runtime.comm.averaging import checksum, combined
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights, is_sharded
 from relaxc.runtime.state.handover_messages import load_exactly
@@ -50,6 +53,15 @@ class TrainingState:
             "random": {"cpu": torch.get_rng_state()}
             | ({} if self._device.type == "cpu" else {self._device.type: module.get_rng_state(self._device)}),
         }
+
+    def object_checksums(self) -> dict[str, int]:
+        """Return a checksum of the state of each further object, by its first name."""
+
+        def of_leaf(leaf: Any) -> object:
+            return int(checksum([leaf])) if isinstance(leaf, torch.Tensor) else pickle.dumps(leaf)
+
+        states = {names[0]: item.state_dict() for item, names in self._objects.values()}
+        return {name: combined([*map(of_leaf, tree_leaves(state))]) for name, state in states.items()}
 
     def _optimizer_kinds(self) -> list[str]:
         return [

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import errno
 import math
+import os
 import shutil
+import stat
+import threading
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import loops
 import pytest
@@ -15,8 +20,11 @@ from families import FAMILIES, Training, join
 from log_lines import warned
 from pool import Pool
 from ports import free_port
+from waiting import HANG
 
 from relaxc.errors import ExchangeError
+from relaxc.runtime.comm.process_groups import ProcessGroups
+from relaxc.runtime.detection.liveness import LivenessSocket
 
 SAVED, END = 9, 14
 """The save comes between two rounds, while the delayed results of some plans are in flight."""
@@ -188,6 +196,7 @@ def original(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> Path:
     lives(pool, 2, "exact", str(root / "18"), 0, 9)
     shutil.copytree(root / "18", root / "9")
     lives(pool, 2, "exact", str(root / "18"), 0, 18)
+    shutil.rmtree(min((root / "18").iterdir()))
     return root
 
 
@@ -196,36 +205,87 @@ def saved(original: Path, tmp_path: Path) -> Path:
     return Path(shutil.copytree(original, tmp_path / "saved"))
 
 
-def test_a_finished_checkpoint_replaces_the_older_one(saved: Path) -> None:
-    (checkpoint,) = (saved / "18").iterdir()
-    assert checkpoint.name.startswith("iteration-000000018-")
-    assert sorted(path.name for path in checkpoint.iterdir()) == ["finished", "worker-0-of-2", "worker-1-of-2"]
-
-
 @pytest.mark.parametrize("name", one_in(2, ["__0_0.distcp", "checksums.json", ".metadata"]))
-def test_a_changed_bit_is_refused_on_all_workers(pool: Pool, saved: Path, name: str) -> None:
-    (file,) = saved.glob(f"18/*/worker-1-of-2/{name}")
-    raw = bytearray(file.read_bytes())
-    raw[len(raw) // 3] ^= 1
-    file.write_bytes(raw)
-    for code, message in pool.run(resume, 2, str(saved / "18")):
-        assert code == "RX0702" and "worker-1-of-2" in message
+def test_a_changed_bit_is_never_loaded(pool: Pool, saved: Path, name: str) -> None:
+    """The run takes the files of another worker, then an older checkpoint, and then fails."""
+
+    def damage(pattern: str) -> list[tuple[int | str, str]]:
+        for file in saved.glob(f"18/{pattern}/{name}"):
+            raw = bytearray(file.read_bytes())
+            raw[len(raw) // 3] ^= 1
+            file.write_bytes(raw)
+        return pool.run(resume, 2, str(saved / "18"))
+
+    shutil.copytree(saved / "9", saved / "18", dirs_exist_ok=True)
+    (iteration, log), (other, _) = damage("*018-*/worker-1-of-2")
+    assert iteration == other == 18 and "worker-1-of-2" in log and "the state of rank 0 takes their place" in log
+    assert all(iteration == 9 and "so it is left out" in log for iteration, log in damage("*018-*/worker-0-of-2"))
+    assert [code for code, _ in damage("*009-*/*")] == ["RX0702"] * 2
 
 
-def test_files_of_different_steps_are_refused(pool: Pool, saved: Path) -> None:
+def test_a_host_with_the_files_of_an_earlier_step_gets_the_newest_state(pool: Pool, saved: Path) -> None:
     (saved / "18").rename(saved / "0")
     (saved / "9").rename(saved / "1")
-    for code, message in pool.run(resume, 2, f"{saved}/{{}}"):
-        assert code == "RX0703" and "worker-1-of-2 lacks files" in message and "and has iteration-000000009" in message
+    assert pool.run(resume, 2, f"{saved}/{{}}") == [(18, "")] * 2
 
 
-def test_a_save_that_was_interrupted_leaves_the_older_checkpoint(pool: Pool, saved: Path) -> None:
+@pytest.mark.parametrize("family", one_in(3, ["compressed", "streaming", "gossip"]))
+def test_hosts_that_have_swapped_their_ranks_resume_with_the_same_bits(pool: Pool, tmp_path: Path, family: str) -> None:
+    whole = lives(pool, 2, family, f"{tmp_path}/{{}}")
+    for old, new in ("02", "10", "21"):
+        (tmp_path / old).rename(tmp_path / new)
+    for (*_, expected), (_, first, weights) in zip(whole, lives(pool, 2, family, f"{tmp_path}/{{}}"), strict=True):
+        assert first == SAVED
+        loops.same(weights, expected)
+
+
+@pytest.mark.parametrize(("family", "workers"), pairs([name for name in FAMILIES if name != "gossip"], [2, 3]))
+def test_a_host_was_replaced(pool: Pool, tmp_path: Path, family: str, workers: int) -> None:
+    (*_, expected), _ = lives(pool, 2, family, f"{tmp_path}/{{}}")
+    shutil.rmtree(tmp_path / "0")
+    for _, first, weights in lives(pool, workers, family, f"{tmp_path}/{{}}"):
+        assert first == SAVED
+        loops.close(weights, expected, 0.2)
+
+
+def test_copies_of_a_lost_neighbour_are_refused(pool: Pool, tmp_path: Path) -> None:
+    lives(pool, 2, "gossip", f"{tmp_path}/{{}}", 0, SAVED)
+    shutil.rmtree(tmp_path / "0")
+    assert [code for code, _ in pool.run(resume, 2, f"{tmp_path}/{{}}", "gossip")] == ["RX0703"] * 2
+
+
+def test_an_interrupted_save_is_left_out_and_deleted_before_the_next_one(pool: Pool, saved: Path) -> None:
     (newer,) = (saved / "18").iterdir()
     (newer / "finished").unlink()
-    (newer / "worker-1-of-2").rename(newer / "worker-1-of-2.partial")
-    newer.rename(saved / "9" / newer.name)
+    (newer / "worker-1-of-2/checksums.json").unlink()
+    interrupted = newer.rename(saved / "9" / newer.name)
+    old = Path(shutil.copytree(interrupted, saved / "9/iteration-000000012-20200101T000000.000"))
     for iteration, log in pool.run(resume, 2, str(saved / "9")):
         assert iteration == 9 and "its save was interrupted" in log
+    assert interrupted.exists() and not old.exists()
+    assert pool.run(save, 2, str(saved / "9"), "disk") == ["RX0704"] * 2
+    assert not interrupted.exists()
+
+
+def test_a_save_that_lacks_only_its_mark_is_taken_and_kept(pool: Pool, saved: Path) -> None:
+    next(saved.glob("18/*/finished")).unlink()
+    assert pool.run(resume, 2, str(saved / "18")) == [(18, "")] * 2
+    pool.run(save, 2, str(saved / "18"))
+    assert list(saved.glob("18/*018-*/finished"))
+
+
+def with_a_loader(rank: int, _workers: int, folder: str) -> str:
+    training, loader = Training("exact"), torch.nn.Module()
+    loader.register_buffer("seed", torch.tensor(rank))
+    with logged() as lines:
+        training.relaxed.resume(folder, loader=loader, scheduler=training.scheduler)
+    training.relaxed.save(folder, loader=loader, scheduler=training.scheduler)
+    return "".join(lines)
+
+
+def test_more_workers_are_warned_of_an_object_that_differs(pool: Pool, tmp_path: Path) -> None:
+    first, second, third = (pool.run(with_a_loader, workers, str(tmp_path))[0] for workers in (2, 2, 3))
+    assert first == second == "" and "`loader` differs" in third and "scheduler" not in third
 
 
 @pytest.mark.parametrize("pattern", ["9/*", "9/*/finished"])
@@ -238,13 +298,15 @@ def test_a_checkpoint_of_another_plan_is_refused(pool: Pool, saved: Path) -> Non
 
 
 def save(rank: int, _workers: int, folder: str, fault: str = "") -> str:
-    training = Training("exact")
-    training.step(0, math.nan if fault == "nan" else 1.0)
+    training, average = Training("delayed" if fault == "in flight" else "exact"), torch.nn.Linear(1, 1)
+    training.step(0, math.nan if fault in {"nan", "in flight"} else 1.0)
+    average.bias.data.fill_(math.nan)
+    extra = {"average": average} if fault == "object" else {}
     if fault == "drift":
         training.model[0].weight.data += rank
     with warned() as lines:
         try:
-            training.relaxed.save(f"/proc/{folder}" if fault == "disk" and rank else folder)
+            training.relaxed.save(f"/proc/{folder}" if fault == "disk" and rank else folder, **extra)
         except ExchangeError as error:
             return error.code
     return "".join(lines)
@@ -255,7 +317,73 @@ def test_a_checkpoint_that_is_ahead_is_not_deleted(pool: Pool, saved: Path) -> N
     assert [iteration for iteration, _ in pool.run(resume, 2, str(saved / "9"))] == [9, 9]
 
 
-@pytest.mark.parametrize(("fault", "code"), [("nan", "RX0701"), ("drift", "RX0605"), ("disk", "RX0704")])
+@pytest.mark.parametrize(("fault", "code"), [("nan", "RX0701"), ("in flight", "RX0701"), ("object", "RX0701"), ("drift", "RX0605"), ("disk", "RX0704")])
 def test_a_bad_save_fails_on_all_workers(pool: Pool, tmp_path: Path, fault: str, code: str) -> None:
     assert pool.run(save, 2, str(tmp_path), fault) == [code] * 2
     assert not list(tmp_path.glob("*/finished"))
+
+
+def save_often(_rank: int, _workers: int, folder: str, options: dict[str, Any]) -> int:
+    """Save on a disk that can neither rename nor flush folders, as a mounted bucket."""
+
+    def refusing(function: Any) -> Any:
+        def call(path: Any, *arguments: Any) -> Any:
+            if stat.S_ISDIR(os.stat(path).st_mode):  # noqa: PTH116 - it may be a descriptor
+                raise OSError(errno.ENOTSUP, "not supported")
+            return function(path, *arguments)
+
+        return call
+
+    training = Training("exact")
+    with patch("os.rename", refusing(os.rename)), patch("os.fsync", refusing(os.fsync)):
+        for t in range(3):
+            training.step(t)
+            assert training.relaxed.save(folder, **options)
+        assert training.relaxed.save(folder, **options)
+    return training.relaxed.resume(folder)
+
+
+@pytest.mark.parametrize(("options", "kept"), [({}, [2, 3]), ({"keep": 1}, [3]), ({"keep": None}, [1, 2, 3])])
+def test_the_newest_checkpoints_are_kept(pool: Pool, tmp_path: Path, options: Any, kept: list[int]) -> None:
+    assert pool.run(save_often, 2, str(tmp_path), options) == [3, 3]
+    assert sorted(int(path.name.split("-")[1]) for path in tmp_path.iterdir()) == kept
+    assert sorted(path.name for path in max(tmp_path.iterdir()).iterdir()) == ["finished", "worker-0-of-2", "worker-1-of-2"]
+
+
+def test_a_url_is_written_through_fsspec(pool: Pool) -> None:
+    assert pool.run(save_often, 2, "memory://bucket/run", {}) == [3, 3]
+    assert not Path("memory:").exists()
+
+
+@pytest.mark.parametrize("url", ["unknown://bucket/run", Path("s3://bucket/run")])
+def test_a_url_is_never_taken_for_a_local_folder(pool: Pool, url: Any) -> None:
+    assert pool.run(save, 2, url) == ["RX0704"] * 2
+
+
+def save_slowly(rank: int, workers: int, folder: str, port: int) -> bool:
+    """The disk of rank 1 waits until this worker has told both the others and its liveness socket that it is busy."""
+    training = Training("exact", join(rank, workers, port) if port else None)
+    training.step(0)
+    fsync, gather, signs = os.fsync, ProcessGroups.gather, threading.Semaphore(0)
+    waits = [5] if training.rank else []
+
+    def slow(descriptor: int) -> None:
+        assert all(signs.acquire(timeout=HANG) for _ in range(waits.pop() if waits else 0))
+        fsync(descriptor)
+
+    def counted(groups: ProcessGroups, value: Any) -> list[Any]:
+        if record_event.called:
+            record_event.reset_mock()
+            signs.release()
+        return gather(groups, value)
+
+    with patch("os.fsync", slow), patch.object(LivenessSocket, "record_event") as record_event:  # noqa: SIM117
+        with patch.object(ProcessGroups, "gather", counted):
+            is_saved = training.relaxed.save(folder)
+    training.relaxed.detach()
+    return is_saved
+
+
+@pytest.mark.parametrize("has_membership", one_in(2, [True, False]))
+def test_a_worker_with_a_slow_disk_keeps_answering(pool: Pool, tmp_path: Path, has_membership: bool) -> None:
+    assert pool.run(save_slowly, 2, str(tmp_path), has_membership and free_port()) == [True, True]

@@ -43,7 +43,7 @@ def load(_rank: int, _workers: int, spec: str, path: Path) -> tuple[int, torch.T
 
 def test_a_file_has_no_frozen_weights(pool: Pool, tmp_path: Path) -> None:
     pool.run(train_and_save, 2, "dpsgd", tmp_path / "relaxc")
-    assert [file.stat().st_size < FROZEN_BYTES / 10 for file in tmp_path.iterdir()] == [True, True]
+    assert [file.stat().st_size < FROZEN_BYTES / 10 for file in tmp_path.rglob("*.distcp")] == [True, True]
 
 
 def test_workers_with_different_weights_get_their_own_back(pool: Pool, tmp_path: Path) -> None:
@@ -56,7 +56,7 @@ def test_workers_with_different_weights_get_their_own_back(pool: Pool, tmp_path:
 def test_another_number_of_workers_shares_the_newest_files(pool: Pool, tmp_path: Path) -> None:
     pool.run(train_and_save, 3, "quickstart", tmp_path / "relaxc")
     pool.run(train_and_save, 2, "quickstart", tmp_path / "relaxc")
-    assert sorted(file.name for file in tmp_path.iterdir()) == ["relaxc-0-of-2.pt", "relaxc-1-of-2.pt"]
+    assert sorted(file.name for file in tmp_path.glob("relaxc/*")) == ["worker-0-of-2", "worker-1-of-2"]
     assert [iterations for iterations, _ in pool.run(load, 3, "quickstart", tmp_path / "relaxc")] == [3, 3, 3]
 
 
@@ -66,7 +66,7 @@ def test_a_checkpoint_without_files_starts_the_plan_anew(pool: Pool, tmp_path: P
 
 def test_a_changed_bit_is_refused(pool: Pool, tmp_path: Path) -> None:
     (weight,) = pool.run(train_and_save, 1, "dpsgd", tmp_path / "relaxc")
-    raw = bytearray((file := tmp_path / "relaxc-0-of-1.pt").read_bytes())
+    raw = bytearray((file := tmp_path / "relaxc/worker-0-of-1/__0_0.distcp").read_bytes())
     raw[raw.index(weight.numpy().tobytes())] ^= 1
     file.write_bytes(raw)
     with pytest.raises(WorkerError, match="RX0702"):

@@ -434,3 +434,22 @@ def advice(rank: int, _workers: int, spec: str) -> list[str]:
 )
 def test_rank_0_says_once_what_the_script_leaves_undone(pool: Pool, spec: str, remedies: list[str]) -> None:
     assert pool.run(advice, 2, spec) == [remedies, []]
+
+
+def bytes_at_the_start(rank: int, _workers: int, is_wrapped: bool) -> int:
+    """All workers have the same frozen table. The head differs, and a buffer has its elements in another order."""
+    torch.manual_seed(rank)
+    bare = torch.nn.Sequential(torch.nn.Embedding.from_pretrained(torch.ones(4000, 128)), torch.nn.Linear(128, 2))
+    bare.register_buffer("order", torch.arange(4).roll(rank))
+    optimizer = torch.optim.SGD(bare[1].parameters(), lr=0.1)
+    model = wrap(bare, "allreduce") if is_wrapped else loops.plan("allreduce").attach(bare, optimizer)
+    sent = (model.relaxed if is_wrapped else model).stats()["bytes_sent"]
+    model.detach()
+    torch.manual_seed(0)
+    assert torch.equal(bare[1].weight, torch.nn.Linear(128, 2).weight) and bare.order.tolist() == [0, 1, 2, 3]
+    return sent
+
+
+@pytest.mark.parametrize("is_wrapped", [True, False])
+def test_only_tensors_that_differ_are_sent_at_the_start(pool: Pool, is_wrapped: bool) -> None:
+    assert max(pool.run(bytes_at_the_start, 2, is_wrapped)) < 4000 * 128

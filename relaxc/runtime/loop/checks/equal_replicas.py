@@ -17,7 +17,8 @@ from relaxc.runtime.comm.process_groups import CollectiveError
 from relaxc.runtime.loop.checks.loop_check import LoopCheck
 from relaxc.runtime.model.optimizer_groups import optimizer_settings
 from relaxc.runtime.setup.arguments import AttachOptions
-from relaxc.runtime.state.replica_values import checksums, combined, majority, replicated_values
+from relaxc.runtime.comm.averaging import checksums, combined
+from relaxc.runtime.state.replica_values import majority, replicated_values
 
 CHECKSUM_TAG = 16
 """No other message of the group `control` has this tag."""
@@ -125,7 +126,7 @@ class EqualReplicas(LoopCheck):
         facts = {
             "iteration": [f"iteration {iteration}"],
             "settings": optimizer_settings(self._optimizers),
-            "values": list(map(str, checksums(list(self._values.values())))),
+            "values": list(map(str, checksums(list(self._values.values())).tolist())),
         }
         totals = torch.full((groups.workers, 1), combined([facts]), dtype=torch.int64, device="cpu")
         peers = [rank for rank in range(groups.workers) if rank != groups.rank]

@@ -6,9 +6,11 @@ such values in each round would stop the progress of all workers, while their lo
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves
 
 from relaxc.errors import ExchangeError
 from relaxc.kinds import OperationKind, Shape, Stage
@@ -63,13 +65,9 @@ class FiniteValues:
         return _all([_is_bounded(weight) for weight in self._weights])
 
     def all_are_finite(self) -> bool:
-        states = (state for optimizer in self._training.optimizers for state in optimizer.state.values())
-        values = [value for state in states if isinstance(state, dict) for value in state.values()]
-        tensors = [local_part(value) for value in values if isinstance(value, torch.Tensor)]
-        tensors += [buffer for name, buffer in self._buffers() if name not in self._exempt]
-        return self.weights_are_finite() and _all(
-            [_has_finite_sum(tensor) for tensor in tensors if _is_summable(tensor)]
-        )
+        states = [list(optimizer.state.values()) for optimizer in self._training.optimizers]
+        buffers = [buffer for name, buffer in self._buffers() if name not in self._exempt]
+        return self.weights_are_finite() and _all([_has_finite_sum(t) for t in _summable([states, buffers])])
 
     def _buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
         buffers = ((name, local_part(buffer)) for name, buffer in self._training.model.named_buffers())
@@ -78,6 +76,23 @@ class FiniteValues:
 
 def _is_summable(tensor: torch.Tensor) -> bool:
     return is_plain(tensor) and tensor.is_floating_point() and tensor.element_size() > 1
+
+
+def plan_is_finite(state: Mapping[str, Any], training: TrainingObjects) -> bool:
+    """Whether the saved state of a plan is finite. A GradScaler expects overflows in the gradients that are in flight."""
+    is_scaled = training.scaler is not None and training.scaler.is_enabled()
+    values = [value for key, value in state.items() if not (is_scaled and key.startswith(("buffer/", "saved/")))]
+    return _all([_has_finite_sum(tensor) for tensor in _summable(values)])
+
+
+def has_nan(state: Any) -> bool:
+    """Whether a tensor in the state of a user's object has a NaN. Infinity is a usual value for the best loss so far."""
+    return not _all([~tensor.isnan().any() for tensor in _summable(state)])
+
+
+def _summable(state: Any) -> list[torch.Tensor]:
+    tensors = (local_part(leaf) for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor))
+    return list(filter(_is_summable, tensors))
 
 
 class DroppedRounds(LoopCheck):
