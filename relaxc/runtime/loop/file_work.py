@@ -67,7 +67,7 @@ def _run(action: Callable[[], T], future: Future[T], device: torch.device) -> No
         if device.type == "cuda":
             torch.cuda.set_device(device)  # a new thread would use GPU 0
         future.set_result(action())
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001 - the training thread raises it
         future.set_exception(error)
 
 

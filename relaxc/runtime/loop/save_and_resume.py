@@ -378,6 +378,6 @@ def _log_resume(found: Found, own_objects: Collection[str]) -> None:
         )  # fmt: skip
     for name in sorted(own_objects):
         logger.warning(
-            "`%s` differs between the workers, but the checkpoint doesn't have one state of it for each worker. Workers "
-            "may now read the same data or skip data: set its state anew after resume()", name,
+            "`%s` differs between the workers, but the checkpoint doesn't have one state of it for each worker. "
+            "Workers may now read the same data or skip data: set its state anew after resume()", name,
         )  # fmt: skip

@@ -111,7 +111,9 @@ def stored_checkpoints(folder: str) -> dict[str, StoredCheckpoint]:
             "RX0703", f"{folder} is a file or a single checkpoint, and not a folder of checkpoints",
             "pass the folder that has folders named iteration-*; to go back, move the newer ones out of it",
         )  # fmt: skip
-    return {name: stored_checkpoint(f"{folder}/{name}") for name in filter(CHECKPOINT_NAME.fullmatch, _names_in(folder))}
+    return {
+        name: stored_checkpoint(f"{folder}/{name}") for name in filter(CHECKPOINT_NAME.fullmatch, _names_in(folder))
+    }
 
 
 @contextmanager

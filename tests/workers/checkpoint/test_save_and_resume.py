@@ -317,7 +317,10 @@ def test_a_checkpoint_that_is_ahead_is_not_deleted(pool: Pool, saved: Path) -> N
     assert [iteration for iteration, _ in pool.run(resume, 2, str(saved / "9"))] == [9, 9]
 
 
-@pytest.mark.parametrize(("fault", "code"), [("nan", "RX0701"), ("in flight", "RX0701"), ("object", "RX0701"), ("drift", "RX0605"), ("disk", "RX0704")])
+@pytest.mark.parametrize(
+    ("fault", "code"),
+    [("nan", "RX0701"), ("in flight", "RX0701"), ("object", "RX0701"), ("drift", "RX0605"), ("disk", "RX0704")],
+)
 def test_a_bad_save_fails_on_all_workers(pool: Pool, tmp_path: Path, fault: str, code: str) -> None:
     assert pool.run(save, 2, str(tmp_path), fault) == [code] * 2
     assert not list(tmp_path.glob("*/finished"))
@@ -347,7 +350,11 @@ def save_often(_rank: int, _workers: int, folder: str, options: dict[str, Any]) 
 def test_the_newest_checkpoints_are_kept(pool: Pool, tmp_path: Path, options: Any, kept: list[int]) -> None:
     assert pool.run(save_often, 2, str(tmp_path), options) == [3, 3]
     assert sorted(int(path.name.split("-")[1]) for path in tmp_path.iterdir()) == kept
-    assert sorted(path.name for path in max(tmp_path.iterdir()).iterdir()) == ["finished", "worker-0-of-2", "worker-1-of-2"]
+    assert sorted(path.name for path in max(tmp_path.iterdir()).iterdir()) == [
+        "finished",
+        "worker-0-of-2",
+        "worker-1-of-2",
+    ]
 
 
 def test_a_url_is_written_through_fsspec(pool: Pool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import loops
@@ -71,6 +72,19 @@ def test_the_same_layout_resumes_with_the_same_bits(
 ) -> None:
     folder, expected = checkpoint
     for weights, wanted in zip(pool.run(resume, 4, folder, 2), expected, strict=True):
+        loops.same(weights, wanted)
+
+
+def resume_from_own_disk(rank: int, workers: int, folder: str) -> list[torch.Tensor]:
+    return resume(rank, workers, f"{folder}/{rank // 2}", 2)
+
+
+def test_a_replica_without_files_receives_its_state(
+    pool: Pool, checkpoint: tuple[str, list[list[torch.Tensor]]], tmp_path: Path
+) -> None:
+    folder, expected = checkpoint
+    shutil.copytree(folder, tmp_path / "1")
+    for weights, wanted in zip(pool.run(resume_from_own_disk, 4, str(tmp_path)), expected, strict=True):
         loops.same(weights, wanted)
 
 

@@ -13,11 +13,11 @@ import torch.distributed as dist
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.comm.averaging import checksums, combined
 from relaxc.runtime.comm.process_groups import CollectiveError
 from relaxc.runtime.loop.checks.loop_check import LoopCheck
 from relaxc.runtime.model.optimizer_groups import optimizer_settings
 from relaxc.runtime.setup.arguments import AttachOptions
-from relaxc.runtime.comm.averaging import checksums, combined
 from relaxc.runtime.state.replica_values import majority, replicated_values
 
 CHECKSUM_TAG = 16

@@ -79,14 +79,14 @@ def _is_summable(tensor: torch.Tensor) -> bool:
 
 
 def plan_is_finite(state: Mapping[str, Any], training: TrainingObjects) -> bool:
-    """Whether the saved state of a plan is finite. A GradScaler expects overflows in the gradients that are in flight."""
+    """Whether the saved state of a plan is finite. A GradScaler expects overflows in the results in flight."""
     is_scaled = training.scaler is not None and training.scaler.is_enabled()
     values = [value for key, value in state.items() if not (is_scaled and key.startswith(("buffer/", "saved/")))]
     return _all([_has_finite_sum(tensor) for tensor in _summable(values)])
 
 
 def has_nan(state: Any) -> bool:
-    """Whether a tensor in the state of a user's object has a NaN. Infinity is a usual value for the best loss so far."""
+    """Whether a tensor in the state of a user's object has a NaN. Infinity is usual for the best loss so far."""
     return not _all([~tensor.isnan().any() for tensor in _summable(state)])
 
 
