@@ -277,7 +277,7 @@ def test_a_save_that_lacks_only_its_mark_is_taken_and_kept(pool: Pool, saved: Pa
 def with_a_loader(rank: int, _workers: int, folder: str) -> str:
     training, loader = Training("exact"), torch.nn.Module()
     loader.register_buffer("seed", torch.tensor(rank))
-    with logged() as lines:
+    with warned() as lines:
         training.relaxed.resume(folder, loader=loader, scheduler=training.scheduler)
     training.relaxed.save(folder, loader=loader, scheduler=training.scheduler)
     return "".join(lines)
