@@ -1,4 +1,8 @@
-"""Worker processes that all tests of this folder share."""
+"""Fixtures for tests whose workers fail.
+
+No test here depends on the speed of the machine. All workers begin with timeouts that no test reaches. A test that needs
+a timeout shortens it when its workers train, and only until the fault has been noticed.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +11,13 @@ from member_runs import Run
 from worker_processes import WorkerProcesses
 
 
-@pytest.fixture(scope="session")
-def processes(tmp_path_factory):
-    started = WorkerProcesses(tmp_path_factory.mktemp("workers"))
+@pytest.fixture
+def processes(tmp_path):
+    started = WorkerProcesses(tmp_path)
     yield started
     started.close()
 
 
 @pytest.fixture
-def run(processes, tmp_path):
-    started = Run(processes, tmp_path)
-    yield started
-    processes.kill(started.workers + started.servers)
+def run(processes):
+    return Run(processes)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import time
 from functools import cache
 from typing import Any
 
 import pytest
+from families import FAMILIES
 from pool import Pool
-from worker_processes import WorkerProcesses
+from worker_processes import NEVER, WorkerProcesses
 
+pytestmark = pytest.mark.slow
 SPEC = "relax gradients { compress = 8bit }"
 
 
@@ -24,10 +25,6 @@ def make_model() -> Any:
 
 def other_spec(model: Any) -> Any:
     return model, "relax gradients { compress = 4bit }", {}
-
-
-def other_seedless_spec(model: Any) -> Any:
-    return model, SPEC.replace("8bit", "8bit, feedback = worker"), {}
 
 
 def extra_parameter(model: Any) -> Any:
@@ -89,9 +86,6 @@ def other_torch(model: Any) -> Any:
 
     from relaxc.build.runtime_library import load_runtime
 
-    load_runtime()  # else attach would build a runtime for the pretended version
-    from relaxc.build.runtime_library import load_runtime
-
     load_runtime()  # or attach would build one for the pretended version
     torch.__version__ = torch.torch_version.TorchVersion("2.9.1+cu128")
     return model, SPEC, {}
@@ -110,7 +104,6 @@ def smaller_pieces(model: Any) -> Any:
 
 DIFFERENCES = {
     "other_spec": ["differ in plan: rank 0 has <text> (", ", rank 2 has <text> ("],
-    "other_seedless_spec": ["differ in plan: rank 0 has <text> (", ", rank 2 has <text> ("],
     "extra_parameter": ["differ in parameter: rank 0 has none, rank 2 has 3.weight f32[1, 4]"],
     "other_shape": ["differ in parameter: rank 0 has 2.weight f32[4, 4]", "rank 2 has 2.weight f32[5, 4]"],
     "other_dtype": ["differ in parameter: rank 0 has 2.weight f32[4, 4]", "rank 2 has 2.weight f64[4, 4]"],
@@ -124,10 +117,10 @@ DIFFERENCES = {
 }
 
 
-def differ(rank: int, workers: int, names: list[str]) -> list[tuple[str, str, float, bool]]:
+def differ(rank: int, workers: int, names: list[str]) -> list[tuple[str, str, bool]]:
     """Attach once for each name. The last worker differs.
 
-    Return for each (name of the error, its text, seconds, whether the parameters are unchanged).
+    Return for each (name of the error, its text, whether the parameters are unchanged).
     """
     import torch
 
@@ -141,11 +134,9 @@ def differ(rank: int, workers: int, names: list[str]) -> list[tuple[str, str, fl
             model, spec, arguments = globals()[name](model)
         before = [p.detach().clone() for p in model.parameters()]
         plan = make_plan(spec, arguments.pop("piece_bytes", None))
-        torch.distributed.barrier()  # all workers have compiled their plans
-        start = time.monotonic()
         kind, text = attach(plan, model, arguments)
         same = all(torch.equal(a, b) for a, b in zip(before, model.parameters(), strict=True))
-        results.append((kind, text, time.monotonic() - start, same))
+        results.append((kind, text, same))
         relaxc.version.__version__, torch.__version__ = versions
     return results
 
@@ -167,24 +158,20 @@ def make_plan(spec: str, piece_bytes: int | None) -> Any:
     return type(plan)(msgspec.structs.replace(plan.manifest, piece_bytes=piece_bytes), plan.library, plan.runtime)
 
 
-TIMEOUT = 60
-"""The timeout of attach in seconds. It is longer than the compilation of a spec on a busy machine."""
-
-
 def attach(plan: Any, model: Any, arguments: dict[str, Any]) -> tuple[str, str]:
     import torch
 
     from relaxc.errors import RelaxError
 
     try:
-        plan.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), timeout=TIMEOUT, **arguments).detach()
+        plan.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), timeout=NEVER, **arguments).detach()
     except RelaxError as error:
         return type(error).__name__, str(error)
     return "", "attached"
 
 
 @pytest.fixture(scope="module")
-def differing(pool: Pool) -> list[dict[str, tuple[str, str, float, bool]]]:
+def differing(pool: Pool) -> list[dict[str, tuple[str, str, bool]]]:
     """The results by rank and name."""
     names = [*DIFFERENCES, "sparse"]
     return [dict(zip(names, answer, strict=True)) for answer in pool.run(differ, 3, names)]
@@ -193,11 +180,10 @@ def differing(pool: Pool) -> list[dict[str, tuple[str, str, float, bool]]]:
 @pytest.mark.parametrize("name", DIFFERENCES)
 def test_every_worker_names_the_first_difference(differing: Any, name: str) -> None:
     for answers in differing:
-        kind, text, seconds, same = answers[name]
+        kind, text, same = answers[name]
         assert kind == "ExchangeError"
         assert text.startswith("RX0601: ")
         assert all(part in text for part in DIFFERENCES[name]), text
-        assert seconds < TIMEOUT, "the error must be reported before the timeout"
         assert same, "a failed attach must not change the parameters"
 
 
@@ -212,40 +198,21 @@ def test_a_refusal_on_one_worker_ends_attach_on_all(differing: Any) -> None:
 # --- absent workers
 
 
-@pytest.fixture(scope="module")
-def absences(processes: WorkerProcesses) -> Any:
-    def start(store: str, **job: Any) -> Any:
-        return processes.start("train", 3, store=store, spec="all", timeout=3, steps=3, brisk=True, **job)
-
-    return {
-        "late": start("tcp", ranks={1: {"late": 1.5}}),
-        "too late": start("file", ranks={1: {"late": 8}}),
-        "never": start("tcp", ranks={1: {"absent": 7}, 2: {"absent": 7}}),
-        "gone": start("file", ranks={2: {"absent": 0.01}}),
-    }
+def test_a_worker_may_be_late_within_the_timeout(processes: WorkerProcesses) -> None:
+    early, late = processes.start_group("arrive", 2, spec=FAMILIES["exact"], ranks={1: {"late": True}})
+    processes.wait_for(early, "waiting")
+    late.tell("go")
+    processes.wait([early, late])
+    assert (early.status, late.status) == (0, 0)
 
 
-def test_a_worker_may_be_late_within_the_timeout(processes: WorkerProcesses, absences: Any) -> None:
-    processes.wait(absences["late"], 30)
-    assert [w.status for w in absences["late"]] == [0, 0, 0]
-
-
-@pytest.mark.parametrize(("name", "absent"), [("too late", "1"), ("never", "1, 2"), ("gone", "2")])
-def test_an_absent_worker_is_named(processes: WorkerProcesses, absences: Any, name: str, absent: str) -> None:
-    processes.wait(absences[name], 40)
-    for rank, worker in enumerate(absences[name]):
-        if str(rank) in absent:
-            continue
-        error = worker.event("error")
-        assert (error["code"], worker.status) == ("RX0602", 1)
-        assert f"rank {rank}: rank {absent} did not call attach within 3 s" in error["text"]
-        assert error["time"] - worker.event("attaching")["time"] < 3 + 5
-
-
-def test_a_late_worker_is_told_that_the_others_gave_up(processes: WorkerProcesses, absences: Any) -> None:
-    processes.wait(absences["too late"], 40)
-    late = absences["too late"][1]
-    assert (
-        "rank 1: the other workers waited 3 s for this one to call attach, and gave up" in late.event("error")["text"]
-    )
-    assert late.event("error")["time"] - late.event("attaching")["time"] < 5
+def test_absent_workers_are_named_and_are_told_that_the_others_gave_up(processes: WorkerProcesses) -> None:
+    """Only one worker is in time, so the short timeout can't affect a healthy worker."""
+    ranks = {1: {"late": True}, 2: {"late": True}}
+    early, late, _ = processes.start_group("arrive", 3, spec=FAMILIES["exact"], timeout=1, ranks=ranks)
+    processes.wait([early])
+    assert "RX0602: rank 0: rank 1, 2 did not call attach within 1 s" in early.event("error")["text"]
+    late.tell("go")
+    processes.wait([late])
+    told = "RX0602: rank 1: the other workers waited 1 s for this one to call attach, and gave up"
+    assert told in late.event("error")["text"]

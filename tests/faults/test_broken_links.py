@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from cases import one_in
-from member_runs import Run, last_step, logs
-from worker_processes import Worker
+from member_runs import SILENT, Run, last_step, logs
+from worker_processes import NEVER, Worker
 
 from relaxc.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
 
+pytestmark = pytest.mark.slow
 STORE_HOST = 4
 
 
@@ -22,7 +22,7 @@ class Network:
 
     def __init__(self, run: Run, hosts: Hosts) -> None:
         self.run, self.hosts = run, hosts
-        run.job |= {"spec": "none", "silent": 4}
+        run.job["spec"] = "exact"
         run.start_store(host=hosts.address(STORE_HOST), namespaces=hosts.namespaces[STORE_HOST])
 
     def start(self, host: int, interface: str = "eth0", **job: Any) -> Worker:
@@ -53,18 +53,19 @@ def network(run: Run) -> Iterator[Network]:
         pytest.skip(f"hosts cannot be made here: {error}")
 
 
-@pytest.mark.parametrize("rule", one_in(2, ["drop", "reject with tcp reset"]))
+@pytest.mark.parametrize("rule", ["drop", "reject with tcp reset"])
 def test_joiners_that_the_members_can_not_reach_end_alone(network: Network, run: Run, rule: str) -> None:
     """One joiner is behind a firewall or NAT that lets no connection in, and one listens on a loopback address."""
     healthy = [network.start(0), network.start(1)]
     run.until_members(*healthy)
     network.block([0, 1], 2, f"tcp flags & (syn | ack) == syn {rule}")
     hidden, loopback = network.start(2, may_end=True), network.start(3, "lo", may_end=True)
-    run.until(lambda: hidden.status and loopback.status)
     address = network.hosts.address(2)
+    with run.impatient(*healthy):
+        run.until(lambda: hidden.status and loopback.status)
+        run.until(lambda: f"/2 can't join: the members can't connect to it at {address}" in logs(*healthy))
     assert f"RX0652: the members of the run can't connect to this worker at {address}" in hidden.event("error")["text"]
     assert loopback.event("error")["code"] == "RX0720" and network.hosts.address(3) in loopback.stderr
-    assert f"/2 can't join: the members can't connect to it at {address}" in logs(*healthy)
     assert run.ends_with_equal_weights(*healthy)
     assert {step["view"] for step in healthy[0].events("step")} == {1}
 
@@ -81,11 +82,31 @@ def test_a_broken_link_excludes_one_worker_until_it_is_mended(
     hosts = [worker.job["host"] for worker in workers]
     network.block([hosts[rank] for rank in sources], hosts[target])
     healthy = [worker for worker in workers if worker is not workers[excluded]]
-    run.until_members(*healthy)
+    with run.impatient(*workers):
+        view = run.until_members(*healthy)
+        run.until(lambda: "can't join: the members can't connect to it" in logs(*healthy))
     assert re.search(rf"rank {excluded} on \S+ is lost: it has (had no link to rank|not answered)", logs(*healthy))
-    view = last_step(healthy[0])["view"]
-    run.until(lambda: "can't join: the members can't connect to it" in logs(*healthy))
     assert last_step(healthy[0])["view"] == view  # its attempts to join stop nobody
     network.mend(hosts[target])
     run.until_members(*workers)
     assert run.ends_with_equal_weights(*workers)
+
+
+def test_only_one_of_two_halves_that_reach_the_store_trains_on(network: Network, run: Run) -> None:
+    workers = [network.start(host, may_end=True) for host in range(4)]
+    run.until_members(*workers)
+    for host in range(4):
+        network.block([2, 3] if host < 2 else [0, 1], host)
+    with run.impatient(*workers):
+        run.until(lambda: any(last_step(worker)["workers"] == 2 for worker in workers))
+    halves = sorted([workers[:2], workers[2:]], key=lambda half: min(last_step(w)["workers"] for w in half))
+    training, cut_off = halves
+    run.until_members(*training)
+    with run.impatient(*training):
+        for worker in cut_off:
+            worker.tell("limits", {"silent": NEVER, "timeout": SILENT, "store_call": NEVER})
+        run.processes.wait(cut_off)
+    for worker in cut_off:
+        assert worker.event("error")["code"] == "RX0652"
+        assert last_step(worker)["workers"] > 2
+    assert run.ends_with_equal_weights(*training)

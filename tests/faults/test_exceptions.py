@@ -11,6 +11,9 @@ import pytest
 import torch
 from pool import Pool
 from torch import nn
+from worker_processes import NEVER
+
+pytestmark = pytest.mark.slow
 
 
 class Raising(torch.autograd.Function):
@@ -43,7 +46,7 @@ def goes_on(rank: int, workers: int, spec: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize("spec", [loops.EXACT, "relax gradients { compress = 8bit, feedback = both }"])
+@pytest.mark.parametrize("spec", [loops.EXACT, loops.CODED])
 def test_an_exception_before_the_first_exchange(pool: Pool, spec: str) -> None:
     pool.run(goes_on, 2, spec)
 
@@ -150,7 +153,7 @@ def on_one_worker(rank: int, workers: int) -> str:
     """Only rank 1 raises an error, after the exchange of its last layer has started. Return the error of rank 0."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(6, 600), nn.Linear(600, 600), nn.Linear(600, 3))
-    relaxed = loops.attach(loops.EXACT, model)
+    relaxed = loops.plan(loops.EXACT).attach(model, loops.sgd(model), timeout=NEVER)
     x, y = loops.batch(rank, 0)
     if rank == 1:
         with pytest.raises(ZeroDivisionError):
@@ -160,5 +163,5 @@ def on_one_worker(rank: int, workers: int) -> str:
 
 
 def test_an_exception_is_reported_to_the_other_workers_before_their_timeout(pool: Pool) -> None:
-    told, _ = pool.run(on_one_worker, 2, timeout=20)  # loops.attach gives them 30 seconds
+    told, _ = pool.run(on_one_worker, 2)
     assert "an exception interrupted backward() on rank 1" in told

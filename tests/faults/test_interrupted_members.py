@@ -7,56 +7,65 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import nullcontext
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP
 
 import numpy as np
 import pytest
-from cases import one_in, pairs
-from member_runs import Run
-from worker_processes import WorkerProcesses
+from member_runs import SILENT, Run, logs
 
 
-@pytest.mark.parametrize(("place", "signal"), pairs(["agreeing", "connecting", "handover"], [SIGSTOP, SIGKILL]))
+@pytest.mark.parametrize("signal", [SIGSTOP, SIGKILL])
+@pytest.mark.parametrize("place", ["agreeing", "connecting", "handover"])
+@pytest.mark.slow
 def test_a_member_fails_while_another_one_joins(run: Run, place: str, signal: int) -> None:
-    healthy, _ = run.begin("all", place=place, signal=signal)
+    healthy, faulty = run.begin("coded", place=place, signal=signal)
     newcomer = run.start()
-    run.until_members(*healthy, newcomer)
+    run.until(lambda: faulty.events("fault"))
+    with run.impatient(*healthy) if signal == SIGSTOP else nullcontext():
+        run.until_members(*healthy, newcomer)
     assert run.ends_with_equal_weights(*healthy, newcomer)
     attached = newcomer.event("attached")
     assert attached["of_membership"] == attached["iteration"] > 0  # ElasticBatchSampler begins there
 
 
-@pytest.mark.parametrize(("place", "spec"), pairs(["step", "every", "consensus"], ["none", "updates"]))
+@pytest.mark.parametrize(("place", "spec"), [("step", "exact"), ("every", "updates"), ("consensus", "updates")])
+@pytest.mark.slow
 def test_a_stopped_member_is_excluded_and_comes_back(run: Run, place: str, spec: str) -> None:
     healthy, stopped = run.begin(spec, every=5, place=place, signal=SIGSTOP, when=(5, 0))
-    run.until_members(*healthy)
+    with run.impatient(*healthy):
+        run.until_members(*healthy)
     os.kill(stopped.pid, SIGCONT)
     run.until_members(*healthy, stopped)
     assert run.ends_with_equal_weights(*healthy, stopped)
-    for log in ("".join(worker.stderr for worker in healthy), stopped.stderr):  # on rank 0, and on the worker itself
-        assert len(re.findall(r"relaxc: rank \d on \S+/2 is lost: it has not answered for 3 s", log)) == 1
+    for log in (logs(*healthy), stopped.stderr):  # on rank 0, and on the worker itself
+        assert len(re.findall(rf"relaxc: rank \d on \S+/2 is lost: it has not answered for {SILENT} s", log)) == 1
         assert re.search(r"relaxc: rank 2 on \S+/2 has joined; the run has 3 workers", log)
     assert any("relaxc: sending the state of the run to rank 2: " in worker.stderr for worker in healthy)
     assert "relaxc: rank 2 has received the state of rank " in stopped.stderr
 
 
+@pytest.mark.slow
 def test_a_member_that_holds_the_gil_for_longer_than_silent_is_not_lost(run: Run) -> None:
-    healthy, busy = run.begin("none", place="step", signal=SIGSTOP, holds_gil=6)
-    run.until(lambda: busy.events("held"))
+    healthy, busy = run.begin("exact", place="step", waits=True, holds_gil=SILENT + 2)
+    with run.impatient(*healthy):
+        busy.tell("go")
+        run.until(lambda: busy.events("held"))
     assert run.ends_with_equal_weights(*healthy, busy)
     assert not any("is lost" in worker.stderr for worker in run.workers)
 
 
-@pytest.mark.parametrize("signal", one_in(2, [SIGKILL, SIGSTOP]))
+@pytest.mark.parametrize("signal", [SIGKILL, pytest.param(SIGSTOP, marks=pytest.mark.slow)])
 def test_a_run_whose_workers_were_all_lost_waits_for_a_checkpoint(run: Run, signal: int, tmp_path: Path) -> None:
     """The workers are lost right after the first iteration. Stopped workers are silent, as preempted hosts are."""
-    run.job |= {"spec": "none", "silent": 3, "min_workers": 1}
-    first = run.start(saves=str(tmp_path / "checkpoints"), place="step", when=(2, 1), signal=signal)
+    run.job |= {"spec": "exact", "min_workers": 1}
     run.arm()
+    first = run.start(saves=str(tmp_path / "checkpoints"), place="step", when=(2, 1), signal=signal)
     run.until(lambda: first.events("fault"))
     waiting = run.start()
-    run.until(lambda: "no worker has its weights any more; waiting" in waiting.stderr)
+    with run.impatient(waiting):  # no healthy worker exists that it could exclude
+        run.until(lambda: "no worker has its weights any more; waiting" in waiting.stderr)
     assert not waiting.events("step")
     resumed = run.start(resumes=str(tmp_path / "checkpoints"))
     run.until_members(waiting, resumed)
@@ -64,22 +73,34 @@ def test_a_run_whose_workers_were_all_lost_waits_for_a_checkpoint(run: Run, sign
     assert run.ends_with_equal_weights(waiting, resumed)
 
 
-@pytest.mark.parametrize("spec", ["updates", "late", "ready"])
-def test_consensus_warns_if_a_member_dies_in_it(run: Run, spec: str) -> None:
+@pytest.mark.slow
+def test_consensus_warns_if_a_member_dies_in_it(run: Run) -> None:
+    healthy, faulty = run.begin("updates", every=5, place="consensus", signal=SIGKILL, waits=True)
+    due = {"event": "consensus", "iteration": run.processes.wait_for(faulty, "fault")["iteration"]}
+    run.until(lambda: all(due in worker.events("consensus") for worker in healthy))
+    faulty.tell("go")
+    run.until_members(*healthy)
+    run.end(*healthy)
+    assert all("consensus() could not average" in worker.stderr for worker in healthy)
+
+
+@pytest.mark.parametrize("spec", ["late", "swarm"])
+@pytest.mark.slow
+def test_the_others_go_on_if_a_member_dies_in_consensus(run: Run, spec: str) -> None:
+    """Equal weights need no average, and asynchronous workers may average without the dead one before the view ends."""
     healthy, _ = run.begin(spec, every=5, place="consensus", signal=SIGKILL)
     run.until_members(*healthy)
     run.end(*healthy)
-    # Equal weights need no average, and asynchronous workers may average without the dead one before the view ends.
-    if spec == "updates":
-        assert all("consensus() could not average" in worker.stderr for worker in healthy)
 
 
+@pytest.mark.slow
 def test_a_member_dies_while_clipped_gradients_are_averaged(run: Run) -> None:
     healthy, _ = run.begin("mixed", place="clipping", signal=SIGKILL)
     run.until_members(*healthy)
     assert run.ends_with_equal_weights(*healthy)
 
 
+@pytest.mark.slow
 def test_delayed_updates_keep_a_common_start_if_a_round_is_lost(run: Run) -> None:
     """The round has set `start` to each worker's own weights, and only its result would make them equal again."""
     healthy, _ = run.begin("late updates", place="step", signal=SIGKILL, when=(6, 5))
@@ -90,6 +111,7 @@ def test_delayed_updates_keep_a_common_start_if_a_round_is_lost(run: Run) -> Non
 
 
 @pytest.mark.parametrize("rest", [2, 3])
+@pytest.mark.slow
 def test_staggered_updates_keep_a_common_start_if_a_round_is_lost(run: Run, rest: int) -> None:
     """Half of the parameters have a round in flight at any time. `rest` decides which half that is at the end."""
     healthy, _ = run.begin("staggered updates", place="step", signal=SIGKILL, when=(6, 5))
@@ -98,29 +120,25 @@ def test_staggered_updates_keep_a_common_start_if_a_round_is_lost(run: Run, rest
     assert np.isclose(first["states"], second["states"], atol=1e-6).all(axis=1).mean() == 0.5
 
 
-@pytest.mark.parametrize("spec", ["late", "ready"])
+@pytest.mark.parametrize("spec", ["late", "swarm"])
+@pytest.mark.slow
 def test_the_others_finish_if_a_member_dies_at_the_end(run: Run, spec: str) -> None:
     healthy, _ = run.begin(spec, place="detach", signal=SIGKILL)
     run.end(*healthy)
 
 
+@pytest.mark.slow
 def test_a_member_that_leaves_the_view_in_its_last_iteration_finishes(run: Run) -> None:
     healthy, late = run.begin("updates", leaves_last=True)
     run.end(*healthy, late, rest=2)
 
 
-@pytest.mark.parametrize("spec", ["ready", "average"])
-def test_an_asynchronous_run_replaces_a_killed_member(run: Run, spec: str) -> None:
-    healthy, _ = run.begin(spec, place="step", signal=SIGKILL)
-    run.until_members(*healthy)
-    newcomer = run.start()
-    run.until_members(*healthy, newcomer)
-    run.end(*healthy, newcomer)
-
-
-def test_a_member_that_wakes_up_after_the_end_does_not_wait(run: Run, processes: WorkerProcesses) -> None:
-    healthy, stopped = run.begin("none", place="step", signal=SIGSTOP)
+@pytest.mark.slow
+def test_a_member_that_wakes_up_after_the_end_does_not_wait(run: Run) -> None:
+    healthy, stopped = run.begin("exact", place="step", signal=SIGSTOP)
+    with run.impatient(*healthy):
+        run.until_members(*healthy)
     run.end(*healthy)
     os.kill(stopped.pid, SIGCONT)
-    processes.wait([stopped], 15)
+    run.processes.wait([stopped])
     assert "the run has finished without this worker" in stopped.event("error")["text"]

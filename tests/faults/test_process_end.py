@@ -4,114 +4,82 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from typing import Any
 
 import pytest
-from cases import one_in
+from member_runs import SPECS
 from worker_processes import Worker, WorkerProcesses
 
-WAYS = ["leave it", "drop", "detach, destroy", "destroy, detach", "destroy"]
+pytestmark = pytest.mark.slow
+NO_ERRORS = ("relaxc: attached ", "relaxc: rank 0 has finished", "relaxc: rank 1 has finished")
+"""The beginnings of harmless lines. A slow worker may notice that the other one has finished."""
 
 
-def clean(worker: Worker, status: int = 0) -> None:
-    lines = [line for line in worker.stderr.splitlines() if not line.startswith("relaxc: attached ")]
+def check_end(worker: Worker, status: int = 0) -> None:
+    lines = [line for line in worker.stderr.splitlines() if not line.startswith(NO_ERRORS)]
     assert (worker.status, lines) == (status, [])
 
 
-@pytest.fixture(scope="module")
-def scenarios(processes: WorkerProcesses) -> dict[str, list[Worker]]:
-    def start(behaviour: str, workers: int, **job: Any) -> list[Worker]:
-        return processes.start(behaviour, workers, **{"spec": "all", **job})
-
-    started = {
-        f"interrupted {spec}": start("train", 2, spec=spec, timeout=100, steps=400, ranks={1: {"at": 3, "act": "stop"}})
-        for spec in ("none", "all")
-    }
-    started["interrupted at attach"] = start("train", 2, timeout=100, steps=3, ranks={1: {"absent": 6, "brisk": True}})
-    started["terminated"] = start("train", 2, timeout=100, steps=400, brisk=True, ranks={1: {"at": 3, "act": "stop"}})
-    started["dropped"] = start("drop_result", 2, brisk=True)
-    started["fork"] = start("fork", 2)
-    started["again"] = start("again", 2, stores=[processes.store("tcp"), processes.store("file")], times=6, brisk=True)
-    started["overlapping"] = start("overlapping", 3, brisk=True)
-    started["other timeout"] = start("other_timeout", 2, brisk=True)
-    return started
+def run_to_end(processes: WorkerProcesses, behaviour: str, count: int, spec: str = "coded", **job: Any) -> list[Worker]:
+    """Run workers, each of which must end with the status 0 and without a message."""
+    workers = processes.start_group(behaviour, count, spec=SPECS[spec], **job)
+    processes.wait(workers)
+    for worker in workers:
+        check_end(worker)
+    return workers
 
 
-@pytest.mark.parametrize("name", ["interrupted none", "interrupted all", "interrupted at attach"])
-def test_control_c_ends_a_wait_at_once(processes: WorkerProcesses, scenarios: Any, name: str) -> None:
-    worker, other = scenarios[name]
-    if name == "interrupted at attach":
-        processes.wait_for(worker, "attaching", 20)
-    else:
-        processes.wait_for(other, "act", 20)
-    time.sleep(1)  # by now it waits for the stopped one
-    assert worker.pid is not None
-    sent = time.monotonic()
+@pytest.mark.parametrize(("behaviour", "spec"), [("train", "exact"), ("train", "coded"), ("arrive", "coded")])
+def test_control_c_ends_a_wait(processes: WorkerProcesses, behaviour: str, spec: str) -> None:
+    """The other worker is stopped in the training, or does not come to attach."""
+    ranks = {1: {"act": "stop", "late": True}}
+    worker, _ = processes.start_group(behaviour, 2, spec=SPECS[spec], shuts_down=True, ranks=ranks)
+    processes.wait_for(worker, "waiting")
     os.kill(worker.pid, signal.SIGINT)
-    processes.wait([worker], 15)
-    assert worker.event("error")["kind"] == "KeyboardInterrupt"
-    assert worker.event("error")["time"] - sent < 2
-    assert worker.status in (-signal.SIGINT, 130, 1)
-    assert not worker.aborted()
+    processes.wait([worker])
+    assert (worker.event("error")["kind"], worker.status, worker.aborted()) == ("KeyboardInterrupt", 1, False)
 
 
-def test_sigterm_ends_a_wait(processes: WorkerProcesses, scenarios: Any) -> None:
-    worker, other = scenarios["terminated"]
-    processes.wait_for(other, "act", 20)
-    assert worker.pid is not None
+def test_sigterm_ends_a_wait(processes: WorkerProcesses) -> None:
+    worker, _ = processes.start_group("train", 2, spec=SPECS["coded"], ranks={1: {"act": "stop"}})
+    processes.wait_for(worker, "waiting")
     os.kill(worker.pid, signal.SIGTERM)
-    processes.wait([worker], 10)
-    clean(worker, -signal.SIGTERM)
+    processes.wait([worker])
+    check_end(worker, -signal.SIGTERM)
 
 
-def test_gradients_are_exchanged_if_the_result_of_attach_is_dropped(processes: WorkerProcesses, scenarios: Any) -> None:
-    processes.wait(scenarios["dropped"], 30)
-    left, right = (w.event("weights")["sum"] for w in scenarios["dropped"])
+def test_gradients_are_exchanged_if_the_result_of_attach_is_dropped(processes: WorkerProcesses) -> None:
+    left, right = (w.event("weights")["sum"] for w in run_to_end(processes, "drop_result", 2))
     assert left == right, "workers have different data, so only an exchange makes their weights equal"
 
 
-def test_children_of_a_training_process_end(processes: WorkerProcesses, scenarios: Any) -> None:
-    processes.wait(scenarios["fork"], 60)
-    for worker in scenarios["fork"]:
+def test_children_of_a_training_process_end(processes: WorkerProcesses) -> None:
+    for worker in run_to_end(processes, "fork", 2, shuts_down=True):
         assert worker.event("loaded")["values"] == [float(n) for n in range(8)]
         assert [e["status"] for e in worker.events("child")] == [7, 7]
-        clean(worker)
 
 
-def test_attach_and_detach_many_times(processes: WorkerProcesses, scenarios: Any) -> None:
-    processes.wait(scenarios["again"], 60)
-    for worker in scenarios["again"]:
-        clean(worker)
-        assert worker.event("threads")["ours"] == [], "detach ends its threads"
+def test_attach_and_detach_many_times_and_leave_no_thread(processes: WorkerProcesses) -> None:
+    run_to_end(processes, "again", 2, second_port=processes.serve().port)
 
 
-def test_groups_that_overlap(processes: WorkerProcesses, scenarios: Any) -> None:
-    processes.wait(scenarios["overlapping"], 30)
-    for worker in scenarios["overlapping"]:
-        clean(worker)
-    sums = [w.event("sums")["sums"] for w in scenarios["overlapping"]]
+def test_groups_that_overlap(processes: WorkerProcesses) -> None:
+    sums = [w.event("sums")["sums"] for w in run_to_end(processes, "overlapping", 3)]
     for ranks in ([0, 1], [1, 2], [0, 1, 2]):
         assert len({sums[rank][str(ranks)] for rank in ranks}) == 1
 
 
-def test_a_plan_has_its_own_timeout(processes: WorkerProcesses, scenarios: Any) -> None:
-    processes.wait(scenarios["other timeout"], 30)
-    for worker in scenarios["other timeout"]:
-        clean(worker)
+def test_a_plan_has_its_own_timeout(processes: WorkerProcesses) -> None:
+    run_to_end(processes, "other_timeout", 2)
 
 
-def test_every_way_to_end(processes: WorkerProcesses) -> None:
-    """The exit status is 0 and stderr empty. Each way is repeated, since a thread that outlives its memory crashes
-    rarely."""
-    specs = ("none", "all", "late")
-    workers = [
-        w
-        for count in one_in(2, (2, 1))
-        for way in WAYS
-        for w in processes.start("leave", count, spec=specs[WAYS.index(way) % 3], way=way)
-    ]
-    workers += [w for spec in one_in(4, specs * 3) for w in processes.start("leave", 1, spec=spec, way="leave it")]
-    processes.wait(workers, 120)
-    for worker in workers:
-        clean(worker)
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize(
+    ("way", "spec"),
+    [
+        ("leave it", "exact"), ("leave it", "coded"), ("leave it", "late"), ("drop", "coded"),
+        ("detach, destroy", "late"), ("destroy, detach", "exact"), ("destroy", "coded"),
+    ],
+)  # fmt: skip
+def test_every_way_to_end(processes: WorkerProcesses, way: str, spec: str, count: int) -> None:
+    run_to_end(processes, "leave", count, spec, way=way, shuts_down=True)

@@ -7,9 +7,12 @@ import re
 from signal import SIGKILL, SIGTERM
 
 import pytest
-from cases import one_in
 from member_runs import Run, last_step, logs
+from waiting import HANG
 
+pytestmark = pytest.mark.slow
+SAYS_GOODBYE = {"relaxc.runtime.membership.membership.EXIT_TIMEOUT": HANG}
+"""With these patches, a worker that ends takes as long as it needs to write its reason to the store."""
 DIFFERENCES = {
     "optimizer": "RX0601: this worker differs in optimizer: the run has Adam with groups of [6] parameters, the worker RAdam",
     "groups": "RX0601: this worker differs in optimizer: the run has Adam with groups of [6] parameters, the worker Adam",
@@ -20,23 +23,26 @@ DIFFERENCES = {
 
 
 def test_joiners_that_differ_end_alone_and_never_stop_the_run(run: Run) -> None:
-    run.job["spec"] = "none"
+    run.job["spec"] = "exact"
     healthy = [run.start(), run.start()]
     run.until_members(*healthy)
-    others = {text: run.start(may_end=True, differs=respect) for respect, text in DIFFERENCES.items()}
-    others["RX0601: this worker differs in plan"] = run.start(may_end=True, spec="late")
-    others["RX0653: min_workers is 3 here and 2 in the run"] = run.start(may_end=True, min_workers=3)
-    run.until(lambda: all(worker.status for worker in others.values()))
-    for text, worker in others.items():
-        assert text in worker.event("error")["text"]
+    jobs = {text: {"differs": respect} for respect, text in DIFFERENCES.items()}
+    jobs["RX0601: this worker differs in plan"] = {"spec": "late"}
+    jobs["RX0653: min_workers is 3 here and 2 in the run"] = {"min_workers": 3}
+    for text, job in jobs.items():
+        joiner = run.start(may_end=True, patches=SAYS_GOODBYE, **job)
+        run.processes.wait([joiner])
+        assert text in joiner.event("error")["text"]
     run.until(lambda: re.search(r"/\d can't join: it has ended with RX06", logs(*healthy)))
     assert run.ends_with_equal_weights(*healthy)
     assert {step["view"] for step in healthy[0].events("step")} == {1}
 
 
 def test_a_worker_that_differs_ends_alone_even_if_it_comes_first(run: Run) -> None:
-    run.job["spec"] = "none"
-    odd, first = run.start(may_end=True, differs="optimizer"), run.start()
+    run.job["spec"] = "exact"
+    odd = run.start(may_end=True, differs="optimizer")
+    run.until(lambda: run.store.check(["relaxc//log/0"]))
+    first = run.start()
     run.until(lambda: "this worker can't begin a run with" in first.stderr)
     second = run.start()
     run.until_members(first, second)
@@ -44,10 +50,10 @@ def test_a_worker_that_differs_ends_alone_even_if_it_comes_first(run: Run) -> No
     assert odd.event("error")["code"] == "RX0601"
 
 
-@pytest.mark.parametrize("what", one_in(2, ["shapes", "bytes", "large object", "large tensor"]))
+@pytest.mark.parametrize("what", ["shapes", "bytes", "large object", "large tensor"])
 def test_a_malformed_or_oversized_state_ends_nobody(run: Run, what: str) -> None:
     """The newcomer refuses it, and gets the state in the next view."""
-    run.job |= {"spec": "none", "min_workers": 1}
+    run.job |= {"spec": "exact", "min_workers": 1}
     donor = run.start(sends=what)
     run.until_members(donor)
     run.arm()
@@ -57,35 +63,50 @@ def test_a_malformed_or_oversized_state_ends_nobody(run: Run, what: str) -> None
     assert run.ends_with_equal_weights(donor, newcomer)
 
 
-@pytest.mark.parametrize("spec", one_in(2, ["none", "ring weights", "updates", "ready"]))
+@pytest.mark.parametrize("spec", ["exact", "swarm"])
 def test_a_member_that_hangs_is_excluded_after_one_timeout_and_ends(run: Run, spec: str) -> None:
-    run.job |= {"silent": 3, "timeout": 8, "min_workers": 1}
-    healthy, hanging = run.begin(spec, place="step", hangs=True, may_end=True)
-    run.until(lambda: hanging.status)
+    run.job |= {"spec": spec, "min_workers": 1}
+    healthy, hanging = [run.start(), run.start()], run.start(place="step", hangs=True, may_end=True)
+    run.until_members(*healthy, hanging)
+    run.limit(*healthy, timeout=6)
+    run.arm()
     run.until_members(*healthy)
+    run.limit(*healthy)
+    hanging.tell("limits", {"silent": 1, "timeout": 6, "store_call": HANG})
+    run.until(lambda: hanging.status)
     run.end(*healthy)
-    assert "/2 is lost: it hangs, without a forward pass or a step for 8 s" in logs(*healthy)
+    assert "/2 is lost: it hangs, without a forward pass or a step for 6 s" in logs(*healthy)
     assert hanging.status in (-SIGTERM, -SIGKILL) and "time.sleep(1000)" in hanging.stderr
 
 
-@pytest.mark.parametrize("spec", ["none", *one_in(3, ["updates", "ready", "late", "choco", "late updates", "all"])])
+@pytest.mark.parametrize("spec", ["exact", "swarm", "late", "choco", "late updates"])
 def test_a_member_leaves_with_detach(run: Run, spec: str) -> None:
     """`silent` and `timeout` are longer than the test, so nobody waits for either."""
-    healthy, leaver = run.begin(spec, place="step", detaches=True)
+    healthy, leaver = run.begin(spec, place="step", detaches=True, patches=SAYS_GOODBYE)
     run.until(lambda: leaver.status == 0)
     run.until_members(*healthy)
     run.end(*healthy)
     assert "/2 has left the run" in logs(*healthy) and "is lost" not in logs(*healthy, leaver)
 
 
-@pytest.mark.parametrize("spec", ["none", *one_in(3, ["updates", "ready", "late"])])
+@pytest.mark.parametrize("spec", ["exact", "updates", "swarm"])
 def test_after_sigterm_a_member_leaves_between_two_iterations(run: Run, spec: str) -> None:
-    """After a kill the others would leave an iteration out."""
-    run.job["pause"] = 0.2
-    healthy, leaver = run.begin(spec, may_end=True)
+    """After a kill the others would leave an iteration out.
+
+    The product gives the others some time to read the announcement and to finish the last iteration, but does not wait
+    for them. With the exact spec, the workers therefore pause at both places.
+    """
+    run.job["pauses_for_leave"] = spec == "exact"
+    healthy, leaver = run.begin(spec, may_end=True, patches=SAYS_GOODBYE)
     left_out = [last_step(worker)["left_out"] for worker in healthy]
     os.kill(leaver.pid, SIGTERM)
+    if spec == "exact":
+        for event, answer in (("announced", "go"), ("last iteration", "leave")):
+            for worker in run.workers:
+                run.processes.wait_for(worker, event)
+            for worker in run.workers:
+                worker.tell(answer)
     run.until(lambda: leaver.status == -SIGTERM)
     run.until_members(*healthy)
     assert "/2 has left the run" in logs(*healthy) and "is lost" not in logs(*healthy, leaver)
-    assert spec == "ready" or [last_step(worker)["left_out"] for worker in healthy] == left_out
+    assert spec != "exact" or [last_step(worker)["left_out"] for worker in healthy] == left_out

@@ -7,15 +7,16 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from ports import free_port
-from worker_processes import scaled_timeout
+from waiting import HANG, until
+from worker_processes import exists
 
+pytestmark = pytest.mark.slow
 PROGRAM = Path(__file__).parent / "programs" / "elastic.py"
 
 
@@ -45,14 +46,10 @@ def running(what: str, folder: Path, *options: str) -> Iterator[subprocess.Popen
 
 
 def interrupt(process: subprocess.Popen[str], folder: Path) -> str:
-    """Send Ctrl-C as soon as a worker waits. Return the standard error of torchrun."""
-    end = time.monotonic() + scaled_timeout(60)
-    while not (folder / "waiting").exists():
-        assert time.monotonic() < end and process.poll() is None
-        time.sleep(0.1)
-    time.sleep(1)
+    """Send Ctrl-C as soon as the workers wait. Return the standard error of torchrun."""
+    until(lambda: len(list(folder.glob("waiting.*"))) == 2 or process.poll() is not None)
     os.killpg(process.pid, signal.SIGINT)  # as a terminal does
-    return process.communicate(timeout=scaled_timeout(30))[1]
+    return process.communicate(timeout=HANG)[1]
 
 
 def test_control_c_leaves_no_process(tmp_path: Path) -> None:
@@ -61,13 +58,12 @@ def test_control_c_leaves_no_process(tmp_path: Path) -> None:
     assert "terminate called" not in said
     pids = [int(path.read_text()) for path in tmp_path.glob("attached.*")]
     assert len(pids) == 2
-    assert not [pid for pid in pids if Path(f"/proc/{pid}").exists()]
+    assert not [pid for pid in pids if exists(pid)]
 
 
-@pytest.mark.slow  # test_process_end.py attaches repeatedly on one store, too
 def test_the_second_attempt_trains(tmp_path: Path) -> None:
     with running("die", tmp_path, "--max-restarts=1") as process:
-        _, said = process.communicate(timeout=scaled_timeout(90))
+        _, said = process.communicate(timeout=HANG)
     assert process.returncode == 0, said
     assert "terminate called" not in said
     assert sorted(p.name for p in tmp_path.glob("done.*")) == ["done.1.0", "done.1.1"]

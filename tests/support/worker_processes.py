@@ -1,32 +1,30 @@
-"""Workers that tests may kill: processes that are forked from one that has imported torch.
+"""Workers that tests may kill or stop. Each runs a function of tests/faults/programs/behaviours.py.
 
-`WorkerProcesses.start` returns at once, so that scenarios that mostly wait can wait side by side.
+The workers are forked from the fork server of the pool, which has imported torch. A worker writes events to its log,
+and a test waits for these events. A worker in turn can wait until the test tells it to go on.
 """
 
 from __future__ import annotations
 
-import contextlib
-import itertools
+import functools
+import importlib
 import json
 import os
-import queue
 import signal
-import subprocess
 import sys
-import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+from pool import FORK_SERVER
 from ports import free_port
+from waiting import HANG
 
-PROGRAM = Path(__file__).parents[1] / "faults" / "programs" / "fork_server.py"
-
-
-def scaled_timeout(seconds: float) -> float:
-    """The time limit for something that takes `seconds` on an idle machine. It stays below pytest's limit."""
-    return min(4 * seconds, 240)
+T = TypeVar("T")
+PROGRAMS = Path(__file__).parents[1] / "faults" / "programs"
+NEVER = 1000
+"""A timeout in seconds that no test reaches. A wait that only this timeout would end fails its test."""
 
 
 def exists(pid: int) -> bool:
@@ -41,13 +39,41 @@ def exists(pid: int) -> bool:
     return True
 
 
-class Worker:
-    """A worker process. `pid` and `status` are None until they are known."""
+@functools.cache
+def plan_of(spec: str) -> Any:
+    """Compile a spec. The plan has small buckets, so that a small model has several."""
+    import loops
+    import msgspec
 
-    def __init__(self, log: Path, job: dict[str, Any]) -> None:
-        self.log, self.job = log, job
-        self.pid: int | None = None
-        self.status: int | None = None
+    plan = loops.plan(spec)
+    sizes = {"first_bucket_bytes": 2000, "bucket_bytes": 8000, "coded_bucket_bytes": 8000}
+    return type(plan)(msgspec.structs.replace(plan.manifest, **sizes), plan.library, plan.runtime)
+
+
+def _run_worker(job: dict[str, Any]) -> None:
+    for descriptor, suffix in ((1, "out"), (2, "err")):
+        os.dup2(os.open(f"{job['log']}.{suffix}", os.O_WRONLY | os.O_CREAT, 0o600), descriptor)
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # SIGINT is ignored if pytest runs in the background
+    sys.path.insert(0, str(PROGRAMS))
+    importlib.import_module("behaviours").run(job)
+
+
+class Worker:
+    """A worker process, which starts at once."""
+
+    def __init__(self, job: dict[str, Any]) -> None:
+        self.log, self.job = Path(job["log"]), job
+        self.log.touch()
+        self._events: list[dict[str, Any]] = []
+        self._bytes_read = 0
+        self._process = FORK_SERVER.Process(target=_run_worker, args=(job,))
+        self._process.start()
+        self.pid: int = self._process.pid
+
+    @property
+    def status(self) -> int | None:
+        """The exit status, or None if the worker has not ended. -N means that signal N has killed it."""
+        return self._process.exitcode
 
     @property
     def stderr(self) -> str:
@@ -55,103 +81,89 @@ class Worker:
         return path.read_text() if path.exists() else ""
 
     def events(self, kind: str) -> list[dict[str, Any]]:
-        text = self.log.read_text() if self.log.exists() else ""
-        lines = text[: text.rfind("\n") + 1].splitlines()  # the last one may be half written
-        return [e for e in map(json.loads, lines) if e["event"] == kind]
+        new = self.log.read_bytes()[self._bytes_read :]
+        complete = new[: new.rfind(b"\n") + 1]  # the last line may be half written
+        self._bytes_read += len(complete)
+        self._events += map(json.loads, complete.splitlines())
+        return [event for event in self._events if event["event"] == kind]
 
     def event(self, kind: str) -> dict[str, Any]:
         found = self.events(kind)
-        assert found, f"no {kind} in {self.log}; status {self.status}; stderr:\n{self.stderr}"
+        assert found, f"no {kind} in {self.describe()}"
         return found[0]
 
-    def describe_hang(self) -> str:
-        last_events = self.log.read_text().splitlines()[-5:] if self.log.exists() else []
-        return "\n".join([f"{self.log} hangs after these events:", *last_events, self.stderr])
+    def tell(self, name: str, value: Any = True) -> None:
+        """Give the worker a value, which it reads with `log.told(name)` or waits for with `log.wait_for(name)`."""
+        new = Path(f"{self.log}.new")
+        new.write_text(json.dumps(value))
+        new.replace(f"{self.log}.{name}")
+
+    def describe(self) -> str:
+        last_events = self.log.read_text().splitlines()[-3:]
+        return "\n".join([f"{self.log}, status {self.status}:", *last_events, self.stderr])
 
     def aborted(self) -> bool:
         return self.status in (-signal.SIGABRT, -signal.SIGSEGV) or "terminate called" in self.stderr
 
+    def kill(self) -> None:
+        """Kill the worker, and wait until it has ended."""
+        self._process.kill()
+        self._process.join()
+
 
 class WorkerProcesses:
-    def __init__(self, folder: Path) -> None:
-        self._folder, self._count = folder, itertools.count()
-        environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-        self._process = subprocess.Popen(
-            [sys.executable, "-u", str(PROGRAM)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            env=environment,
-        )
-        self._workers: dict[str, Worker] = {}
-        self._said: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
-        threading.Thread(target=self._read, daemon=True).start()
+    """The workers of one test."""
 
-    def start(
-        self, behaviour: str, workers: int, *, store: str = "file", ranks: dict[int, Any] | None = None, **job: Any
-    ) -> list[Worker]:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._workers: list[Worker] = []
+        self._stores: list[Any] = []
+
+    def start(self, behaviour: str, workers: int, *, ranks: dict[int, Any] | None = None, **job: Any) -> list[Worker]:
         """Start workers and return them by rank.
 
-        `job` has the settings of all workers, `ranks[r]` further settings of worker r. `store` is "file" or "tcp".
+        `job` has the settings of all workers, `ranks[r]` further settings of worker r. The text in `spec` is compiled
+        here, before any worker can wait for another one.
         """
-        number = next(self._count)
-        where = self.store(store)
-        jobs = [
-            {"behaviour": behaviour, "workers": workers, "rank": rank, "store": where,
-             "log": str(self._folder / f"{number}.{rank}"), **job, **(ranks or {}).get(rank, {})}
-            for rank in range(workers)
-        ]  # fmt: skip
-        started = [Worker(Path(j["log"]), j) for j in jobs]
-        self._workers.update({str(w.log): w for w in started})
-        assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps(jobs) + "\n")
-        self._process.stdin.flush()
-        return started
+        logs = [str(self.folder / f"worker{len(self._workers) + rank}") for rank in range(workers)]
+        job |= {"behaviour": behaviour, "workers": workers, "logs": logs}
+        if "spec" in job:
+            job["plan"] = plan_of(job["spec"])
+        for rank, log in enumerate(logs):
+            self._workers.append(Worker({**job, "rank": rank, "log": log, **(ranks or {}).get(rank, {})}))
+        return self._workers[-workers:]
 
-    def store(self, kind: str) -> str:
-        if kind == "tcp":
-            return f"tcp://127.0.0.1:{free_port()}"
-        return f"file://{self._folder / f'store{next(self._count)}'}"
+    def start_group(self, behaviour: str, workers: int, *, rank_0_hosts: bool = False, **job: Any) -> list[Worker]:
+        """Start the workers of a process group. Their store is in this process, unless `rank_0_hosts` it."""
+        port = free_port() if rank_0_hosts else self.serve().port
+        return self.start(behaviour, workers, port=port, rank_0_hosts=rank_0_hosts, **job)
 
-    def wait(self, workers: list[Worker], seconds: float) -> None:
-        """Wait until all workers have ended, and fail after the time limit. A stopped worker does not end."""
-        end = time.monotonic() + scaled_timeout(seconds)
-        while any(w.status is None for w in workers):
-            assert time.monotonic() < end, "\n".join(w.describe_hang() for w in workers if w.status is None)
-            self.look(0.1)
+    def serve(self) -> Any:
+        """Return a new TCPStore. A FileStore would block all workers if a stopped worker held its lock."""
+        from relaxc.runtime.membership.store import serve
 
-    def look(self, seconds: float) -> None:
-        """Wait for news of a process for at most `seconds`."""
-        try:
-            said = self._said.get(timeout=seconds)
-        except queue.Empty:
-            return
-        worker = self._workers[said["log"]]
-        worker.pid, worker.status = said.get("pid", worker.pid), said.get("status", worker.status)
+        self._stores.append(serve(0))
+        return self._stores[-1]
 
-    def wait_for(self, worker: Worker, event: str, seconds: float) -> dict[str, Any]:
-        end = time.monotonic() + scaled_timeout(seconds)
-        while not worker.events(event):
-            assert time.monotonic() < end and worker.status is None, f"no {event}; {worker.status}\n{worker.stderr}"
-            self.look(0.02)
-        return worker.event(event)
+    def until(self, condition: Callable[[], T], in_order: Callable[[], bool] = lambda: True) -> T:
+        """Return the first result of `condition` that is true. Fail as soon as `in_order()` is false."""
+        end = time.monotonic() + HANG / 2  # before pytest's own limit, so that the failure describes the workers
+        while True:
+            may_go_on = in_order() and time.monotonic() < end
+            if result := condition():
+                return result
+            assert may_go_on, "\n".join(worker.describe() for worker in self._workers)
+            time.sleep(0.05)
 
-    def _read(self) -> None:
-        assert self._process.stdout is not None
-        for line in self._process.stdout:
-            self._said.put(json.loads(line))
-
-    def kill(self, workers: Iterable[Worker]) -> None:
+    def wait(self, workers: Iterable[Worker]) -> None:
+        """Wait until the workers have ended. A stopped worker does not end."""
         for worker in workers:
-            if worker.pid is not None and worker.status is None:
-                with contextlib.suppress(ProcessLookupError):  # it ended just now
-                    os.kill(worker.pid, signal.SIGKILL)
+            self.until(lambda worker=worker: worker.status is not None)
+
+    def wait_for(self, worker: Worker, event: str) -> dict[str, Any]:
+        return self.until(lambda: worker.events(event), lambda: worker.status is None)[0]
 
     def close(self) -> None:
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-        self.kill(self._workers.values())
-        try:
-            self._process.wait(10)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
+        for worker in self._workers:
+            worker.kill()
+        self._stores.clear()

@@ -1,4 +1,4 @@
-"""Behaviours of the workers of a failure test. Each writes a log: lines of JSON with the monotonic time."""
+"""The behaviours of the workers that worker_processes.py starts. Each gets its `job` and its `log`."""
 
 import atexit
 import contextlib
@@ -6,7 +6,6 @@ import ctypes
 import gc
 import hashlib
 import itertools
-import json
 import multiprocessing
 import os
 import signal
@@ -15,79 +14,50 @@ import sys
 import time
 import traceback
 import warnings
+import weakref
 import zlib
 from pathlib import Path
 
-os.environ.setdefault("OMP_NUM_THREADS", "1")
-sys.path.append(str(Path(__file__).parents[2] / "support"))
-warnings.filterwarnings("ignore", message=".*fork.*", category=DeprecationWarning)  # forking is what is tested
+import control
+import torch
+import torch.distributed as dist
+from interrupted import member  # noqa: F401 - a behaviour
+from paced import paced  # noqa: F401 - a behaviour
+from sharded_member import shard  # noqa: F401 - a behaviour
+from torch import nn
+from waiting import until
+from worker_processes import NEVER
 
-import msgspec  # noqa: E402
-import quick_kernels  # noqa: E402
-import torch  # noqa: E402
-import torch.distributed as dist  # noqa: E402
-from interrupted import interrupted  # noqa: E402
-from paced import paced  # noqa: E402, F401 - a behaviour
-from sharded_member import train_shard  # noqa: E402
-from torch import nn  # noqa: E402
-
-import relaxc  # noqa: E402
-from relaxc.build.runtime_library import load_runtime  # noqa: E402
-from relaxc.hosts import in_host  # noqa: E402
-from relaxc.runtime.comm import failure, process_groups  # noqa: E402
-from relaxc.runtime.membership import agreement  # noqa: E402
-from relaxc.runtime.membership.store import serve  # noqa: E402
-
-torch.set_num_threads(1)
-load_runtime()
-quick_kernels.use(quick_kernels.QUICK)
-failure.POLL_INTERVAL, failure.REPORT_TIMEOUT = 0.2, 3.0  # so that tests wait less than users
-
-SPECS = {
-    "none": "relax gradients { }",
-    "all": "relax gradients { compress = 8bit, feedback = both }",
-    "late": "relax gradients { compress = 8bit, delay = 1, compensate = none }",
-    "mix": "relax weights { topology = ring }",
-    "hypercube": "relax weights { topology = hypercube }",
-    "rarely": "relax updates { every = 100 }",
-    "late updates": "relax updates { every = 6, delay = 2 }",
-    "staggered updates": "relax with late_updates",
-    "updates": "relax updates { every = 4, compress = 8bit }",
-    "momentum": "relax momentum { warmup = 4, eps = 1 }",  # with a small eps, so short a warm-up can diverge
-    "mixed": "relax gradients for ndim < 2\nrelax updates { every = 4 }",
-    "choco": "relax weights { topology = ring, compress = 8bit }",
-    "ready": "relax weights { topology = ready_pairs(complete), delay = async }",
-    "pairs": "relax weights { topology = random_pairs, delay = async }",
-    "ring weights": "relax weights { topology = ring, delay = async }",
-    "8 bits": (Path(__file__).parents[3] / "specs" / "swarm_8bit.relax").read_text(),
-    "adpsgd": (Path(__file__).parents[3] / "specs" / "adpsgd.relax").read_text(),
-    "average": """algorithm average {
-  step
-  let own = weight
-  let center = mean(weight)
-  after async { weight += center - own }
-}
-relax with average""",
-}
-PLANS = {name: relaxc.compile(text) for name, text in SPECS.items()}
+from relaxc.hosts import in_host
+from relaxc.runtime.comm import process_groups
+from relaxc.runtime.membership.store import serve
 
 
-class Log:
-    def __init__(self, path):
-        self.path = Path(path)
+def run(job):
+    """Run a behaviour, and end the process. The interpreter's own shutdown takes a second, so it needs `shuts_down`."""
+    log, status = control.Log(job["log"]), 0
+    torch.set_num_threads(1)
+    control.patch(job.get("patches", {}))
+    try:
+        globals()[job["behaviour"]](job, log)
+    except BaseException as error:  # noqa: BLE001 - as the interpreter does
+        log("error", kind=type(error).__name__, code=getattr(error, "code", ""), text=str(error))
+        traceback.print_exc()
+        sys.last_value, status = error, 1
+    skip_operator_cleanup()
+    if job.get("shuts_down"):
+        atexit.unregister(gc.freeze)  # see sitecustomize.py: this worker must free its objects at exit
+        ctypes.pythonapi.Py_Exit(status)  # multiprocessing would call os._exit
+    atexit._run_exitfuncs()
+    sys.stderr.flush()
+    os._exit(status)
 
-    def __call__(self, event, **more):
-        with self.path.open("a") as file:
-            file.write(json.dumps({"event": event, "time": time.monotonic(), **more}) + "\n")
 
-
-def make_plan(job):
-    """A plan with small buckets, so that a small model has several."""
-    plan = PLANS[job["spec"]]
-    manifest = msgspec.structs.replace(
-        plan.manifest, first_bucket_bytes=2000, bucket_bytes=8000, coded_bucket_bytes=8000
-    )
-    return type(plan)(manifest, plan.library, plan.runtime)
+def skip_operator_cleanup():
+    """Skip torch's operator cleanup at exit. The cleanup takes longer than most workers spend training."""
+    for finalizer, entry in list(weakref.finalize._registry.items()):
+        if getattr(entry.func, "__module__", None) == "torch.library":
+            finalizer.atexit = False
 
 
 def make_model():
@@ -96,42 +66,17 @@ def make_model():
 
 
 def join(job):
-    if job["workers"] > 1 or job.get("store"):
-        dist.init_process_group("gloo", init_method=job["store"], rank=job["rank"], world_size=job["workers"])
+    """Make the default process group, and return its store."""
+    store = dist.TCPStore("127.0.0.1", job["port"], is_master=job["rank_0_hosts"] and job["rank"] == 0)
+    dist.init_process_group("gloo", store=store, rank=job["rank"], world_size=job["workers"])
+    return store
 
 
-def run(job):
-    """Run a behaviour as a program would, with a log. `brisk` skips the interpreter's own shutdown, which takes a
-    second."""
-    log = Log(job["log"])
-    failure.REPORT_TIMEOUT = job.get("report_timeout", failure.REPORT_TIMEOUT)
-    agreement.RETURN_TIME = job.get("return_time", 0.0)
-    try:
-        globals()[job["behaviour"]](job, log)
-        log("end")
-    except BaseException as error:
-        log("error", kind=type(error).__name__, code=getattr(error, "code", ""), text=str(error))
-        if not job.get("brisk"):
-            raise
-        traceback.print_exc()
-        end(1)
-    if job.get("brisk"):
-        end(0)
-
-
-def end(status):
-    atexit._run_exitfuncs()
-    sys.stderr.flush()
-    os._exit(status)
-
-
-def warm_up():
-    """Import what torch loads at its first use, once for all workers."""
-    model = make_model()
-    torch.optim.SGD(model.parameters(), lr=0.01).zero_grad()
-    for parameter in model.parameters():
-        parameter.grad = torch.zeros_like(parameter)
-    torch.optim.SGD(model.parameters(), lr=0.01).step()
+def attach(job, model=None, timeout=NEVER, **options):
+    """Return a model, its optimizer and the attached plan."""
+    model = make_model() if model is None else model
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    return model, optimizer, job["plan"].attach(model, optimizer, timeout=timeout, **options)
 
 
 def step(model, optimizer, rank):
@@ -142,44 +87,52 @@ def step(model, optimizer, rank):
 
 
 def train(job, log):
-    """Train for `steps` iterations. In iteration `at` this worker does `act`, before or during backward."""
+    """Train for three iterations, and wait for all workers. Then do `act`, and train for `steps` more iterations.
+
+    `timeout` applies only to the later iterations. A worker with `inside` acts during backward.
+    """
     join(job)
-    if "late" in job:
-        time.sleep(job["late"])
-    model = make_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    with contextlib.ExitStack() as stack:
-        if job.get("absent"):
-            time.sleep(job["absent"])
-            return
-        log("attaching")
-        relaxed = make_plan(job).attach(model, optimizer, timeout=job["timeout"])
-        log("attached")
-        if job.get("detach"):
-            stack.callback(relaxed.detach)
-        for number in range(job["steps"]):
-            if number == job.get("at"):
-                arrange(job, log, model, relaxed)
-            log("step", number=number)
-            step(model, optimizer, job["rank"])
-            time.sleep(0.02)
-        if job.get("consensus"):
-            with relaxed.consensus():
-                pass
-    if job.get("linger"):
-        time.sleep(job["linger"])
+    is_ready = False
+    on_wait = "relaxc.runtime.comm.failure.FailureMonitor.on_wait"
+    control.call_before(on_wait, lambda: log("waiting"), lambda: is_ready)
+    model, optimizer, relaxed = attach(job)
+    for _ in range(3):
+        step(model, optimizer, job["rank"])
+    control.wait_until_all_are_ready(job, relaxed)
+    is_ready = True
+    if "timeout" in job:
+        control.set_timeout(relaxed, job["timeout"])
+    arrange(job, log, model, relaxed)
+    for _ in range(job.get("steps", 10)):
+        step(model, optimizer, job["rank"])
+    if job.get("consensus"):
+        with relaxed.consensus():
+            pass
+    if job.get("detach"):
+        relaxed.detach()
+    if job.get("lingers"):
+        log.wait_for("go")
+
+
+def arrive(job, log):
+    """Attach and make a step. A `late` worker first waits until the test tells it to go on."""
+    join(job)
+    if job.get("late"):
+        log.wait_for("go")
+    control.call_before("relaxc.runtime.detection.waits.WaitLog.update", lambda: log("waiting"), lambda: True)
+    model, optimizer, relaxed = attach(job, timeout=job.get("timeout", NEVER))
+    step(model, optimizer, job["rank"])
+    relaxed.detach()
 
 
 def finish_early(job, log):
     """Rank 1 has a slow uplink in the last iteration, and ends while its kernel still sends the last message."""
     join(job)
-    model = nn.Linear(50, 1000)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    PLANS["none"].attach(model, optimizer, timeout=30)
+    model, optimizer, _ = attach(job, nn.Linear(50, 1000))
     for number in range(8):
         if (job["rank"], number) == (1, 7):
             limit_uplink(25_000)
-        time.sleep(0.2 * job["rank"])  # rank 0 is ready to receive
+        time.sleep(0.2 * job["rank"])  # rank 0 is ready to receive; else the test passes more easily
         step(model, optimizer, job["rank"])
 
 
@@ -197,7 +150,7 @@ def arrange(job, log, model, relaxed):
             time.sleep(0.001)  # wait until an exchange has sent data, so that the iteration cannot be undone
         if "act" in job:  # only once: with a delay, a resumed worker may reach the next backward and would stop again
             log("act")
-            ACTS[job.pop("act")](job)
+            ACTS[job.pop("act")](job, log)
 
     if job.get("inside"):
         model[2].weight.register_hook(act)
@@ -205,44 +158,45 @@ def arrange(job, log, model, relaxed):
         act()
 
 
-def die(_job):
-    os.kill(os.getpid(), signal.SIGKILL)
+def die(*_):
+    signal.raise_signal(signal.SIGKILL)
 
 
-def die_with_child(job):
-    """Kill this worker, and leave a child process that keeps its connections open."""
+def die_with_child(_job, log):
+    """Kill this worker, and leave a child process that keeps its connections open until the test tells it to go."""
     if os.fork() == 0:
-        time.sleep(30)
-        os._exit(0)
-    die(job)
+        try:
+            log.wait_for("go")
+        finally:
+            os._exit(0)
+    die()
 
 
-def stop(_job):
-    os.kill(os.getpid(), signal.SIGSTOP)
-    time.sleep(0.5)  # another thread may receive the signal, and this one must not continue meanwhile
+def stop(*_):
+    signal.raise_signal(signal.SIGSTOP)  # with os.kill another thread may get the signal, while this one goes on
 
 
-def reset_connections(job):
+def reset_connections(job, _log):
     """Break the connections of the last process group, which is the group of the asynchronous exchange."""
     process_groups.abort(job["groups"][-1])
 
 
-def fault(_job):
+def fault(*_):
     raise ValueError("a mistake in the user's code")
 
 
-def compute(job):
-    time.sleep(job["seconds"])
+def compute(_job, log):
+    log.wait_for("go")
 
 
-def spin(job):
-    end = time.monotonic() + job["seconds"]
-    while time.monotonic() < end:
-        sum(range(1000))
+def spin(_job, log):
+    while not log.told("go"):
+        sum(range(100_000))
 
 
-def hold_gil(job):
+def hold_gil(job, log):
     ctypes.PyDLL(None).sleep(job["held"])
+    log("held")
 
 
 ACTS = {
@@ -261,35 +215,36 @@ ACTS = {
 
 
 def wander(job, log):
-    """Train without synchronization for `seconds`. After `at` of them this worker does `act`, once an exchange with it
-    has started."""
-    join(job)
-    model = nn.Linear(1000, 100)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    """Train without synchronization. This worker does `act` when a peer has started its third exchange with it.
+
+    `silent` applies as soon as all workers have attached.
+    """
+    store = join(job)
     if job.get("act") == "reset":
         make, job["groups"] = process_groups._make_group, []
         process_groups._make_group = lambda *arguments: job["groups"].append(make(*arguments)) or job["groups"][-1]
-    relaxed = PLANS[job["spec"]].attach(model, optimizer, timeout=job["timeout"])
-    exchange, store = relaxed._programs.async_exchanges.exchanges[0], dist.distributed_c10d._get_default_store()
-    begun, number = time.monotonic(), 0
+    model, optimizer, relaxed = attach(job, nn.Linear(1000, 100))
+    exchange, starts = relaxed._programs.async_exchanges.exchanges[0], itertools.count(1)
     start = exchange._start
 
     def start_or_act(work, transfer, peers, tag):
-        if "act" in job and time.monotonic() - begun > job["at"]:
-            while not store.check([f"begun/{tag}/{peer}" for peer, _ in work.peers]):
-                time.sleep(0.01)
+        if "act" in job and work.peers and next(starts) >= 3:
+            until(lambda: store.check([f"begun/{tag}/{peer}" for peer, _ in work.peers]))
             log("act")
-            ACTS[job.pop("act")](job)
+            ACTS[job.pop("act")](job, log)
         started = start(work, transfer, peers, tag)
         store.set(f"begun/{tag}/{job['rank']}", "")
         return started
 
     exchange._start = start_or_act
+    control.wait_until_all_are_ready(job, relaxed)
+    if "silent" in job:
+        exchange.matchmaker.detector.silent = job["silent"]
 
     def goes_on():
         """With `survivors`, train until each of them has applied three rounds after it has noticed the loss."""
         if "survivors" not in job:
-            return time.monotonic() - begun < job["seconds"]
+            return not log.told("end")
         stats = relaxed.stats()
         if stats["lost_workers"] and stats["applied"] >= job.setdefault("noticed", stats["applied"]) + 3:
             store.set(f"done/{job['rank']}", "")
@@ -299,33 +254,31 @@ def wander(job, log):
         optimizer.zero_grad()
         model(torch.ones(2, 1000)).mean().backward()
         optimizer.step()
-        number += 1
-        log("step", number=number, **relaxed.stats())
-        time.sleep(0.05)
+        time.sleep(0.02)
     with relaxed.consensus():
         log("consensus", weight=model.bias[0].item(), workers=relaxed._programs.async_exchanges.groups.workers)
+        log("stats", **relaxed.stats())  # later, a slow worker might count the finished workers as lost
     relaxed.detach()
-    log("stats", **relaxed.stats())
 
 
 def elastic(job, log):
     """Train in an ordinary loop while the test kills and starts members of the run.
 
-    The loop ends after `steps` iterations of the run, or when a file appears. It calls consensus() `every` so many
-    iterations, and accumulates the gradients of two batches if `accumulate` is set. `fault` is one of `FAULTS`, and
-    happens when the run has three members. The loop is slow while the run has fewer members than `slow_below`.
+    The loop ends after `steps` iterations of the run. It calls consensus() `every` so many iterations, and accumulates
+    the gradients of two batches if `accumulate` is set. `fault` is one of `FAULTS`, and happens when the run has three
+    members. While the run has fewer members than `awaits`, the loop pauses after three iterations.
     """
     os.environ["LOCAL_RANK"] = job["name"]
-    membership = relaxc.membership(job["address"], min_workers=job["min_workers"], silent=1000, timeout=1000)
+    membership = control.join_run(job, log, min_workers=2)
     torch.manual_seed(zlib.crc32(job["name"].encode()))  # a worker that joins starts with other weights
     model = nn.Sequential(*(nn.Linear(50, 50) for _ in range(5)))
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 1000)
     if "fault" in job:
-        FAULTS[job["fault"]](job, lambda: membership.workers == 3)
-    if "slow" in job:
-        send_slowly(job)
-    relaxed = make_plan(job).attach(model, optimizer, membership=membership, state=[scheduler])
+        FAULTS[job["fault"]](log, membership)
+    if job.get("holds_state"):
+        control.call_before("relaxc.runtime.state.handover_messages.send", lambda: log.wait_for("send"), lambda: True)
+    relaxed = job["plan"].attach(model, optimizer, membership=membership, state=[scheduler])
     log("attached", iteration=relaxed.iterations)
     view = 0
 
@@ -341,7 +294,10 @@ def elastic(job, log):
             log("view", number=view, weights=digest(model.parameters()), gradients=gradients)
 
     model.register_forward_pre_hook(first_forward)
-    while relaxed.iterations < job.get("steps", 1e9) and not Path(job["until"]).exists():
+    while relaxed.iterations < job.get("steps", 1e9):
+        left_out = membership.left_out_count
+        if relaxed.iterations == job.get("dies_at"):
+            die()
         if job.get("accumulate"):
             with relaxed.no_sync():
                 loss().backward()
@@ -350,31 +306,31 @@ def elastic(job, log):
         scheduler.step()
         optimizer.zero_grad(set_to_none=not job.get("keep_gradients"))
         weights = digest(model.parameters())
-        log("step", iteration=relaxed.iterations, view=view, workers=membership.workers, weights=weights)
+        if membership.left_out_count == left_out:
+            log("step", iteration=relaxed.iterations, view=view, workers=membership.workers, weights=weights)
         log("scheduler", ahead=scheduler.last_epoch - relaxed.iterations)
         if "every" in job and relaxed.every(job["every"]):
             with relaxed.consensus():
                 log("consensus", iteration=relaxed.iterations, weights=digest(model.parameters()))
-        time.sleep(0.2 if membership.workers < job.get("slow_below", 0) else 0.01)
-    if "steps" in job:
-        relaxed.detach()
-        log("detached", weights=digest(model.parameters()))
+        if membership.workers < job.get("awaits", 0) and relaxed.iterations >= 3:
+            log("paused")
+            until(lambda: membership.change_requested)
+        time.sleep(0.01)
+    relaxed.detach()
+    log("detached", weights=digest(model.parameters()))
 
 
 def store(job, log):
     """Serve the store of a membership, in the network namespace of a host if the job names one."""
     for path in job.get("namespaces", ()):
         in_host.enter(path)
-    log("serving", port=(server := serve(job["port"])).port)
+    server = serve(job["port"])
+    log("serving")
     signal.pause()
     del server
 
 
-def member(job, log):
-    interrupted(make_plan(job), job, log)
-
-
-def die_amid_a_round(job, is_due):
+def die_amid_a_round(_log, membership):
     """End when the first bucket of a program's exchange has been sent, and before the others are."""
     from relaxc.runtime.exchange.transfers import TransferCache
 
@@ -382,14 +338,14 @@ def die_amid_a_round(job, is_due):
 
     def send_and_die(self, sent, bucket):
         send_bucket(self, sent, bucket)
-        if is_due():
-            time.sleep(0.5)
-            die(job)
+        if membership.workers == 3:
+            time.sleep(0.5)  # the bucket arrives; else the test passes more easily
+            die()
 
     TransferCache.send_bucket = send_and_die
 
 
-def leave_a_round(_job, is_due):
+def leave_a_round(log, membership):
     """End this worker's wait for the first bucket of one round, as a failure elsewhere may do."""
     from relaxc.runtime.exchange.transfers import TransferCache
     from relaxc.runtime.membership.view_monitor import ViewMonitor
@@ -401,37 +357,22 @@ def leave_a_round(_job, is_due):
         monitors.append(self)
 
     def waited(self, bucket, number, version):
-        if is_due():
+        if membership.workers == 3:
             TransferCache.wait = wait
-            time.sleep(1)  # the others get the result
+            log("round", iteration=membership.iteration + 1)
+            log.wait_for("go")
             monitors[-1].on_failure(-1, -1, -1, "the test ends this wait")
         wait(self, bucket, number, version)
 
     ViewMonitor.__init__, TransferCache.wait = connected, waited
 
 
-def die_as_donor(job, is_due):
+def die_as_donor(_log, membership):
     """End when another worker asks for this one's state."""
-    from relaxc.runtime.state import handover_messages
-
-    send = handover_messages._send
-    handover_messages._send = lambda *arguments: die(job) if is_due() else send(*arguments)
+    control.call_before("relaxc.runtime.state.handover_messages._send", die, lambda: membership.workers == 3)
 
 
 FAULTS = {"dies amid a round": die_amid_a_round, "leaves a round": leave_a_round, "dies as donor": die_as_donor}
-
-
-def send_slowly(job):
-    """Take a second for a message of a state, as over a slow link."""
-    from relaxc.runtime.state import handover_messages
-
-    send = handover_messages.send
-
-    def sent(*arguments):
-        time.sleep(job["slow"] / 10)  # a model of five layers has ten tensors
-        send(*arguments)
-
-    handover_messages.send = sent
 
 
 def digest(tensors):
@@ -444,10 +385,7 @@ def digest(tensors):
 def leave(job, log):
     """Train for a few iterations, and end in the way that `way` names."""
     join(job)
-    model = make_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    plan = make_plan(job)
-    relaxed = plan.attach(model, optimizer, timeout=20)
+    model, optimizer, relaxed = attach(job)
     for _ in range(3):
         step(model, optimizer, job["rank"])
     if job["way"] == "destroy, detach":
@@ -467,8 +405,7 @@ def leave(job, log):
 def drop_result(job, log):
     """Drop the result of attach and the optimizer. Gradients must still be exchanged."""
     join(job)
-    model = make_model()
-    make_plan(job).attach(model, torch.optim.SGD(model.parameters(), lr=0.01), timeout=20)
+    model = attach(job)[0]
     gc.collect()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     for _ in range(3):
@@ -482,9 +419,8 @@ def fork(job, log):
     sys.exit in a forked child hangs or crashes if torch has a Gloo group, with relaxc or without it.
     """
     join(job)
-    model = make_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    relaxed = make_plan(job).attach(model, optimizer, timeout=20)
+    warnings.filterwarnings("ignore", message=".*fork.*", category=DeprecationWarning)  # forking is what is tested
+    model, optimizer, relaxed = attach(job)
     step(model, optimizer, job["rank"])
     data = torch.utils.data.TensorDataset(torch.arange(8.0))
     loader = torch.utils.data.DataLoader(data, batch_size=2, num_workers=2, multiprocessing_context="fork")
@@ -495,45 +431,33 @@ def fork(job, log):
         del relaxed, model, optimizer
         gc.collect()
         os._exit(7)
-    log("child", status=wait_for(pid, 15))
+    log("child", status=os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
     child = multiprocessing.get_context("fork").Process(target=sys.exit, args=(7,))
     child.start()
-    child.join(15)
+    child.join()
     log("child", status=child.exitcode)
     step(model, optimizer, job["rank"])
     relaxed.detach()
 
 
-def wait_for(pid, seconds):
-    """Return the exit status of the child, or "hangs" after killing it."""
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        found, status = os.waitpid(pid, os.WNOHANG)
-        if found:
-            return os.waitstatus_to_exitcode(status)
-        time.sleep(0.05)
-    os.kill(pid, signal.SIGKILL)
-    os.waitpid(pid, 0)
-    return "hangs"
-
-
-def shard(job, log):
-    train_shard(make_plan(job), job, log)
-
-
 def again(job, log):
     """Attach and detach repeatedly in one process, on one store and then on a second one."""
-    for store in job["stores"]:
-        join({**job, "store": store})
-        for _ in range(job["times"]):
-            model = make_model()
-            optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-            relaxed = make_plan(job).attach(model, optimizer, timeout=20)
+    for port in (job["port"], job["second_port"]):
+        join({**job, "port": port})
+        for _ in range(6):
+            model, optimizer, relaxed = attach(job)
             step(model, optimizer, job["rank"])
             relaxed.detach()
         dist.destroy_process_group()
-    names = [(task / "comm").read_text().strip() for task in Path("/proc/self/task").iterdir()]
-    log("threads", ours=[name for name in names if "relaxc" in name])
+    until(lambda: not any("relaxc" in name for name in thread_names()))
+
+
+def thread_names():
+    names = []
+    for task in Path("/proc/self/task").iterdir():
+        with contextlib.suppress(OSError):  # the thread has just ended
+            names.append((task / "comm").read_text())
+    return names
 
 
 def overlapping(job, log):
@@ -544,9 +468,7 @@ def overlapping(job, log):
     attached = []
     for ranks, group in zip(members, groups, strict=True):
         if job["rank"] in ranks:
-            model = make_model()
-            optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-            attached.append((ranks, model, optimizer, make_plan(job).attach(model, optimizer, group=group, timeout=20)))
+            attached.append((ranks, *attach(job, group=group)))
     for _ in range(3):
         for _ranks, model, optimizer, _relaxed in attached:
             step(model, optimizer, job["rank"])
@@ -559,18 +481,12 @@ def overlapping(job, log):
 
 
 def other_timeout(job, log):
-    """The user's group has a timeout of one second, the plan of ten. A delay of three seconds is no failure."""
-    from datetime import timedelta
-
-    dist.init_process_group(
-        "gloo", init_method=job["store"], rank=job["rank"], world_size=job["workers"], timeout=timedelta(seconds=1)
-    )
-    model = make_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    make_plan(job).attach(model, optimizer, timeout=10)
-    for number in itertools.count():
-        if job["rank"] == 1 and number == 1:
-            time.sleep(3)
+    """The user's group has a timeout of one second, and the plan has a long one. A delay of two seconds is no failure."""
+    join(job)
+    control.set_gloo_timeout(dist.group.WORLD, 1)
+    model, optimizer, relaxed = attach(job)
+    for number in range(3):
+        if (job["rank"], number) == (1, 1):
+            time.sleep(2)
         step(model, optimizer, job["rank"])
-        if number == 2:
-            return
+    relaxed.detach()

@@ -9,15 +9,16 @@ import sys
 import time
 from pathlib import Path
 
-import msgspec
+import quick_kernels
 import torch
 import torch.distributed as dist
+from loops import CODED
 from torch import nn
-
-import relaxc
+from worker_processes import NEVER, plan_of
 
 atexit.unregister(gc.freeze)  # see sitecustomize.py: this worker must free its objects at exit
 torch.set_num_threads(1)
+quick_kernels.use(quick_kernels.QUICK)
 what, folder = sys.argv[1], Path(sys.argv[2])
 attempt, rank = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), int(os.environ["RANK"])
 # Each attempt has its own store prefix. Otherwise Gloo in torch 2.13 reads the previous attempt's addresses.
@@ -27,15 +28,12 @@ dist.init_process_group("gloo", store=store, rank=rank, world_size=int(os.enviro
 torch.manual_seed(rank)
 model = nn.Sequential(*(nn.Linear(50, 50) for _ in range(4)))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-plan = relaxc.compile("relax gradients { compress = 8bit, feedback = both }")
-manifest = msgspec.structs.replace(plan.manifest, first_bucket_bytes=2000, bucket_bytes=8000, coded_bucket_bytes=8000)
-plan = type(plan)(manifest, plan.library, plan.runtime)
-relaxed = plan.attach(model, optimizer, timeout=60 if what == "wait" else 4)
+relaxed = plan_of(CODED).attach(model, optimizer, timeout=NEVER)
 (folder / f"attached.{attempt}.{rank}").write_text(str(os.getpid()))
 for number in range(8):
-    if number == 4 and rank == 1 and what == "wait":
-        (folder / "waiting").touch()
-        time.sleep(60)
+    if number == 4 and what == "wait":
+        (folder / f"waiting.{rank}").touch()
+        time.sleep(NEVER * rank)  # rank 0 goes on, and waits in the exchange
     if number == 4 and rank == 1 and attempt == 0:
         model[1].weight.register_hook(lambda _grad: os.kill(os.getpid(), signal.SIGKILL))
     optimizer.zero_grad()

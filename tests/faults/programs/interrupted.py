@@ -2,18 +2,18 @@
 
 import ctypes
 import dataclasses
-import importlib
 import os
-import pkgutil
+import signal
+import threading
 import time
 import zlib
-from pathlib import Path
 
+import control
 import msgspec
 import torch
 from torch import nn
+from waiting import until
 
-import relaxc
 from relaxc.hosts import in_host
 from relaxc.runtime.comm import objects
 from relaxc.runtime.state.entries import entries
@@ -29,21 +29,6 @@ PLACES = {
     "detach": "relaxc.runtime.session.AttachedPlan.detach",
 }
 """The functions before which a worker can send itself a signal."""
-
-
-def call_before(place, act, is_due):
-    """Call `act` before the first call of a function for which `is_due()` is true."""
-    owner_name, _, name = PLACES[place].rpartition(".")
-    owner = pkgutil.resolve_name(owner_name)
-    function = getattr(owner, name)
-
-    def called(*arguments):
-        if is_due():
-            setattr(owner, name, function)
-            act()
-        return function(*arguments)
-
-    setattr(owner, name, called)
 
 
 def differing(respect, plan, model):
@@ -82,49 +67,67 @@ def set_up_process(job):
     os.environ.update(job.get("environment", {}), LOCAL_RANK=job["name"])
     for path in job.get("namespaces", ()):
         in_host.enter(path)
-    for name, value in job.get("patches", {}).items():
-        owner, _, attribute = name.rpartition(".")
-        setattr(importlib.import_module(owner), attribute, value)
     if "sends" in job:
-        send_once(job["sends"], Path(job["armed"]))
+        send_once(job["sends"], job["folder"] / "armed")
 
 
-def interrupted(plan, job, log):
-    """Train until the run has as many iterations as the file `job["end"]` says."""
+def cause_fault(job, log, relaxed):
+    """Do what the job says. A worker that `waits` does so only when the test tells it to go on."""
+    if "saves" in job:
+        relaxed.save(job["saves"])
+    log("fault", iteration=relaxed.iterations)
+    if "waits" in job:
+        log.wait_for("go")
+    if "holds_gil" in job:
+        ctypes.PyDLL(None).sleep(job["holds_gil"])
+        log("held")
+    elif "hangs" in job:
+        time.sleep(1000)
+    elif "detaches" in job:
+        job["leaves"] = True
+    else:
+        signal.raise_signal(job["signal"])
 
-    def act():
-        if "saves" in job:
-            relaxed.save(job["saves"])
-        log("fault")
-        if "holds_gil" in job:
-            ctypes.PyDLL(None).sleep(job["holds_gil"])
-            log("held")
-        elif "hangs" in job:
-            time.sleep(1000)
-        elif "detaches" in job:
-            job["leaves"] = True
-        else:
-            os.kill(os.getpid(), job["signal"])
 
+def pause_for_leave(membership, log):
+    """After a SIGTERM, pause where the product only leaves the other workers some time: see test_sick_members.py."""
+    if membership._end.terminated_at is not None and not log.told("go"):
+        log.wait_for("go")
+    if membership.iteration >= membership.current.last_iteration:
+        log("last iteration")
+        log.wait_for("leave")
+
+
+def log_announced_leave(membership, log):
+    until(lambda: membership.current.last_iteration < float("inf"))
+    log("announced")
+
+
+def member(job, log):
+    """Train until the test ends the run. After `pauses_at` iterations, wait until the members change."""
     set_up_process(job)
-    membership = relaxc.membership(
-        job["address"], min_workers=job.get("min_workers", 2), silent=job["silent"], timeout=job.get("timeout", 1000)
-    )
+    membership = control.join_run(job, log, min_workers=2)
     torch.manual_seed(zlib.crc32(job["name"].encode()))
     model = nn.Sequential(*(nn.Linear(50, 50) for _ in range(3)))
     if job.get("every"):  # consensus() exchanges nothing unless something differs between the workers
         model.append(nn.BatchNorm1d(50, affine=False))
-    plan, optimizer, state = differing(job.get("differs"), plan, model)
+    plan, optimizer, state = differing(job.get("differs"), job["plan"], model)
     relaxed = plan.attach(model, optimizer, membership=membership, state=state)
     if "resumes" in job:
         relaxed.resume(job["resumes"])
     log("attached", iteration=relaxed.iterations, of_membership=membership.iteration)
     if "place" in job:
         period, rest = job.get("when", (1, 0))
-        armed = Path(job["armed"])
-        call_before(job["place"], act, lambda: armed.exists() and relaxed.iterations % period == rest)
-    while relaxed.iterations < int(Path(job["end"]).read_text()) and not job.get("leaves"):
-        if job.get("leaves_last") and relaxed.iterations == int(Path(job["end"]).read_text()) - 1:
+        control.call_before(
+            PLACES[job["place"]], lambda: cause_fault(job, log, relaxed),
+            lambda: control.is_armed(job) and relaxed.iterations % period == rest,
+        )  # fmt: skip
+    if job.get("pauses_for_leave"):
+        threading.Thread(target=log_announced_leave, args=(membership, log), daemon=True).start()
+    while not job.get("leaves"):
+        if relaxed.iterations >= (last := control.last_iteration(job, relaxed.iterations // 12 * 12 + 24)):
+            break
+        if job.get("leaves_last") and relaxed.iterations == last - 1:
             job["leaves_last"], membership.current.has_ended = False, True
         model(torch.randn(8, 50)).square().mean().backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
@@ -133,9 +136,14 @@ def interrupted(plan, job, log):
         place = {"view": membership.view.number, "workers": membership.workers, "rank": membership.rank}
         log("step", iteration=relaxed.iterations, left_out=membership.left_out_count, **place)
         if job.get("every") and relaxed.every(job["every"]):
+            log("consensus", iteration=relaxed.iterations)
             with relaxed.consensus():
                 relaxed.state_dict()
-        time.sleep(job.get("pause", 0.02))
+        if relaxed.iterations == job.get("pauses_at"):
+            until(lambda: membership.change_requested)
+        if job.get("pauses_for_leave"):
+            pause_for_leave(membership, log)
+        time.sleep(0.02)
     states = [e.view[:5].tolist() for e in entries(relaxed._attachment.connection) if e.key.startswith("state/")]
     relaxed.detach()
     log("detached", weights=[p.flatten()[:5].tolist() for p in model.parameters()], states=states)

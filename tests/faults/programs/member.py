@@ -5,11 +5,13 @@ import os
 import sys
 import time
 
+import quick_kernels
 import torch
 
 import relaxc
 
-membership = relaxc.membership(os.environ["STORE"], min_workers=2, silent=3, timeout=60)
+quick_kernels.use(quick_kernels.QUICK)
+membership = relaxc.membership(os.environ["STORE"], min_workers=2)
 model = torch.nn.Linear(64, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 relaxed = relaxc.compile("relax gradients").attach(model, optimizer, membership=membership)

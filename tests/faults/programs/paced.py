@@ -4,14 +4,13 @@ import os
 import signal
 import time
 
+import control
 import torch
-
-import relaxc
 
 
 def paced(job, log):
     """If the job says `dies`, the worker is killed within an iteration that it skips, once the run has three members."""
-    membership = relaxc.membership(job["address"], timeout=300, silent=1000)
+    membership = control.join_run(job, log, min_workers=1)
     model = torch.nn.Linear(8, 1)
     optimizer = torch.optim.Adam(model.parameters())
     computed = None
@@ -23,7 +22,7 @@ def paced(job, log):
         return 1.0
 
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
-    relaxed = relaxc.compile(job["spec"]).attach(model, optimizer, membership=membership, state=[scheduler])
+    relaxed = job["plan"].attach(model, optimizer, membership=membership, state=[scheduler])
     for computed in relaxed.paced(10**9, scheduler):
         model(torch.randn(4, 8)).square().mean().backward()
         time.sleep(job["seconds"])

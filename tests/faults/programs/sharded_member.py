@@ -5,8 +5,8 @@ import itertools
 import os
 import signal
 import time
-from pathlib import Path
 
+import control
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -40,7 +40,7 @@ def lose_the_round(connection):
 
     def wait(*_):
         connection.programs.drain()
-        time.sleep(0.3)
+        time.sleep(0.3)  # the messages arrive; else the test passes more easily
         connection.failures.on_failure(-1, -1, -1, "a broken link")
 
     connection.programs.transfers.wait = wait
@@ -60,28 +60,25 @@ def lose_links(connection):
 
 
 FAULTS = {
-    "is killed": lambda _: os.kill(os.getpid(), signal.SIGKILL),
-    "is stopped": lambda _: os.kill(os.getpid(), signal.SIGSTOP),
+    "is killed": lambda _: signal.raise_signal(signal.SIGKILL),
+    "is stopped": lambda _: signal.raise_signal(signal.SIGSTOP),
     "loses its links": lose_links,
     "loses the round": lose_the_round,
 }
 
 
-def train_shard(plan, job, log):
-    """Train until the run has as many iterations as the file `job["end"]` says."""
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=job["store"].rpartition(":")[2], LOCAL_RANK=job["name"])
+def shard(job, log):
+    """Train until the test ends the run, or for `steps` iterations."""
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(job["port"]), LOCAL_RANK=job["name"])
     os.environ.update(RANK=str(job["rank"]), WORLD_SIZE=str(job["workers"]), LOCAL_WORLD_SIZE=str(job["workers"]))
-    membership = relaxc.membership(
-        job["address"], min_workers=job.get("min_workers", 1), run=job.get("run", ""), silent=job["silent"],
-        timeout=1000, sharded=True,
-    )  # fmt: skip
+    membership = control.join_run(job, log, min_workers=1, run=job.get("run", ""), sharded=True)
     torch.manual_seed(int(job["name"]))
-    model, mesh = Net(job["uses_extra"]), init_device_mesh("cpu", (dist.get_world_size(),))
+    model, mesh = Net(job.get("uses_extra", True)), init_device_mesh("cpu", (dist.get_world_size(),))
     for module in (model.first, model.extra, model):
         fully_shard(module, mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
-    relaxed = plan.attach(model, optimizer, membership=membership, state=[scheduler])
+    relaxed = job["plan"].attach(model, optimizer, membership=membership, state=[scheduler])
     if "checkpoint" in job:
         relaxed.resume(job["checkpoint"])
     log("attached", iteration=relaxed.iterations)
@@ -91,7 +88,9 @@ def train_shard(plan, job, log):
     for _ in relaxed.paced(10**9, scheduler) if job.get("paced") else itertools.count():
         samples = next(sampler)
         loss = (model(data[samples]) - data[samples, :3].sin()).square().mean()
-        if fault and Path(job["armed"]).exists() and relaxed.iterations >= int(Path(job["armed"]).read_text()):
+        soon = relaxed.iterations // 4 * 4 + 12
+        last = control.last_iteration(job, soon)
+        if fault and control.is_armed(job) and relaxed.iterations >= control.agreed(job, "fault", soon):
             FAULTS[fault](relaxed._attachment.connection)
             fault = None
         loss.backward()
@@ -103,16 +102,17 @@ def train_shard(plan, job, log):
         log(
             "step", iteration=relaxed.iterations, view=membership.view.number, workers=membership.workers,
             left_out=membership.left_out_count, rate=scheduler.get_last_lr(), samples=samples,
-            weights=digest(model.parameters()), moments=digest(moments),
+            weights=digest(model.parameters()), moments=digest(moments), skipped=relaxed.stats()["skipped"],
         )  # fmt: skip
         if relaxed.iterations == job.get("saves_at"):
             assert relaxed.save(job["checkpoint"])
         if relaxed.every(5):
             with relaxed.consensus(), torch.no_grad():
                 model(data[:2])  # FSDP keeps the gathered weights of the outermost module
-            if relaxed.iterations >= int(Path(job["end"]).read_text()):
+            if relaxed.iterations >= job.get("steps", last):
                 break
         time.sleep(job.get("pause", 0.02))
     with relaxed.consensus():
-        log("result", skipped=relaxed.stats()["skipped"], weights=digest(model.parameters()))
+        weights = digest(model.parameters())
     relaxed.detach()
+    log("detached", weights=weights)
