@@ -2,7 +2,7 @@
 
     CACHE/KIND/KEY/            a complete entry, whose file LISTING lists the other files
     CACHE/KIND/.KEY.lock       locked while KEY is built
-    CACHE/KIND/.KEY.XXXXXXXX/  a build in progress or interrupted; the next holder of the lock removes it
+    CACHE/KIND/.KEY.XXXXXXXX/  a build in progress or interrupted; a later build removes it once it is old
     CACHE/logs/KEY.log         the compiler's output if the build of KEY failed
 
 Entries never become outdated, since another torch, compiler or processor leads to another key. The whole cache may be
@@ -18,7 +18,7 @@ import stat
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from relaxc.build.file_listing import is_complete, write_listing
@@ -85,7 +85,10 @@ def log_path(folder: Path, key: str) -> Path:
 
 
 def _build_entry(parent: Path, key: str, build: Build) -> Path:
-    """Build the entry `key` in `parent`. The caller holds the lock."""
+    """Build the entry `key` in `parent`.
+
+    The caller's lock only saves work. On NFS it may hold within one machine, so another machine may build at once.
+    """
     entry = parent / key
     if is_complete(entry, LISTING):  # another process built it while this one waited for the lock
         return entry
@@ -93,17 +96,29 @@ def _build_entry(parent: Path, key: str, build: Build) -> Path:
     with _temporary_folder(parent, key) as folder:
         build(folder)
         write_listing(folder, LISTING)
-        folder.rename(entry)
+        if os.path.lexists(entry) and not is_complete(entry, LISTING):
+            _remove(entry)
+        try:
+            folder.rename(entry)
+        except OSError:
+            if not is_complete(entry, LISTING):
+                raise
     return entry
 
 
 def _remove_leftovers(parent: Path, key: str) -> None:
-    """Remove a damaged entry and interrupted builds of `key`. The caller holds the lock."""
-    for path in [parent / key, *parent.glob(f".{key}.*")]:
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        elif path.name != f".{key}.lock":
-            path.unlink(missing_ok=True)
+    """Remove the builds of `key` that are too old to be in progress."""
+    for path in parent.glob(f".{key}.????????"):
+        with suppress(FileNotFoundError):  # the build has just ended
+            if time.time() - path.lstat().st_mtime > LOCK_TIMEOUT:
+                _remove(path)
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
 
 
 @contextmanager

@@ -8,6 +8,8 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -28,11 +30,15 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.
 
 COMMAND_HELP = "Write the whole command without quotes, such as: -- torchrun --nproc-per-node 4 train.py"
 
-NOTHING_WRAPPED = (
-    "relaxc: the spec had no effect: no process on this machine wrapped a model in DistributedDataParallel with it\n"
-    "  = help: start several workers, for example with torchrun, and let the command keep PYTHONPATH. `relaxc run` "
-    "doesn't reach fully_shard, FSDP or DeepSpeed, nor a script that names a spec itself.\n"
+NOTHING_ATTACHED = (
+    "relaxc: no process on this machine has trained with the spec\n"
+    "  = help: unless the workers ran on other machines, the spec had no effect. Start several workers, for example "
+    "with torchrun, and let the command keep PYTHONPATH. `relaxc run` reaches only forward passes through "
+    "DistributedDataParallel, in a script that names no spec itself.\n"
 )
+
+SAME_SIGNAL = 0.5
+"""If this process and the command get a signal within this many seconds, its sender has signalled the whole job."""
 
 
 def run(spec: str, settings: dict[str, str], command: list[str], transport: str, offload: bool) -> int:
@@ -45,13 +51,13 @@ def run(spec: str, settings: dict[str, str], command: list[str], transport: str,
     """
     plan = _plan_folder(spec, settings)
     with tempfile.TemporaryDirectory(prefix="relaxc-run-") as folder:
-        marker = Path(folder, "nothing-wrapped")
+        marker = Path(folder, "nothing-attached")
         marker.touch()
         search_path = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
         own = {SPEC: str(plan), MARKER: str(marker), ATTACH: json.dumps({"transport": transport, "offload": offload})}
-        status = _run(command, {**os.environ, "PYTHONPATH": search_path, **own})
+        status = _run(command, {**os.environ, "PYTHONPATH": search_path, **own}, _SignalLog(Path(folder)))
         if status == 0 and marker.exists():
-            sys.stderr.write(NOTHING_WRAPPED)
+            sys.stderr.write(NOTHING_ATTACHED)
     return status
 
 
@@ -72,7 +78,27 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
     return (entry / "plan").resolve()
 
 
-def _run(command: list[str], environment: Mapping[str, str]) -> int:
+class _SignalLog:
+    """The file to which a Python command appends each signal that it handles (startup/sitecustomize.py).
+
+    Slurm and systemd signal each process of a job. A script may take a second signal as the order to end at once.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._path, self._known = folder / f"signals-{os.getpid()}", Counter[int]()
+        self._path.touch()
+
+    def reaches_command(self, number: int) -> bool:
+        """Whether the command gets this signal by itself. If not, the caller passes it on."""
+        came = time.time()
+        time.sleep(SAME_SIGNAL)
+        count = self._path.read_bytes().count(number)
+        reaches = count > self._known[number] and self._path.stat().st_mtime > came - SAME_SIGNAL
+        self._known[number] = count + (not reaches)
+        return reaches
+
+
+def _run(command: list[str], environment: Mapping[str, str], signals: _SignalLog) -> int:
     """Run the command as a child, and pass signals on to it. With exec, nobody would be left to check the marker."""
     process: subprocess.Popen[bytes] | None = None
     early: list[int] = []
@@ -80,7 +106,9 @@ def _run(command: list[str], environment: Mapping[str, str]) -> int:
     def pass_on(number: int, _frame: object) -> None:
         if process is None:
             early.append(number)
-        elif number != signal.SIGINT or not _is_in_foreground():  # The terminal sends Ctrl-C to the command, too.
+        elif number == signal.SIGINT and _is_in_foreground():  # The terminal sends Ctrl-C to the command, too.
+            return
+        elif not signals.reaches_command(number):
             process.send_signal(number)
 
     # A signal that is ignored, as under nohup, gets no handler: the command then ignores it, too.

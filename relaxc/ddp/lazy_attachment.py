@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import time
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -19,6 +20,7 @@ from relaxc.ddp.advice import advice_for
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
+from relaxc.run_environment import note_attached
 from relaxc.runtime.comm.averaging import checksum
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import weak_call
@@ -58,10 +60,11 @@ class LazyAttachment:
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._watcher = watch_steps(weak_call(self._before_step))
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """Stop exchanging, as DDP does when its wrapper is dropped. A detach would wait for the other workers."""
-        self._watcher.remove()
-        self.set_sync(False)
+        if not is_finalizing():  # At exit, Python may have cleared the globals of this module.
+            self._watcher.remove()
+            self.set_sync(False)
 
     @property
     def relaxed(self) -> AttachedPlan | None:
@@ -95,6 +98,7 @@ class LazyAttachment:
         """Detach the plan of an earlier wrapper, and give all workers the weights of rank 0."""
         self._detach_others()
         if sync_weights and self._allows_plain_exchanges:
+            plain_exchanges.refuse_workers_with_ddp(self._module, self.group)
             self._uncounted_broadcasts += plain_exchanges.broadcast_weights(self._module, self.group, sync_buffers)
 
     def update(self) -> None:
@@ -193,7 +197,7 @@ class LazyAttachment:
         if sum(scaler is not self._scaler for scaler in scalers) > 1:
             advise(
                 "the script has several GradScalers, and relaxc follows the newest one. If this model uses another "
-                "one, call model.attach(scaler=scaler)"
+                "one, create its scaler last, or call model.attach(scaler=scaler)"
             )
         return scalers[-1] if scalers else None
 
@@ -221,6 +225,7 @@ class LazyAttachment:
         # An evaluation before the first step may attach. Training can't write to tensors of inference mode.
         with _unfrozen(trained), torch.inference_mode(False):
             self._relaxed = self._plan.attach(self._module, **arguments)
+        note_attached(self._plan.folder)
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
         self._module.__dict__[PLAN_KEY] = KeepAlive(self._relaxed)  # for a later wrapper to detach
         self._optimizers, self._scaler, self._group_sizes = optimizers, scaler, _group_sizes(optimizers)

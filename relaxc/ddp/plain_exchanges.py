@@ -11,12 +11,28 @@ from torch import nn
 from torch.distributed.utils import _verify_param_shape_across_processes
 
 from relaxc.ddp.arguments import ignored_names
+from relaxc.errors import ExchangeError
 from relaxc.log import advise
 from relaxc.runtime.comm.averaging import checksum, checksums, differing
 from relaxc.runtime.model.plain_tensors import plain_parts
 
 BROADCAST_BUCKET_BYTES = 250 << 20
 """The size of the buckets in which DDP broadcasts tensors."""
+
+
+def refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> None:
+    """Raises ExchangeError (RX0601) if a worker wraps its model in torch's class.
+
+    DDP's first call gathers the numbers of parameters. This call has the same form, since Gloo aborts on another one.
+    """
+    own = torch.tensor([-1], device=next(module.parameters()).device)
+    numbers = [torch.empty_like(own) for _ in range(group.size())]
+    dist.all_gather(numbers, own, group)
+    for rank in (rank for rank, number in enumerate(numbers) if number != own):
+        raise ExchangeError(
+            "RX0601", f"rank {rank} uses torch's DistributedDataParallel, and rank {group.rank()} uses relaxc",
+            "put `relaxc run` before the command on each machine",
+        )  # fmt: skip
 
 
 def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers: bool) -> int:

@@ -22,12 +22,15 @@ from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
 import relaxc
 from relaxc import log
 from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
-from relaxc.ddp.arguments import sort_arguments
+from relaxc.ddp.arguments import ignored_names, sort_arguments
 from relaxc.errors import ModelError
-from relaxc.run_environment import ATTACH, MARKER, SPEC
+from relaxc.run_environment import ATTACH, SPEC
 
 if TYPE_CHECKING:
     from relaxc.ddp.lazy_attachment import LazyAttachment
+
+_TORCH_INIT = TorchDDP.__init__
+"""The constructor of torch's class, which `relaxc run` overwrites."""
 
 
 class DistributedDataParallel(TorchDDP):
@@ -62,10 +65,15 @@ class DistributedDataParallel(TorchDDP):
         1
     """
 
-    # Lightning and accelerate read these attributes of DDP. They describe the behaviour of a plan.
+    # Libraries and subclasses read these attributes of DDP. They describe the behaviour of a plan, or are DDP's
+    # defaults. A subclass may skip the constructor.
     static_graph = False
     find_unused_parameters = False
     logger = None
+    mixed_precision = None
+    dim, bucket_bytes_cap, broadcast_bucket_size = 0, 25 << 20, 250 << 20
+    is_multi_device_module = use_side_stream_for_tensor_copies = False
+    _requires_sync, _in_forward = True, False
 
     def __init__(
         self, module: nn.Module, *args: Any, spec: str | Path | relaxc.Plan | None = None,
@@ -73,7 +81,7 @@ class DistributedDataParallel(TorchDDP):
     ) -> None:  # fmt: skip
         nn.Module.__init__(self)  # DDP's own constructor would make a second reducer.
         Joinable.__init__(self)
-        arguments = sort_arguments(TorchDDP.__init__, module, args, json.loads(os.environ.get(ATTACH, "{}")) | kwargs)
+        arguments = sort_arguments(_TORCH_INIT, module, args, json.loads(os.environ.get(ATTACH, "{}")) | kwargs)
         self.module = module
         self.plan = _plan_of(spec, settings)
         """The compiled spec."""
@@ -84,7 +92,8 @@ class DistributedDataParallel(TorchDDP):
             self.device_ids, self.output_device = [self.device.index], self.device.index
         self.broadcast_buffers = arguments.broadcast_buffers
         self.require_forward_param_sync = False
-        self._requires_sync, self._in_forward = True, False
+        self.parameters_to_ignore = ignored_names(module)
+        self.gradient_as_bucket_view = arguments.attach_arguments.get("gradient_as_bucket_view", False)
         self._join: ExitStack | None = None
         self._attachment = _new_attachment(module, self.plan, arguments.attach_arguments, advise)
         self._attachment.take_model(arguments.init_sync, arguments.init_sync_buffers)
@@ -318,8 +327,11 @@ def _new_attachment(module: nn.Module, plan: relaxc.Plan, arguments: Mapping[str
 def _plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] | None) -> relaxc.Plan:
     if spec is None and SPEC in os.environ:
         spec = os.environ[SPEC]
-        if MARKER in os.environ:
-            Path(os.environ[MARKER]).unlink(missing_ok=True)
+        if spec.startswith("/") and not Path(spec).exists():
+            raise ModelError(
+                "RX0457", f"this machine doesn't have the plan {spec}, which `relaxc run` has compiled on another one",
+                "put `relaxc run` behind the command that starts the machines: srun relaxc run --spec ... -- torchrun",
+            )  # fmt: skip
     if spec is None:
         raise ModelError(
             "RX0457", "the wrapper has no spec", 'pass one, such as spec="quickstart", or use `relaxc run`'

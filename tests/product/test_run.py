@@ -27,7 +27,7 @@ SCRIPTS = Path(__file__).with_name("ddp_scripts")
 IMPORTS = {"gpt": ["torch._dynamo"], "with_trainer": ["transformers.trainer"], "with_lightning": ["lightning"]}
 STEPS = 7
 DILOCO = "relax with diloco { period = 2 }"
-NO_EFFECT = "relaxc: the spec had no effect"
+NO_EFFECT = "relaxc: no process on this machine has trained with the spec"
 
 
 @pytest.fixture(autouse=True)
@@ -155,7 +155,6 @@ import torch, torch.distributed as dist
 from torch.distributed._composable.replicate import replicate
 from torch.distributed.fsdp import fully_shard
 
-assert torch.nn.parallel.DistributedDataParallel is relaxc.DistributedDataParallel
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 try:
     replicate(torch.nn.Linear(2, 2))(torch.ones(2))
@@ -169,4 +168,95 @@ torch.optim.SGD(model.parameters(), 0.1).step()
 def test_replicate_and_fully_shard_are_reported() -> None:
     output = relaxc_run("allreduce", "-c", NOT_REACHED)
     assert "RX0457: the script uses replicate()" in output
-    assert "the script trains without DistributedDataParallel" in output and NO_EFFECT in output
+    assert "has no effect so far" in output and NO_EFFECT in output
+
+
+HABITS = """
+import warnings, torch, torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+warnings.filterwarnings("ignore")
+
+class WrapsItsChild(DistributedDataParallel):
+    def __init__(self, child):
+        super(DistributedDataParallel, self).__init__()
+        self.module = DistributedDataParallel(child)
+
+dist.init_process_group("gloo")
+model = WrapsItsChild(torch.nn.Linear(2, 2)).module
+assert (model.dim, model.parameters_to_ignore, model.gradient_as_bucket_view) == (0, set(), False)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for module in (model.module, model.module, model):
+    module(torch.ones(2)).sum().backward()
+    optimizer.step()
+model.module.bias = torch.nn.Parameter(torch.ones(2))
+try:
+    model(torch.ones(2))
+except Exception as error:
+    print(error, flush=True)
+"""
+
+
+def test_a_script_with_unusual_habits_gets_advice_that_it_can_follow() -> None:
+    Path("habits.py").write_text(HABITS)
+    output = forked("allreduce", Path("habits.py"))
+    assert output.count("has no effect so far") == 1 and NO_EFFECT not in output, output
+    assert "replaced after the first training pass" in output and "help: wrap the model in" in output, output
+
+
+ENDS_LATE = """
+import os, sys, time, torch, torch.distributed as dist
+import relaxc
+
+rank = int(sys.argv[1])
+dist.init_process_group("gloo", init_method=f"tcp://127.0.0.1:{sys.argv[2]}", rank=rank, world_size=2)
+model = relaxc.DistributedDataParallel(torch.nn.Linear(2, 2), spec="allreduce")
+optimizer = torch.optim.SGD(model.parameters())
+model(torch.ones(2)).sum().backward()
+optimizer.step()
+dist.barrier()
+if sys.argv[3] == "destroys":
+    dist.destroy_process_group()
+while rank and not os.path.exists("ended"):
+    time.sleep(0.1)
+time.sleep(rank)  # time for two more reads of the store
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["destroys", "exits"])
+def test_a_worker_that_outlives_the_store_ends_without_a_trace(end: str) -> None:
+    port, script = str(free_port()), f"import relaxc.runtime.comm.failure as f; f.ANNOUNCE_TIMEOUT = 10{ENDS_LATE}"
+    first, second = (start("-c", script, rank, port, end) for rank in "01")
+    assert "Traceback" not in output_of(first)
+    Path("ended").touch()
+    output = output_of(second)
+    assert "Traceback" not in output and "frame #" not in output, output
+
+
+COUNTS_SIGNALS = """
+import signal, time
+signals = []
+for number in (signal.SIGTERM, signal.SIGUSR1):
+    signal.signal(number, lambda number, _: signals.append(number))
+print("started", flush=True)
+while signal.SIGUSR1 not in signals:
+    time.sleep(0.01)
+time.sleep(1)  # lets a second SIGTERM arrive
+print("terminated", signals.count(signal.SIGTERM))
+"""
+
+
+@pytest.mark.slow
+def test_a_signal_to_the_whole_job_reaches_the_script_once() -> None:
+    process = start("-m", "relaxc", "run", "--spec", "allreduce", "--", sys.executable, "-c", COUNTS_SIGNALS)
+    assert "started\n" in iter(process.stdout.readline, "")
+    os.killpg(process.pid, signal.SIGTERM)
+    process.send_signal(signal.SIGUSR1)
+    assert "terminated 1" in output_of(process)
+
+
+def test_a_machine_without_the_plan_is_told_where_relaxc_run_goes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RELAXC_SPEC", "/on/another/machine")
+    with pytest.raises(relaxc.errors.ModelError, match="srun relaxc run"):
+        relaxc.DistributedDataParallel(torch.nn.Linear(1, 1))

@@ -7,14 +7,17 @@ first one. A rank without a report is missing.
 
 from __future__ import annotations
 
+import os
 import sys
 import textwrap
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import msgspec
+import torch.distributed as dist
 from torch.distributed import DistError
 
 from relaxc.errors import ExchangeError, ModelError, WorkerLost
@@ -31,6 +34,8 @@ REPORT_TIMEOUT = 5.0
 """Seconds to wait for the reports of workers whose process has not ended. A healthy worker has reported by then."""
 READ_TIMEOUT = 0.5
 """Seconds to wait until the others have read all reports, too. The store may end with this process."""
+ANNOUNCE_TIMEOUT = 1.0
+"""Seconds for which the process that hosts the store waits at its end, unless all workers have finished."""
 IDLE_AFTER = 0.5
 """Seconds without a call of `raise_if_failed` after which a worker counts as idle. A waiting worker calls it often."""
 DELIVERY_TIMEOUT = 60.0
@@ -64,6 +69,8 @@ class Finished(msgspec.Struct, frozen=True, tag=True):
     """A worker has stopped its plan without an error. Its process may end before its last messages have arrived."""
 
     rank: int
+    ends_store: bool = False
+    """Whether the worker's process hosts the store, and is about to end."""
 
 
 LogRecord = FailureReport | Lost | Finished
@@ -87,12 +94,21 @@ class FailureLog:
         once all reporting workers know it."""
         self._unwritten: list[LogRecord] = []
         self._logged: set[int] = set()
+        has_agent = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+        self._hosts_store = dist.is_initialized() and dist.get_rank() == 0 and not has_agent
+        self._store_ends = False
+        """Whether another worker ends the store. torch prints a stack trace for each use of a store that is gone."""
 
     def stop(self) -> None:
         """Write the last records, since this process may end now, and end the thread."""
-        if not hasattr(sys, "last_value"):  # Python sets it if an exception ends the process
-            self._unwritten.append(Finished(self._rank))
+        succeeded = not hasattr(sys, "last_value")  # Python sets it if an exception ends the process
+        is_ending = not threading.main_thread().is_alive() or not dist.is_initialized()
+        ends_store = succeeded and self._hosts_store and is_ending
+        if succeeded and not self._store_ends:
+            self._unwritten.append(Finished(self._rank, ends_store))
         self._wait_until(lambda: not self._unwritten, 1.0, pause=0.001)
+        if ends_store:  # The others must read the record while the store exists.
+            self._wait_until(lambda: self._finished.keys() >= set(self._detector.others), ANNOUNCE_TIMEOUT)
         self.poller.stop()
 
     def is_delivering(self, rank: int) -> bool:
@@ -128,6 +144,8 @@ class FailureLog:
     def _poll(self) -> float:
         self._unwritten += self._detector.take_verdicts()
         written = list(self._unwritten)
+        if self._store_ends and not (written or self.reports or time.monotonic() - self.last_wait < IDLE_AFTER):
+            return POLL_INTERVAL
         if written:
             self._store.append("log", msgspec.json.Encoder().encode_lines(written).decode())
         if self._store.check(["log"]):
@@ -154,6 +172,7 @@ class FailureLog:
                 lost.setdefault(ranks[record.member], record.reason)
             elif isinstance(record, Finished):
                 self._finished.setdefault(record.rank, time.monotonic())
+                self._store_ends |= record.ends_store and record.rank != self._rank
         self.reports = {record.rank: record for record in records if isinstance(record, FailureReport)}
         self._detector.lost = lost
         for rank in lost.keys() - self._logged:

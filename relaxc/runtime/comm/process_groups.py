@@ -7,6 +7,7 @@ the number of groups in this process, which can differ between workers and repea
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import threading
@@ -236,10 +237,15 @@ def make_groups(
     Raises ExchangeError RX0602 if a worker does not call this within the timeout.
     """
     (store, rank, workers, latency), limit = rendezvous, to_timedelta(timeout)
-    make, wait_for_all = partial(_make_group, rank, workers, limit), partial(_wait_for_all, store, rank, limit)
+    make = partial(_make_group, rank, workers, limit)
     count = 1 + connections * (2 if programs else 1)
     try:
-        detector = detector or _make_detector(store, rank, workers, limit)
+        if detector is None:
+            store, processes = _meet(store, rank, workers, limit)
+            # A lost worker ends the run, so it may be silent for the whole timeout: it may have stopped in a debugger.
+            detector = FailureDetector(processes, rank, limit.total_seconds(), Tracker())
+            detector.call = "attach"
+        wait_for_all = partial(_wait_for_all, store, rank, limit)
         with detector.waiting():
             control, *exchange = connect([make] * count, store, rank, workers, wait_for_all)
         latency = _measure_latency(store) if latency is None else latency
@@ -253,18 +259,27 @@ def make_groups(
     )  # fmt: skip
 
 
-def _make_detector(store: Store, rank: int, workers: int, limit: timedelta) -> FailureDetector:
-    """Wait until all workers have published their liveness sockets, and start the failure detector.
+def _meet(store: Store, rank: int, workers: int, limit: timedelta) -> tuple[Store, list[Process]]:
+    """Wait for all workers. Return a part of the store that only their processes use, and the processes.
 
-    A lost worker ends the run, so it may be silent for the whole timeout: it may only have stopped in a debugger.
+    torchrun keeps its store when it restarts the workers, and its agents don't agree on the number of restarts. So a
+    key may name an earlier process, and each worker confirms the processes that it reads until all confirm the same.
     """
     keys = [f"process/{r}" for r in range(workers)]
     store.set(keys[rank], msgspec.json.encode(own_socket().process).decode())
     _wait_for_all(store, rank, limit, keys)
-    processes = [msgspec.json.decode(value, type=Process) for value in read_keys(store, keys)]
-    detector = FailureDetector(processes, rank, limit.total_seconds(), Tracker())
-    detector.call = "attach"
-    return detector
+    values: list[bytes] = []
+
+    def prefix() -> str:
+        return hashlib.sha256(b"".join(values)).hexdigest()[:16]
+
+    def confirm() -> list[str]:
+        values[:] = read_keys(store, keys)
+        store.set(f"{prefix()}/confirmed/{rank}", "")
+        return [f"{prefix()}/confirmed/{r}" for r in range(workers)]
+
+    _wait_for_all(store, rank, limit, confirm(), confirm)
+    return PrefixStore(prefix(), store), [msgspec.json.decode(value, type=Process) for value in values]
 
 
 def _measure_latency(store: Store) -> float:
@@ -282,8 +297,13 @@ def to_timedelta(timeout: timedelta | float | None) -> timedelta:
     return limit
 
 
-def _wait_for_all(store: Store, rank: int, limit: timedelta, keys: list[str]) -> None:
-    """Wait until each rank has written its key. Connecting would also wait, but its error would not name a rank."""
+def _wait_for_all(
+    store: Store, rank: int, limit: timedelta, keys: list[str], renew: Callable[[], list[str]] | None = None
+) -> None:
+    """Wait until each rank has written its key. Connecting would also wait, but its error would not name a rank.
+
+    `renew` returns the keys anew after each pause.
+    """
     started, log = time.monotonic(), WaitLog(f"rank {rank}")
 
     def absent() -> list[int]:
@@ -301,6 +321,7 @@ def _wait_for_all(store: Store, rank: int, limit: timedelta, keys: list[str]) ->
                 store.delete_key(keys[rank])  # or a worker that comes later would find all keys
                 raise _absence(rank, missing, limit)
             time.sleep(POLL_INTERVAL)  # store.wait would ignore Ctrl-C
+            keys = renew() if renew else keys
     except RuntimeError as error:
         raise connection_lost(rank, error) from error
 

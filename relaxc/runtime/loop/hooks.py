@@ -32,8 +32,12 @@ class ModuleHook:
     def __init__(self, method: Callable[[nn.Module], None] | None = None) -> None:
         self._method = method
 
-    def __reduce__(self) -> tuple[type[ModuleHook], tuple[()]]:
-        return ModuleHook, ()
+    def __deepcopy__(self, _memo: Any) -> ModuleHook:
+        return ModuleHook()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A pickle must load without relaxc. `(0).__init__` is a builtin that takes any arguments and does nothing."""
+        return getattr, (0, "__init__")
 
     def __call__(self, module: nn.Module, *_: Any) -> None:
         if self._method is not None:

@@ -19,13 +19,13 @@ _attached: WeakIdKeyDictionary = WeakIdKeyDictionary()
 
 
 class KeepAlive:
-    """Holds the plan in the modules of its model. Copies and pickles of a module carry an empty KeepAlive."""
+    """Holds the plan in the modules of its model. Copies and pickles of a module carry an empty tuple instead."""
 
     def __init__(self, plan: Any = None) -> None:
         self.plan = plan
 
-    def __reduce__(self) -> tuple[type[KeepAlive], tuple[()]]:
-        return KeepAlive, ()
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, ()
 
 
 def is_attached(parameter: torch.Tensor) -> bool:
@@ -48,7 +48,7 @@ def register(plan: Any, model: nn.Module, parameters: Sequence[nn.Parameter]) ->
 
 
 def unregister(keep_alive: KeepAlive, model: nn.Module, parameters: Sequence[nn.Parameter]) -> None:
-    """Undo `register`. A pickle of the model can then be loaded without relaxc."""
+    """Undo `register`."""
     keep_alive.plan = None
     for module in model.modules():
         if module.__dict__.get(KEY) is keep_alive:

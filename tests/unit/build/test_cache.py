@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -141,8 +142,18 @@ def test_an_interrupted_build_is_removed_and_repeated(root: Path) -> None:
     assert len(left) == 1
     assert (left[0] / "thing").read_text() == "half"
     assert cache.lookup("things", "k") is None
+    os.utime(left[0], (0, 0))
     assert (get_thing() / "thing").read_text() == "whole"
     assert not left[0].exists()
+
+
+def test_two_machines_whose_locks_are_local_both_get_the_entry(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def build_while_the_other_builds(folder: Path) -> None:
+        get_thing()
+        build_thing(folder)
+
+    monkeypatch.setattr(cache, "_locked", lambda *_: nullcontext())
+    assert (get_thing(build=build_while_the_other_builds) / "thing").read_text() == "whole"
 
 
 def test_waiting_for_a_lock_ends_after_the_timeout(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

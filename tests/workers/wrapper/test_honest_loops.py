@@ -65,6 +65,7 @@ def run_loop(rank: int, workers: int, loop: Callable[..., None], spec: str) -> N
     with warned() as lines:
         loop(model, rank)
     assert not lines
+    assert b"relaxc." not in pickle.dumps(model.module)
     model.detach()
     assert b"relaxc" not in pickle.dumps(model.module)
     loops.same(*loops.everywhere(loops.weights(model), workers))

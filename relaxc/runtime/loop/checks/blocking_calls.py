@@ -32,6 +32,6 @@ class BlockingCalls(LoopCheck):
                 advise(
                     "this loop makes a collective call of torch.distributed in every iteration, so each step waits for "
                     "the slowest worker and for the network, which the plan avoids. Reduce losses and metrics less "
-                    "often, and don't use SyncBatchNorm. Trainer and Lightning make such calls themselves, which "
-                    "RelaxTrainer and RelaxStrategy turn off"
+                    "often, and don't use SyncBatchNorm. With a streamed data set, give Trainer or accelerate "
+                    "dispatch_batches=False. Trainer also needs average_tokens_across_devices=False"
                 )

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.log import advise, logger
+from relaxc.log import advise
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.model.parameters import refuse_under_ddp
@@ -159,7 +159,7 @@ class StepChecks:
         self._foreign = [p for p in self._foreign if not is_attached(p)]
         if any(p.grad is not None for p in self._foreign):
             self._foreign = []
-            logger.warning(
+            advise(
                 "the optimizer also updates parameters outside of the model, whose gradients relaxc doesn't exchange. "
                 "Unless the script averages them, they differ between the workers"
             )

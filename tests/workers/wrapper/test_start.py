@@ -1,0 +1,59 @@
+"""The start of a run whose workers were restarted, or were started by different commands."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from pool import Pool
+from waiting import until
+
+import relaxc
+from relaxc.errors import ExchangeError
+from relaxc.runtime.comm import process_groups
+from relaxc.runtime.detection.liveness import own_socket
+
+
+def one_worker_with_ddp(rank: int, _workers: int) -> None:
+    if rank == 0:
+        with pytest.raises(ExchangeError, match="rank 1 uses torch's DistributedDataParallel"):
+            relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(loops.CODED))
+    else:
+        with pytest.raises(RuntimeError, match="inconsistent -1 params"):
+            torch.nn.parallel.DistributedDataParallel(loops.mlp())
+
+
+def test_a_worker_without_relaxc_is_named(pool: Pool) -> None:
+    pool.run(one_worker_with_ddp, 2)
+
+
+def restart(rank: int, workers: int) -> None:
+    """Attach twice under the same keys. The second time, rank 1 comes after rank 0 has read the old key of rank 1."""
+    store, socket = dist.distributed_c10d._get_default_store(), own_socket()
+    read_keys = process_groups.read_keys
+
+    def read_and_tell(*arguments):
+        values = read_keys(*arguments)
+        store.set(f"has read in attempt {attempt}", "")
+        return values
+
+    for attempt in range(2):
+        model = loops.mlp()
+        optimizer = loops.sgd(model)
+        if attempt:
+            process_groups._attach_counts[store][dist.group.WORLD.group_name] -= 1
+        if attempt and rank:
+            until(lambda: store.check(["has read in attempt 1"]))
+        process = socket.process._replace(name=f"{socket.process.name}{attempt}")
+        with patch.object(process_groups, "read_keys", read_and_tell), patch.object(socket, "process", process):
+            relaxed = loops.plan(loops.CODED).attach(model, optimizer)
+            loops.step(model, optimizer, rank, 0)
+            relaxed.detach()
+        loops.same(*loops.everywhere(loops.weights(model), workers))
+
+
+def test_restarted_workers_ignore_the_keys_of_their_predecessors(pool: Pool) -> None:
+    pool.run(restart, 2)
