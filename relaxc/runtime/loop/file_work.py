@@ -48,7 +48,7 @@ def run_file_work(action: Callable[[], T], gather: Gather, attachment: Attachmen
         error = future.exception() if future.done() else TimeoutError(f"it has taken more than {limit:g} s")
         return _file_error(folder, error) if isinstance(error, OSError) else error
 
-    answers = [BUSY]
+    answers: list[Any] = [BUSY]
     try:
         while BUSY in answers:
             answers = gather(BUSY if is_busy() else _describe(own_error(), name))
@@ -71,7 +71,7 @@ def _run(action: Callable[[], T], future: Future[T], device: torch.device) -> No
         future.set_exception(error)
 
 
-def _describe(error: BaseException | None, name: str) -> list[str] | None:
+def _describe(error: BaseException | None, name: str) -> list[Any] | None:
     if isinstance(error, RelaxError):
         return [error.code, f"{name}: {error.message}", error.help]
     return None if error is None else ["RX0704", f"{name} has failed with {error!r}", "look at its traceback"]

@@ -87,7 +87,7 @@ class Save(FolderAccess):
 
     def run(self, keep: int | None) -> bool:
         """Write a checkpoint, and return whether all workers have finished it."""
-        if keep is not None and not (isinstance(keep, int) and keep >= 1):
+        if keep is not None and (type(keep) is not int or keep < 1):
             raise ExchangeError("RX0607", f"keep={keep!r}", "pass a positive number of checkpoints, or None for all")
         attachment, plan = self._attachment, None
         if not self._failures.view_ended:
@@ -233,7 +233,7 @@ class Resume(FolderAccess):
                     intact.extend([rank] if parts and not of_rank else [])
 
             self._with_files(read, self._gather_readers)
-            answers = self._gather_readers([intact, damaged])
+            answers = self._gather_readers((intact, damaged))
             of_workers = (answers[first : first + place.shards] for first in range(0, len(answers), place.shards))
             readable = [set.intersection(*(set(ranks) for ranks, _ in shards)) for shards in of_workers]
             return Found(name, stored, workers, readable, [file for _, each in answers for file in each])
