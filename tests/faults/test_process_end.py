@@ -49,7 +49,9 @@ def test_sigterm_ends_a_wait(processes: WorkerProcesses) -> None:
 
 
 def test_gradients_are_exchanged_if_the_result_of_attach_is_dropped(processes: WorkerProcesses) -> None:
-    left, right = (w.event("weights")["sum"] for w in run_to_end(processes, "drop_result", 2))
+    workers = processes.start_group("drop_result", 2, spec=SPECS["coded"])
+    processes.wait(workers)
+    left, right = (w.event("weights")["sum"] for w in workers)
     assert left == right, "workers have different data, so only an exchange makes their weights equal"
 
 
