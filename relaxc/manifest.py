@@ -10,7 +10,7 @@ import msgspec
 from relaxc.kinds import ControlKind, Endpoint, ExchangeKind, OperandKind, OperationKind, Shape, Stage
 from relaxc.protocol.message_layout import Field, Layout
 
-FORMAT = 9
+FORMAT = 10
 """The version of the plan's folder. relaxc refuses plans of other versions."""
 
 Number = Any
@@ -345,6 +345,15 @@ class ProgramPlan(msgspec.Struct, frozen=True):
         return any(WEIGHT in kernel.writes for kernel in self.fused_kernels)
 
 
+class ResultPlan(msgspec.Struct, frozen=True):
+    """The value that the model holds between two iterations: `state`, or `weight - state` if the state is a lead."""
+
+    state: str
+    is_lead: bool
+    copies: tuple[str, ...] = ()
+    """The states that start as the weights. They follow each change that the script makes to the result."""
+
+
 class BodyPlan(msgspec.Struct, frozen=True):
     """The program of the parameters that `selector` matches and no earlier selector does.
 
@@ -360,7 +369,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
     replication: str
     staleness: int
     min_eigenvalue: float = -1.0
-    anchor: str | None = None
+    result: ResultPlan | None = None
     replicated_states: tuple[str, ...] = ()
 
     @property
@@ -452,6 +461,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     def keeps_replicas_equal(self) -> bool:
         """Whether all workers have the same weights after each step."""
         return all(body.replication == "replicated" for body in self.bodies)
+
+    @property
+    def shows_one_model(self) -> bool:
+        """Whether the models of all workers hold the same weights between two iterations."""
+        return all(body.replication == "replicated" or body.result is not None for body in self.bodies)
 
     @property
     def exchanges_gradients(self) -> bool:

@@ -5,7 +5,7 @@ A result has a hash of the spec's program and of the task's settings, so only ru
 
 import hashlib
 import json
-from dataclasses import asdict, fields, is_dataclass
+from dataclasses import asdict, fields, is_dataclass, replace
 from functools import cache
 from pathlib import Path
 
@@ -38,7 +38,7 @@ def identity(text: str, workers: int) -> str:
 
     It names no class or field of relaxc, so that results stay valid when these are renamed.
     """
-    program = program_of(text)
+    program = Program(tuple(replace(body, result=None) for body in program_of(text).bodies))  # training ignores it
     parts = [e for b in program.bodies for value in expressions(b.statements) for e in subexpressions(value)]
     codecs = dict.fromkeys(e.codec for e in parts if isinstance(e, Encode | Exchange) and e.codec)
     codecs |= dict.fromkeys(f.wire.values for codec in codecs for f in codec.layout.fields if f.wire.values)

@@ -40,7 +40,7 @@ def _family_of_body(body: Body) -> Family:
         return Family.ASYNCHRONOUS
     if any(map(is_with_neighbours, sent)):
         return Family.GOSSIP
-    if summary.consensus:
+    if summary.replication != "replicated":
         return Family.DILOCO if _has_outer_step(body) else Family.LOCAL_STEPS
     if summary.staleness:
         return Family.DELAYED

@@ -238,10 +238,12 @@ def _states(states: Sequence[State]) -> Iterator[str]:
 
 def _replicas(summary: BodySummary) -> Iterator[str]:
     yield f"  replicas: {REPLICAS[summary.replication]}"
-    if len(summary.by_phase_block) > 1 and summary.consensus:
+    if len(summary.by_phase_block) > 1 and summary.replication != "replicated":
         words = {"static": "identical", "replicated": "identical", "local": "different"}
         phase_blocks = (f"{name or 'afterwards'} {words[replication]}" for name, replication in summary.by_phase_block)
         yield f"    by phase: {', '.join(phase_blocks)}"
+    if (result := summary.result) is not None:
+        yield f"  result: {'weight - ' * result.is_lead}{result.state}, which the model holds between iterations"
     if summary.consensus:
         yield f"  {CONSENSUS}"
 

@@ -11,6 +11,7 @@ from relaxc.compiler.analysis.stability import min_stable_eigenvalue
 from relaxc.compiler.ir.program import (
     ASYNC,
     After,
+    Apply,
     Assign,
     Body,
     Every,
@@ -26,8 +27,9 @@ from relaxc.compiler.ir.program import (
     reads,
     subexpressions,
 )
-from relaxc.compiler.ir.replication import LOCAL, ReplicationFacts, replication_facts
+from relaxc.compiler.ir.replication import LOCAL, replication_facts
 from relaxc.kinds import ExchangeKind
+from relaxc.manifest import ResultPlan
 
 
 @dataclass(frozen=True)
@@ -45,15 +47,15 @@ class BodySummary:
     min_eigenvalue: float = -1.0
     """Differences between workers die out if all eigenvalues of the mixing matrix are above this, except for 1
     (stability.min_stable_eigenvalue)."""
-    anchor: str | None = None
-    """The state that holds the common weights of all workers while their own weights differ, as in DiLoCo."""
+    result: ResultPlan | None = None
+    """The value that the model holds between two iterations, if that is not `weight`."""
     replicated_states: tuple[str, ...] = ()
     """The states that are always equal on all workers."""
 
     @property
     def consensus(self) -> bool:
-        """Whether replicas differ, so that the model is to be evaluated inside `relaxed.consensus()`."""
-        return self.replication != "replicated"
+        """Whether replicas differ and have no result, so that the model is to be evaluated inside `relaxed.consensus()`."""
+        return self.replication != "replicated" and self.result is None
 
 
 def summarize(body: Body) -> BodySummary:
@@ -65,22 +67,19 @@ def summarize(body: Body) -> BodySummary:
         min_eigenvalue = -1.0  # no mixing matrix may have -1: it would swap the values of two workers for ever
     equal = tuple(name for name, replication in facts.states.items() if replication < LOCAL)
     return BodySummary(
-        facts.summary, by_phase_block, staleness(body), asynchronous, min_eigenvalue, _anchor(body, facts), equal
+        facts.summary, by_phase_block, staleness(body), asynchronous, min_eigenvalue, result_plan(body), equal
     )
 
 
-def _anchor(body: Body, facts: ReplicationFacts) -> str | None:
-    """Return the state that starts as the weights, changes, and is always equal on all workers.
-
-    A spec may have several such states, for example the anchors of this round and of the previous round. The result is
-    then the state from which the weights are set.
-    """
-    assignments = [s for s in flattened(body.statements) if isinstance(s, Assign)]
-    copies = {s.name for s in body.states if isinstance(s.initial, Read) and s.initial.name == "weight"}
-    names = {s.name for s in assignments if s.name in copies and facts.states[s.name] < LOCAL}
-    if len(names) > 1:
-        names &= {name for s in assignments if s.name == "weight" for name in reads(s.value)}
-    return names.pop() if len(names) == 1 and facts.summary != "replicated" else None
+def result_plan(body: Body) -> ResultPlan | None:
+    """Return None if the body has no result, or if its result has neither of the two forms (result.py)."""
+    copies = tuple(state.name for state in body.states if state.initial == Read("weight"))
+    match body.result and body.result.value:
+        case Read(name=state):
+            return ResultPlan(state, is_lead=False, copies=copies)
+        case Apply(function="-", arguments=(Read(name="weight"), Read(name=state))):
+            return ResultPlan(state, is_lead=True, copies=copies)
+    return None
 
 
 def staleness(body: Body) -> int:

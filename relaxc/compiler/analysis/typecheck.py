@@ -10,6 +10,7 @@ from relaxc.compiler.analysis.control_flow import check_order, check_periods
 from relaxc.compiler.analysis.disagreement import check_consensus
 from relaxc.compiler.analysis.encodings import check_encodings, check_low_rank
 from relaxc.compiler.analysis.mixing import check_asynchronous_sums, check_mixing, check_pushes
+from relaxc.compiler.analysis.result import check_result
 from relaxc.compiler.analysis.staleness import check_delays
 from relaxc.compiler.analysis.summary import BodySummary, summarize
 from relaxc.compiler.analysis.typed_body import TypedBody, type_body
@@ -22,7 +23,7 @@ from relaxc.compiler.syntax.diagnostics import Diagnostic
 
 CHECKS = (
     check_order, check_periods, check_encodings, check_delays, check_asynchronous, check_mixing,
-    check_asynchronous_sums, check_pushes, check_low_rank,
+    check_asynchronous_sums, check_pushes, check_low_rank, check_result,
 )  # fmt: skip
 
 

@@ -116,7 +116,7 @@ def _body(body: PathBody, facts: BodySummary, kernels: Kernels) -> BodyPlan:
         replication=facts.replication,
         staleness=facts.staleness,
         min_eigenvalue=facts.min_eigenvalue,
-        anchor=facts.anchor,
+        result=facts.result,
         replicated_states=facts.replicated_states,
     )
 

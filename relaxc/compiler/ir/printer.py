@@ -44,7 +44,8 @@ def print_program(program: Program) -> str:
 def _algorithm(body: Body, name: str) -> str:
     governs = f"# governs {print_selector(body.selector)}\n"
     states = "".join(f"  {_state(state)}\n" for state in body.states)
-    return f"{governs}algorithm {name}() {{\n{states}{_block(body.statements, 1)}}}\n"
+    statements = body.statements if body.result is None else (*body.statements, body.result)
+    return f"{governs}algorithm {name}() {{\n{states}{_block(statements, 1)}}}\n"
 
 
 def _state(state: State) -> str:

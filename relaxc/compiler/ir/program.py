@@ -360,6 +360,8 @@ class Body:
     statements: tuple[Statement, ...]
     span: Span | None = field(default=None, compare=False, repr=False)
     title: Span | None = field(default=None, compare=False, repr=False)
+    result: Assign | None = None
+    """The statement `result = ...`. It is not among `statements`, since training doesn't depend on it."""
 
     @property
     def locations(self) -> tuple[Span, ...]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from relaxc.compiler.ir.program import Body, Program, Selector, State
+from relaxc.compiler.ir.program import Assign, Body, Program, Selector, State
 from relaxc.compiler.ir.shapes import infer_types
 from relaxc.compiler.lowering.default_gamma import with_automatic_numbers
 from relaxc.compiler.lowering.expressions import Codecs, EncodingIds, Expressions
 from relaxc.compiler.lowering.leading_mean import with_leading_mean
 from relaxc.compiler.lowering.statements import Statements
+from relaxc.compiler.spec.builtins import RESULT
 from relaxc.compiler.spec.params import name_span
 from relaxc.compiler.spec.spec import Spec, Use
 from relaxc.compiler.syntax import tree
@@ -36,11 +37,13 @@ def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector
     use = with_automatic_numbers(use, codecs.lowered, report)
     expressions = Expressions(use, encoding_ids, codecs, report)
     states = tuple(_states(use, expressions))
-    statements = with_leading_mean(Statements(expressions).block(use.definition.body))
+    lowered = Statements(expressions).block(use.definition.body)
+    result = next((s for s in lowered if isinstance(s, Assign) and s.name == RESULT), None)
+    statements = with_leading_mean(tuple(s for s in lowered if s is not result))
     selector = None if use.selector is None else lower_selector(use.selector)
     is_own = use.definition.span.source is use.span.source
     title = name_span(use.definition, "algorithm") if is_own else None
-    return with_state_shapes(Body(selector, states, statements, use.span, title))
+    return with_state_shapes(Body(selector, states, statements, use.span, title, result))
 
 
 def _states(use: Use, expressions: Expressions) -> Iterator[State]:

@@ -109,11 +109,13 @@ FEEDBACKS = ("auto", "none", "worker", "both")
 ROUNDINGS = ("nearest", "stochastic")
 READABLE = ("weight", "grad", "lr", "t", "workers", "rank")
 """Names that any expression of an algorithm can read."""
+RESULT = "result"
+"""The name to which an algorithm assigns the value that the model holds between two iterations."""
 TOP = "top"
 """The type of a message field that holds the largest elements of a block."""
 CHOSEN = "chosen"
 """In a codec: 1 at one random element of each block, the same one on all workers, and 0 elsewhere."""
-SCOPE = (*READABLE, "optimizer", "x", "index")
+SCOPE = (*READABLE, RESULT, "optimizer", "x", "index")
 BLOCK_UNITS = ("block", "tensor", "chunk")
 """The units that can follow `per` in a codec."""
 AUTO = "auto"

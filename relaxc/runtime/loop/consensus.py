@@ -32,7 +32,7 @@ class Consensus:
     def __init__(self, model: nn.Module, scheduled: ScheduledPlan) -> None:
         self._bodies, parameters = scheduled.manifest.bodies, scheduled.parameters
         differing = [b for n in scheduled.schedule.bodies if (b := self._bodies[n]).replication != "replicated"]
-        self.without_anchor = next((body for body in differing if body.anchor is None), None)
+        self.without_anchor = next((body for body in differing if body.result is None), None)
         """A body whose weights differ, and which has no common weights. None if there is no such body."""
         # If the spec lets any parameter differ between workers, compare all: the loop may have made the rest differ.
         self._weights = {p.name: t for p, t in zip(parameters.parameters, parameters.local, strict=True) if differing}
@@ -107,9 +107,12 @@ class Consensus:
         per_optimizer = programs.per_optimizer
         groups = [g for each in per_optimizer if each.iterations or each.resumed for g in each.lockstep_groups]
         for bucket in (bucket for group in groups for bucket in group.buckets):
-            if (anchor := self._bodies[bucket.body].anchor) is not None:
+            if (result := self._bodies[bucket.body].result) is not None and not result.is_lead:
                 for parameter in bucket.members:
-                    flat, weight = bucket.memory.states[anchor].view(parameter.number), self._weights[parameter.name]
+                    flat, weight = (
+                        bucket.memory.states[result.state].view(parameter.number),
+                        self._weights[parameter.name],
+                    )
                     anchors[parameter.name] = flat.as_strided(weight.shape, weight.stride())
         return anchors
 

@@ -257,19 +257,3 @@ def test_unused_algorithms_are_checked_and_errors_are_reported_once() -> None:
     with pytest.raises(SpecError) as caught:
         check_program(pipeline.to_spec(Source("spec", text.replace("}", "  step grad = grad }")), {}))
     assert [d.code for d in caught.value.diagnostics] == ["RX0312"]
-
-
-@pytest.mark.parametrize(
-    ("statements", "anchor"),
-    [
-        ("state a = weight step every 4 { a -= mean(a - weight) weight = a }", "a"),
-        ("state a = weight state b = weight step every 4 { let n = mean(weight) + a - b b = a a = n weight = a }", "a"),
-        ("state a = weight step every 4 { a -= mix(a - weight, ring) weight = a }", None),
-        ("state a = weight step every 4 { weight = (mean(weight) + a) / 2 }", None),
-        ("state a = 0 step every 4 { a = mean(weight) weight = a }", None),
-    ],
-)
-def test_the_anchor_is_a_copy_of_the_weights_that_changes_alike_on_all_workers(
-    statements: str, anchor: str | None
-) -> None:
-    assert summarize(body_of(statements)).anchor == anchor
