@@ -336,11 +336,6 @@ class ProgramPlan(msgspec.Struct, frozen=True):
         return any(not self.transfers[number].asynchronous for number in path.numbers_of(OperationKind.START))
 
     @property
-    def initializes_from_weights(self) -> bool:
-        """Whether the initial value of a state depends on the weights, as the anchor of DiLoCo does."""
-        return any(WEIGHT in kernel.operands for number in self.start for kernel in self.fused_kernels[number].kernels)
-
-    @property
     def writes_weights(self) -> bool:
         return any(WEIGHT in kernel.writes for kernel in self.fused_kernels)
 

@@ -16,7 +16,6 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from relaxc.ddp import plain_exchanges
-from relaxc.ddp.advice import advice_for
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
@@ -43,7 +42,7 @@ class LazyAttachment:
     """Attaches `plan` as late as possible, and again when the script changes its optimizers or its scaler.
 
     `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, the search for
-    it is skipped. With `advises`, the first attach warns of the additions that the script needs (advice.py).
+    it is skipped. With `advises`, the first attach warns if the workers will evaluate different weights.
     """
 
     def __init__(self, module: nn.Module, plan: Plan, arguments: Mapping[str, Any], advises: bool) -> None:
@@ -144,9 +143,16 @@ class LazyAttachment:
             self._plain_average.require_backward_grad_sync = exchanges
 
     def broadcast_buffers(self) -> None:
-        """Broadcast the buffers, if the plan keeps the weights equal. With other plans the workers must not wait."""
-        within_join = self.relaxed is not None and self.relaxed._attachment.iteration.join.active  # noqa: SLF001
-        if not self._plan.manifest.keeps_replicas_equal or self._has_membership or within_join:
+        """Broadcast the buffers, as DDP does.
+
+        With local steps, training must not wait. So only an evaluation gets the buffers, if the spec has a result.
+        """
+        iteration = None if self.relaxed is None else self.relaxed._attachment.iteration  # noqa: SLF001
+        manifest, evaluates = self._plan.manifest, False
+        if iteration is not None:
+            evaluates = not (self._module.training or iteration.is_training_pass or iteration.paused)
+        is_needed = manifest.keeps_replicas_equal or (manifest.shows_one_model and evaluates)
+        if not is_needed or self._has_membership or (iteration is not None and iteration.join.active):
             return
         if not dist.is_initialized():  # A script may evaluate its model after destroy_process_group().
             return
@@ -212,6 +218,10 @@ class LazyAttachment:
         kept = [] if self._has_membership else [part for b in self._module.buffers() for part in plain_parts(b)]
         if previous is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
             previous.complete()
+            iteration = previous._attachment.iteration  # noqa: SLF001
+            iteration.warns_of_old_result = False  # the run goes on
+            iteration.settle_loads()
+            iteration.leave_result()  # as detach() does, so that the state belongs to the weights in the model
             # The checksums would report the state of the new optimizer as a wrong checkpoint.
             state = {key: value for key, value in previous.state_dict().items() if not key.startswith(CHECKSUM)}
             kept += [] if self._plan.manifest.keeps_replicas_equal else map(local_part, trained)
@@ -257,9 +267,13 @@ class LazyAttachment:
             relaxed.detach()
 
     def _advise(self) -> None:
-        if self._advises and self.group.rank() == 0 and self.group.size() > 1:
-            for advice in advice_for(self._plan.manifest):
-                advise(advice)
+        is_first_of_several = self.group.rank() == 0 and self.group.size() > 1
+        if self._advises and is_first_of_several and not self._plan.manifest.shows_one_model:
+            advise(
+                "with this spec the workers have different weights, so each evaluates and saves its own, and they may "
+                "decide differently, as in early stopping. Use a spec with a result, such as late_updates or diloco, "
+                "or let all workers evaluate and save within `with model.relaxed.consensus():`"
+            )
         self._advises = False
 
 

@@ -48,10 +48,11 @@ class DistributedDataParallel(TorchDDP):
         spec: A plan, or an argument for `relaxc.compile`, such as the name of a spec. Default: the spec of `relaxc
             run`.
         settings: Values for the params of the spec.
-        advise: Warn once if the spec needs the script to save the average of the workers, or the state of the plan.
+        advise: Warn once if the workers have different weights and the spec has no result.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP's arguments about buckets and unused parameters
             have no effect, and `mixed_precision` is refused. `broadcast_buffers` applies to persistent buffers, if the
-            spec keeps the weights of all workers equal and there is no membership.
+            spec keeps the weights of all workers equal and there is no membership. With local steps and a result, it
+            applies only to the first evaluation after training.
 
     Raises:
         ModelError: (RX0457) There is no spec, or relaxc doesn't support one of the arguments.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -72,22 +71,14 @@ class _AcceleratorHooks:
     def __init__(self, accelerator: Accelerator, run: TrainingRun) -> None:
         self._run, self._folder = run, ""
         self._load_state, self._log = accelerator.load_state, accelerator.log
-        self._position = len(accelerator._models) - 1  # noqa: SLF001 - the place of the model in a checkpoint
-        self._name = f"relaxc{self._position or ''}"
+        position = len(accelerator._models) - 1  # noqa: SLF001 - the place of the model in a checkpoint
+        self._name = f"relaxc{position or ''}"
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._note_folder)
         accelerator.load_state, accelerator.log = self.load_state, self.log
 
-    def _save(self, _models: Any, weights: list[dict[str, Any]], folder: str) -> None:
-        """Save this worker's file, and put the common weights into `weights`, which accelerate writes afterwards.
-
-        No average is computed, since a script may save on the main process alone.
-        """
+    def _save(self, _models: Any, _weights: Any, folder: str) -> None:
         self._run.save(Path(folder, self._name))
-        relaxed = self._run.relaxed if self._run.is_training else None
-        if relaxed is not None and relaxed.has_common_weights and not self._run.plan.manifest.keeps_replicas_equal:
-            with relaxed.consensus(exchange=False):
-                weights[self._position] = deepcopy(weights[self._position])
 
     def _note_folder(self, _models: Any, folder: str) -> None:
         self._folder = folder

@@ -20,8 +20,8 @@ from relaxc.integrations.worker_files import remove_worker
 class RelaxStrategy(DDPStrategy):
     """The strategy `ddp`, with a plan instead of DistributedDataParallel.
 
-    Validation and checkpoints use the average of all workers, and so does the model after `fit`. Checkpoints have a
-    file for each worker, which `fit(ckpt_path=...)` reads. The trainer's loggers get the plan's metrics.
+    Validation and checkpoints use the spec's result, or else the average of all workers, and so does the model after
+    `fit`. Checkpoints have a file for each worker, which `fit(ckpt_path=...)` reads. The loggers get the metrics.
 
     Args:
         plan: A plan, or a spec in any form that `relaxc.compile` takes.
@@ -76,7 +76,7 @@ class RelaxStrategy(DDPStrategy):
         self._run.finish()
 
     def lightning_module_state_dict(self) -> Any:
-        if not self._run.is_training:
+        if not self._run.is_training or self._run.plan.manifest.shows_one_model:
             return super().lightning_module_state_dict()
         with self._run.average():
             return deepcopy(super().lightning_module_state_dict())  # keeps tied weights tied, unlike clones

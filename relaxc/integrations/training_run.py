@@ -82,6 +82,11 @@ class TrainingRun:
     def _attached(self) -> relaxc.AttachedPlan | None:
         return self.relaxed if self.is_training else None
 
+    @property
+    def _averaged(self) -> relaxc.AttachedPlan | None:
+        """The attached plan, if the models of the workers hold different weights between two iterations."""
+        return None if self.plan.manifest.shows_one_model else self._attached
+
     def wrap(self, module: nn.Module, **ddp_arguments: Any) -> relaxc.DistributedDataParallel:
         """Wrap the module where the library would wrap it in DistributedDataParallel. Collective."""
         tensors = sys.modules.get("torch.distributed.tensor")
@@ -98,8 +103,8 @@ class TrainingRun:
         return self.model.attach(self._optimizers, scaler=self._arguments.get("scaler", scaler))
 
     def average(self) -> AbstractContextManager[None]:
-        """Give the model the average of all workers within the block. Does nothing if no plan is attached."""
-        return nullcontext() if (relaxed := self._attached) is None else relaxed.consensus()
+        """Give the model the average of all workers within the block, if the workers hold different weights."""
+        return nullcontext() if (relaxed := self._averaged) is None else relaxed.consensus()
 
     @contextmanager
     def evaluation(self) -> Iterator[None]:
@@ -107,7 +112,7 @@ class TrainingRun:
 
         The switch changes the weights, so it must come before the average, and be undone after it.
         """
-        if (relaxed := self._attached) is None:
+        if (relaxed := self._averaged) is None:
             yield
             return
         switched = [o for o in self._optimizers if callable(getattr(o, "eval", None))]
@@ -122,10 +127,10 @@ class TrainingRun:
                     optimizer.train()
 
     def finish(self) -> None:
-        """Detach the plan, and leave the average of all workers in the model. Collective."""
+        """Detach the plan, and leave the same weights and buffers in the models of all workers. Collective."""
         if self.model is None or (relaxed := self._attached) is None:
             return
-        tensors = changing_tensors(self.model, with_weights=not self.plan.manifest.keeps_replicas_equal)
+        tensors = changing_tensors(self.model, with_weights=not self.plan.manifest.shows_one_model)
         with relaxed.consensus():
             average = {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}
         self.model.detach()

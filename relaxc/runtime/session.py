@@ -27,6 +27,7 @@ class AttachedPlan(MonitoredPlan):
 
     When backward() returns, `.grad` has the plan's result. Weights are complete when optimizer.step() returns.
     If the plan was compiled for a sample and a network, they may be complete only when the model next reads them.
+    If the spec has a result, the model holds the result from then until the next training pass.
     Buffers, such as the running statistics of BatchNorm, are each worker's own, and averaged within `consensus()`.
 
     The plan stays attached as long as the model exists, also if nobody holds this object.
@@ -56,8 +57,10 @@ class AttachedPlan(MonitoredPlan):
             attachment.exchanges_in_backward = before
 
     @contextmanager
-    def consensus(self, *, exchange: bool = True) -> Iterator[None]:
+    def consensus(self) -> Iterator[None]:
         """Replace the weights by their average over all workers, for evaluation and for saving a model.
+
+        A spec with a result, such as `late_updates`, needs this method only for the steps since its last exchange.
 
         The buffers of `state_dict()` are averaged, too; integer buffers are copied from rank 0. At the end of the block
         each worker gets back its own weights and buffers.
@@ -69,34 +72,16 @@ class AttachedPlan(MonitoredPlan):
         If a run with a membership loses a worker before the average is complete, the block runs with this worker's own
         weights and buffers, after a warning.
 
-        Args:
-            exchange: If False, use the weights that all workers have in common, such as the anchor of DiLoCo, and this
-                worker's own buffers. Nothing is sent, so one worker may call it alone. See `has_common_weights`.
-
         Raises:
-            ExchangeError: (RX0663) `exchange` is False and the plan has no common weights. (RX0664) The block has
-                changed weights that differ between workers. (RX0617) An exchange is needed within `join()`.
+            ExchangeError: (RX0664) The block has changed weights that differ between workers. (RX0617) An exchange is
+                needed within `join()`.
 
         Example:
             >>> with relaxed.consensus(), torch.no_grad():
             ...     losses = [loss_fn(model(x), y) for x, y in batches]
         """
-        with self.swap(), self._attachment.consensus(exchange):
+        with self.swap(), self._attachment.consensus():
             yield
-
-    @property
-    def has_common_weights(self) -> bool:
-        """Whether `consensus(exchange=False)` works.
-
-        Returns:
-            True if the plan keeps the weights equal, or keeps a copy of them that is equal on all workers, as DiLoCo.
-
-        Example:
-            >>> if relaxed.has_common_weights and dist.get_rank() == 0:
-            ...     with relaxed.consensus(exchange=False):
-            ...         torch.save(model.state_dict(), "model.pt")
-        """
-        return self._attachment.iteration.consensus.without_anchor is None
 
     @contextmanager
     def swap(self) -> Iterator[None]:
@@ -304,7 +289,10 @@ class AttachedPlan(MonitoredPlan):
             >>> relaxed.save("checkpoints")
             True
         """
-        return Save(self._attachment, folder, extra, "save()").run(keep)
+        save = Save(self._attachment, folder, extra, "save()")
+        self._attachment.iteration.settle_loads()
+        with self._attachment.iteration.own_weights():
+            return save.run(keep)
 
     def resume(self, folder: str | Path, **extra: Any) -> int:
         """Continue from the newest checkpoint that `save()` has written. All workers must call it, after attach.
@@ -357,7 +345,10 @@ class AttachedPlan(MonitoredPlan):
         scheduled, connection = self._attachment.scheduled, self._attachment.connection
         if not self._failures.view_ended:
             with self._attachment.collective():
-                self._attachment.iteration.need_own_weights()
+                self._attachment.iteration.finish_skipped_step()
+                self._attachment.iteration.complete_deferred()
+                if not self._attachment.iteration.paused:
+                    self._attachment.iteration.settle_loads()
                 return (
                     Checkpoint(scheduled, connection).state() | self._attachment.iteration.resumed_replica.checksums()
                 )
@@ -391,6 +382,7 @@ class AttachedPlan(MonitoredPlan):
     def detach(self) -> None:
         """Complete the weights, remove all hooks and leave the process groups. The model then trains alone.
 
+        The model keeps the spec's result, if there is one.
         Delayed results that are still in flight are dropped. All workers must call it after the same iteration. With a
         membership, a worker may leave earlier, and detach() waits until the other members have finished or go on.
 

@@ -103,7 +103,7 @@ if __name__ == "__main__":
 def test_a_script_trains_with_other_families_and_is_advised_once(name: str, spec: str) -> None:
     output = forked(spec, SCRIPTS / f"{name}.py")
     assert losses(output)[-1] < losses(output)[0] and losses(output) != losses_of_ddp(name)
-    assert output.count("model.relaxed.consensus()") == (spec != "late_gradients"), output
+    assert output.count("model.relaxed.consensus()") == (spec in ("dpsgd", "swarm")), output
 
 
 def test_a_bad_spec_is_refused_before_the_command_starts(capfd: pytest.CaptureFixture[str]) -> None:

@@ -68,8 +68,3 @@ class Training:
         self.scaler.step(self.optimizer)
         self.scaler.update()
         self.scheduler.step()
-
-    def common_weights(self) -> list[torch.Tensor]:
-        """The weights that must be equal on all workers: the model's, or the anchor."""
-        with self.relaxed.consensus(exchange=False):
-            return loops.weights(self.model)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ import torch
 from torch import nn
 
 import relaxc
+from relaxc.runtime.model import registry
 from relaxc.runtime.plan import Plan
 from relaxc.runtime.session import AttachedPlan
 
@@ -83,6 +85,19 @@ def gradients(model: nn.Module) -> Gradients:
 
 def weights(model: nn.Module) -> list[torch.Tensor]:
     return [p.detach().clone() for p in model.parameters()]
+
+
+def holding_own_weights(model: nn.Module) -> AbstractContextManager[None]:
+    """Give the model this worker's own weights in place of the result, if a plan is attached."""
+    plans = (m.__dict__[registry.KEY].plan for m in model.modules() if registry.KEY in m.__dict__)
+    attachment = next(filter(None, plans), None)
+    return nullcontext() if attachment is None else attachment.iteration.own_weights()
+
+
+def own_weights(model: nn.Module) -> list[torch.Tensor]:
+    """Return the weights with which this worker trains."""
+    with holding_own_weights(model):
+        return weights(model)
 
 
 def mean_alone(model: nn.Module, workers: int, backward: Callable[[nn.Module, int], None]) -> Gradients:

@@ -54,7 +54,7 @@ class BodySummary:
 
     @property
     def consensus(self) -> bool:
-        """Whether replicas differ and have no result, so that the model is to be evaluated inside `relaxed.consensus()`."""
+        """Whether replicas differ and have no result, so that evaluations belong inside `relaxed.consensus()`."""
         return self.replication != "replicated" and self.result is None
 
 

@@ -1,7 +1,7 @@
 """The programs of one optimizer's parameters, and the stage of the iteration that they have reached.
 
 The stages are start, backward, pre_step, the optimizer's own step, post_step and deferred. The next iteration starts at
-once if no work is deferred, else when the weights are read.
+once if no work is deferred and the model need not hold a result, else with the next training pass.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ from enum import Enum, auto
 from relaxc.build import native
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import OperationKind, Stage
-from relaxc.manifest import WEIGHT
+from relaxc.manifest import WEIGHT, BodyPlan
 from relaxc.runtime.execution.backward_overlap import BackwardOverlap
 from relaxc.runtime.execution.executor import DeferredWork, Executor
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
+from relaxc.runtime.execution.result import Result
 from relaxc.runtime.execution.snapshot import GroupSnapshot, flatten, restore, take_snapshot
 from relaxc.schedule.temporaries import Version, versions_in_flight
 
@@ -36,7 +37,9 @@ class OptimizerPrograms:
     `iterations` counts the steps since attach, and `backwards` the backward passes since the last step.
     """
 
-    def __init__(self, lockstep_groups: Sequence[LockstepGroup], executor: Executor) -> None:
+    def __init__(
+        self, lockstep_groups: Sequence[LockstepGroup], executor: Executor, bodies: Sequence[BodyPlan]
+    ) -> None:
         self.lockstep_groups, self.executor = tuple(lockstep_groups), executor
         self.overlap = BackwardOverlap(self.lockstep_groups, executor)
         self.reached = Reached.IDLE
@@ -53,10 +56,8 @@ class OptimizerPrograms:
         self._backward_versions: list[int] = []
         self.deferred: DeferredWork | None = None
         """Set during a forward in which each module completes the buckets that it reads."""
-        self.needs_initial_states = False
-        """Whether weights were loaded before the first iteration, so that states must be initialized from them."""
-        self.resumed = False
-        """Whether states were loaded. They are not initialized again, even if weights are loaded later."""
+        self.result = Result(self.lockstep_groups, bodies)
+        self._initial = [flatten(take_snapshot(group)) for group in self.lockstep_groups]
 
     @property
     def weights_pending(self) -> bool:
@@ -97,11 +98,9 @@ class OptimizerPrograms:
     # --- the stages of an iteration. Each first runs the earlier stages, if they are not done.
 
     def start(self) -> None:
+        self.result.hide()
         self.complete()
         if self.reached is Reached.IDLE:
-            if self.needs_initial_states:
-                self.executor.initialize_states(self.lockstep_groups)
-                self.needs_initial_states = False
             self.snapshots = [take_snapshot(group) for group in self.lockstep_groups]
             for group in self.lockstep_groups:
                 group.choose_path()
@@ -130,8 +129,13 @@ class OptimizerPrograms:
         self._run(Stage.POST_STEP, Reached.POST_STEP_DONE)
         self.backwards = 0
         self.iterations += 1
+        self.result.count_step()
         self.record_versions()
-        if not self.has_work(Stage.DEFERRED):
+        if self.has_work(Stage.DEFERRED):
+            return
+        if self.result:  # the script may still change the result, so nothing is sent yet
+            self.complete()
+        else:
             self.start()
 
     def complete(self) -> None:
@@ -204,7 +208,13 @@ class OptimizerPrograms:
     def reset(self) -> None:
         """Forget the iteration that has started, since states are about to be loaded."""
         self.reached, self.backwards, self.deferred = Reached.IDLE, 0, None
-        self.needs_initial_states, self.resumed = False, True
+        self.result.forget()
+
+    def initialize(self) -> None:
+        """Start the states and counters anew from the current weights, after `reset`. The states must be zero."""
+        for group, initial in zip(self.lockstep_groups, self._initial, strict=True):
+            restore(group, initial)
+        self.executor.initialize_states(self.lockstep_groups)
 
     # --- checks that nothing else has changed the weights
 

@@ -6,7 +6,8 @@ optimizers, and handles asynchronous exchanges, the loss scale, and skipped step
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 
@@ -40,7 +41,11 @@ class PlanPrograms:
         self.by_optimizer_number = tuple(by_optimizer_number)
         self.per_optimizer = [programs for programs in by_optimizer_number if programs is not None]
         self.lockstep_groups = [group for programs in self.per_optimizer for group in programs.lockstep_groups]
-        self._trained_since_load = True
+        self.result_buckets = [bucket for programs in self.per_optimizer for bucket in programs.result.buckets]
+        self._sees_forwards = False
+        """Whether a hook has seen a training forward. A loop that bypasses all hooks would train on the result."""
+        self._stepped: set[OptimizerPrograms] = set()
+        """The programs that have stepped since all of them last had."""
         self.waits: ModuleWaits | None = None
         """Set if a forward waits for each bucket in the module that reads it, and not for all weights at its start."""
         self.announce_step: Callable[[int], None] = lambda _optimizer: None
@@ -75,7 +80,7 @@ class PlanPrograms:
         """Whether weights may be read: the model's forward has waited for them, or each module will wait."""
         if self.waits is not None and self.waits.active:
             return True
-        return all(programs.reached is Reached.STARTED and not programs.backwards for programs in self.per_optimizer)
+        return all(p.reached is Reached.STARTED and not p.backwards and not p.result.is_due for p in self.per_optimizer)
 
     # --- events of the training loop, in their order
 
@@ -88,12 +93,12 @@ class PlanPrograms:
 
         `whole` is True for a forward of the whole model. Only then may each module wait for its own buckets.
         """
-        self._trained_since_load = self._trained_since_load or training
         self.transfers.release_retired()
         if not training:
-            for programs in self.per_optimizer:
-                programs.complete()
+            self.complete()
             return
+        self._sees_forwards = True
+        self.hide_result()
         if self.waits is None or not (whole and self.waits.forward_started()):
             self.start()
 
@@ -138,6 +143,12 @@ class PlanPrograms:
         """Complete the weights at the end of a step: the loop may read them, for example for a running average."""
         if self.waits is None:
             programs.complete()
+        self._stepped.add(programs)
+        for stepped in self._stepped:  # a forward between the steps of two optimizers has hidden the earlier result
+            stepped.result.is_due = self._sees_forwards
+        if len(self._stepped) == len(self.per_optimizer):
+            self._stepped.clear()
+        self._show_due_results()
 
     @property
     def waits_in_step(self) -> bool:
@@ -150,6 +161,40 @@ class PlanPrograms:
         with torch.no_grad():
             for programs in self.per_optimizer:
                 programs.complete()
+        self._show_due_results()
+
+    # --- the result
+
+    def _show_due_results(self) -> None:
+        for programs in self.per_optimizer:
+            if not programs.weights_pending:
+                programs.result.show_if_due()
+
+    def show_result(self) -> None:
+        """Put the result into the model, although no step has just ended."""
+        for programs in self.per_optimizer:
+            programs.result.is_due = True
+        self._show_due_results()
+
+    def hide_result(self) -> None:
+        for programs in self.per_optimizer:
+            programs.result.hide()
+
+    @contextmanager
+    def own_weights(self, keep_replicated: bool = False) -> Iterator[None]:
+        """Give the model this worker's own weights within the block.
+
+        With `keep_replicated`, weights that are equal on all workers anyway keep their result.
+        """
+        due = [programs.result for programs in self.per_optimizer if programs.result.is_due]
+        for result in due:
+            result.hide(keep_replicated)
+        try:
+            yield
+        finally:
+            for result in due:
+                result.is_due = True
+            self._show_due_results()
 
     # --- gradients
 
@@ -189,23 +234,6 @@ class PlanPrograms:
         """Count the weights as unchanged. Called when consensus() or swap() has put them back."""
         for programs in self.per_optimizer:
             programs.record_versions()
-
-    def before_load(self) -> None:
-        """Other weights are about to be loaded, on all workers. An iteration that has started with the old weights
-        starts again."""
-        self.complete()
-        started = [programs for programs in self.per_optimizer if programs.reached is Reached.STARTED]
-        if self.async_exchanges is not None and self._trained_since_load:
-            self._trained_since_load = False
-            self.async_exchanges.quiesce()
-            self.async_exchanges.discard_all()
-            self.async_exchanges.resume()
-        if any(programs.has_work(Stage.START) for programs in started):
-            self.transfers.discard()
-        for programs in started:
-            programs.restore()
-        for programs in self.per_optimizer:
-            programs.needs_initial_states = programs.iterations == 0 and not programs.resumed
 
     # --- exchanges in flight
 

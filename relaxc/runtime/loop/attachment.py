@@ -151,13 +151,14 @@ class Attachment:
         membership, counters = self.options.membership, self.stats()
         assert membership is not None
         self._earlier_stats = carried_over(counters, self.connection)
+        self.iteration.settle_loads()
         if not self._failures.view_ended:
             with self.collective():
                 self._reducer.drain()  # another worker may still wait for a message of the last iteration
         self.connection.groups.abort()
         self._finalizer()
         self._failures.end_view("the members change")  # the hooks on the model do nothing from now on
-        self.iteration.need_own_weights()
+        self._programs.hide_result()
         self.progress.add_results(membership.view.number, self.connection.programs.results)
         carried = replace(
             collect(self.scheduled, self.connection), is_finite=self.iteration.finite_values.all_are_finite(),
@@ -182,18 +183,22 @@ class Attachment:
             handle.remove()
 
     @contextmanager
-    def consensus(self, exchange: bool) -> Iterator[None]:
+    def consensus(self) -> Iterator[None]:
         """See AttachedPlan.consensus."""
         consensus = self.iteration.consensus
         if self.iteration.phase is Phase.CONSENSUS:
             yield
-        elif not exchange or (call := consensus.collective_call()) is None:
-            with self.iteration.within(Phase.CONSENSUS), consensus.replaced(consensus.common_weights(self._programs)):
+        elif (call := consensus.collective_call()) is None:
+            with self.iteration.within(Phase.CONSENSUS), consensus.replaced({}):
                 yield
         else:
             self.iteration.refuse_if_skippable(call)
             try:
-                with self.iteration.within(Phase.CONSENSUS), consensus.replaced(self._average_replicas(call)):
+                with (
+                    self.iteration.own_weights(keep_replicated=True),
+                    self.iteration.within(Phase.CONSENSUS),
+                    consensus.replaced(self._average_replicas(call)),
+                ):
                     yield
             finally:
                 self._programs.resume_async()
@@ -271,6 +276,7 @@ class Attachment:
                     self._drain()
             if membership is not None:
                 finish(membership, self.change_view)
+            self.iteration.leave_result()
         finally:
             self._finalizer()
             if membership is not None:

@@ -1,4 +1,4 @@
-"""Puts the average of the replicas, or their common weights, into the model for the block of `consensus()`."""
+"""Puts the average of the replicas into the model for the block of `consensus()`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from relaxc.log import advise
 from relaxc.runtime.attach_results import ScheduledPlan
 from relaxc.runtime.comm.averaging import average, broadcast, checksums
 from relaxc.runtime.comm.process_groups import ProcessGroups
-from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.model.plain_tensors import plain_parts
 
 Tensors = Mapping[str, torch.Tensor]
@@ -30,10 +29,7 @@ class Consensus:
     """
 
     def __init__(self, model: nn.Module, scheduled: ScheduledPlan) -> None:
-        self._bodies, parameters = scheduled.manifest.bodies, scheduled.parameters
-        differing = [b for n in scheduled.schedule.bodies if (b := self._bodies[n]).replication != "replicated"]
-        self.without_anchor = next((body for body in differing if body.result is None), None)
-        """A body whose weights differ, and which has no common weights. None if there is no such body."""
+        parameters, differing = scheduled.parameters, scheduled.weights_with("local", "runs")
         # If the spec lets any parameter differ between workers, compare all: the loop may have made the rest differ.
         self._weights = {p.name: t for p, t in zip(parameters.parameters, parameters.local, strict=True) if differing}
         self._places = dict(_buffer_places(model))
@@ -89,32 +85,6 @@ class Consensus:
         if (buffers == buffers[0]).all():
             self._accept_buffers()
         return self._last[1]
-
-    def common_weights(self, programs: PlanPrograms) -> Tensors:
-        """Return views of the anchors, for the weights that differ between the workers. Nothing is sent.
-
-        Raises:
-            ExchangeError: RX0663 if some of these weights have no anchor.
-        """
-        if self.without_anchor is not None:
-            raise ExchangeError(
-                "RX0663",
-                f"consensus(exchange=False) needs common weights, and `{self.without_anchor.statement}` has none",
-                "call consensus() on all workers, which averages their weights",
-            )  # fmt: skip
-        anchors = {}
-        # Until the first step the weights are the common ones, and may have been loaded after the anchors were set.
-        per_optimizer = programs.per_optimizer
-        groups = [g for each in per_optimizer if each.iterations or each.resumed for g in each.lockstep_groups]
-        for bucket in (bucket for group in groups for bucket in group.buckets):
-            if (result := self._bodies[bucket.body].result) is not None and not result.is_lead:
-                for parameter in bucket.members:
-                    flat, weight = (
-                        bucket.memory.states[result.state].view(parameter.number),
-                        self._weights[parameter.name],
-                    )
-                    anchors[parameter.name] = flat.as_strided(weight.shape, weight.stride())
-        return anchors
 
     def forget(self) -> None:
         """Free the last average, which a step has made useless."""

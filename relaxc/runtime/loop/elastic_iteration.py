@@ -116,6 +116,9 @@ class ElasticIteration(Iteration):
     def before_load(self, module: nn.Module) -> None:
         self._run(super().before_load, module)
 
+    def settle_loads(self, in_backward: bool = False) -> None:
+        self._run(super().settle_loads, in_backward)
+
     def wait_for_module(self, module: nn.Module) -> None:
         self._run(super().wait_for_module, module)
 
@@ -170,6 +173,8 @@ class ElasticIteration(Iteration):
 
     def _finish_step(self, number: int) -> None:
         self._stepped.append(number)
+        if self.left_out and self._is_last(number):
+            self._programs.show_result()
         if self.left_out and self._earlier_settings is None:
             self._earlier_settings = self._training.copy_settings()
         if not self._is_last(number) and len(self._stepped) > MAX_STEPS_PER_ITERATION:

@@ -104,11 +104,12 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Ite
     """
     training, model, handles = checked.training, checked.training.model, []
     follows_all_steps = bool(programs) or isinstance(iteration, ElasticIteration)
+    if programs or any(body.gradient is not None and body.gradient.is_remembered for body in checked.compiled.bodies):
+        load = ModuleHook(iteration.before_load)
+        handles += [m.register_load_state_dict_pre_hook(load) for m in model.modules()]  # type: ignore[no-untyped-call]
     if programs:
-        for module in model.modules():
-            deferred, load = ModuleHook(iteration.complete_deferred), ModuleHook(iteration.before_load)
-            handles.append(module.register_state_dict_pre_hook(deferred))  # type: ignore[no-untyped-call]
-            handles.append(module.register_load_state_dict_pre_hook(load))  # type: ignore[no-untyped-call]
+        read = ModuleHook(iteration.before_state_dict)
+        handles += [m.register_state_dict_pre_hook(read) for m in model.modules()]  # type: ignore[no-untyped-call]
         if programs.waits is not None:
             handles.append(model.register_forward_hook(ModuleHook(iteration.post_forward), always_call=True))
             readers = programs.waits.modules

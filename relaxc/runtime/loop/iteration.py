@@ -7,7 +7,7 @@ its end. The hooks on the model and the optimizers (hooks.py) call the other eve
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from enum import Enum, auto
 from typing import Any
 
@@ -17,6 +17,7 @@ from torch._compile import _disable_dynamo
 
 from relaxc.build import native
 from relaxc.errors import ExchangeError
+from relaxc.log import logger
 from relaxc.manifest import BodyPlan
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.detection.liveness import own_socket
@@ -30,6 +31,7 @@ from relaxc.runtime.loop.checks.selection import loop_checks
 from relaxc.runtime.loop.consensus import Consensus
 from relaxc.runtime.loop.drift import Drift
 from relaxc.runtime.loop.join import UnevenInputs
+from relaxc.runtime.loop.loads import Loads
 from relaxc.runtime.loop.paced_iteration import PacedIteration, collective_call_error
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 from relaxc.runtime.loop.unused_pass import UnusedPass
@@ -74,8 +76,8 @@ class Iteration:
 
     Each method calls the misuse checks first, then `join`, then the programs.
 
-    `begin` runs at the first training forward after a step, `_step_ended` after each step that was made or skipped, and
-    `need_own_weights` before relaxc itself reads the weights between two iterations.
+    `begin` runs at the first training forward after a step, `_step_ended` after each step that was made or skipped.
+    Between the two, the model holds the result of the programs. relaxc itself reads weights within `own_weights`.
     """
 
     def __init__(self, checked: CheckedModel, options: AttachOptions, progress: Progress) -> None:
@@ -86,6 +88,9 @@ class Iteration:
         """Called after the step of the last optimizer. A step that a GradScaler skips counts too."""
         self.paced: PacedIteration | None = None
         """The current iteration, within a paced loop."""
+        self._trains_in_train_mode = False
+        """Whether the model was in train() mode in the last backward pass."""
+        self.warns_of_old_result = True
 
     def connect(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         """Use the engines and the workers of `connection`. Called first, and after each change of the members."""
@@ -94,6 +99,8 @@ class Iteration:
         self._sources, self._model, self._bodies = connection.sources, training.model, scheduled.manifest.bodies
         self._replicated_gradients = ReplicatedGradients(training, scheduled, connection)
         self.consensus = Consensus(training.model, scheduled)
+        has_membership = self._options.membership is not None
+        self._loads = Loads(scheduled, connection, has_membership, is_new=not self._progress.iterations)
         self.drift = Drift(scheduled, connection)
         self._delayed = DelayedGradients(scheduled, connection)
         self.join = UnevenInputs(training.optimizers, scheduled, connection, self._replicated_gradients, self._delayed)
@@ -101,7 +108,7 @@ class Iteration:
             DroppedGradients(scheduled, connection, training.scaler, n) for n in range(len(training.optimizers))
         ]
         self._unused_pass = UnusedPass(connection.programs)
-        self._forward_checks = ForwardChecks(training, scheduled, connection, self._options.membership is not None)
+        self._forward_checks = ForwardChecks(training, scheduled, connection, has_membership)
         self._step_checks = [StepChecks(training, scheduled, connection, n) for n in range(len(training.optimizers))]
         self.equal_replicas = EqualReplicas(training.optimizers, self._options, scheduled, connection)
         self.resumed_replica = ResumedReplica(training.optimizers, scheduled)
@@ -147,7 +154,8 @@ class Iteration:
         """See AttachedPlan.swap."""
         was_paused = self.paused
         if not was_paused:
-            self.need_own_weights()
+            self.finish_skipped_step()
+            self.complete_deferred()
         drop_gathered_weights(self._model)
         try:
             with self.within(self.phase if was_paused else Phase.SWAPPED):
@@ -180,12 +188,12 @@ class Iteration:
 
     @_disable_dynamo  # torch.compiler.disable would import the compiler now
     def _start(self, whole: bool) -> None:
-        training = torch.is_grad_enabled()
+        training = self.is_training_pass
         self.finish_skipped_step()
         if training:
             self._unused_pass.watch_next_pass()
             self.begin()
-        if training and self._reducer.enabled:
+        if torch.is_grad_enabled() and self._reducer.enabled:
             self.join.pre_forward()
         # The weights may change here. In the middle of a forward, FSDP still needs its gathered weights.
         if whole and not self._programs.reads_are_safe:
@@ -194,9 +202,16 @@ class Iteration:
             with torch.no_grad():
                 self._programs.pre_forward(training, whole)
 
+    @property
+    def is_training_pass(self) -> bool:
+        """Whether a forward that begins now trains. An evaluation may lack no_grad(), and must still see the result."""
+        is_evaluation = self._trains_in_train_mode and not self._model.training and self._programs.result_buckets
+        return torch.is_grad_enabled() and not is_evaluation
+
     def start(self) -> None:
         """Complete the weights and start the next iteration now, since a paced loop may skip its forward."""
         drop_gathered_weights(self._model)
+        self._trains_in_train_mode = False  # the loop's body may not have called train() yet
         with torch.enable_grad():
             self.pre_module_forward(self._model)
 
@@ -208,8 +223,11 @@ class Iteration:
         if self.paced is not None and not self.paced.is_common:
             raise collective_call_error(call)
 
-    def begin(self) -> None:
+    def begin(self, in_backward: bool = False) -> None:
         """Begin to train, unless this has happened since the last step."""
+        if not self.paused:
+            self.settle_loads(in_backward)
+            self._loads.forget()
         if self.phase is Phase.BETWEEN or self.phase is Phase.OPEN:
             self.phase = Phase.TRAINING
             for check in self._checks:
@@ -225,7 +243,8 @@ class Iteration:
         """At the end of each backward pass outside no_sync()."""
         if self._unused_pass.was_dropped_late():
             self._skip_all_steps()
-        self.begin()  # a loop may compute its loss from the parameters, without any forward
+        self.begin(in_backward=True)  # a loop may compute its loss from the parameters, without any forward
+        self._trains_in_train_mode = self._model.training
         self._delayed.backward_done()
         for check in self._checks:
             check.backward_done()
@@ -319,8 +338,9 @@ class Iteration:
     def _step_ended(self, number: int) -> None:
         """The plan has done its part of a step that was made or skipped."""
         self._begin_again()
+        self._loads.forget()
         if self._is_last(number):
-            self.equal_replicas.end_iteration(self.need_own_weights, self.join.active)
+            self.equal_replicas.end_iteration(self.complete_deferred, self.join.active)
             if self.paced is not None:
                 self.paced.steps += 1
             self.on_iteration_end()
@@ -393,19 +413,55 @@ class Iteration:
     def complete_deferred(self, _module: nn.Module | None = None) -> None:
         self._programs.complete()
 
-    def need_own_weights(self) -> None:
-        """Called before relaxc itself reads this worker's weights between two iterations, as a save does."""
+    def before_state_dict(self, _module: nn.Module) -> None:
         self.finish_skipped_step()
         self.complete_deferred()
+        if not self.paused:
+            self.warn_of_old_result()
 
-    def before_load(self, _module: nn.Module) -> None:
-        """Before other weights are loaded into the model."""
-        self._programs.before_load()
+    def leave_result(self) -> None:
+        """Put the result into the model, in which it stays. Weights that were loaded last stay instead."""
+        if not self._loads.has_changed_weights:
+            self._programs.show_result()
+            self.warn_of_old_result()
+            drop_gathered_weights(self._model)
+
+    def warn_of_old_result(self) -> None:
+        """Warn once if the model holds a result that lacks a noticeable part of the run."""
+        results = [programs.result for programs in self._programs.per_optimizer if programs.result.is_due]
+        if self.warns_of_old_result and (steps := max((result.missing_steps for result in results), default=0)):
+            self.warns_of_old_result = False
+            logger.warning(
+                "the model holds the weights of the spec's last exchange, which lack the last %d of %d steps. Save and "
+                "end after an exchange, shorten the spec's period, or save the newest average within consensus()",
+                steps, max(group.t for group in self._programs.lockstep_groups),
+            )  # fmt: skip
+
+    @contextmanager
+    def own_weights(self, keep_replicated: bool = False) -> Iterator[None]:
+        """Let relaxc itself read or replace this worker's own weights within the block, between two iterations."""
+        self.finish_skipped_step()
+        self.complete_deferred()
+        # Weights that were loaded are this worker's own, unless the script is going to swap them out again.
+        with nullcontext() if self._loads.has_changed_weights else self._programs.own_weights(keep_replicated):
+            yield
+
+    def before_load(self, module: nn.Module) -> None:
+        """Before other weights are loaded into a module."""
+        if not self.paused:
+            self._loads.before_load(module)
+
+    def settle_loads(self, in_backward: bool = False) -> None:
+        """Start the plan anew if the script has loaded other weights."""
+        if self._loads.settle(in_backward):
+            self._unused_pass.forget()
+            self._delayed.forget()
 
     def state_loaded(self, state: Mapping[str, Any]) -> None:
         """Called when the plan has loaded `state` from a checkpoint."""
         self._unused_pass.forget()
         self._begin_again()
+        self._loads.forget(has_states=True)
         self._delayed.forget()
         self.resumed_replica.expect(state)
         for step_checks in self._step_checks:

@@ -19,6 +19,7 @@ from relaxc.runtime.loop.checks.delayed_gradients import DelayedGradients
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.state.handover_messages import broadcast_optimizer_states
+from relaxc.runtime.state.replica_values import replicated_values
 
 DONE, BACKWARD, STEP = 0, 1, 2
 """The events that a worker announces. STEP + n is a step of optimizer n."""
@@ -34,7 +35,7 @@ class UnevenInputs:
         self._optimizers = optimizers
         self._replicated_gradients, self._delayed = replicated_gradients, delayed
         self._groups, self._programs, self._sources = connection.groups, connection.programs, connection.sources
-        self._replicated = scheduled.weights_with("replicated")
+        self._replicated = list(replicated_values(scheduled, connection).values())
         bodies = zip(scheduled.parameters.tensors, scheduled.schedule.bodies, strict=True)
         self._replicated_ids = {
             id(p) for p, body in bodies if scheduled.manifest.bodies[body].replication == "replicated"
@@ -81,7 +82,9 @@ class UnevenInputs:
         self.active = False
         self._programs.complete()
         if self._last_rank >= 0:
+            self._programs.hide_result()
             self._copy_replicated()
+            self._programs.show_result()
 
     def _copy_replicated(self) -> None:
         """With other states of their optimizers, equal weights would drift apart in the next step."""

@@ -92,7 +92,6 @@ class Save(FolderAccess):
         attachment, plan = self._attachment, None
         if not self._failures.view_ended:
             with attachment.collective(self._call):
-                attachment.iteration.need_own_weights()
                 plan = Checkpoint(attachment.scheduled, attachment.connection).state()
                 attachment.iteration.equal_replicas.compare_now("before a save")
         state = self._training.sections() | {"plan": plan or {}}
@@ -269,6 +268,7 @@ class Resume(FolderAccess):
         attachment.iteration.state_loaded({})
         attachment.iteration.equal_replicas.pre_iteration()  # now, since one worker may run the next forward alone
         own_objects |= self._differing_objects() if is_regrouped else set()
+        attachment.connection.programs.show_result()
         if place.rank == place.shard == 0:
             _log_resume(found, own_objects)
 
@@ -295,6 +295,7 @@ class Resume(FolderAccess):
             return carried
 
         attachment.change_view(load)
+        attachment.connection.programs.show_result()
 
     def _state_of_worker(self, found: Found) -> dict[str, Any]:
         """Return the state that this worker continues with. It receives the states whose files it lacks.

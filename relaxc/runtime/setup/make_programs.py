@@ -66,7 +66,7 @@ def make_programs(
         lockstep.set_async_exchanges(exchanges.make(lockstep))
         lockstep_groups.setdefault(group.optimizer, []).append(lockstep)
     by_optimizer_number = [
-        OptimizerPrograms(lockstep_groups[n], executor) if n in lockstep_groups else None
+        OptimizerPrograms(lockstep_groups[n], executor, manifest.bodies) if n in lockstep_groups else None
         for n in range(len(training.optimizers))
     ]
     programs = PlanPrograms(engine, transfers, by_optimizer_number, exchanges.all())

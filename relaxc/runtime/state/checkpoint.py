@@ -3,6 +3,7 @@
 The state is a flat dictionary. It has the entries of entries.py, whose residuals are saved without the loss scale, and:
 
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
+    own/weight/NAME         this worker's own weights, if the model holds the result
     delayed/B/used          which parameters had a gradient in the delayed exchange B iterations before the newest one
     delayed/B/scale         the loss scale of that exchange
     workers, iterations, delayed, machines, format
@@ -22,6 +23,7 @@ import torch
 
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.execution.result import BucketResult
 from relaxc.runtime.state.control_state import control_prefix, current_scalars, restore_scalars, saved_scalars
 from relaxc.runtime.state.entries import KINDS, Entry, entries, release_unused
 from relaxc.runtime.state.saved_state import LOCAL_SIZES, STATE_DICT, SavedState, another_plan
@@ -30,6 +32,7 @@ from relaxc.schedule.nodes import local_sizes_of
 from relaxc.schedule.residuals import residual_of, residual_shares
 
 FORMAT = 2
+OWN = "own/weight/"
 State = dict[str, Any]
 INCOMPLETE = "incomplete"
 """The only key of a state that was saved while the members of a run changed."""
@@ -77,6 +80,10 @@ class Checkpoint:
             common[LOCAL_SIZES] = torch.tensor(local_sizes, device="cpu")
         # The copies are on the host, since a device may have no room for a second set of states.
         own: State = {e.key: e.unscaled().to("cpu", copy=True) for e in entries(self._connection) if e.elements}
+        for result in self._programs.result_buckets:
+            if result.own is not None:
+                parts = zip(result.bucket.members, torch.split(result.own, result.sizes), strict=True)
+                own |= {f"{OWN}{parameter.name}": part.to("cpu", copy=True) for parameter, part in parts}
         for back, (scale, used) in enumerate(reversed(delayed)):
             common[f"delayed/{back}/scale"], own[f"delayed/{back}/used"] = scale, used
         for of_optimizer in self._programs.per_optimizer:
@@ -99,6 +106,7 @@ class Checkpoint:
             loaded = [entry for entry in loaded if entry.buffer.kind != "owner"]
         tensors = [(entry.view, self._value(saved, entry), entry.scale) for entry in loaded]
         scalars = [saved_scalars(saved, group) for group in self._groups]
+        own_weights = [self._own_weights(saved, result) for result in self._programs.result_buckets]
         count = len(self._connection.sources)
         delayed = [
             (saved.number(f"delayed/{back}/scale"), saved.of_any_rank(f"delayed/{back}/used", count))
@@ -110,8 +118,20 @@ class Checkpoint:
             tensor.copy_(value if scale == 1 else value * scale)
         for group, values in zip(self._groups, scalars, strict=True):
             restore_scalars(group, values)
+        for result, weights in zip(self._programs.result_buckets, own_weights, strict=True):
+            result.own = weights
+        for programs in self._programs.per_optimizer:
+            programs.result.is_due = any(result.own is not None for result in programs.result.buckets)
         release_unused(self._connection)
         self._programs.resume_async()
+
+    def _own_weights(self, saved: SavedState, result: BucketResult) -> torch.Tensor | None:
+        """The own weights of a bucket, or None if the model that was saved with the state had these weights."""
+        members = result.bucket.members
+        if not any(key.startswith(f"{OWN}{members[0].name}/") for key in saved.state):
+            return None
+        parts = [saved.mean(f"{OWN}{p.name}", p.elements, result.plan.is_lead).flatten() for p in members]
+        return torch.cat(parts).to(result.weights[0].device, result.weights[0].dtype)
 
     def _open(self, state: Mapping[str, Any]) -> SavedState:
         if INCOMPLETE in state:

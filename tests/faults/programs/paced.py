@@ -30,7 +30,6 @@ def paced(job, log):
         scheduler.step()
         optimizer.zero_grad()
         if relaxed.every(24):
-            with relaxed.consensus(exchange=False):
-                anchor = model.weight.tolist()
+            anchor = model.weight.tolist()
             common = [computed, scheduler.last_epoch, anchor]
             log("period", common=common, workers=membership.workers, skipped=relaxed.stats()["skipped"])

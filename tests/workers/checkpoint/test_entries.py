@@ -50,7 +50,7 @@ def one_list(rank: int, workers: int, spec: str) -> None:
     state, attachment = relaxed.state_dict(), relaxed._attachment
     listed = [entry for entry in entries(attachment.connection) if entry.view.numel()]
     saved = {key for key, value in state.items() if isinstance(value, torch.Tensor) and not key.startswith("delayed/")}
-    assert saved == {f"{entry.key}/rank{rank}" for entry in listed}
+    assert {key for key in saved if not key.startswith("own/")} == {f"{entry.key}/rank{rank}" for entry in listed}
     relaxed.detach()
 
 

@@ -144,7 +144,7 @@ def only_one_has_files(number: int, workers: int, port: int, folder: str) -> tup
     relaxed.resume(folder if training.rank == 1 else f"{folder}/empty")
     while (t := relaxed.iterations) < END:
         training.step(t)
-    common, steps = training.common_weights(), relaxed.stats()["steps"]
+    common, steps = loops.weights(training.model), relaxed.stats()["steps"]
     relaxed.detach()
     return steps, common, training.scheduler.last_epoch
 

@@ -63,12 +63,13 @@ def full_loop(rank: int, workers: int, delay: int) -> None:
         nn.utils.clip_grad_norm_(model.parameters(), CLIP)
         scaler.step(optimizer)
         scaler.update()
-        loops.close(loops.weights(model), wanted, 1e-4)
+        loops.close(loops.own_weights(model), wanted, 1e-4)
     assert scaler.get_scale() == 32.0
+    result = loops.weights(model)
     with relaxed.consensus():
-        loops.close(loops.weights(model), wanted, 1e-4)
+        loops.same(loops.weights(model), result)
     relaxed.detach()
-    loops.close(loops.weights(model), wanted, 1e-4)
+    loops.same(loops.weights(model), result)
 
 
 @pytest.mark.parametrize("delay", [1, 2])

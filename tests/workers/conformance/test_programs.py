@@ -294,6 +294,7 @@ def train(
 
     `as_shipped` compiles kernels as for users.
     """
+    import loops
     import torch
     from quick_kernels import shipped
 
@@ -310,7 +311,8 @@ def train(
         optimizer.step()
         optimizer.zero_grad()
         relaxed.complete()
-        seen.append({name: p.detach().double().numpy().copy() for name, p in model.named_parameters()})
+        with loops.holding_own_weights(model):
+            seen.append({name: p.detach().double().numpy().copy() for name, p in model.named_parameters()})
     state = {k: v.double().numpy() for k, v in relaxed.state_dict().items() if isinstance(v, torch.Tensor)}
     relaxed.complete()
     stats = relaxed.stats()

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+import loops
 import numpy as np
 import pytest
 import torch
@@ -90,7 +91,8 @@ def train(rank: int, workers: int, spec: str, optimizer_name: str) -> Any:
         optimizer.step()
         schedule.step()
         optimizer.zero_grad()
-    weights = np.concatenate([model.state_dict()[name].numpy().ravel() for name in SHAPES])
+    with loops.holding_own_weights(model):
+        weights = np.concatenate([model.state_dict()[name].numpy().ravel() for name in SHAPES])
     relaxed.detach()
     return weights
 

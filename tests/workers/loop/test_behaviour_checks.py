@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -80,29 +79,6 @@ def written_before_training(rank: int, workers: int, family: str, whole: bool) -
 @pytest.mark.parametrize("whole", [True, False], ids=["model", "layers"])
 def test_the_plan_starts_from_weights_that_are_written_after_attach(pool: Pool, family: str, whole: bool) -> None:
     pool.run(written_before_training, 2, family, whole)
-
-
-def loaded_later(rank: int, workers: int, with_plan: bool) -> list[str]:
-    model = loops.mlp()
-    relaxed = attach("diloco", model, optimizer := adam(model))
-    train(model, optimizer, rank, range(2))
-    weights, moments, state = copy.deepcopy((model.state_dict(), optimizer.state_dict(), relaxed.state_dict()))
-    train(model, optimizer, rank, range(2, 4))
-    with warned() as texts:
-        for name, tensor in model.state_dict().items():
-            tensor.copy_(weights[name])
-        optimizer.load_state_dict(moments)
-        if with_plan:
-            relaxed.load_state_dict(state)
-        train(model, optimizer, rank, range(2, 6))
-    relaxed.detach()
-    return texts
-
-
-def test_weights_that_are_loaded_later_need_the_state_of_the_plan(pool: Pool) -> None:
-    assert pool.run(loaded_later, 2, True) == [[], []]
-    for (text,) in pool.run(loaded_later, 2, False):
-        assert "were changed outside of optimizer.step()" in text
 
 
 # --- steps that don't start from the plan's weights
@@ -283,7 +259,7 @@ def resumed(rank: int, workers: int, family: str, folder: str, own_keys: tuple[s
 @each_family
 def test_a_checkpoint_with_one_replica_is_refused_if_replicas_differ(pool: Pool, family: str, tmp_path: Path) -> None:
     codes = {code for code, _ in pool.run(resumed, 2, family, str(tmp_path), ())}
-    assert codes - {""} == (set() if family in EXCHANGE_GRADIENTS else {"RX0674"})
+    assert codes - {""} == (set() if family in (*EXCHANGE_GRADIENTS, "diloco") else {"RX0674"})
 
 
 def test_a_checkpoint_with_a_key_for_each_replica(pool: Pool, tmp_path: Path) -> None:

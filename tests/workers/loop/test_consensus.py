@@ -181,7 +181,6 @@ def alone(rank: int, _workers: int, spec: str) -> None:
     _, optimizer, relaxed = trained(spec, rank, 3, model)
     model.cache = torch.ones(2 + rank)
     model.load_state_dict(model.state_dict())  # a write that changes nothing
-    assert relaxed.has_common_weights
     if rank == 0:
         with patch.object(ProcessGroups, "collective", side_effect=AssertionError), relaxed.consensus():
             model.state_dict()
@@ -260,58 +259,3 @@ def kept_write(rank: int, _workers: int) -> None:
 
 def test_a_write_stays_if_the_plan_keeps_weights_equal(pool: Pool) -> None:
     pool.run(kept_write, 2)
-
-
-# --- the common weights of DiLoCo
-
-
-def common(rank: int, _workers: int, spec: str) -> None:
-    """Rank 0 alone looks at the common weights after each step. They are those that the last round has left."""
-    results = []
-    for looks in (False, True):
-        model = loops.mlp()
-        model[0].weight.data = model[0].weight.data.t().contiguous().t()  # another order in memory
-        _, optimizer, relaxed = trained(spec, rank, 0, model)
-        for t in range(8):
-            if t % 3 == 0:
-                wanted = loops.weights(model)
-            if looks and rank == 0:
-                with patch.object(ProcessGroups, "collective", side_effect=AssertionError):  # noqa: SIM117
-                    with relaxed.consensus(exchange=False):
-                        loops.same(list(model.state_dict().values()), wanted)
-            loops.step(model, optimizer, rank, t)
-        results.append(loops.weights(model))
-        relaxed.detach()
-    loops.same(*results)
-
-
-@pytest.mark.parametrize("spec", ["relax with diloco { period = 3 }", "relax with sparseloco { period = 3 }"])
-def test_one_worker_has_the_common_weights_within_a_round(pool: Pool, spec: str) -> None:
-    pool.run(common, 2, spec)
-
-
-def streamed(rank: int, workers: int) -> None:
-    model, _, relaxed = trained("relax with streaming_diloco { period = 4, late = 1 }", rank, 7)
-    own = loops.weights(model)
-    with relaxed.consensus(exchange=False):
-        inside = loops.weights(model)
-    for other in loops.everywhere(inside, workers):
-        loops.same(other, inside)
-    for first, mine, anchor in zip(loops.weights(loops.mlp()), own, inside, strict=True):
-        assert not torch.equal(anchor, first) and not torch.equal(anchor, mine)
-    relaxed.detach()
-
-
-def test_the_common_weights_are_equal_while_exchanges_are_in_flight(pool: Pool) -> None:
-    pool.run(streamed, 2)
-
-
-def without_common_weights(rank: int, _workers: int) -> None:
-    _, _, relaxed = trained(LOCAL, rank, 1)
-    assert not relaxed.has_common_weights
-    assert "local_sgd" in loops.refused("RX0663", relaxed.consensus(exchange=False).__enter__)
-    relaxed.detach()
-
-
-def test_a_plan_without_common_weights_says_so(pool: Pool) -> None:
-    pool.run(without_common_weights, 2)

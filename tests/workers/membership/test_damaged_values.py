@@ -34,7 +34,8 @@ def spoil(training: Training, fault: str) -> float:
     elif fault == "optimizer":
         training.optimizer.state[weight]["exp_avg"][0, 0] = math.nan
     elif fault == "bit":
-        flip_bit(training)
+        with loops.holding_own_weights(training.model):
+            flip_bit(training)
     return {"batch": math.nan, "huge": 1e30}.get(fault, 1.0)
 
 
@@ -71,7 +72,7 @@ def member(number: int, workers: int, port: int, family: str, faults: dict[int, 
             fault = faults.pop(min(faults)) if is_victim and faults and min(faults) <= t else ""
             training.step(t, spoil(training, fault))
             assert is_victim or all(w.isfinite().all() for w in loops.weights(training.model))
-        common = training.common_weights() if relaxed.has_common_weights else []
+        common = loops.weights(training.model) if loops.plan(FAMILIES[family]).manifest.shows_one_model else []
         relaxed.detach()
     assert is_finite()
     assert not scaled or training.scaler.get_scale() == 512 or not is_victim

@@ -45,15 +45,14 @@ def common_weights(_rank: int, _workers: int) -> None:
     for iteration in range(3):
         after_round = [weight.clone() for weight in sharded.full_weights(model)]
         sharded.ordinary_step(model, optimizer, iteration, relaxed)
-    with relaxed.consensus(exchange=False):
-        loops.same(sharded.full_weights(model), after_round)
+    loops.same(sharded.full_weights(model), after_round)
     with relaxed.consensus():
         same_replicas(model)
     assert relaxed.metrics()["members"] == 2
     relaxed.detach()
 
 
-def test_consensus_with_and_without_an_exchange(pool: Pool) -> None:
+def test_the_model_holds_the_result_and_consensus_gives_the_average(pool: Pool) -> None:
     pool.run(common_weights, 4)
 
 

@@ -75,8 +75,9 @@ def train(rank: int, _workers: int, spec: str) -> tuple[list[int], list[Any]]:
             computed.append(t)
     assert relaxed.iterations == scheduler.last_epoch == ITERATIONS
     assert relaxed.metrics()["skipped_share"] == len(SKIPPED[rank]) / ITERATIONS
+    own = loops.own_weights(model)
     relaxed.detach()
-    return computed, [p.detach().flatten().numpy() for p in model.parameters()]
+    return computed, [weight.flatten().numpy() for weight in own]
 
 
 @pytest.mark.parametrize("spec", [UPDATES, SLOWMO, STREAMING, *one_in(3, OTHERS)])

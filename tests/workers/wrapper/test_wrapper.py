@@ -420,20 +420,18 @@ def test_what_no_plan_can_do_is_refused(pool: Pool) -> None:
     pool.run(refusals, 2)
 
 
-def advice(rank: int, _workers: int, spec: str) -> list[str]:
-    with warned() as messages:
+def advice(rank: int, _workers: int, spec: str) -> int:
+    with warned() as lines:
         model = wrap(loops.mlp(), spec, advise=True)
         for _ in range(2):
             train(model, loops.sgd(model), rank, range(1))
     model.detach()
-    return [message.split("model.relaxed.")[1].split("(")[0] for message in messages if "model.relaxed." in message]
+    return sum("model.relaxed.consensus()" in line for line in lines)
 
 
-@pytest.mark.parametrize(
-    ("spec", "remedies"), [("quickstart", []), (LOCAL, ["consensus"]), (DILOCO, ["consensus", "state_dict"])]
-)
-def test_rank_0_says_once_what_the_script_leaves_undone(pool: Pool, spec: str, remedies: list[str]) -> None:
-    assert pool.run(advice, 2, spec) == [remedies, []]
+@pytest.mark.parametrize(("spec", "count"), [("quickstart", 0), (LOCAL, 1), (DILOCO, 0)])
+def test_rank_0_says_once_that_the_workers_have_no_common_model(pool: Pool, spec: str, count: int) -> None:
+    assert pool.run(advice, 2, spec) == [count, 0]
 
 
 def bytes_at_the_start(rank: int, _workers: int, is_wrapped: bool) -> int:

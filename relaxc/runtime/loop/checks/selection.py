@@ -9,7 +9,6 @@ import torch.distributed as dist
 
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.loop.checks.blocking_calls import BlockingCalls
-from relaxc.runtime.loop.checks.changed_weights import ChangedWeights
 from relaxc.runtime.loop.checks.loop_check import LoopCheck
 from relaxc.runtime.loop.checks.overwritten_weights import GatheredWeights, MasterWeights
 from relaxc.runtime.loop.checks.repeated_exchanges import RepeatedExchanges
@@ -26,10 +25,7 @@ def loop_checks(
     )
     if exchanges_gradients and has_peers and connection.groups.rank == 0:
         yield RepeatedExchanges()
-    if not programs:
-        return
-    yield ChangedWeights(programs)
-    if not has_peers:
+    if not programs or not has_peers:
         return
     if scheduled.manifest.exchanges_seldom:
         yield BlockingCalls(workers)

@@ -33,7 +33,7 @@ class Known:
     replication: str = "local"
     staleness: int = 2
     min_eigenvalue: float = -1.0
-    anchor: str | None = None
+    result: None = None
     replicated_states: tuple[str, ...] = ()
 
 

@@ -1,0 +1,118 @@
+"""Puts the result of a program into the model between two iterations, and this worker's own weights back for training.
+
+Unless the plan is offloaded, neither direction makes the host wait for a device. The writes go through `.data`, so they
+don't count as changes by the script.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+
+from relaxc.kinds import OperationKind
+from relaxc.manifest import BodyPlan, Operand, ResultPlan
+from relaxc.runtime.exchange.kernel_calls import BoundBucket
+from relaxc.runtime.execution.lockstep_group import LockstepGroup
+
+NOTICEABLE_STEPS = 4
+NOTICEABLE_SHARE = 0.05
+"""A result is old if it lacks more than these steps, and more than this share of all steps."""
+
+
+class BucketResult:
+    """The result of one bucket. Flat tensors have the layout of the bucket's states."""
+
+    def __init__(self, bucket: BoundBucket, plan: ResultPlan) -> None:
+        self.bucket, self.plan = bucket, plan
+        self.weights = [bucket.sources[p.number].local for p in bucket.members]
+        self.sizes = [p.elements for p in bucket.members]
+        self.own: torch.Tensor | None = None
+        """This worker's own weights while the model holds the result, and None at other times."""
+
+    def show(self) -> None:
+        if self.own is None:
+            self.own = torch.cat(self._flat_weights())
+            self._write(self.value())
+
+    def hide(self) -> None:
+        """Put the own weights back, with the script's changes of the result. Without a change they keep their bits."""
+        if self.own is None:
+            return
+        removed = torch.cat(self._flat_weights())
+        torch.sub(self.value(), removed, out=removed)
+        for name in self.plan.copies:
+            state = self.bucket.memory.states[name].tensor
+            state.sub_(removed.to(state.device))
+        self._write(torch.sub(self.own, removed, out=removed))
+        self.own = None
+
+    def value(self) -> torch.Tensor:
+        """The result that is shown, as a flat tensor with the dtype of the weights."""
+        assert self.own is not None
+        state = self.bucket.memory.states[self.plan.state].tensor.to(self.own.device)
+        return (self.own - state if self.plan.is_lead else state).to(self.own.dtype)
+
+    def shown_weights(self) -> Iterator[tuple[int, torch.Tensor]]:
+        """Yield the number of each parameter with the value that `show` gave it, if the result is shown."""
+        if self.own is not None:
+            parts = zip(self.bucket.members, self.weights, torch.split(self.value(), self.sizes), strict=True)
+            yield from ((p.number, part.as_strided(weight.shape, weight.stride())) for p, weight, part in parts)
+
+    def _flat_weights(self) -> list[torch.Tensor]:
+        return [weight.data.as_strided((size,), (1,)) for weight, size in zip(self.weights, self.sizes, strict=True)]
+
+    def _write(self, flat: torch.Tensor) -> None:
+        torch._foreach_copy_(self._flat_weights(), torch.split(flat, self.sizes))
+
+
+class Result:
+    """The result of one optimizer's parameters. It is false if their programs have no result."""
+
+    def __init__(self, groups: Sequence[LockstepGroup], bodies: Sequence[BodyPlan]) -> None:
+        plans = {group: plan for group in groups if (plan := bodies[group.buckets[0].body].result) is not None}
+        self.buckets = [BucketResult(bucket, plan) for group, plan in plans.items() for bucket in group.buckets]
+        self.is_due = False
+        """Whether the model is to hold the result as soon as the weights are complete."""
+        self._changing_paths = {group: _paths_that_write(group, plan.state) for group, plan in plans.items()}
+        self._ages = dict.fromkeys(plans, 0)
+        """By lockstep group, the steps since its result last changed."""
+        self._has_exchanged = False
+
+    def __bool__(self) -> bool:
+        return bool(self.buckets)
+
+    def show_if_due(self) -> None:
+        for bucket in self.buckets if self.is_due else ():
+            bucket.show()
+
+    def hide(self, keep_leads: bool = False) -> None:
+        self.is_due = False
+        for bucket in self.buckets:
+            if not (keep_leads and bucket.plan.is_lead):
+                bucket.hide()
+
+    def forget(self) -> None:
+        """Take the weights in the model for this worker's own, since they were loaded."""
+        self.is_due, self._ages = False, dict.fromkeys(self._ages, 0)
+        for bucket in self.buckets:
+            bucket.own = None
+
+    def count_step(self) -> None:
+        for group, paths in self._changing_paths.items():
+            self._ages[group] = 0 if group.path.predicate_values in paths else self._ages[group] + 1
+            self._has_exchanged = self._has_exchanged or group.program.starts_exchange(group.path)
+
+    @property
+    def missing_steps(self) -> int:
+        """The steps that the result lacks, if they are a noticeable part of the run, and else 0."""
+        age, steps = max(((age, group.t) for group, age in self._ages.items()), default=(0, 0))
+        is_untrained = age == steps and not self._has_exchanged
+        return age if is_untrained or age > max(NOTICEABLE_STEPS, NOTICEABLE_SHARE * steps) else 0
+
+
+def _paths_that_write(group: LockstepGroup, state: str) -> set[tuple[bool, ...]]:
+    kernels = {n for n, kernel in enumerate(group.program.fused_kernels) if Operand.state(state) in kernel.writes}
+    return {
+        p.predicate_values for p in group.program.paths if kernels.intersection(p.numbers_of(OperationKind.COMPUTE))
+    }

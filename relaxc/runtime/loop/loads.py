@@ -1,0 +1,103 @@
+"""Finds out whether the script has loaded other weights, and then starts the plan anew from these weights."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import torch
+from torch import nn
+
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.comm.averaging import checksum
+from relaxc.runtime.state.entries import entries, release_unused
+
+
+class Loads:
+    """Compares the weights at the next training pass with the weights from before `load_state_dict`.
+
+    Only the net change counts, so a running average that is swapped in and out is no load. Before the first iteration
+    of a run each change counts, also a write through `.data`.
+    """
+
+    def __init__(self, scheduled: ScheduledPlan, connection: Connection, has_membership: bool, is_new: bool) -> None:
+        """`is_new` is False if the states of the plan come from a run that has already trained."""
+        self._connection, self._programs, self._weights = connection, connection.programs, scheduled.parameters.local
+        self._needs_agreement = not (scheduled.manifest.shows_one_model or has_membership)
+        self._calls = Counter[int]()
+        """By the id of a module, its loads since the last training pass."""
+        self._has_states = not is_new
+        """Whether the plan's states were loaded too. They then belong to the weights, in any order of the loads."""
+        self._is_first = is_new
+        self._expected = self._before = self._checksum() if is_new and self._programs else None
+        """Checksums of the weights as the plan has left them, and as they were at the first load. The two differ if
+        the script has written to a result before, as torch.distributed.checkpoint does."""
+        self._was_written = False
+        """Whether the script has written to weights without a result before the first load."""
+
+    def before_load(self, module: nn.Module) -> None:
+        if not self._calls:
+            self._programs.complete()
+        self._calls[id(module)] += 1
+        if self._expected is None and not self._has_states:
+            shown = {n: value for result in self._programs.result_buckets for n, value in result.shown_weights()}
+            self._expected = int(checksum([shown.get(n, weight) for n, weight in enumerate(self._weights)]))
+            self._before = self._checksum()
+            self._was_written = any(p.changed_weight() for p in self._programs.per_optimizer if not p.result)
+
+    def forget(self, has_states: bool = False) -> None:
+        """Accept the weights as they are. `has_states` says that the plan's state was loaded."""
+        self._expected, self._has_states, self._is_first = None, has_states, False
+        self._calls.clear()
+
+    @property
+    def has_changed_weights(self) -> bool:
+        if self._expected is None:
+            return False
+        current = self._checksum()
+        is_undone = self._is_swap and current == self._before
+        return (self._was_written or current != self._expected) and not is_undone
+
+    @property
+    def _is_swap(self) -> bool:
+        return max(self._calls.values(), default=0) > 1
+
+    def settle(self, in_backward: bool = False) -> bool:
+        """Start anew if other weights were loaded, and return whether they were.
+
+        Where each worker has its own weights, one of them may have loaded the weights that it had. The workers then
+        decide together. A swap that was undone needs no decision, so one worker may make it alone.
+        """
+        is_loaded = self.has_changed_weights
+        is_asked = self._expected is not None and not self._is_first and (is_loaded or not self._is_swap)
+        if self._needs_agreement and is_asked:
+            exchanges = self._programs.async_exchanges
+            with self._connection.failures.collective("load_state_dict()"):
+                is_loaded = any((exchanges or self._connection).groups.gather(is_loaded))
+        if is_loaded:
+            self._start_anew(in_backward)
+        elif self._calls:
+            self._programs.accept_weights()
+        self.forget(self._has_states)
+        return is_loaded
+
+    @torch.no_grad()
+    def _start_anew(self, in_backward: bool) -> None:
+        """Drop the exchanges in flight, and clear all residuals and states.
+
+        In a backward pass the gradient exchange goes on, since it already has gradients of the new weights.
+        """
+        reducer = self._connection.reducer
+        if not in_backward:
+            reducer.restore(reducer.iterations, [])
+        self._programs.discard_iteration()
+        for entry in entries(self._connection):
+            is_in_use = in_backward and entry.bucket.holds_gradients
+            if (entry.is_residual or entry.buffer.kind == "state") and not is_in_use:
+                entry.view.zero_()
+        for programs in self._programs.per_optimizer:
+            programs.initialize()
+        release_unused(self._connection)
+        self._programs.resume_async()
+
+    def _checksum(self) -> int:
+        return int(checksum(self._weights))

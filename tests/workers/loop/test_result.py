@@ -1,0 +1,231 @@
+"""Between two iterations the model holds the spec's result, and weights that the script loads are the truth."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import loops
+import pytest
+import torch
+from families import FAMILIES
+from log_lines import warned
+from pool import Pool
+from torch import nn
+
+import relaxc
+
+SPECS = {**FAMILIES, "updates": "late_updates", "late outer step": "relax updates { every = 2, delay = 3 }"}
+WITH_RESULT = ["delayed", "diloco", "streaming", "updates", pytest.param("late outer step", marks=pytest.mark.slow)]
+SYNCHRONOUS = ["compressed", "delayed", "local", "diloco", "streaming", "gossip", "updates"]
+
+
+def attached(family: str, model: nn.Module | None = None) -> tuple[Any, Any, relaxc.AttachedPlan]:
+    if model is None:
+        model = loops.mlp()
+        model[0].weight.data = model[0].weight.data.t().contiguous().t()  # another order in memory
+    optimizer = loops.sgd(model)
+    return model, optimizer, loops.plan(SPECS[family]).attach(model, optimizer)
+
+
+def train(rank: int, family: str, between: Callable[[Any], object] = lambda _: None) -> list[torch.Tensor]:
+    """Return the own weights and the result after 9 steps. Only an old result may cause a warning."""
+    model, optimizer, relaxed = attached(family)
+    with warned() as lines:
+        for t in range(9):
+            loops.step(model, optimizer, rank, t)
+            between(model)
+    assert not [line for line in lines if "lack the last" not in line], lines
+    own, shown = loops.own_weights(model), loops.weights(model)
+    relaxed.detach()
+    loops.same(loops.weights(model), shown)
+    return own + shown
+
+
+def assert_equal_everywhere(tensors: list[torch.Tensor], workers: int) -> None:
+    for other in loops.everywhere(tensors, workers):
+        loops.same(other, tensors)
+
+
+def one_model(rank: int, workers: int, family: str) -> None:
+    seen: list[torch.Tensor] = []
+
+    def evaluate(model: nn.Module) -> None:
+        shown = loops.weights(model)
+        model.eval()
+        loops.loss(model, loops.batch(0, 0))  # without no_grad()
+        model.train()
+        loops.same(list(model.state_dict().values()), shown)
+        seen.extend(shown)
+
+    found = train(rank, family, evaluate)
+    assert_equal_everywhere(seen, workers)
+    loops.same(found, train(rank, family))
+    assert not torch.equal(found[0], found[6]) and not torch.equal(found[6], loops.mlp()[0].weight)
+
+
+@pytest.mark.parametrize("family", WITH_RESULT)
+def test_all_workers_see_the_result_and_train_on_with_the_same_bits(pool: Pool, family: str) -> None:
+    pool.run(one_model, 2, family)
+
+
+def without_lead(rank: int, _workers: int) -> None:
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1, momentum=0.75)
+    relaxed, wanted = loops.plan(SPECS["delayed"]).attach(model, optimizer), 0.0
+    for t in range(5):
+        optimizer.zero_grad()
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        wanted -= 4 * (1 - 0.75**t)
+        assert model.weight.item() == wanted
+    relaxed.detach()
+
+
+def test_the_result_of_a_compensated_delay_is_the_sum_of_the_updates(pool: Pool) -> None:
+    pool.run(without_lead, 2)
+
+
+def swapped(rank: int, _workers: int, family: str) -> None:
+    def swap(model: nn.Module) -> None:
+        current = copy.deepcopy(model.state_dict())
+        if rank == 0:
+            model.load_state_dict({name: value / 2 for name, value in current.items()})
+            with torch.no_grad():
+                loops.loss(model, loops.batch(0, 0))
+            model.load_state_dict(current)
+
+    wanted = train(rank, family)
+    loops.same(train(rank, family, swap), wanted)
+    loops.same(train(rank, family, lambda model: model.load_state_dict(model.state_dict())), wanted)
+
+
+@pytest.mark.parametrize("family", SYNCHRONOUS)
+def test_a_swap_on_one_worker_and_a_load_of_the_same_weights_change_nothing(pool: Pool, family: str) -> None:
+    pool.run(swapped, 2, family)
+
+
+def clamped(rank: int, workers: int, family: str) -> None:
+    def clamp(model: nn.Module) -> None:
+        with torch.no_grad():
+            model[0].weight.clamp_(-0.1, 0.1)
+
+    model, optimizer, relaxed = attached(family)
+    loops.step(model, optimizer, rank, 0)
+    before, own = loops.weights(model), loops.own_weights(model)
+    clamp(model)
+    after = loops.weights(model)
+    loops.close(loops.own_weights(model), [o + a - b for o, a, b in zip(own, after, before, strict=True)])
+    loops.close(loops.weights(model), after)
+    relaxed.detach()
+    assert_equal_everywhere(train(rank, family, clamp)[6:], workers)
+
+
+@pytest.mark.parametrize("family", WITH_RESULT)
+def test_a_clamp_changes_the_result_and_the_own_weights(pool: Pool, family: str) -> None:
+    pool.run(clamped, 2, family)
+
+
+def loaded(rank: int, _workers: int, family: str, in_place: bool) -> None:
+    """Rank 0 loads the weights that it has, unless they are written in place first."""
+    model, optimizer, relaxed = attached(family, loops.mlp())
+    for t in range(5):
+        loops.step(model, optimizer, rank, t)
+    good = loops.everywhere(loops.weights(model), 2)[0] if family == "gossip" else loops.weights(loops.mlp(1))
+    state = dict(zip(model.state_dict(), good, strict=True))
+    if in_place:  # as torch.distributed.checkpoint loads
+        state = {name: tensor.copy_(state[name]) for name, tensor in model.state_dict().items()}
+    model.load_state_dict(state)
+    optimizer.state.clear()
+    fresh = loops.mlp()
+    fresh.load_state_dict(state)
+    for t in range(5):
+        loops.step(model, optimizer, rank, t)
+    relaxed.detach()
+    _, optimizer, relaxed = attached(family, fresh)
+    for t in range(5):
+        loops.step(fresh, optimizer, rank, t)
+    relaxed.detach()
+    loops.same(loops.weights(model), loops.weights(fresh))
+
+
+@pytest.mark.parametrize(
+    ("family", "in_place"), [*((f, False) for f in SYNCHRONOUS), ("delayed", True), ("local", True)]
+)
+def test_training_after_a_load_is_like_a_new_run(pool: Pool, family: str, in_place: bool) -> None:
+    pool.run(loaded, 2, family, in_place)
+
+
+def resumed(rank: int, _workers: int, family: str) -> None:
+    model, optimizer, relaxed = attached(family)
+    for t in range(9):
+        if t == 5:
+            saved = copy.deepcopy([each.state_dict() for each in (relaxed, model, optimizer)])
+        loops.step(model, optimizer, rank, t)
+    wanted = loops.own_weights(model)
+    for each, state in zip((relaxed, model, optimizer), saved, strict=True):
+        each.load_state_dict(state)
+    for t in range(5, 9):
+        loops.step(model, optimizer, rank, t)
+    loops.same(loops.own_weights(model), wanted)
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("family", WITH_RESULT)
+def test_the_state_of_the_plan_has_the_own_weights(pool: Pool, family: str) -> None:
+    pool.run(resumed, 2, family)
+
+
+def warnings_of_a_save(rank: int, _workers: int, family: str, steps: int) -> list[str]:
+    model, optimizer, relaxed = attached(family)
+    with warned() as lines:
+        for t in range(steps):
+            loops.step(model, optimizer, rank, t)
+        with relaxed.consensus():
+            model.state_dict()
+            assert not lines and not torch.equal(model[0].weight, loops.mlp()[0].weight)
+        model.state_dict()
+        relaxed.detach()
+    return lines
+
+
+def test_a_save_before_the_first_round_warns(pool: Pool) -> None:
+    for (line,) in pool.run(warnings_of_a_save, 2, "diloco", 3):
+        assert "lack the last 3 of 3 steps" in line
+    assert pool.run(warnings_of_a_save, 2, "diloco", 5) == pool.run(warnings_of_a_save, 2, "updates", 1) == [[], []]
+
+
+def evaluated_with_buffers(rank: int, workers: int) -> None:
+    torch.manual_seed(0)
+    model = relaxc.DistributedDataParallel(nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3)), spec="late_updates")
+    optimizer = loops.sgd(model)
+    for t in range(4):
+        loops.step(model, optimizer, rank, t)
+    first, second = loops.everywhere([model.module[1].running_mean], workers)
+    assert not torch.equal(first[0], second[0])
+    with torch.no_grad():
+        assert_equal_everywhere([loops.loss(model.eval(), loops.batch(0, 9))], workers)
+    model.detach()
+
+
+def test_an_evaluation_through_the_wrapper_has_the_same_loss_on_all_workers(pool: Pool) -> None:
+    pool.run(evaluated_with_buffers, 2)
+
+
+def two_phases(rank: int, workers: int) -> None:
+    model = loops.mlp()
+    optimizers = [loops.sgd(model[0]), loops.sgd(model[2:])]
+    relaxed = loops.plan(SPECS["updates"]).attach(model, optimizers)
+    for t in range(3):
+        for part, optimizer in zip((model[0], model[2:]), optimizers, strict=True):
+            model.zero_grad()
+            loops.loss(model, loops.batch(rank, t)).backward(inputs=list(part.parameters()))
+            optimizer.step()
+        assert_equal_everywhere(loops.weights(model), workers)
+    relaxed.detach()
+
+
+def test_optimizers_that_step_after_different_passes_leave_one_model(pool: Pool) -> None:
+    pool.run(two_phases, 2)
