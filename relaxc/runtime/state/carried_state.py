@@ -1,12 +1,12 @@
 """The state that a worker keeps when the members of the run change: residuals, states of programs, and counters.
 
 The engines are made anew for the new members. Exchanges in flight are dropped on all workers, with the values that were
-saved for their results.
+saved for their results. The updates that they carried then count as unsent, so the next round sends them again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -55,8 +55,8 @@ class CarriedState:
     backwards: int = 0
     """How many backward passes have exchanged gradients since the run began."""
     has_lost_a_round: bool = False
-    """Whether a delayed exchange was dropped after its start had changed some states. These states then differ between
-    workers, although the plan needs them to be equal."""
+    """Whether a dropped exchange has left states that only its result could make equal on all workers again. All
+    workers then take over the state of one worker."""
     checksum: int = 0
     is_finite: bool = True
     is_outvoted: bool = False
@@ -85,7 +85,8 @@ def collect(scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
             state.tensors[entry.key] = entry.unscaled()
     for programs in connection.programs.per_optimizer:
         state.control.update(_control(programs))
-    return replace(state, has_lost_a_round=any(map(_has_lost_a_round, connection.programs.per_optimizer)))
+    groups = (group for programs in connection.programs.per_optimizer for group in _with_rounds_in_flight(programs))
+    return _drop_rounds(state, scheduled, {bound.bucket.body for group in groups for bound in group.buckets})
 
 
 def _free_device(connection: Connection) -> None:
@@ -120,20 +121,34 @@ def carry_saved(saved: SavedPart, scheduled: ScheduledPlan, connection: Connecti
             state.control.setdefault(f"{kind}/{name}/", {})[rest] = value
         elif kind in KINDS - {*IN_FLIGHT, "owner"}:
             state.tensors[key] = value
-    programs = [body.program for body in scheduled.manifest.bodies if body.program is not None]
-    return replace(state, has_lost_a_round=was_in_flight and any(map(changes_states_at_start, programs)))
+    return _drop_rounds(state, scheduled, set(scheduled.schedule.bodies) if was_in_flight else ())
 
 
-def _has_lost_a_round(programs: OptimizerPrograms) -> bool:
-    """Whether an exchange that has already changed states was in flight.
+def _drop_rounds(state: CarriedState, scheduled: ScheduledPlan, in_flight: Collection[int]) -> CarriedState:
+    """Undo the start of the rounds that were in flight in the bodies with the numbers `in_flight`.
 
-    An exchange leaves its queue at the start of the iteration that applies it, so the earlier queues count, too.
+    `relax updates` with a delay sends `start - weight` and sets `start = weight`. When `start` returns to the result,
+    the next round sends all that the result lacks. Other states that the start has changed can't be restored.
     """
-    return any(
-        changes_states_at_start(group.program)
-        and any([*before.counters.queues.values(), *group.control.counts.queues.values()])
-        for group, before in _before_iteration(programs)
-    )
+    tensors, has_lost_a_round = dict(state.tensors), False
+    for number in in_flight:
+        body = scheduled.manifest.bodies[number]
+        changed = set() if body.program is None else states_changed_at_start(body.program)
+        result = body.result
+        if result is None or result.is_lead or not changed <= {*result.copies} - {result.state}:
+            has_lost_a_round |= bool(changed)
+            continue
+        for parameter, of_parameter in zip(scheduled.parameters.parameters, scheduled.schedule.bodies, strict=True):
+            if of_parameter == number and (common := f"state/{result.state}/{parameter.name}") in tensors:
+                tensors |= {f"state/{name}/{parameter.name}": tensors[common] for name in changed}
+    return replace(state, tensors=tensors, has_lost_a_round=has_lost_a_round)
+
+
+def _with_rounds_in_flight(programs: OptimizerPrograms) -> Iterator[LockstepGroup]:
+    """An exchange leaves its queue at the start of the iteration that applies it, so the earlier queues count, too."""
+    for group, before in _before_iteration(programs):
+        if any([*before.counters.queues.values(), *group.control.counts.queues.values()]):
+            yield group
 
 
 def _before_iteration(programs: OptimizerPrograms) -> Iterator[tuple[LockstepGroup, GroupSnapshot]]:
@@ -143,17 +158,17 @@ def _before_iteration(programs: OptimizerPrograms) -> Iterator[tuple[LockstepGro
         yield group, programs.snapshots[number] if started else take_snapshot(group)
 
 
-def changes_states_at_start(program: ProgramPlan) -> bool:
-    """Whether a program changes states when it starts a mean or sum over all workers, and not only by the result."""
+def states_changed_at_start(program: ProgramPlan) -> set[str]:
+    """The states that a program changes when it starts a mean or sum over all workers, and not only by the result."""
     if any(transfer.exchange.topology is not None for transfer in program.transfers):
-        return False
-    states = {Operand.state(state.name) for state in program.states}
+        return set()
     starting = (path for path in program.paths if program.starts_exchange(path))
     operations = (
         o for path in starting for stage in path.stages.values() for o in stage if o.kind == OperationKind.COMPUTE
     )
     kernels = (program.fused_kernels[o.number] for o in operations)
-    return any(not kernel.delayed_operands and not states.isdisjoint(kernel.writes) for kernel in kernels)
+    written = {operand for kernel in kernels if not kernel.delayed_operands for operand in kernel.writes}
+    return {state.name for state in program.states if Operand.state(state.name) in written}
 
 
 def _control(programs: OptimizerPrograms) -> Iterator[tuple[str, dict[str, float]]]:

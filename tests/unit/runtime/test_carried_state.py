@@ -6,19 +6,20 @@ import pytest
 from loops import plan
 
 from relaxc.runtime.membership.progress import Progress
-from relaxc.runtime.state.carried_state import changes_states_at_start
+from relaxc.runtime.state.carried_state import states_changed_at_start
 
 
 @pytest.mark.parametrize(
     ("spec", "changes"),
     [
-        ("relax updates { every = 6, delay = 2 }", True),
-        ("streaming_diloco", False),
-        ("relax weights { compress = 8bit, delay = 1 }", False),
+        ("relax updates { every = 6, delay = 2 }", {"start"}),
+        ("late_updates", set()),
+        ("streaming_diloco", set()),
+        ("relax weights { compress = 8bit, delay = 1 }", set()),
     ],
 )
-def test_states_that_change_when_an_exchange_starts(spec: str, changes: bool) -> None:
-    assert changes_states_at_start(plan(spec).manifest.bodies[0].program) == changes
+def test_states_that_change_when_an_exchange_starts(spec: str, changes: set[str]) -> None:
+    assert states_changed_at_start(plan(spec).manifest.bodies[0].program) == changes
 
 
 def test_a_result_that_only_an_excluded_worker_has_applied_does_not_count() -> None:

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from cases import one_in
 from log_lines import warned
 from loops import plan
 from pool import Pool, WorkerError
@@ -283,3 +284,37 @@ def first_optimizer_overflows(rank: int, workers: int, updates_between: bool) ->
 @pytest.mark.parametrize("updates_between", [False, True])
 def test_one_worker_skips_the_step_of_one_of_two_optimizers(pool: Pool, updates_between: bool) -> None:
     assert pool.run(first_optimizer_overflows, 2, updates_between) == [(4, 0)] * 2
+
+
+def dropped_rounds(rank: int, workers: int, spec: str) -> tuple[float, float]:
+    """Train on constant gradients, with changes of the view while rounds are in flight, and then without gradients.
+
+    Return the result, and the bytes for each parameter that the changes have sent.
+    """
+    model = torch.nn.ParameterList(torch.zeros(50_000) for _ in range(2))
+    model.forward = lambda: sum(weight.sum() for weight in model)  # type: ignore[method-assign]
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    with same_members(workers) as membership:
+        relaxed = plan(spec).attach(model, optimizer, membership=membership)
+        before = relaxed.stats()["control_bytes"]
+        for n in range(20):
+            (torch.nn.Module.__call__(model) * (rank + 1.0) * (n < 8)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if n in (3, 4, 6):
+                end_view(membership)
+        sent, result = relaxed.stats()["control_bytes"] - before, float(torch.cat([*model]).detach().mean())
+        relaxed.detach()
+    return result, sent / 100_000
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        "relax with late_updates { compress = none, boost = 1 }",
+        *(f"relax updates {{ every = 2, delay = {delay}, rate = 1, momentum = 0 }}" for delay in one_in(2, [1, 3])),
+    ],
+)
+def test_a_dropped_round_is_sent_again_and_costs_no_handover(pool: Pool, spec: str) -> None:
+    for result, sent in pool.run(dropped_rounds, 2, spec):
+        assert result == -8 * 1.5 and sent < 2
