@@ -17,6 +17,7 @@ from relaxc.manifest import (
     Operand,
     PathPlan,
     ProgramPlan,
+    ResultPlan,
     TransferPlan,
     predicates_of,
 )
@@ -84,7 +85,7 @@ def count_memory(manifest: Manifest, parameters: Sequence[Parameter], workers: i
         for body, program in enumerate(programs):
             if program is not None and (own := [bucket for bucket in buckets if bucket.body == body]):
                 counter = _ProgramCounter(manifest, program, own, parameters, workers, rank)
-                total += counter.count()
+                total += counter.count(manifest.bodies[body].result if program.paths else None)
                 scratch = max(scratch, *(_scratch(manifest, body, members) for members in counter.members))
     return total + MemoryUse(workspace=scratch)
 
@@ -118,7 +119,7 @@ class _ProgramCounter:
         self._messages = [self._count_messages(number) for number in range(len(program.transfers))]
         """The sizes of the messages, by transfer and then by bucket."""
 
-    def count(self) -> MemoryUse:
+    def count(self, result: ResultPlan | None) -> MemoryUse:
         program = self._program
         tensors = sum(state.shape == Shape.TENSOR for state in program.states)
         total = MemoryUse(states=tensors * sum(self._tensor))
@@ -127,7 +128,16 @@ class _ProgramCounter:
         pipelines = (min(sum(m.transient for m in each), max(m.pipeline for m in each)) for each in self._messages)
         waiting = (o for o, plan in temporaries_of(program).items() if plan.after >= 0 or not program.paths)
         total += MemoryUse(in_flight=sum(map(self._in_flight, waiting)), workspace=max(pipelines, default=0))
-        return total + max(map(self._in_path, program.paths), key=lambda use: use.total, default=MemoryUse())
+        moments = [*map(self._in_path, program.paths), self._between_iterations(result)]
+        return total + max(moments, key=lambda use: use.total)
+
+    def _between_iterations(self, result: ResultPlan | None) -> MemoryUse:
+        """Count the copy of the own weights while the model holds the result, and the temporaries of one bucket."""
+        if result is None:
+            return MemoryUse()
+        own = [sum(p.bytes for p in members) for members in self.members]
+        converted = max(own) if own != self._tensor else 0
+        return MemoryUse(saved=sum(own), workspace=converted + result.is_lead * max(self._tensor))
 
     def _permanent(self, transfer: TransferPlan, parameter: Parameter) -> MemoryUse:
         """Count the residuals, states of the codec, low-rank factors and the sums of compression errors."""

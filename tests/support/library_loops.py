@@ -27,6 +27,7 @@ from relaxc.errors import RelaxError
 
 ITERATIONS, SAVED, MICRO_BATCHES = 6, 3, 2
 ON_GPU = "TEST_GPU" in os.environ  # tests/gpu/run.py sets it
+LOCAL = "relax with local_sgd { period = 4 }"
 DILOCO = "relax with diloco { period = 2, momentum = 0.5 }"
 
 
@@ -164,8 +165,8 @@ def features_of_transformers(folder: str) -> dict[str, Any]:
         return trainer
 
     evaluated, plain = (
-        train(language_model(), DILOCO, eval_steps=1),
-        train(language_model(), DILOCO, eval_strategy="no"),
+        train(language_model(), LOCAL, eval_steps=1),
+        train(language_model(), LOCAL, eval_strategy="no"),
     )
     facts = {"evaluation_changes_nothing": equal(copy_of(evaluated.model), copy_of(plain.model))}
     second = train(plain.model, "quickstart", eval_strategy="no")

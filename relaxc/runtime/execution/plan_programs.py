@@ -166,6 +166,8 @@ class PlanPrograms:
     # --- the result
 
     def _show_due_results(self) -> None:
+        if self.result_buckets:
+            self.transfers.release_retired()  # the copy of the own weights can take this memory
         for programs in self.per_optimizer:
             if not programs.weights_pending:
                 programs.result.show_if_due()

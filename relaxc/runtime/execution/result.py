@@ -32,19 +32,20 @@ class BucketResult:
 
     def show(self) -> None:
         if self.own is None:
-            self.own = torch.cat(self._flat_weights())
-            self._write(self.value())
+            weights = self._flat_weights()
+            self.own = torch.cat(weights)
+            torch._foreach_copy_(weights, torch.split(self.value(), self.sizes))
 
     def hide(self) -> None:
-        """Put the own weights back, with the script's changes of the result. Without a change they keep their bits."""
+        """Put the own weights back, plus the changes that the script has made to the result."""
         if self.own is None:
             return
-        removed = torch.cat(self._flat_weights())
-        torch.sub(self.value(), removed, out=removed)
+        changes = self._flat_weights()  # the weights' own memory holds the changes, so that no copy is needed
+        torch._foreach_sub_(changes, torch.split(self.value(), self.sizes))
         for name in self.plan.copies:
             state = self.bucket.memory.states[name].tensor
-            state.sub_(removed.to(state.device))
-        self._write(torch.sub(self.own, removed, out=removed))
+            torch._foreach_add_(torch.split(state, self.sizes), [c.to(state.device) for c in changes])
+        torch._foreach_add_(changes, torch.split(self.own, self.sizes))
         self.own = None
 
     def value(self) -> torch.Tensor:
@@ -61,9 +62,6 @@ class BucketResult:
 
     def _flat_weights(self) -> list[torch.Tensor]:
         return [weight.data.as_strided((size,), (1,)) for weight, size in zip(self.weights, self.sizes, strict=True)]
-
-    def _write(self, flat: torch.Tensor) -> None:
-        torch._foreach_copy_(self._flat_weights(), torch.split(flat, self.sizes))
 
 
 class Result:

@@ -21,6 +21,8 @@ SAVE_A_TENSOR = {
     "sgp", "zero_one_adam",
 }  # fmt: skip
 """Algorithms that read a tensor after it was overwritten, such as the weights from before the optimizer's step."""
+COPY_OWN_WEIGHTS = {"sparseloco", "streaming_diloco"}
+"""Algorithms with so little in flight that their peak is between two iterations, while the model holds the result."""
 WHOLE_TENSORS = {"bagua_minmax", "dgc", "terngrad", "topk"}
 """Codecs whose scratch grows with the largest tensor. `relaxc check` warns of them."""
 
@@ -40,7 +42,7 @@ def test_the_model_is_gpt2() -> None:
 def test_a_spec_needs_at_most_two_bytes_beside_its_states_and_values_in_flight(name: str, workers: int) -> None:
     _states, _in_flight, saved, workspace, _total = count(name, workers)
     assert workspace <= 2 or name in WHOLE_TENSORS
-    assert saved == pytest.approx(4 if name in SAVE_A_TENSOR else 0, abs=0.01)
+    assert saved == pytest.approx(4 if name in SAVE_A_TENSOR | COPY_OWN_WEIGHTS else 0, abs=0.01)
 
 
 @pytest.mark.parametrize(
@@ -52,7 +54,7 @@ def test_a_spec_needs_at_most_two_bytes_beside_its_states_and_values_in_flight(n
         # Two exchanges, in each of which the results replace the contributions of all chunks but one.
         ("relax gradients { compress = 4bit, delay = 1, compensate = none }", 2, 4 + 2, 2 * 1.5 * CODE),
         ("relax updates", 2, 8, 4),
-        ("relax updates { compress = 4bit }", 4, 8 + 4 + 1, 1.25 * CODE),
+        ("relax updates { compress = 4bit }", 4, 8 + 4 + 1, 0),  # the peak is between two iterations
         ("relax with streaming_diloco", 2, 8 + 4 + 2, TURNS * 1.5 * CODE),  # encoded
         ("relax with streaming_diloco { compress = none }", 2, 8, TURNS * 4),
         ("relax with swarm", 8, 0, 8),  # the weights that were sent, and the result

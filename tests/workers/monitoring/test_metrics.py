@@ -213,7 +213,8 @@ def check_errors(run: Run, values: list[torch.Tensor], errors: list[torch.Tensor
 
 
 def own_gradients(run: Run) -> Any:
-    alone = loops.bare_copy(run.model)
+    with loops.holding_own_weights(run.model):
+        alone = loops.bare_copy(run.model)
     loops.backward(alone, run.rank, run.t)
     return loops.gradients(alone)
 
