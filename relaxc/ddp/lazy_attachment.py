@@ -136,9 +136,9 @@ class LazyAttachment:
         self._relaxed, self._plain_average, self._optimizers, self._scaler = None, None, (), None
 
     def set_sync(self, exchanges: bool) -> None:
-        """Set whether the following backward passes exchange gradients."""
+        """Set whether the next backward pass exchanges gradients. As in DDP, later passes don't."""
         if self.relaxed is not None:
-            self.relaxed._attachment.require_sync(exchanges)  # noqa: SLF001 - the wrapper has the public flag
+            self.relaxed._attachment.require_sync(exchanges, once=True)  # noqa: SLF001 - the wrapper has the flag
         elif self._plain_average is not None:
             self._plain_average.require_backward_grad_sync = exchanges
 
@@ -237,6 +237,7 @@ class LazyAttachment:
             self._relaxed = self._plan.attach(self._module, **arguments)
         note_attached(self._plan.folder)
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
+        self.set_sync(False)  # until a forward pass through the wrapper
         self._module.__dict__[PLAN_KEY] = KeepAlive(self._relaxed)  # for a later wrapper to detach
         self._optimizers, self._scaler, self._group_sizes = optimizers, scaler, _group_sizes(optimizers)
         groups = self._relaxed._attachment.connection.groups  # noqa: SLF001

@@ -105,7 +105,7 @@ class PlainAverage:
 
     @torch.no_grad()
     def _average(self) -> None:
-        self._queued = None
+        self._queued, self.require_backward_grad_sync = None, False  # each forward pass permits one exchange
         if self._group.rank() == 0:
             advise(
                 "no torch.optim.Optimizer has the model's parameters yet. Until one does, the spec has no effect, and "

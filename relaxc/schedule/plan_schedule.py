@@ -100,7 +100,7 @@ class Schedule:
 
 def schedule_plan(
     manifest: Manifest, parameters: Sequence[Parameter], workers: int, rank: int,
-    groups: Sequence[Hashable] | None = None,
+    groups: Sequence[Hashable] | None = None, optimizers: Sequence[int] | None = None,
 ) -> Schedule:  # fmt: skip
     """Divide the parameters into buckets, and schedule the transfers of each bucket.
 
@@ -111,6 +111,7 @@ def schedule_plan(
         rank: The worker whose messages are scheduled.
         groups: A key for each parameter. Parameters with different keys share no bucket of a program. By default the
             keys are the staggered offsets.
+        optimizers: The optimizer of each parameter. A delayed bucket has one optimizer, whose steps the delay counts.
 
     Raises:
         ModelError: RX0401, if no statement governs a parameter.
@@ -131,7 +132,7 @@ def schedule_plan(
             next_tags.update(zip(jobs, (transfer.next_tag for transfer in result.first_round), strict=True))
             yield result
 
-    gradient_buckets, program_buckets = plan_buckets(manifest, parameters, bodies, workers, groups)
+    gradient_buckets, program_buckets = plan_buckets(manifest, parameters, bodies, workers, groups, optimizers)
     of_gradients, flags = tuple(scheduled(gradient_buckets, gradient_programs(manifest), 0)), None
     if of_gradients:
         flags = used_parameters_piece(len(parameters), workers, rank, next_tags[None], len(of_gradients))
@@ -142,15 +143,17 @@ def schedule_plan(
 
 def plan_buckets(
     manifest: Manifest, parameters: Sequence[Parameter], bodies: Sequence[int], workers: int,
-    groups: Sequence[Hashable] | None = None,
+    groups: Sequence[Hashable] | None = None, optimizers: Sequence[int] | None = None,
 ) -> tuple[tuple[Bucket, ...], tuple[Bucket, ...]]:  # fmt: skip
-    """Return the buckets of gradients and the buckets of programs. `groups` are as for `schedule_plan`."""
+    """Return the buckets of gradients and the buckets of programs. The arguments are as for `schedule_plan`."""
     fit, plans = manifest.fit, [body.program for body in manifest.bodies]
     if groups is None:
         before, total = elements_before(parameters)
         groups = [stagger_offsets(plans[body], before[n], total, workers) for n, body in enumerate(bodies)]
+    delayed = {number for number, body in enumerate(manifest.bodies) if body.gradient and body.gradient.delay}
+    owners = [optimizers[n] if optimizers and body in delayed else None for n, body in enumerate(bodies)]
     return (
-        make_buckets(manifest, gradient_programs(manifest), fit.gradients if fit else (), parameters, bodies),
+        make_buckets(manifest, gradient_programs(manifest), fit.gradients if fit else (), parameters, bodies, owners),
         make_buckets(manifest, plans, fit.programs if fit else (), parameters, bodies, groups),
     )
 

@@ -200,6 +200,10 @@ class PyGradientReducer {
     reducer->attach();
   }
 
+  void set_on_accumulate(const py::function& call) {
+    reducer->on_accumulate = [call](int parameter) { with_gil([&] { call(parameter); }); };
+  }
+
   void set_on_backward(const std::optional<py::function>& call) {
     reducer->on_backward = nullptr;
     if (call) reducer->on_backward = [call = *call] { with_gil([&] { call(); }); };
@@ -297,7 +301,7 @@ void define_schedule(py::module_& module) {
 
 void define_gradient_reducer(py::module_& module) {
   using Self = PyGradientReducer;
-  using InFlight = std::vector<GradientReducer::InFlight>;
+  using InFlight = std::vector<at::Tensor>;
   using NoGil = py::call_guard<py::gil_scoped_release>;
   py::class_<Self>(module, "GradientReducer")
       .def(py::init<const PyEngine&, const std::vector<std::shared_ptr<PersistentExchange>>&>(), py::arg("engine"),
@@ -313,7 +317,11 @@ void define_gradient_reducer(py::module_& module) {
       .def(
           "restore", [](Self& self, uint64_t iterations, const InFlight& in_flight) { self.reducer->restore(iterations, in_flight); },
           NoGil())
-      .def("decode_to_buffer", [](Self& self, int bucket, size_t version) { self.reducer->decode_to_buffer(bucket, version); }, NoGil())
+      .def("advance", [](Self& self, int bucket) { self.reducer->advance(bucket); })
+      .def("discard_due", [](Self& self, int bucket) { self.reducer->discard_due(bucket); })
+      .def("results", [](Self& self, int bucket, size_t age) { return self.reducer->results(bucket, age); }, NoGil())
+      .def("watch", [](Self& self, bool watches) { self.reducer->watches = watches; })
+      .def("set_on_accumulate", &Self::set_on_accumulate)
       .def("set_loss_scale", &Self::set_loss_scale)
       .def("set_on_backward", &Self::set_on_backward)
       .def("set_on_program_buckets", &Self::set_on_program_buckets)

@@ -32,9 +32,7 @@ class OffloadedSource final : public GradientSource {
   bool grad_has_arrived(bool wait) override;
   void store_grad() override;
 
-  void connect(std::function<void()> on_ready, std::function<void()> on_compiled) override {
-    on_device_->connect(std::move(on_ready), std::move(on_compiled));
-  }
+  void connect(Hooks hooks) override { on_device_->connect(std::move(hooks)); }
   void disconnect() override { on_device_->disconnect(); }
   bool connected() const override { return on_device_->connected(); }
 

@@ -28,13 +28,9 @@ void ShardedSource::set_grad(at::Tensor grad) {
   with_gil([&] { part_.attr("grad") = grad.defined() ? std::optional(std::move(grad)) : std::nullopt; });
 }
 
-void ShardedSource::connect(std::function<void()> on_ready, std::function<void()>) {
-  with_gil([&] {
-    part_.attr("connect")(py::cpp_function([on_ready = std::move(on_ready)] {
-      py::gil_scoped_release release;
-      on_ready();
-    }));
-  });
+void ShardedSource::connect(Hooks hooks) {
+  const py::call_guard<py::gil_scoped_release> no_gil{};
+  with_gil([&] { part_.attr("connect")(py::cpp_function(hooks.before, no_gil), py::cpp_function(hooks.on_ready, no_gil)); });
 }
 
 void ShardedSource::disconnect() {

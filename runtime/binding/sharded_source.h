@@ -25,8 +25,8 @@ class ShardedSource final : public GradientSource {
   int64_t offset() const override { return offset_; }
   bool grad_as_bucket_view() const override { return true; }  // a sharded model has little memory to spare
 
-  // FSDP calls `on_ready` itself, so compiled autograd is no obstacle, and `on_compiled` is never called.
-  void connect(std::function<void()> on_ready, std::function<void()> on_compiled) override;
+  // FSDP calls the hooks itself, so compiled autograd is no obstacle, and `on_compiled` is never called.
+  void connect(Hooks hooks) override;
   void disconnect() override;
   bool connected() const override;
 

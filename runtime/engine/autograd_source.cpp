@@ -1,5 +1,6 @@
 #include "engine/autograd_source.h"
 
+#include <algorithm>
 #include <stdexcept>
 #include <utility>
 
@@ -28,19 +29,37 @@ class PostHook final : public torch::autograd::FunctionPostHook {
   bool needs_gradient_;
 };
 
+class PreHook final : public torch::autograd::FunctionPreHook {
+ public:
+  explicit PreHook(std::function<void()> run) : run_(std::move(run)) {}
+  variable_list operator()(const variable_list& inputs) override {
+    if (inputs.front().defined()) run_();
+    return inputs;
+  }
+  void compiled_args(torch::dynamo::autograd::CompiledNodeArgs&) const override {}  // the node's PostHook throws
+
+ private:
+  std::function<void()> run_;
+};
+
 }  // namespace
 
 std::unique_ptr<torch::autograd::FunctionPostHook> post_hook(std::function<void()> run) {
   return std::make_unique<PostHook>(std::move(run), nullptr, false);
 }
 
-void AutogradSource::connect(std::function<void()> on_ready, std::function<void()> on_compiled) {
+void AutogradSource::connect(Hooks hooks) {
   accumulator_ = torch::autograd::impl::grad_accumulator(parameter_);
-  hook_ = accumulator_->add_post_hook(std::make_unique<PostHook>(std::move(on_ready), std::move(on_compiled), true));
+  accumulator_->add_pre_hook(std::make_unique<PreHook>(std::move(hooks.before)));
+  pre_hook_ = accumulator_->pre_hooks().back().get();
+  hook_ = accumulator_->add_post_hook(std::make_unique<PostHook>(std::move(hooks.on_ready), std::move(hooks.on_compiled), true));
 }
 
 void AutogradSource::disconnect() {
-  if (accumulator_) accumulator_->del_post_hook(hook_);
+  if (!accumulator_) return;
+  auto& hooks = accumulator_->pre_hooks();
+  hooks.erase(std::remove_if(hooks.begin(), hooks.end(), [&](const auto& hook) { return hook.get() == pre_hook_; }), hooks.end());
+  accumulator_->del_post_hook(hook_);
   accumulator_ = nullptr;
 }
 

@@ -23,7 +23,7 @@ class AutogradSource final : public GradientSource {
   int64_t offset() const override { return 0; }
   bool grad_as_bucket_view() const override { return grad_as_bucket_view_; }
 
-  void connect(std::function<void()> on_ready, std::function<void()> on_compiled) override;
+  void connect(Hooks hooks) override;
   void disconnect() override;
   bool connected() const override;
 
@@ -33,6 +33,7 @@ class AutogradSource final : public GradientSource {
   // The type of the pointer depends on the version of torch.
   decltype(torch::autograd::impl::grad_accumulator(at::Tensor())) accumulator_;
   uintptr_t hook_ = 0;
+  const torch::autograd::FunctionPreHook* pre_hook_ = nullptr;
 };
 
 // A hook that calls `run` after a node of the autograd graph. Compiled autograd, which traces hooks, throws instead.

@@ -8,7 +8,7 @@
 #include <memory>
 #include <vector>
 
-#include "kernels/call.h"
+#include "engine/work.h"
 
 namespace relaxc {
 
@@ -17,18 +17,19 @@ using Targets = std::map<int, at::Tensor>;
 
 struct EncodedBucket {
   using Calls = std::vector<std::shared_ptr<Call>>;
-  // By version of the messages. Iteration t uses version t % size().
+  // By version of the messages. Round r uses version r % size().
   std::vector<Calls> encodes, decodes;
+  int number = 0;
   std::map<int, int64_t> elements = {};  // by parameter
 
-  void encode(uint64_t iteration, OperandResolver& gradients) const {
-    for (const auto& call : encodes[iteration % encodes.size()]) call->run({iteration, {}, {}, &gradients, {}});
+  void encode(Work& work) const {
+    for (const auto& call : encodes[work.round(number) % encodes.size()]) call->run({work.iteration, {}, {}, &work, {}});
   }
 
   // `targets` has a tensor for each parameter of the bucket.
-  void decode(uint64_t iteration, const Targets& targets) const {
+  void decode(const Work& work, const Targets& targets) const {
     Resolver resolver(targets);
-    for (const auto& call : decodes[iteration % decodes.size()]) call->run({iteration, {}, {}, &resolver, {}});
+    for (const auto& call : decodes[work.round(number) % decodes.size()]) call->run({work.iteration, {}, {}, &resolver, {}});
   }
 
  private:

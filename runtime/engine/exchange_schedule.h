@@ -36,7 +36,7 @@ struct Piece {
   int bucket = 0;
   std::vector<at::Tensor> buffers;  // messages
   std::vector<Phase> phases;        // empty for an all-reduce
-  std::vector<at::Tensor> sums;     // all-reduced in turn, one in each iteration
+  std::vector<at::Tensor> sums;     // all-reduced in turn, one in each round
   bool zero_copy = false;           // a message is the memory of a weight: sends must end before the bucket is complete
   std::vector<int> transient = {};  // the buffers that the queue allocates and releases (piece_memory.cpp)
 

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "engine/autograd_source.h"
+#include "kernels/on_demand.h"
 
 namespace relaxc {
 
@@ -34,6 +35,8 @@ void GradientReducer::add_parameter(std::shared_ptr<GradientSource> source, std:
 
 void GradientReducer::add_bucket(Bucket bucket, const std::vector<Residual>& residuals) {
   longest_delay_ = std::max<size_t>(longest_delay_, bucket.delay);
+  bucket.exchanges.resize(bucket.delay + 1);
+  if (bucket.kernels) bucket.kernels->number = static_cast<int>(buckets_.size());
   int64_t offset = 0;
   for (size_t i = 0; i < bucket.parameters.size(); ++i) {
     Parameter& parameter = parameters_.at(bucket.parameters[i]);
@@ -57,11 +60,17 @@ void GradientReducer::attach() {
   std::weak_ptr<GradientReducer> self = shared_from_this();
   for (size_t i = 0; i < parameters_.size(); ++i) {
     make_views(static_cast<int>(i));
-    parameters_[i].source->connect([self, i] {
+    const auto before = [self, i] {
+      auto reducer = self.lock();
+      if (reducer && reducer->watches && reducer->backward_.expired()) reducer->on_accumulate(static_cast<int>(i));
+    };
+    const auto on_ready = [self, i] {
       if (auto reducer = self.lock()) reducer->autograd_hook(static_cast<int>(i));
-    }, [self] {
+    };
+    const auto on_compiled = [self] {
       if (auto reducer = self.lock()) reducer->raise_compiled_autograd();
-    });
+    };
+    parameters_[i].source->connect({before, on_ready, on_compiled});
   }
 }
 
@@ -84,13 +93,24 @@ std::string GradientReducer::first_lost_hook() const {
   return "";
 }
 
-const at::Tensor& GradientReducer::bucket_view(int parameter, uint64_t iteration) const {
+const at::Tensor& GradientReducer::bucket_view(int parameter, const Work& work) const {
   const auto& views = parameters_[parameter].views;
-  return views[iteration % views.size()];
+  return views[work.round(parameters_[parameter].bucket) % views.size()];
 }
 
-std::shared_ptr<GradientWork> GradientReducer::make_work(uint64_t iteration) const {
-  return std::make_shared<GradientWork>(schedules_.at(iteration % schedules_.size()), iteration, residuals_, worker_.rank);
+// The buckets of two optimizers may be in different rounds, so each bucket takes its pieces from the schedule of its own round.
+std::shared_ptr<GradientWork> GradientReducer::make_work(size_t age) {
+  std::vector<uint64_t> rounds;
+  std::vector<size_t> versions(buckets_.size() + 1);
+  for (const Bucket& bucket : buckets_) rounds.push_back(bucket.round - age);
+  for (size_t b = 0; b < rounds.size(); ++b) versions[b] = rounds[b] % schedules_.size();
+  auto& schedule = mixed_schedules_[versions];
+  if (!schedule) {
+    ExchangeSchedule mixed = *schedules_.front();
+    for (size_t i = 0; i < mixed.pieces.size(); ++i) mixed.pieces[i] = schedules_[versions[mixed.pieces[i].bucket]]->pieces.at(i);
+    schedule = std::make_shared<const ExchangeSchedule>(std::move(mixed));
+  }
+  return std::make_shared<GradientWork>(schedule, iterations_ - age, std::move(rounds), residuals_, worker_.rank);
 }
 
 // --- during backward
@@ -160,7 +180,11 @@ void GradientReducer::start_backward(int first) {
     callbacks.raise(*failure);
   }
   rescale_residuals();
-  current_ = make_work(iterations_);
+  for (Bucket& bucket : buckets_) {
+    const ScaledWork replaced = std::exchange(bucket.exchanges.front(), {});
+    if (replaced.work && bucket.delay > 0) wait_finished(*replaced.work);  // this pass writes the same buffers
+  }
+  current_ = make_work(/*age=*/0);
   for (size_t b = 0; b < buckets_.size(); ++b) current_->pending[b] = static_cast<int>(buckets_[b].parameters.size());
   programs_ = {program_bucket_sizes_};
   uncollected_.clear();
@@ -218,7 +242,7 @@ void GradientReducer::copy_to_bucket(int index) {
     exchanged = same_layout(grad, weight) ? grad : at::empty_like(weight).copy_(grad);
     return;
   }
-  exchanged = bucket_view(index, current_->iteration);
+  exchanged = bucket_view(index, *current_);
   if (bucket.encoded)
     exchanged.copy_(grad.detach());
   else
@@ -309,13 +333,13 @@ void GradientReducer::mark_unused(int index) {
   current_->unused[index] = 1;
   at::Tensor& gradient = current_->gradients[index];
   const bool has_view = !parameter.views.empty();
-  gradient = has_view ? bucket_view(index, current_->iteration) : at::empty_like(parameter.source->local()).detach();
+  gradient = has_view ? bucket_view(index, *current_) : at::empty_like(parameter.source->local()).detach();
   gradient.zero_();
 }
 
 void GradientReducer::finalize_backward() {
   at::NoGradGuard no_grad;
-  in_flight_.push_back({current_, scale_});
+  for (Bucket& bucket : buckets_) bucket.exchanges.front() = {current_, scale_};
   for (size_t b = 0; b < buckets_.size(); ++b)
     if (current_->pending[b] > 0) send_bucket(static_cast<int>(b));
   if (has_buckets()) queue_->mark_ready(*current_, current_->usage_bucket());
@@ -324,9 +348,8 @@ void GradientReducer::finalize_backward() {
   const bool complete = run_in_view([&] {
     wait_launched();
     for (int b = 0; b < current_->usage_bucket(); ++b) {
-      const size_t delay = buckets_[b].delay;
-      if (delay < in_flight_.size())
-        finalize_bucket(b, in_flight_[in_flight_.size() - 1 - delay]);
+      if (const ScaledWork& due = buckets_[b].exchanges.back(); due.work)
+        finalize_bucket(b, due);
       else
         hide_gradients(buckets_[b]);
     }
@@ -335,7 +358,8 @@ void GradientReducer::finalize_backward() {
   });
   if (!complete)
     for (const Bucket& bucket : buckets_) hide_gradients(bucket);
-  while (in_flight_.size() > longest_delay_) in_flight_.pop_front();
+  for (Bucket& bucket : buckets_)
+    if (bucket.delay == 0) bucket.exchanges.front() = {};
   current_.reset();
   if (on_backward) on_backward();
 }
@@ -349,11 +373,11 @@ void GradientReducer::finalize_bucket(int bucket, const ScaledWork& due) {
     wait_complete(*due.work, due.work->usage_bucket());
   for (int p : members) {
     if (buckets_[bucket].delay > 0)
-      finalize_delayed(p, due, bucket_view(p, due.work->iteration));
+      finalize_delayed(p, due, bucket_view(p, *due.work));
     else if (!due.work->unused[p] || due.work->used_parameters.const_data_ptr<uint8_t>()[p])
       copy_to_grad(*parameters_[p].source, due.work->gradients[p]);
     parameters_[p].source->store_grad();
-    if (buckets_[bucket].delay == 0) due.work->gradients[p].reset();  // the work stays if another bucket is delayed
+    if (buckets_[bucket].delay == 0) due.work->gradients[p].reset();  // the work outlives the pass
   }
 }
 
@@ -377,7 +401,7 @@ void GradientReducer::finalize_delayed(int index, const ScaledWork& due, const a
   if (due.scale != scale_) source.grad().mul_(scale_ / due.scale);
 }
 
-// In the first iterations a delayed bucket has no result yet, and an iteration that is left out never has one.
+// In the first rounds a delayed bucket has no result yet, and an iteration that is left out never has one.
 void GradientReducer::hide_gradients(const Bucket& bucket) {
   for (int p : bucket.parameters) {
     GradientSource& source = *parameters_[p].source;
@@ -392,6 +416,12 @@ void GradientReducer::wait_complete(const Work& work, int bucket) {
   const double seconds = callbacks.wait(*queue_, [&](int ms) { return queue_->wait_complete(work, bucket, ms); });
   queue_->counters.exposed_ns += static_cast<uint64_t>(1e9 * seconds);
   queue_->stream_wait_complete(work, bucket);
+}
+
+void GradientReducer::wait_finished(const Work& work) {
+  const double seconds = callbacks.wait(*queue_, [&](int ms) { return queue_->wait_finished(work, ms); });
+  queue_->counters.exposed_ns += static_cast<uint64_t>(1e9 * seconds);
+  queue_->stream_wait_finished(work);
 }
 
 void GradientReducer::wait_launched() {
@@ -424,26 +454,62 @@ void GradientReducer::raise_compiled_autograd() const {
               "turn it off (torch._dynamo.config.compiled_autograd = False) or detach the plan");
 }
 
-// --- checkpoints
+// --- the rounds of delayed buckets
 
-std::vector<GradientReducer::InFlight> GradientReducer::in_flight() {
+void GradientReducer::advance(int number) {
+  Bucket& bucket = buckets_.at(number);
+  if (!bucket.exchanges.front().work) return;
+  bucket.exchanges.pop_back();
+  bucket.exchanges.emplace_front();
+  ++bucket.round;
+  if (bucket.kernels) release_memory(bucket.flat[bucket.round % bucket.flat.size()]);  // it held the due result of a checkpoint
+}
+
+Targets GradientReducer::results(int number, size_t age) {
+  const Bucket& bucket = buckets_.at(number);
+  const auto work = bucket.exchanges.at(age).work;
+  if (!work) return {};
+  wait_finished(*work);
+  Targets means;
+  for (const auto& [p, mean] : bucket.kernels && !work->is_restored ? work->decode(*bucket.kernels) : views_of(number, *work)) {
+    const at::Tensor& weight = parameters_[p].source->local();
+    if (work->used_parameters.const_data_ptr<uint8_t>()[p]) means[p] = mean.as_strided(weight.sizes(), weight.strides());
+  }
+  return means;
+}
+
+std::vector<at::Tensor> GradientReducer::in_flight() {
   drain();
-  std::vector<InFlight> result;
-  for (const ScaledWork& entry : in_flight_) result.emplace_back(entry.scale, entry.work->used_parameters.clone());
+  std::vector<at::Tensor> result;
+  for (size_t age = 1; age <= std::min<uint64_t>(longest_delay_, iterations_); ++age) {
+    double* scales = result.emplace_back(at::zeros({static_cast<int64_t>(parameters_.size())}, at::kDouble)).data_ptr<double>();
+    for (const Bucket& bucket : buckets_) {
+      if (age >= bucket.exchanges.size() || !bucket.exchanges[age].work) continue;
+      const auto& [work, scale] = bucket.exchanges[age];
+      for (int p : bucket.parameters) scales[p] = work->used_parameters.const_data_ptr<uint8_t>()[p] ? scale : 0;
+    }
+  }
   return result;
 }
 
-void GradientReducer::restore(uint64_t iterations, const std::vector<InFlight>& in_flight) {
+void GradientReducer::restore(uint64_t iterations, const std::vector<at::Tensor>& in_flight) {
   drain();
   iterations_ = iterations;
-  in_flight_.clear();
-  uint64_t iteration = iterations - in_flight.size();
-  for (const auto& [scale, used_parameters] : in_flight) {
-    auto work = make_work(iteration++);
+  for (Bucket& bucket : buckets_) {
+    bucket.round = iterations;
+    bucket.exchanges.assign(bucket.delay + 1, {});
+  }
+  for (size_t age = 1; age <= in_flight.size(); ++age) {
+    const at::Tensor scales = in_flight[age - 1].to(at::kCPU, at::kDouble).contiguous();
+    auto work = make_work(age);
     work->finished = work->is_restored = true;
     std::fill(work->complete.begin(), work->complete.end(), 1);
-    work->used_parameters = used_parameters.clone();
-    in_flight_.push_back({work, scale});
+    work->used_parameters = scales.ne(0).to(at::kByte);
+    for (Bucket& bucket : buckets_) {
+      double scale = 0;
+      for (int p : bucket.parameters) scale = std::max(scale, scales.const_data_ptr<double>()[p]);
+      if (age < bucket.exchanges.size() && scale != 0) bucket.exchanges[age] = {work, scale};
+    }
   }
 }
 

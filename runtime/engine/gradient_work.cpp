@@ -4,13 +4,14 @@
 
 namespace relaxc {
 
-GradientWork::GradientWork(std::shared_ptr<const ExchangeSchedule> schedule, uint64_t iteration,
+GradientWork::GradientWork(std::shared_ptr<const ExchangeSchedule> schedule, uint64_t iteration, std::vector<uint64_t> rounds,
                            std::shared_ptr<const std::vector<Residual>> residuals, int rank)
     : Work(std::move(schedule), iteration),
       pending(this->schedule->buckets),
       gradient_ready(residuals->size()),
       gradients(residuals->size()),
       unused(residuals->size()),
+      rounds_(std::move(rounds)),
       residuals_(std::move(residuals)),
       rank_(rank) {
   // All workers take part in each backward, so tags need no iteration. With the iteration in the tag, a sum of 16 MB at
@@ -45,7 +46,7 @@ Targets GradientWork::decode(const EncodedBucket& bucket) const {
   Targets means;
   for (const auto& [parameter, elements] : bucket.elements)
     means[parameter] = at::empty({elements}, (*residuals_)[parameter].options);
-  bucket.decode(iteration, means);
+  bucket.decode(*this, means);
   return means;
 }
 

@@ -1,4 +1,4 @@
-// The exchange of the gradients of one iteration. Autograd hooks add the gradients, and the exchange thread exchanges them.
+// The exchange of the gradients of one backward pass. Autograd hooks add the gradients, and the exchange thread exchanges them.
 #pragma once
 #include <atomic>
 #include <cstdint>
@@ -22,8 +22,8 @@ struct Residual {
 
 class GradientWork final : public Work {
  public:
-  // `residuals` are by parameter. They are undefined for a parameter that is in no bucket.
-  GradientWork(std::shared_ptr<const ExchangeSchedule> schedule, uint64_t iteration,
+  // `rounds` are by bucket. `residuals` are by parameter. They are undefined for a parameter that is in no bucket.
+  GradientWork(std::shared_ptr<const ExchangeSchedule> schedule, uint64_t iteration, std::vector<uint64_t> rounds,
                std::shared_ptr<const std::vector<Residual>> residuals, int rank);
 
   std::vector<std::atomic<int>> pending;  // by bucket: gradients that are not ready yet
@@ -39,16 +39,18 @@ class GradientWork final : public Work {
   // The last bucket has no parameters: its piece exchanges `used_parameters`. Buffer w of the piece belongs to worker w.
   int usage_bucket() const { return static_cast<int>(schedule->buckets) - 1; }
 
+  uint64_t round(int bucket) const override { return rounds_[bucket]; }
   char* value_address(const Segment& segment) const override { return address_of(gradients[segment.parameter], segment.first); }
   bool is_unused(int parameter) const override { return unused[parameter] != 0; }
   void on_start(const Piece& piece) override;
   void on_complete() override;
   bool completes_early(int bucket) const override { return bucket != usage_bucket(); }
+  Targets decode(const EncodedBucket& bucket) const;  // to new, flat tensors
 
  private:
   void restore_owner_residual(int parameter, Targets& decoded);
-  Targets decode(const EncodedBucket& bucket) const;
 
+  const std::vector<uint64_t> rounds_;
   const std::shared_ptr<const std::vector<Residual>> residuals_;
   const int rank_;
 };

@@ -20,7 +20,7 @@ void ExchangeQueue::all_reduce(WorkState& state, size_t index, bool is_start) {
   const Piece& piece = state.pieces()[index];
   RECORD_FUNCTION(profiler_label(is_start ? "send" : "receive", piece.bucket), c10::ArrayRef<const c10::IValue>{});
   if (!is_start) return wait_request(state, *state.all_reduces[index], piece.bucket, -1);
-  const at::Tensor& values = piece.sums[state.work.iteration % piece.sums.size()];
+  const at::Tensor& values = piece.sums[state.work.round(piece.bucket) % piece.sums.size()];
   counters.bytes_sent += 2 * (workers - 1) * values.nbytes() / workers;  // a reduce-scatter and an all-gather
   state.all_reduces[index] = transport_->all_reduce(values);
 }

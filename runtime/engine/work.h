@@ -55,6 +55,7 @@ class Work : public OperandResolver {
   std::optional<Failure> failure;   // if the queue tolerates failures
 
   // Called by the exchange thread.
+  virtual uint64_t round(int /*bucket*/) const { return iteration; }  // selects the version of the bucket's buffers
   char* value_address(const Segment&) const override {
     throw std::invalid_argument("only an exchange of gradients has this operand");
   }

@@ -33,11 +33,14 @@ class GradientSource {
   virtual bool grad_has_arrived(bool /*wait*/) { return true; }
   virtual void store_grad() {}
 
-  // Calls `on_ready` in each backward pass as soon as the gradient is complete. Compiled autograd can't run it, and calls
-  // `on_compiled` instead, which throws.
-  virtual void connect(std::function<void()> on_ready, std::function<void()> on_compiled) = 0;
+  struct Hooks {
+    std::function<void()> before;       // runs in each backward pass before anything is added to the gradient
+    std::function<void()> on_ready;     // runs as soon as the gradient is complete
+    std::function<void()> on_compiled;  // throws; compiled autograd can't run the other hooks, and calls this one
+  };
+  virtual void connect(Hooks hooks) = 0;
   virtual void disconnect() = 0;
-  // Whether the hook still calls `on_ready`. Converting the parameter to another dtype or storage disconnects the hook.
+  // Whether the hooks still run. Converting the parameter to another dtype or storage disconnects them.
   virtual bool connected() const = 0;
 };
 

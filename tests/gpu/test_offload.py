@@ -48,8 +48,8 @@ def as_bytes(tensors: Any) -> bytes:
 
 
 def train(rank: int, spec: str, device: Any, offload: bool, scaled: bool = False) -> list[bytes]:
-    """Accumulate, leave a parameter unused, and load a checkpoint. All factors are powers of two, so that the optimizer
-    rounds alike on all devices. With a GradScaler, one gradient overflows."""
+    """Accumulate, drop a pass, leave a parameter unused, and load a checkpoint. All factors are powers of two, so that
+    the optimizer rounds alike on all devices. With a GradScaler, one gradient overflows."""
     model = model_of(SHAPES).to(device, memory_format=torch.channels_last)
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6, momentum=0.5 * ("momentum" in spec))
     scaler = torch.amp.GradScaler(torch.device(device).type, growth_interval=2, enabled=scaled)
@@ -62,7 +62,12 @@ def train(rank: int, spec: str, device: Any, offload: bool, scaled: bool = False
 
     found = []
     for iteration in range(6):
+        repeats = spec.startswith("relax gradients") and iteration in (3, 4)
+        if repeats:
+            backward(iteration + 10)
         optimizer.zero_grad(set_to_none=iteration != 4)
+        if repeats:
+            backward(iteration + 20)
         with relaxed.no_sync():
             backward(iteration + 30)
         backward(iteration, torch.inf if scaled and (rank, iteration) == (1, 2) else 1.0)

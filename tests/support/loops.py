@@ -56,7 +56,7 @@ def attach(spec: str, model: nn.Module, **settings: Any) -> AttachedPlan:
 
 
 def idle_step(relaxed: AttachedPlan) -> None:
-    """Step the optimizer that `attach` has made. A delay needs a step after each backward pass."""
+    """Step the optimizer that `attach` has made. A pass without a step counts as dropped."""
     relaxed._attachment.checked.training.optimizers[0].step()
 
 

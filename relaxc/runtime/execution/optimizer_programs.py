@@ -12,7 +12,7 @@ from enum import Enum, auto
 from relaxc.build import native
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import OperationKind, Stage
-from relaxc.manifest import WEIGHT, BodyPlan
+from relaxc.manifest import GRAD, WEIGHT, BodyPlan
 from relaxc.runtime.execution.backward_overlap import BackwardOverlap
 from relaxc.runtime.execution.executor import DeferredWork, Executor
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
@@ -179,6 +179,14 @@ class OptimizerPrograms:
         for source, gradient in zip(self.sources, gradients, strict=True):
             source.grad = gradient
 
+    def undo_backward(self) -> bool:
+        """Let the next backward pass run the backward stage again. Return False if that stage can't be repeated."""
+        if self.reached is not Reached.BACKWARD_DONE or not all(map(_can_repeat_backward, self.lockstep_groups)):
+            return False
+        self.reached = Reached.STARTED
+        self.overlap.begin_iteration()
+        return True
+
     def apply_arrived(self) -> None:
         """Apply the asynchronous exchanges that have completed, between two iterations. An iteration that has started
         starts again, with the new weights."""
@@ -228,8 +236,13 @@ class OptimizerPrograms:
 
     @property
     def changed_since_backward(self) -> bool:
-        """Whether weights were changed in place after a backward pass of this iteration."""
-        return self.backwards > 0 and self._current_versions() != self._backward_versions
+        """Whether weights were changed in place after a backward pass of this iteration that no step has followed."""
+        has_pass = self.backwards > 0 and bool(self._backward_versions)
+        return has_pass and self._current_versions() != self._backward_versions
+
+    def allow_changes(self) -> None:
+        """Another optimizer has stepped, so the loop may edit the weights, as it does to clamp a GAN's critic."""
+        self._backward_versions = []
 
     def count_backward(self) -> None:
         """Count a backward pass. Raises RX0620 if the weights changed since the previous one of this iteration."""
@@ -279,3 +292,15 @@ class OptimizerPrograms:
                     "RX0409", f"the memory format (strides) of parameter {parameter.name} changed after attach",
                     "convert the model (memory_format, to()) before attach",
                 )  # fmt: skip
+
+
+def _can_repeat_backward(group: LockstepGroup) -> bool:
+    """Whether the backward stage writes only gradients and temporaries, and finishes the exchanges that it starts."""
+    operations = group.stage(Stage.BACKWARD)
+    kernels, started, finished = (
+        {operation.number for operation in operations if operation.kind == kind}
+        for kind in (OperationKind.COMPUTE, OperationKind.START, OperationKind.FINISH)
+    )
+    written = (operand for number in kernels for operand in group.program.fused_kernels[number].writes)
+    is_late = started != finished or any(operation.delayed for operation in operations)
+    return not is_late and all(operand.is_temporary or operand == GRAD for operand in written)

@@ -22,7 +22,7 @@ from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.consensus import Tensors
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
-from relaxc.runtime.loop.hooks import ModuleHook, register_gradient_hooks, register_hooks, weak_call
+from relaxc.runtime.loop.hooks import ModuleHook, register_hooks, weak_call
 from relaxc.runtime.loop.iteration import Iteration, Phase
 from relaxc.runtime.loop.metrics import LOG_INTERVAL, LOG_READER, Intervals, Metrics, log_line, metrics_of
 from relaxc.runtime.loop.sharded_iteration import ShardedIteration
@@ -59,6 +59,7 @@ class Attachment:
         self.skipped_iterations = 0
         """The iterations that this worker has skipped in paced loops."""
         self._exchanges = self._requires_sync = True
+        self._syncs_once = False
         self.iteration: Iteration
         if options.membership is None:
             self.iteration = Iteration(checked, options, progress)
@@ -70,7 +71,6 @@ class Attachment:
         self._intervals = Intervals(self.stats())
         self._handles = register_hooks(checked, connection.programs, self.iteration)
         self._handles.append(training.model.register_forward_pre_hook(ModuleHook(self._read_sync_flag), prepend=True))
-        self._gradient_handles = register_gradient_hooks(self.iteration)
         self._keep_alive = register(self, training.model, checked.parameters.tensors)
         try:
             self._start()
@@ -111,11 +111,17 @@ class Attachment:
         self._reducer.enabled = enabled and self._requires_sync
 
     @_disable_dynamo
-    def require_sync(self, required: bool) -> None:
-        """Obey DDP's flag `require_backward_grad_sync` in the following backward passes."""
+    def require_sync(self, required: bool, once: bool = False) -> None:
+        """Obey DDP's flag `require_backward_grad_sync` in the following backward passes, or with `once` in the next."""
+        self._syncs_once = once
         if required != self._requires_sync:
             self._requires_sync = required
             self._reducer.enabled = self._exchanges and required
+
+    def _backward_done(self) -> None:
+        if self._syncs_once:
+            self.require_sync(False)
+        self.iteration.backward_done()
 
     def _read_sync_flag(self, model: nn.Module) -> None:
         """Read the flag before a forward pass, as DDP does. Scripts such as nanoGPT set it in place of no_sync()."""
@@ -134,7 +140,8 @@ class Attachment:
             self._reducer.add_program_bucket(list(bucket.sources))
         self._reducer.start(self._failures)
         self._reducer.set_on_program_buckets(weak_call(self.iteration.buckets_ready))
-        self._reducer.set_on_backward(weak_call(self.iteration.backward_done))
+        self._reducer.set_on_accumulate(weak_call(self.iteration.pre_accumulate))
+        self._reducer.set_on_backward(weak_call(self._backward_done))
         drift = self.iteration.drift.exchange
         queues = [self.connection.gradient_engine, programs.async_exchanges, programs.engine, drift]
         self._finalizer = weakref.finalize(self, _stop, self._reducer, queues, self._failures)
@@ -169,17 +176,14 @@ class Attachment:
             carried = load()
         for source in self.connection.sources:  # an exchange that was given up may still write to the gradients
             source.grad = None
-        for handle in self._gradient_handles:
-            handle.remove()
         self.scheduled, self.connection = join_next_view(self.checked, self.options, self.progress, carried)
         self._steps = 0
         self.iteration.connect(self.scheduled, self.connection)
-        self._gradient_handles = register_gradient_hooks(self.iteration)
         self._start()
 
     def _remove_hooks(self) -> None:
         unregister(self._keep_alive, self.checked.training.model, self.checked.parameters.tensors)
-        for handle in (*self._handles, *self._gradient_handles):
+        for handle in self._handles:
             handle.remove()
 
     @contextmanager

@@ -124,6 +124,9 @@ class ElasticIteration(Iteration):
 
     # --- backward and step
 
+    def pre_accumulate(self, parameter: int) -> None:
+        self._run(super().pre_accumulate, parameter)
+
     def buckets_ready(self, count: int) -> bool:
         return bool(self._run(super().buckets_ready, count))
 

@@ -17,7 +17,7 @@ from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.checks.misuse import refuse_step_in_backward
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration
 from relaxc.runtime.loop.iteration import Iteration
-from relaxc.runtime.loop.scaler_hooks import ScalerHooks, call_after
+from relaxc.runtime.loop.scaler_hooks import ScalerHooks
 from relaxc.runtime.loop.sharded_iteration import ShardedIteration
 from relaxc.runtime.loop.step_watchers import watch_steps
 from relaxc.runtime.model.optimizer_groups import inner_optimizers, parameters_of
@@ -129,30 +129,19 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Ite
     for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
         handles.append(optimizer.register_step_pre_hook(hooks.before))
         handles.append(optimizer.register_step_post_hook(hooks.after))
-    if training.scaler is not None and follows_all_steps:
-        handles += ScalerHooks(training.scaler, training.optimizers, weak_call(iteration.skipped_step)).handles
-    elif training.scaler is not None:
-        handles.append(call_after(training.scaler, "update", weak_call(iteration.scaler_updated)))
+    if training.scaler is not None:
+        on_skip = weak_call(iteration.scaler_skipped_step)
+        handles += ScalerHooks(training.scaler, training.optimizers, on_skip, follows_all_steps).handles
     has_delay = any(body.gradient is not None and body.gradient.delay for body in checked.compiled.bodies)
-    needs_step_hooks, note = bool(programs) or has_delay, weak_call(iteration.other_model_steps)
-    handles.append(_refuse_other_optimizers(checked, step_hooks, needs_step_hooks, note))
+    handles.append(_refuse_other_optimizers(checked, step_hooks, bool(programs) or has_delay, iteration))
     return handles + [_refuse_unfrozen(name, p) for name, p in checked.parameters.frozen if p.is_floating_point()]
-
-
-def register_gradient_hooks(iteration: Iteration) -> list[Any]:
-    """Return the handles that remove the hooks. They belong to one view of the members."""
-    return [
-        dropped.source.parameter.register_hook(weak_call(dropped.pre_accumulate))  # type: ignore[no-untyped-call]
-        for dropped in iteration.dropped_gradients
-        if dropped.source is not None
-    ]
 
 
 def _refuse_other_optimizers(
     checked: CheckedModel,
     step_hooks: Sequence[StepHooks],
     needs_step_hooks: bool,
-    other_model_steps: Callable[[], None],
+    iteration: Iteration,
 ) -> Any:
     """Watch all steps, and raise RX0432 if an optimizer that was not passed to attach updates the model.
 
@@ -160,6 +149,7 @@ def _refuse_other_optimizers(
     during backward() (RX0475).
     """
     alive = weakref.ref(checked)
+    other_model_steps, unknown_steps = map(weak_call, (iteration.other_model_steps, iteration.unknown_optimizer_steps))
 
     def refuse(optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
         checked = alive()
@@ -181,6 +171,7 @@ def _refuse_other_optimizers(
                 f"{type(optimizer).__name__} updates parameters of an attached model, and was not given to attach",
                 "create each optimizer right before its first backward pass; with attach(), detach and attach again",
             )
+        unknown_steps()
 
     return watch_steps(refuse)
 

@@ -1,7 +1,7 @@
 """The actions of a plan in each iteration of the training loop, in order.
 
-The reducer (runtime/engine/gradient_reducer.cpp) calls `buckets_ready` while backward() runs, and `backward_done` at
-its end. The hooks on the model and the optimizers (hooks.py) call the other events of `Iteration`.
+The reducer (runtime/engine/gradient_reducer.cpp) calls `pre_accumulate` and `buckets_ready` while backward() runs, and
+`backward_done` at its end. The hooks on the model and the optimizers (hooks.py) call the other events of `Iteration`.
 """
 
 from __future__ import annotations
@@ -21,8 +21,6 @@ from relaxc.log import logger
 from relaxc.manifest import BodyPlan
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.detection.liveness import own_socket
-from relaxc.runtime.loop.checks.delayed_gradients import DelayedGradients
-from relaxc.runtime.loop.checks.dropped_gradients import DroppedGradients
 from relaxc.runtime.loop.checks.equal_replicas import EqualReplicas
 from relaxc.runtime.loop.checks.finite_values import DroppedRounds, FiniteValues
 from relaxc.runtime.loop.checks.misuse import ForwardChecks, StepChecks
@@ -33,6 +31,7 @@ from relaxc.runtime.loop.drift import Drift
 from relaxc.runtime.loop.join import UnevenInputs
 from relaxc.runtime.loop.loads import Loads
 from relaxc.runtime.loop.paced_iteration import PacedIteration, collective_call_error
+from relaxc.runtime.loop.passes import Passes
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 from relaxc.runtime.loop.unused_pass import UnusedPass
 from relaxc.runtime.membership.progress import Progress
@@ -102,12 +101,9 @@ class Iteration:
         has_membership = self._options.membership is not None
         self._loads = Loads(scheduled, connection, has_membership, is_new=not self._progress.iterations)
         self.drift = Drift(scheduled, connection)
-        self._delayed = DelayedGradients(scheduled, connection)
-        self.join = UnevenInputs(training.optimizers, scheduled, connection, self._replicated_gradients, self._delayed)
-        self.dropped_gradients = [
-            DroppedGradients(scheduled, connection, training.scaler, n) for n in range(len(training.optimizers))
-        ]
         self._unused_pass = UnusedPass(connection.programs)
+        self.passes = Passes(training, scheduled, connection)
+        self.join = UnevenInputs(training.optimizers, scheduled, connection, self._replicated_gradients, self.passes)
         self._forward_checks = ForwardChecks(training, scheduled, connection, has_membership)
         self._step_checks = [StepChecks(training, scheduled, connection, n) for n in range(len(training.optimizers))]
         self.equal_replicas = EqualReplicas(training.optimizers, self._options, scheduled, connection)
@@ -235,6 +231,11 @@ class Iteration:
 
     # --- backward
 
+    def pre_accumulate(self, parameter: int) -> None:
+        """Before autograd adds to a gradient, also within no_sync(). Ordinary loops need no such call (passes.py)."""
+        if self.passes.pre_accumulate(parameter):
+            self._unused_pass.forget()
+
     def buckets_ready(self, count: int) -> bool:
         """During backward(), when `count` buckets of programs have their gradients. Return whether any was sent."""
         return self._programs.buckets_ready(count, self._reducer.scale)
@@ -245,7 +246,6 @@ class Iteration:
             self._skip_all_steps()
         self.begin(in_backward=True)  # a loop may compute its loss from the parameters, without any forward
         self._trains_in_train_mode = self._model.training
-        self._delayed.backward_done()
         for check in self._checks:
             check.backward_done()
         self.join.backward_done()
@@ -256,8 +256,7 @@ class Iteration:
         self._replicated_gradients.backward_done(waits and self.paced is None)
         if self.phase is Phase.TRAINING:
             self._unused_pass.backward_done()
-        for dropped in self.dropped_gradients:
-            dropped.backward_done()
+        self.passes.backward_done()
 
     # --- step
 
@@ -270,7 +269,7 @@ class Iteration:
             )  # fmt: skip
         self._unused_pass.forget()
         self._step_checks[number].pre_step(optimizer, closure is not None)
-        self.dropped_gradients[number].forget()
+        self.passes.pre_step(number)
         if self._programs.by_optimizer_number[number] is not None:
             if closure is not None:
                 closure = _run_once(closure, self._bodies)
@@ -302,10 +301,10 @@ class Iteration:
     def _after_update(self, number: int) -> None:
         own_socket().record_event(self._progress.iterations + int(self._is_last(number)))
         self.consensus.forget()
-        self._delayed.forget()
         self._restore_gradients(number)
         self._step_checks[number].post_step()
-        self.dropped_gradients[number].forget()  # the step has also used the gradients of its closure
+        self.passes.stepped(number)
+        self._allow_changes()
         for check in self._checks:
             check.post_update(number)
         with torch.no_grad():
@@ -318,6 +317,11 @@ class Iteration:
         self._after_skip(number)
         self._finish_step(number)
 
+    def scaler_skipped_step(self, number: int) -> None:
+        """A GradScaler has rejected the gradients in `.grad`. Unlike a skip by the loop, this advances a delay."""
+        self.passes.stepped(number)
+        self.skipped_step(number)
+
     def finish_skipped_step(self) -> None:
         """If the loop has dropped the gradients of a backward pass without any step, do the plan's part of the step."""
         if self.phase is Phase.TRAINING and self._unused_pass.is_dropped():
@@ -328,7 +332,6 @@ class Iteration:
             self.skipped_step(number)
 
     def _after_skip(self, number: int) -> None:
-        self._delayed.forget()
         for check in self._checks:
             check.skipped_step(number)
         with torch.no_grad():
@@ -358,16 +361,19 @@ class Iteration:
         self._move_to(Phase.BETWEEN)
         self._progress.iterations += 1
 
-    def scaler_updated(self) -> None:
-        """Count an iteration whose step a GradScaler has skipped, for a plan that needs no `skipped_step`."""
-        if self.phase is Phase.TRAINING and self._training.scaler.get_scale() < self._reducer.scale:
-            self._delayed.forget()
-            self.on_iteration_end()
-            self._end_iteration()
-
     def other_model_steps(self) -> None:
         """Called before the step of an optimizer that has no parameter of this model."""
         self._unused_pass.forget()
+        self.passes.any_optimizer_stepped()
+        self._allow_changes()
+
+    def _allow_changes(self) -> None:
+        for programs in self._programs.per_optimizer:
+            programs.allow_changes()
+
+    def unknown_optimizer_steps(self) -> None:
+        """Called before a step that updates this model, by an optimizer that attach was not given."""
+        self.passes.stepped(None)
 
     def undo_pre_step(self, number: int) -> None:
         """The step has raised an exception. It may be tried again with the same gradients."""
@@ -379,7 +385,7 @@ class Iteration:
         While a delayed exchange is in flight, `.grad` is zero, so that code between backward() and the step finds a
         tensor. The gradients of parameters that a program updates are hidden, too.
         """
-        pending = [self._sources[p] for p in self._reducer.pending_parameters()]
+        pending = [self._sources[p] for p in self.passes.without_result()]
         if pending:
             ids = set(map(id, parameters_of(optimizer)))
             pending = [source for source in pending if id(source.parameter) in ids]
@@ -401,9 +407,9 @@ class Iteration:
         def run() -> Any:
             self._restore_gradients(number)
             loss = closure()
-            self._delayed.forget()  # the optimizer uses the gradients of each call
             self._step_without_program(number)
             self._hide_gradients(number, optimizer)
+            self.passes.stepped(number)  # the optimizer uses the gradients of each call
             return loss
 
         return run
@@ -455,14 +461,14 @@ class Iteration:
         """Start the plan anew if the script has loaded other weights."""
         if self._loads.settle(in_backward):
             self._unused_pass.forget()
-            self._delayed.forget()
+            self.passes.forget()
 
     def state_loaded(self, state: Mapping[str, Any]) -> None:
         """Called when the plan has loaded `state` from a checkpoint."""
         self._unused_pass.forget()
         self._begin_again()
         self._loads.forget(has_states=True)
-        self._delayed.forget()
+        self.passes.forget()
         self.resumed_replica.expect(state)
         for step_checks in self._step_checks:
             step_checks.state_loaded()

@@ -15,7 +15,7 @@ import torch
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import broadcast
-from relaxc.runtime.loop.checks.delayed_gradients import DelayedGradients
+from relaxc.runtime.loop.passes import LastPass, Passes
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 from relaxc.runtime.model.optimizer_groups import parameters_of
 from relaxc.runtime.state.handover_messages import broadcast_optimizer_states
@@ -30,10 +30,10 @@ class UnevenInputs:
 
     def __init__(
         self, optimizers: Sequence[torch.optim.Optimizer], scheduled: ScheduledPlan, connection: Connection,
-        replicated_gradients: ReplicatedGradients, delayed: DelayedGradients,
+        replicated_gradients: ReplicatedGradients, passes: Passes,
     ) -> None:  # fmt: skip
         self._optimizers = optimizers
-        self._replicated_gradients, self._delayed = replicated_gradients, delayed
+        self._replicated_gradients, self._passes, self._reducer = replicated_gradients, passes, connection.reducer
         self._groups, self._programs, self._sources = connection.groups, connection.programs, connection.sources
         self._replicated = list(replicated_values(scheduled, connection).values())
         bodies = zip(scheduled.parameters.tensors, scheduled.schedule.bodies, strict=True)
@@ -94,8 +94,16 @@ class UnevenInputs:
                 broadcast_optimizer_states(optimizer, positions, self._last_rank, self._groups)
 
     def _announce(self, event: int) -> int:
-        """Return the event of the workers that have batches, or DONE."""
-        events = [int(n) for n in self._groups.gather_tensors(torch.tensor([event], device="cpu"))]
+        """Return the event of the workers that have batches, or DONE.
+
+        Each worker also says which optimizers have stepped since the last pass, so that all delays advance together.
+        """
+        own = [event, *(owned.last is LastPass.USED for owned in self._passes.all)]
+        answers = torch.stack(self._groups.gather_tensors(torch.tensor(own, device="cpu")))
+        events, *stepped = answers.T.tolist()
+        for owned, by_rank in zip(self._passes.all, stepped, strict=True):
+            if event == DONE and any(by_rank) and owned.last is not LastPass.USED:
+                owned.end_iteration()
         running = {n for n in events if n != DONE}
         if len(running) > 1:
             names = ", ".join(map(_name, sorted(running)))
@@ -115,12 +123,14 @@ class UnevenInputs:
         The loop may have frozen some parameters since attach.
         """
         self._drop_gradients()
+        self._passes.forget()
         with torch.no_grad():
             self._programs.pre_forward(training=False)
         if self._exchanges_gradients:
             parameter = next(s.parameter for s in self._sources if s.parameter.requires_grad)
+            was_enabled, self._reducer.enabled = self._reducer.enabled, True  # no forward pass has permitted this pass
             torch.autograd.backward([parameter], [torch.zeros_like(parameter)])
-            self._delayed.forget()  # only the other workers step
+            self._reducer.enabled &= was_enabled
         else:
             self._programs.backward_done([True] * len(self._sources))
             self._replicated_gradients.backward_done()

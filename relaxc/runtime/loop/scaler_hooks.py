@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -45,21 +45,16 @@ class MethodWrapper:
                 delattr(self._instance, self._name)
 
 
-def call_after(instance: Any, name: str, callback: Callable[[], None]) -> MethodWrapper:
-    """Call `callback` after each call of a method that returns nothing. Return the handle that ends this."""
-
-    def hook(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        method(*args, **kwargs)
-        callback()
-
-    return MethodWrapper(instance, name, hook)
-
-
 class ScalerHooks:
-    """Calls `on_skip(index)` when the scaler skips the step of `optimizers[index]`."""
+    """Calls `on_skip(index)` when the scaler skips the step of `optimizers[index]`.
 
-    def __init__(self, scaler: Any, optimizers: Sequence[Optimizer], on_skip: Callable[[int], None]) -> None:
-        self._scaler, self._on_skip = scaler, on_skip
+    A fused optimizer skips within its step. With `sees_all_skips` the scaler decides for such an optimizer, too.
+    """
+
+    def __init__(
+        self, scaler: Any, optimizers: Sequence[Optimizer], on_skip: Callable[[int], None], sees_all_skips: bool
+    ) -> None:
+        self._scaler, self._on_skip, self._sees_all_skips = scaler, on_skip, sees_all_skips
         self._first_parameter_ids = [_first_parameter_id(optimizer) for optimizer in optimizers]
         self._optimizer_ids = [id(optimizer) for optimizer in optimizers]
         self._optimizer_stepped = self._scaler_step_called = False
@@ -78,7 +73,7 @@ class ScalerHooks:
         first = _first_parameter_id(optimizer)
         if first not in self._first_parameter_ids or not self._scaler.is_enabled():
             return step(optimizer, *args, **kwargs)
-        with _without_fused_unscaling(optimizer):
+        with _without_fused_unscaling(optimizer) if self._sees_all_skips else nullcontext():
             result = step(optimizer, *args, **kwargs)
         if not self._optimizer_stepped:
             self._on_skip(self._first_parameter_ids.index(first))

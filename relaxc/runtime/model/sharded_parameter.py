@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import sys
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from math import prod
 from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 
 def is_sharded(tensor: Any) -> bool:
@@ -74,7 +76,7 @@ class ShardedParameter:
         self._fsdp_group = None if fsdp_group is None else weakref.ref(fsdp_group)  # it holds the modules
         self.parameter, self.local = parameter, local_part(parameter)
         self.offset = first_element(parameter)
-        self._handle: Any = None
+        self._handles: list[Any] = []
 
     @property
     def grad(self) -> torch.Tensor | None:
@@ -92,10 +94,10 @@ class ShardedParameter:
         else:
             gradient._local_tensor = value  # noqa: SLF001 - as FSDP does
 
-    def connect(self, on_ready: Callable[[], None]) -> None:
-        """Call `on_ready` when the gradient is complete: autograd and FSDP run these hooks, one parameter at a time.
+    def connect(self, before: Callable[[], None], on_ready: Callable[[], None]) -> None:
+        """Call `before` before anything is added to the gradient, and `on_ready` when the gradient is complete.
 
-        FSDP does so during backward, after it has summed the gradients of this replica's ranks. A loop
+        FSDP completes it during backward, when it has summed the gradients of this replica's ranks. A loop
         that has called `set_requires_all_reduce(False)` accumulates, so the gradient is not complete then.
         """
         alive = weakref.ref(self)  # the garbage collector doesn't see the objects that the hooks of a tensor hold
@@ -105,11 +107,16 @@ class ShardedParameter:
                 source._complete_sum()  # noqa: SLF001
                 on_ready()
 
-        self._handle = self.parameter.register_post_accumulate_grad_hook(ready)  # type: ignore[no-untyped-call]
+        self._handles = [
+            self.parameter.register_hook(lambda _gradient: before()),  # type: ignore[no-untyped-call]
+            self.parameter.register_post_accumulate_grad_hook(ready),  # type: ignore[no-untyped-call]
+        ]
+        if self._fsdp_group is not None and (group := self._fsdp_group()) is not None:
+            self._handles.append(_before_reduction(group, before))
 
     def disconnect(self) -> None:
-        if self._handle is not None:
-            self._handle.remove()
+        for handle in self._handles:
+            handle.remove()
 
     def connected(self) -> bool:
         """Whether the parameter still has the memory that it had at attach."""
@@ -128,6 +135,27 @@ class ShardedParameter:
         placements = self.parameter.placements  # type: ignore[attr-defined]
         if gradient is not None and gradient.placements != placements:
             self.parameter.grad = gradient.redistribute(gradient.device_mesh, placements)
+
+
+class _HookedReduction:
+    """Replaces the method in which an FSDP group adds to the sharded gradients. FSDP runs no hook before it adds."""
+
+    def __init__(self, group: Any) -> None:
+        self._post_backward = group.post_backward
+        self.hooks: OrderedDict[int, Callable[[], None]] = OrderedDict()
+
+    def __call__(self, *arguments: Any) -> None:
+        for hook in self.hooks.values():
+            hook()
+        self._post_backward(*arguments)
+
+
+def _before_reduction(group: Any, hook: Callable[[], None]) -> RemovableHandle:
+    if not isinstance(group.post_backward, _HookedReduction):
+        group.post_backward = _HookedReduction(group)
+    handle = RemovableHandle(group.post_backward.hooks)
+    group.post_backward.hooks[handle.id] = hook
+    return handle
 
 
 def _fsdp_modules(model: nn.Module) -> list[Any]:

@@ -38,7 +38,8 @@ def schedule_model(
         _refuse_lbfgs(manifest, optimizers)
         refuse_topologies(program, workers)
     keys = [_lockstep_key(manifest.bodies[body].program, group) for body, group in zip(bodies, groups, strict=True)]
-    return schedule_plan(manifest, parameters.parameters, workers, rank, keys), tuple(groups)
+    owners = [group.optimizer for group in groups]
+    return schedule_plan(manifest, parameters.parameters, workers, rank, keys, owners), tuple(groups)
 
 
 def _lockstep_key(program: ProgramPlan | None, group: OptimizerGroup) -> OptimizerGroup:

@@ -4,11 +4,10 @@ The state is a flat dictionary. It has the entries of entries.py, whose residual
 
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
     own/weight/NAME         this worker's own weights, if the model holds the result
-    delayed/B/used          which parameters had a gradient in the delayed exchange B iterations before the newest one
-    delayed/B/scale         the loss scale of that exchange
+    delayed/B/scales        by parameter, the loss scale of the delayed result B steps before the newest one; 0 if none
     workers, iterations, delayed, machines, format
 
-Keys end in `/rankR`, except `delayed/B/scale` and the five keys of the last line.
+Keys end in `/rankR`, except the five keys of the last line.
 
 A state can be loaded by another number of workers. They then share replicated values, and get the mean of local ones.
 The mean of the residuals is preserved, since error feedback has yet to add it to later results.
@@ -84,8 +83,7 @@ class Checkpoint:
             if result.own is not None:
                 parts = zip(result.bucket.members, torch.split(result.own, result.sizes), strict=True)
                 own |= {f"{OWN}{parameter.name}": part.to("cpu", copy=True) for parameter, part in parts}
-        for back, (scale, used) in enumerate(reversed(delayed)):
-            common[f"delayed/{back}/scale"], own[f"delayed/{back}/used"] = scale, used
+        own |= {f"delayed/{back}/scales": scales for back, scales in enumerate(delayed)}
         for of_optimizer in self._programs.per_optimizer:
             for group, scalars in zip(of_optimizer.lockstep_groups, current_scalars(of_optimizer), strict=True):
                 own |= {f"{control_prefix(group)}{key}": value for key, value in scalars.items()}
@@ -108,10 +106,7 @@ class Checkpoint:
         scalars = [saved_scalars(saved, group) for group in self._groups]
         own_weights = [self._own_weights(saved, result) for result in self._programs.result_buckets]
         count = len(self._connection.sources)
-        delayed = [
-            (saved.number(f"delayed/{back}/scale"), saved.of_any_rank(f"delayed/{back}/used", count))
-            for back in reversed(range(state["delayed"]))
-        ]
+        delayed = [saved.of_any_rank(f"delayed/{back}/scales", count) for back in range(state["delayed"])]
         self._connection.reducer.restore(state["iterations"], delayed)  # waits until no gradients are in flight
         self._programs.discard_iteration()
         for tensor, value, scale in tensors:

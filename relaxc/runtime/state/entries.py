@@ -113,16 +113,17 @@ def _read(connection: Connection, bucket: BoundBucket, temporary: Version, param
     (operand, version), flat = temporary, bucket.memory.of(*temporary)
     if not _is_in_flight(connection, bucket, temporary):
         return flat.tensor.new_zeros(flat.numels[parameter])
+    if bucket.bucket.holds_gradients:  # a checkpoint numbers the copies as if each pass had been followed by a step
+        age = (connection.reducer.iterations - version) % bucket.program.transfers[0].copies
+        result, elements = connection.reducer.results(bucket.number, age).get(parameter), flat.numels[parameter]
+        return flat.tensor.new_zeros(elements) if result is None else result.as_strided((elements,), (1,))
     if operand.kind == OperandKind.SAVED or not bucket.stays_encoded(operand.number):
         return flat.view(parameter)
     was_allocated = on_demand.is_allocated(flat.tensor)
     if not was_allocated:
         on_demand.allocate(flat.tensor)
         flat.tensor.zero_()  # a change of members drops the exchanges in flight
-    if bucket.bucket.holds_gradients:
-        connection.reducer.decode_to_buffer(bucket.number, version)
-    else:
-        connection.programs.transfers.decode(bucket, operand.number, version)
+    connection.programs.transfers.decode(bucket, operand.number, version)
     values = flat.view(parameter).clone()
     if not was_allocated:
         on_demand.release(flat.tensor)

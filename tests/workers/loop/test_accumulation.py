@@ -69,24 +69,40 @@ def test_a_delay_counts_iterations_not_micro_batches(pool: Pool) -> None:
 DELAYS = ["late_gradients", "relax gradients { delay = 1, compensate = none }"]
 
 
-def second_pass(rank: int, _workers: int, spec: str, loop: str) -> str:
-    model = relaxc.DistributedDataParallel(loops.mlp(), spec=spec, advise=False)
+def in_parts(rank: int, spec: str, syncs: bool, steps: int = 4) -> list[torch.Tensor]:
+    """Train with three micro-batches, of which the first two exchange if `syncs`. Rank 1 may have fewer `steps`."""
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(spec), advise=False)
     optimizer = loops.sgd(model)
-    for t in range(2):
-        loops.step(model, optimizer, rank, t)
-    loops.backward(model, rank, 2)
-    if loop == "drops":  # as a GAN does with the gradients of the generator's loss
-        optimizer.zero_grad()
-    message = loops.refused("RX0615", lambda: loops.backward(model, rank, 3))
+    with model.join(enable=steps < 4):
+        for t in range(steps if rank else 4):
+            for part in range(3):
+                with nullcontext() if syncs or part == 2 else model.no_sync():
+                    loops.backward(model, rank, 3 * t + part)
+            optimizer.step()
+            optimizer.zero_grad()
+    for t in range(3):
+        loops.step(model, optimizer, rank, 20 + t)
     model.detach()
-    return message
+    return loops.weights(model)
 
 
-@pytest.mark.parametrize("loop", ["accumulates", "drops"])
-@pytest.mark.parametrize("spec", DELAYS)
-def test_a_delay_refuses_a_second_exchange_before_the_step(pool: Pool, spec: str, loop: str) -> None:
-    for message in pool.run(second_pass, 2, spec, loop):
-        assert "a spec without a delay, such as quickstart" in message and "no_sync()" in message
+def with_and_without_no_sync(rank: int, _workers: int, spec: str) -> None:
+    loops.close(in_parts(rank, spec, syncs=True), in_parts(rank, spec, syncs=False), 1e-5)
+
+
+@pytest.mark.parametrize(
+    "spec", [loops.LATE, "relax gradients { delay = 1 }", "relax gradients { compress = lowrank(8) }"]
+)
+def test_each_part_counts_once_without_no_sync(pool: Pool, spec: str) -> None:
+    pool.run(with_and_without_no_sync, 2, spec)
+
+
+def uneven_parts(rank: int, workers: int) -> None:
+    loops.same(*loops.everywhere(in_parts(rank, loops.LATE, syncs=True, steps=1), workers))
+
+
+def test_a_worker_without_batches_follows_the_steps_of_the_others(pool: Pool) -> None:
+    pool.run(uneven_parts, 2)
 
 
 def left_out_steps(rank: int, _workers: int, spec: str, loop: str) -> None:

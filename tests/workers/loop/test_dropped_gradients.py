@@ -1,60 +1,156 @@
-"""Gradients that are exchanged and then dropped, as a GAN's loop does with those of the discriminator."""
+"""Gradients that are exchanged and then dropped, as a GAN's loop does with the discriminator's gradients."""
 
 from __future__ import annotations
 
-from contextlib import nullcontext
-from typing import Any
-
+import families
 import loops
 import pytest
 import torch
 from log_lines import warned
 from pool import Pool
+from ports import free_port
+from torch import nn
+
+import relaxc
+from relaxc.runtime.exchange import on_demand
+
+LATE = "relax gradients { delay = 1, compensate = none }"
+LATE_AND_CODED = "relax gradients { compress = 4bit, feedback = both, delay = 2, compensate = none }"
 
 
-def warnings_of(rank: int, workers: int, spec: str, loop: str) -> list[str]:
+def trained(rank: int, spec: str, drops: bool) -> tuple[list[torch.Tensor], dict[str, torch.Tensor]]:
+    """Return the weights and the state of the plan. With `drops`, a pass with large gradients precedes each pass."""
     model = loops.mlp()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    scaler = torch.amp.GradScaler("cpu", init_scale=2.0**10) if loop == "skipped" else None
+    optimizer, scaler = loops.sgd(model), torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=2)
     relaxed = loops.plan(spec).attach(model, optimizer, scaler=scaler)
-
-    def backward(t: int, factor: float = 1.0, before: Any = None) -> None:
-        loss = loops.loss(model, loops.batch(rank, t)) * factor
-        if before is not None:
-            before()
-        (scaler.scale(loss) if scaler is not None else loss).backward()
-
-    with warned() as caught:
-        for t in range(4):
-            if loop == "skipped":  # a step that the GradScaler leaves out
-                optimizer.zero_grad()
-                backward(t, torch.inf if t == 1 else 1.0)
-                scaler.step(optimizer)
-                scaler.update()
-            elif loop == "accumulated":
-                optimizer.zero_grad()
-                backward(t)
-                backward(t + 10)
-                optimizer.step()
-            else:
-                backward(t, before=lambda: optimizer.zero_grad(set_to_none=loop != "zeroed"))
-                optimizer.step()
-                with relaxed.no_sync() if loop == "no_sync" else nullcontext():
-                    backward(t + 10)  # of another loss, whose gradients in this model are not used
+    for t in range(6):
+        if drops:
+            scaler.scale(1e4 * loops.loss(model, loops.batch(rank, 10 + t))).backward()
+        loss = loops.loss(model, loops.batch(rank, t))
+        optimizer.zero_grad(set_to_none=t % 2 == 0)
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    state = relaxed.state_dict()
     relaxed.detach()
-    return [line for line in caught if "dropped" in line]
+    return loops.weights(model), state
 
 
-@pytest.mark.parametrize("loop", ["dropped", "zeroed"])
-def test_a_warning_names_no_sync_once(pool: Pool, loop: str) -> None:
-    for found in pool.run(warnings_of, 2, loops.CODED, loop):
-        assert len(found) == 1
+def no_trace(rank: int, _workers: int, spec: str) -> None:
+    loops.same(trained(rank, spec, drops=True)[0], trained(rank, spec, drops=False)[0])
 
 
-@pytest.mark.parametrize("loop", ["no_sync", "accumulated", "skipped"])
-def test_other_loops_have_no_warning(pool: Pool, loop: str) -> None:
-    assert pool.run(warnings_of, 2, loops.CODED, loop) == [[], []]
+@pytest.mark.parametrize("spec", [loops.CODED, LATE_AND_CODED, "late_gradients"])
+def test_a_dropped_pass_changes_no_bit(pool: Pool, spec: str) -> None:
+    pool.run(no_trace, 2, spec)
 
 
-def test_gradients_that_leave_no_state_in_the_plan_may_be_dropped(pool: Pool) -> None:
-    assert pool.run(warnings_of, 2, loops.EXACT, "dropped") == [[], []]
+def largest_residual(rank: int, _workers: int) -> float:
+    _, state = trained(rank, "powersgd", drops=True)
+    return max(float(value.abs().max()) for key, value in state.items() if key.startswith("residual/"))
+
+
+def test_a_dropped_pass_leaves_nothing_in_the_residuals_of_a_program(pool: Pool) -> None:
+    assert all(0 < residual < 1 for residual in pool.run(largest_residual, 2))
+
+
+def gan(rank: int, _workers: int) -> list[float]:
+    """The critic's own loss has the gradient 1 for its weight, and the generator's loss has the gradient -1."""
+    plan = loops.plan("late_gradients")
+    generator, critic = (relaxc.DistributedDataParallel(nn.Linear(1, 1, bias=False), spec=plan) for _ in range(2))
+    for_generator, for_critic = (torch.optim.Adam(model.parameters()) for model in (generator, critic))
+    seen = []
+    for _ in range(12):
+        fake = 1 + 0 * generator(torch.ones(1))
+        with torch.no_grad():
+            critic.module.weight.clamp_(-10, 10)
+        for_critic.zero_grad()
+        critic(fake.detach()).backward()
+        seen.append(critic.module.weight.grad.item())
+        for_critic.step()
+        for_generator.zero_grad()
+        (-critic(fake)).backward()
+        for_generator.step()
+    generator.detach()
+    critic.detach()
+    return seen
+
+
+def test_the_critic_of_a_gan_gets_its_own_gradient(pool: Pool) -> None:
+    assert pool.run(gan, 2) == [pytest.approx([0] + [1] * 11, abs=0.05)] * 2
+
+
+def guarded(rank: int, workers: int, spike: float, port: int | None = None) -> tuple[list[float], list[str]]:
+    """Batch t has the gradient t, except for a spike. The loop skips a step whose gradient is too large."""
+    membership = None if port is None else families.join(rank, workers, port)
+    model = nn.Linear(1, 1, bias=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    relaxed, applied = loops.plan(LATE).attach(model, optimizer, membership=membership), []
+    with warned() as lines:
+        for t in range(1, 15):
+            optimizer.zero_grad()
+            model(torch.tensor([spike if t == 3 else float(t)])).backward()
+            if model.weight.grad.abs() < 100:
+                applied.append(model.weight.grad.item())
+                optimizer.step()
+    relaxed.detach()
+    return applied, lines
+
+
+def test_a_late_gradient_that_is_not_finite_costs_no_other_gradient(pool: Pool) -> None:
+    assert pool.run(guarded, 2, torch.nan) == [([0, 1, 2, *range(4, 14)], [])] * 2
+
+
+@pytest.mark.parametrize("has_membership", [False, True])
+def test_a_late_gradient_that_the_loop_rejects_is_discarded(pool: Pool, has_membership: bool) -> None:
+    (applied, lines), (other, other_lines) = pool.run(guarded, 2, 1e3, free_port() if has_membership else None)
+    assert applied == other == [0, 1, 2, 0, 12, 13]
+    assert ["8 passes in a row" in line for line in lines + other_lines] == [True]
+
+
+def dropped_before_the_step(_rank: int, _workers: int) -> float:
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    relaxed = loops.plan(LATE).attach(model, optimizer)
+    for gradient in (1.0, 10.0, 100.0, 0.0):
+        optimizer.zero_grad()
+        model(torch.tensor([gradient])).backward()
+        if gradient == 10:
+            optimizer.zero_grad()
+        optimizer.step()
+    relaxed.detach()
+    return -model.weight.item()
+
+
+def test_a_step_without_gradients_does_not_apply_the_dropped_pass_later(pool: Pool) -> None:
+    assert pool.run(dropped_before_the_step, 2) == [101, 101]
+
+
+def in_turns(rank: int, is_on_demand: bool, resumes: bool) -> list[torch.Tensor]:
+    """The first optimizer steps after each pass. The second one steps after every third pass, and drops the others."""
+    model = loops.mlp()
+    optimizers = [loops.sgd(model[:2]), loops.sgd(model[2:])]
+    spec = "relax gradients { compress = 8bit, feedback = none, delay = 2, compensate = none }"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(on_demand, "allocates_on_demand", lambda _device: is_on_demand)
+        relaxed = loops.plan(spec).attach(model, optimizers)
+    for t in range(16):
+        model.zero_grad()
+        loops.backward(model, rank, t)
+        for optimizer in optimizers if t % 3 == 0 else optimizers[:1]:
+            optimizer.step()
+        if resumes and t in (4, 9):
+            relaxed.load_state_dict(relaxed.state_dict())
+    relaxed.detach()
+    return loops.weights(model)
+
+
+def resumed_in_turns(rank: int, _workers: int) -> None:
+    wanted = in_turns(rank, is_on_demand=False, resumes=False)
+    for is_on_demand, resumes in ((True, False), (True, True), (False, True)):
+        loops.same(in_turns(rank, is_on_demand, resumes), wanted)
+
+
+def test_optimizers_in_different_rounds_resume_with_the_same_bits(pool: Pool) -> None:
+    pool.run(resumed_in_turns, 2)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import loops
@@ -57,3 +59,22 @@ def both_ways(rank: int, workers: int, spec: str) -> None:
 )
 def test_accumulation_and_evaluation_with_blocks_as_units(pool: Pool, spec: str) -> None:
     pool.run(both_ways, 4, spec)
+
+
+def repeated_passes(rank: int, _workers: int) -> None:
+    def step(model: nn.Module, optimizer: torch.optim.Optimizer, t: int, relaxed: Any, syncs: bool) -> None:
+        if syncs:
+            sharded.loss(model, sharded.batch(rank, 20 + t)).backward()
+        optimizer.zero_grad(set_to_none=t % 2 == 0)
+        for part in range(3):
+            with nullcontext() if part == 2 or (syncs and part == 0) else relaxed.no_sync():
+                sharded.loss(model, sharded.batch(rank, 3 * t + part)).backward()
+        optimizer.step()
+
+    mesh, spec = sharded.make_mesh(), "relax gradients { delay = 1 }"
+    weights = [sharded.train(sharded.Setting(step=partial(step, syncs=s), steps=4), mesh, spec) for s in (True, False)]
+    loops.close(*weights, 1e-4)
+
+
+def test_a_delay_counts_steps_if_passes_are_repeated_or_dropped(pool: Pool) -> None:
+    pool.run(repeated_passes, 4)

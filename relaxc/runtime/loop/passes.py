@@ -1,0 +1,289 @@
+"""Backward passes that no step follows: the loop adds another pass to their gradients, or drops the gradients.
+
+In DistributedDataParallel each pass replaces `.grad` by the mean of `.grad`, and leaves no other trace. A plan keeps
+more from a pass: an exchange in flight, and compression errors. With a delay, `.grad` also holds the result of an
+earlier iteration. So before autograd adds to `.grad` again, the earlier pass is taken back:
+
+- If the loop has kept `.grad`, it gets the mean of the earlier pass, as with DistributedDataParallel.
+- If the loop has dropped `.grad`, the residuals return to their values from the beginning of the iteration.
+
+The next pass replaces the exchange in flight, and gets the same delayed result. Only a step advances the delay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from enum import Enum, auto
+
+import torch
+
+from relaxc.kinds import OperationKind, Stage
+from relaxc.log import logger
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.exchange.buffers import HOST
+from relaxc.runtime.exchange.kernel_calls import BoundBucket
+from relaxc.runtime.model.optimizer_groups import parameters_of
+from relaxc.runtime.model.training_objects import TrainingObjects
+
+STEPS_WITH_COPIES = 100
+"""For this many steps after a dropped pass, each iteration begins with a copy of the residuals."""
+DROPS_IN_A_ROW = 8
+"""After this many dropped passes without any step, the loop is taken to reject the delayed result itself."""
+NO_OPTIMIZER = -1
+
+
+class LastPass(Enum):
+    """What has become of the last exchanging pass."""
+
+    USED = auto()
+    DELIVERED = auto()
+    """`.grad` has got its result, and no step has followed."""
+    TAKEN_BACK = auto()
+
+
+class Passes:
+    """Follows the passes for the parameters of each optimizer, since two optimizers may step after different passes."""
+
+    def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
+        self._reducer = connection.reducer
+        self._owners = [group.optimizer for group in scheduled.optimizer_groups]
+        gradients = {n: OptimizerGradients(n, training, scheduled, connection) for n in sorted(set(self._owners))}
+        self._by_owner = {number: owned for number, owned in gradients.items() if owned.parameters}
+        self.all = list(self._by_owner.values())
+        owner_of = dict(zip(map(id, scheduled.parameters.tensors), self._owners, strict=True))
+        stepped = [{NO_OPTIMIZER, *(owner_of.get(id(p)) for p in parameters_of(o))} for o in training.optimizers]
+        self._stepped_by = [[owned for n, owned in self._by_owner.items() if n in owners] for owners in stepped]
+
+    def pre_accumulate(self, parameter: int) -> bool:
+        """Before autograd adds to a gradient. Return whether a program will repeat its backward stage.
+
+        An exchanging pass reads all gradients. Other passes concern only the optimizers whose gradients they change.
+        """
+        exchanges, owner = self._reducer.enabled, self._owners[parameter]
+        repeats = [
+            owned.pre_pass(exchanges) for number, owned in self._by_owner.items() if exchanges or number == owner
+        ]
+        return any(repeats)
+
+    def backward_done(self) -> None:
+        for owned in self.all:
+            owned.backward_done()
+        self._update_watch()
+
+    def pre_step(self, number: int) -> None:
+        if number in self._by_owner:
+            self._by_owner[number].pre_step()
+
+    def without_result(self) -> list[int]:
+        """Return the parameters whose `.grad` is zero only because no delayed result is due."""
+        taken_back = {number for number, owned in self._by_owner.items() if owned.last is LastPass.TAKEN_BACK}
+        return [p for p in self._reducer.pending_parameters() if self._owners[p] not in taken_back]
+
+    def stepped(self, number: int | None) -> None:
+        """After a step that was made, or skipped by a GradScaler. None is an optimizer that attach was not given."""
+        for owned in self.all if number is None else self._stepped_by[number]:
+            owned.end_iteration()
+        self.any_optimizer_stepped()
+        self._update_watch()
+
+    def any_optimizer_stepped(self) -> None:
+        for owned in self.all:
+            owned.drops_in_a_row = 0
+
+    def forget(self) -> None:
+        """Let the next pass replace the last one as it is. Called after a load, and by a worker without batches."""
+        for owned in self.all:
+            owned.forget()
+
+    def _update_watch(self) -> None:
+        """Ordinary loops run no Python code during backward()."""
+        self._reducer.watch(any(owned.last is not LastPass.USED or owned.residuals.keeps_copies for owned in self.all))
+
+
+class OptimizerGradients:
+    """The gradients of one optimizer, as far as the plan keeps something from their exchange."""
+
+    def __init__(
+        self, number: int, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection
+    ) -> None:
+        owners = [group.optimizer for group in scheduled.optimizer_groups]
+        self._has_scaler = training.scaler is not None and training.scaler.is_enabled()
+        self._reducer, self._sources = connection.reducer, connection.sources
+        self._rank, self._tensors = connection.groups.rank, scheduled.parameters.tensors
+        buckets = [b for b in connection.buckets if any(owners[p] == number for p in b.sources)]
+        of_gradients = [b for b in buckets if b.bucket.holds_gradients and b.program.transfers[0].is_remembered]
+        of_programs = [b for b in buckets if any(path.stage(Stage.BACKWARD) for path in b.program.paths)]
+        self.parameters = sorted({p for b in (*of_gradients, *of_programs) for p in b.sources if owners[p] == number})
+        self._delays = {b.number: delay for b in of_gradients if (delay := b.program.transfers[0].delay)}
+        self._programs = connection.programs.by_optimizer_number[number] if of_programs else None
+        statements = (scheduled.manifest.bodies[b.bucket.body].statement for b in of_programs)
+        self._programs_only_average = all(statement.startswith("relax gradients") for statement in statements)
+        self._delayed = [p for b in of_gradients if b.number in self._delays for p in b.sources]
+        self.residuals = Residuals([*of_gradients, *of_programs], set(self.parameters), connection)
+        self.last, self._is_dropped, self._checked_in = LastPass.USED, False, -1
+        self._delivered: dict[int, tuple[int, int]] = {}
+        """The marks of the gradients that the last pass has left, by parameter."""
+        self.drops_in_a_row, self._most_drops, self._has_dropped = 0, DROPS_IN_A_ROW, False
+
+    def pre_pass(self, exchanges: bool) -> bool:
+        """Take the last pass back, once in each pass. Return whether the programs will repeat their backward stage."""
+        task = torch._C._current_graph_task_id()  # noqa: SLF001 - there is no public name
+        if task == self._checked_in:
+            return False
+        self._checked_in = task
+        if self.last is not LastPass.USED:
+            self._take_back()
+        if not exchanges:
+            return False
+        self.residuals.copy()
+        may_repeat = self._is_dropped or self._programs_only_average
+        return may_repeat and self._programs is not None and self._programs.undo_backward()
+
+    def backward_done(self) -> None:
+        self.last, self._is_dropped = LastPass.DELIVERED, False
+        gradients = ((p, self._tensors[p].grad) for p in self.parameters)
+        self._delivered = {p: _mark(gradient) for p, gradient in gradients if gradient is not None}
+
+    def pre_step(self) -> None:
+        """Notice gradients that were set to None. A search for zeros would make each step wait for the device."""
+        if self.last is LastPass.USED or not self._delivered:
+            return
+        if all(self._tensors[p].grad is None for p in self._delivered):
+            self._take_back()
+
+    def end_iteration(self) -> None:
+        """A pass that was taken back doesn't advance the delay: the step has used its mean, and not the due result."""
+        for bucket in self._delays if self.last is LastPass.DELIVERED else ():
+            self._reducer.advance(bucket)
+        if not self._has_dropped:
+            self._most_drops = DROPS_IN_A_ROW
+        self.last, self._has_dropped = LastPass.USED, False
+        self.residuals.end_iteration()
+
+    def forget(self) -> None:
+        self.last = LastPass.USED
+        self.residuals.forget()
+        if self._programs is not None:
+            self._programs.undo_backward()
+
+    @torch.no_grad()
+    def _take_back(self) -> None:
+        is_delivered = self.last is LastPass.DELIVERED
+        zeroed = [p for p in self._delivered if (gradient := self._sources[p].grad) is None or not gradient.any()]
+        due = self._results(is_due=True) if zeroed and is_delivered else {}
+        dropped = {p for p in zeroed if not is_delivered or not self._is_own_zero(p, due)}
+        if dropped and len(dropped) == len(self._delivered):
+            if not self._has_scaler and not all(result.isfinite().all() for result in due.values()):
+                self.end_iteration()  # the loop has skipped the step because of the due result, and not of this pass
+                return
+            dropped, self._is_dropped = set(self.parameters), True  # also the gradients that only other workers had
+            if due:
+                self._count_drop()
+        if is_delivered:
+            self._put_back([p for p in self._delayed if p not in dropped])
+        self.residuals.undo(dropped)
+        self.last = LastPass.TAKEN_BACK
+
+    def _is_own_zero(self, parameter: int, due: dict[int, torch.Tensor]) -> bool:
+        """Whether a gradient is zero because the delay has delivered zeros, and not because the loop has zeroed it."""
+        gradient = self._tensors[parameter].grad
+        if gradient is None or _mark(gradient) != self._delivered[parameter] or parameter not in self._delayed:
+            return False
+        return parameter not in due or not due[parameter].any()  # a change through `.data` leaves the mark as it is
+
+    def _put_back(self, parameters: Sequence[int]) -> None:
+        """Replace the delayed results in `.grad` by the means of the last pass."""
+        means = self._results(is_due=False) if parameters else {}
+        for p in parameters:
+            source = self._sources[p]
+            if p not in means:
+                source.grad = None
+            elif (gradient := source.grad) is None:
+                source.grad = torch.empty_like(source.local).copy_(means[p])
+            else:
+                gradient.copy_(means[p])
+
+    def _results(self, is_due: bool) -> dict[int, torch.Tensor]:
+        by_bucket = (self._reducer.results(bucket, delay if is_due else 0) for bucket, delay in self._delays.items())
+        return {p: result for results in by_bucket for p, result in results.items()}
+
+    def _count_drop(self) -> None:
+        """Discard a due result that the loop rejects again and again, as it would for a large norm.
+
+        The limit doubles, so that a loop that drops many passes in each iteration soon loses no more gradients.
+        """
+        self.drops_in_a_row, self._has_dropped = self.drops_in_a_row + 1, True
+        if self.drops_in_a_row < self._most_drops:
+            return
+        self._most_drops *= 2
+        for bucket in self._delays:
+            self._reducer.discard_due(bucket)
+        if self._rank == 0:
+            logger.warning(
+                "the loop has dropped the gradients of %d passes in a row, so the delayed gradient that each pass has "
+                "delivered is discarded", self.drops_in_a_row,
+            )  # fmt: skip
+
+
+class Residuals:
+    """The compression errors of the exchanges that run in backward().
+
+    A loop that has not dropped a pass lately has no copy to return to, so its residuals are cleared instead.
+    """
+
+    def __init__(self, buckets: Sequence[BoundBucket], parameters: set[int], connection: Connection) -> None:
+        self._reducer, self._programs = connection.reducer, connection.programs
+        self._views = [
+            (p, view, bucket.bucket.holds_gradients)
+            for bucket in buckets for p, view in _residuals_of(bucket) if p in parameters and view.numel()
+        ]  # fmt: skip
+        """The parameter, the residual, and whether it is multiplied by the loss scale."""
+        self._copies: list[torch.Tensor] = []
+        self._scale, self._remaining_steps = 1.0, 0
+
+    @property
+    def keeps_copies(self) -> bool:
+        return self._remaining_steps > 0
+
+    def copy(self) -> None:
+        """Copy the residuals to the host before the first exchange of an iteration, if the loop drops passes."""
+        if self.keeps_copies and not self._copies:
+            self._drain()
+            self._copies = [view.to(HOST, non_blocking=True, copy=True) for _, view, _ in self._views]
+            self._scale = self._reducer.scale
+
+    def undo(self, parameters: set[int]) -> None:
+        if not (parameters and self._views):
+            return
+        self._drain()
+        self._remaining_steps = STEPS_WITH_COPIES
+        for number, (p, view, is_scaled) in enumerate(self._views):
+            if p in parameters and self._copies:
+                view.copy_(self._copies[number], non_blocking=True)
+                view.mul_(self._reducer.scale / self._scale if is_scaled else 1)
+            elif p in parameters:
+                view.zero_()
+
+    def end_iteration(self) -> None:
+        self._copies, self._remaining_steps = [], max(self._remaining_steps - 1, 0)
+
+    def forget(self) -> None:
+        self._copies = []
+
+    def _drain(self) -> None:
+        self._reducer.drain()
+        if not all(is_scaled for _, _, is_scaled in self._views):
+            self._programs.drain()
+
+
+def _residuals_of(bucket: BoundBucket) -> Iterator[tuple[int, torch.Tensor]]:
+    """Yield each parameter with its residuals, for the transfers that start in backward()."""
+    operations = (operation for path in bucket.program.paths for operation in path.stage(Stage.BACKWARD))
+    numbers = {0} if bucket.bucket.holds_gradients else {o.number for o in operations if o.kind == OperationKind.START}
+    for kept in (bucket.memory.residuals[number] for number in numbers):
+        yield from ((p, flat.view(p)) for flat in (kept.worker, kept.owner) for p in bucket.sources)
+
+
+def _mark(gradient: torch.Tensor) -> tuple[int, int]:
+    """Return a value that changes when the gradient is replaced, or changed in place. It keeps no memory alive."""
+    return id(gradient), gradient._version  # noqa: SLF001 - there is no public name
