@@ -15,7 +15,7 @@ MARKER = "RELAXC_RUN_MARKER"
 """A file that exists until a process of the command has attached this spec."""
 
 
-def note_attached(plan: Path) -> None:
+def note_attached(plan: Path | None) -> None:
     """If `plan` is the plan of `relaxc run`, delete the marker, and its variable in this process."""
     if MARKER in os.environ and str(plan) == os.environ.get(SPEC):
         Path(os.environ.pop(MARKER)).unlink(missing_ok=True)

@@ -20,6 +20,8 @@ WORDS = {
     "or raise `timeout`": "or raise the `timeout` of init_process_group",
     "pass attach(..., scaler=scaler)": "use a GradScaler",
     ", or call model.attach(scaler=scaler)": "",
+    "; with attach(), detach and attach again": "",
+    ", and was not given to attach": ", which has a newer optimizer",
     ", or detach() first": "",
     " that you pass to attach": "",
 }
@@ -30,10 +32,10 @@ OTHER_SPEC = "or choose a spec that only compresses gradients, such as quickstar
 
 HELP = {
     "RX0402": "leave a parameter of the wrapped model unfrozen",
+    "RX0409": "convert or shard the model before you wrap it",
     "RX0410": WRAP_AGAIN,
     "RX0413": WRAP_AGAIN,
     "RX0418": WRAP_AGAIN,
-    "RX0432": f"don't step an optimizer after you have created a newer one for its parameters; {OTHER_SPEC}",
     "RX0605": "look for code that changes weights, gradients or the optimizer on some workers only, and use the same "
     "kind of device and the same build of torch on all workers",
     "RX0614": "use one GradScaler, and create it before the first training pass",

@@ -214,6 +214,7 @@ model = relaxc.DistributedDataParallel(torch.nn.Linear(2, 2), spec="allreduce")
 optimizer = torch.optim.SGD(model.parameters())
 model(torch.ones(2)).sum().backward()
 optimizer.step()
+sys.kept = list(sys.modules.values())  # as dill does; Python then clears their globals at exit
 dist.barrier()
 if sys.argv[3] == "destroys":
     dist.destroy_process_group()

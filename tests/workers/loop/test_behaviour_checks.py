@@ -227,7 +227,7 @@ def test_several_exchanges_in_each_step_cause_one_warning(pool: Pool, family: st
 @each_family
 def test_a_collective_call_in_each_step_of_a_plan_that_exchanges_seldom(pool: Pool, family: str) -> None:
     first, second = pool.run(reducing, 2, family)
-    assert ["in every iteration" in text for text in first] == [True] * (family in {"local", "diloco", "asynchronous"})
+    assert ["dispatch_batches" in text for text in first] == [True] * (family in {"local", "diloco", "asynchronous"})
     assert not second
 
 
