@@ -102,7 +102,7 @@ def test_a_member_dies_while_clipped_gradients_are_averaged(run: Run) -> None:
 
 @pytest.mark.slow
 def test_delayed_updates_keep_a_common_start_if_a_round_is_lost(run: Run) -> None:
-    """The round has set `start` to each worker's own weights, and only its result would make them equal again."""
+    """The round has set `start` to each worker's own weights. The change of members sets it back to the result."""
     healthy, _ = run.begin("late updates", place="step", signal=SIGKILL, when=(6, 5))
     run.until_members(*healthy)
     first, second = run.end(*healthy, rest=3)
@@ -110,14 +110,13 @@ def test_delayed_updates_keep_a_common_start_if_a_round_is_lost(run: Run) -> Non
     np.testing.assert_allclose(first["states"], second["states"], atol=1e-5)
 
 
-@pytest.mark.parametrize("rest", [2, 3])
 @pytest.mark.slow
-def test_staggered_updates_keep_a_common_start_if_a_round_is_lost(run: Run, rest: int) -> None:
-    """Half of the parameters have a round in flight at any time. `rest` decides which half that is at the end."""
+def test_staggered_updates_keep_their_common_weights_if_a_round_is_lost(run: Run) -> None:
+    """Half of the parameters have a round in flight at any time."""
     healthy, _ = run.begin("staggered updates", place="step", signal=SIGKILL, when=(6, 5))
     run.until_members(*healthy)
-    first, second = run.end(*healthy, rest=rest)
-    assert np.isclose(first["states"], second["states"], atol=1e-6).all(axis=1).mean() == 0.5
+    first, second = run.end(*healthy)
+    assert first["states"] and first["states"] == second["states"]
 
 
 @pytest.mark.parametrize("spec", ["late", "swarm"])

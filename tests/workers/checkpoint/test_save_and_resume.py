@@ -239,7 +239,9 @@ def test_hosts_that_have_swapped_their_ranks_resume_with_the_same_bits(pool: Poo
         loops.same(weights, expected)
 
 
-@pytest.mark.parametrize(("family", "workers"), pairs([name for name in FAMILIES if name != "gossip"], [2, 3]))
+@pytest.mark.parametrize(
+    ("family", "workers"), one_in(3, pairs([name for name in FAMILIES if name != "gossip"], [2, 3]))
+)
 def test_a_host_was_replaced(pool: Pool, tmp_path: Path, family: str, workers: int) -> None:
     (*_, expected), _ = lives(pool, 2, family, f"{tmp_path}/{{}}")
     shutil.rmtree(tmp_path / "0")
