@@ -41,6 +41,13 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ[cases.VARIABLE] = "1"
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Don't import a file whose tests are all slow, since each process of `make test` would pay for its imports."""
+    if config.getoption("--all") or not collection_path.match("test_*.py"):
+        return None
+    return "\npytestmark = pytest.mark.slow\n" in collection_path.read_text() or None
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave slow tests to `make test-all`."""
     if not config.getoption("--all"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from cases import examples
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -26,6 +27,7 @@ def agree(body: Body, workers: int, seed: int, drops: bool) -> None:
 SLOW = list(HealthCheck)
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(25), suppress_health_check=SLOW)
 @given(asynchronous_bodies(), st.integers(1, 4), st.integers(0, 2**20), st.booleans())
 def test_fixed_peers(body: Body, workers: int, seed: int, drops: bool) -> None:
@@ -38,6 +40,7 @@ def test_bounded_staleness(body: Body, workers: int, seed: int) -> None:
     agree(body, workers, seed, False)
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(16), suppress_health_check=SLOW)
 @given(asynchronous_bodies(ready=True), st.integers(2, 4), st.integers(0, 2**20))
 def test_ready_pairs(body: Body, workers: int, seed: int) -> None:

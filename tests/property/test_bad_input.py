@@ -31,6 +31,7 @@ def test_texts_by_the_grammar(seed: int) -> None:
     survives(written(random.Random(seed)))
 
 
+@pytest.mark.slow
 def test_some_texts_by_the_grammar_are_specs() -> None:
     """Otherwise the other tests would test diagnostics only."""
     assert sum(survives(written(random.Random(seed))) for seed in range(200)) >= 5

@@ -8,6 +8,7 @@ from typing import Any
 
 import manual_codecs as codecs
 import pytest
+from cases import all_cases
 from cuda_emulation import BACKWARD, FORWARD, SHUFFLED, Emulated, LaunchConfig, emulated
 from kernel_calls import Part
 from kernel_cases import ROUTES, by_routes, by_specs, fused_kernels
@@ -20,7 +21,7 @@ from relaxc.compiler.ir.program import exchanges
 from relaxc.compiler.syntax.source import Source
 
 OF_ROUTES = by_routes()
-ALL = [*OF_ROUTES, *fused_kernels(), *by_specs()]
+ALL = [*OF_ROUTES, *fused_kernels(), *by_specs()] if all_cases() else []  # only a slow test needs them
 WAYS = [
     (LaunchConfig(1, FORWARD, 0), LaunchConfig(3, SHUFFLED, 1, 7)),
     (LaunchConfig(2, BACKWARD, 0), LaunchConfig(64, SHUFFLED, 3, 5)),

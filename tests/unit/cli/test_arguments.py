@@ -102,6 +102,7 @@ def test_no_command_with_a_spec_is_left_out(capsys: pytest.CaptureFixture[str]) 
     assert with_a_spec == {use[0] for use in USES_OF_A_SPEC}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["allreduce", "my spec.relax", "my plan", TEXT, f"# {'long ' * 1000}\n{TEXT}"],
                          ids=["name", "file", "plan", "text", "long text"])  # fmt: skip
 def test_every_form_of_a_spec_works_everywhere(spec: str) -> None:

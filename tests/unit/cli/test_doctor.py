@@ -45,6 +45,7 @@ def test_every_problem_comes_with_advice(tmp_path: Path, monkeypatch: pytest.Mon
     assert all(finding.help for finding in found.values() if finding.level is not Level.OK)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("own_cache")
 def test_the_table_is_printed() -> None:
     done = subprocess.run(

@@ -87,6 +87,7 @@ def explain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Explain:
     return page
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("network", "bound"), [(FAST, "compute"), (SLOW, "link"), (LONG, "latency")])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_page_of_each_family_on_each_link(explain: Explain, family: str, network: str, bound: str) -> None:

@@ -73,6 +73,7 @@ def found(pattern: str, text: str) -> str:
     return match[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", SPECS)
 def test_all_commands_predict_the_same_time(run: Run, spec: str) -> None:
     simulated = run("simulate", spec, "--task", "six_layers:Task", "--iterations", "1", *CLUSTER)

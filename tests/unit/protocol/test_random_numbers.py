@@ -21,6 +21,7 @@ from relaxc.protocol.random_numbers import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mean", [1.5, 4, 100])
 def test_frequency_of_geometric(mean):
     """200000 draws, within 5 standard deviations."""

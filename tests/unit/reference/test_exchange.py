@@ -108,6 +108,7 @@ def test_messages_and_definition_give_the_same_bits(
             assert left.tobytes() == right.tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("feedback", ["none", "worker"])
 @pytest.mark.parametrize(("name", "workers"), pairs(["ring", "exponential", "star"], (3, 5, 2, 1)))
 def test_blocks_that_fail_the_decode_check_are_sent_again(name: str, feedback: str, workers: int) -> None:
@@ -130,6 +131,7 @@ def test_blocks_that_fail_the_decode_check_are_sent_again(name: str, feedback: s
                 np.testing.assert_allclose(found, wanted, rtol=1e-6, atol=2.01 * unit)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", one_in(2, [2, 3]))
 def test_the_sum_over_workers_is_preserved_up_to_rounding(workers: int) -> None:
     """In each round a worker adds the mix and subtracts its own decoded message. Every 50 rounds two workers are moved

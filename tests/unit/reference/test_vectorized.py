@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from cases import one_in
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
@@ -70,7 +71,7 @@ def same(program: Program, workers: int, iterations: int = ITERATIONS, local_siz
                     assert np.asarray(value).tobytes() == found.tobytes(), f"{name} of {p.name} in {iteration}"
 
 
-@pytest.mark.parametrize("path", SPECS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", one_in(6, SPECS), ids=lambda path: path.stem)
 def test_every_spec(path: Any) -> None:
     program = program_of(path.read_text())
     if runs_in_lockstep(program):
@@ -95,6 +96,7 @@ UNEVEN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 5])
 @pytest.mark.parametrize("which", UNEVEN)
 def test_programs_whose_workers_differ(which: str, workers: int) -> None:

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 import pytest
+from cases import one_in
 from sample_plans import manifest_of
 
 from relaxc.manifest import Manifest, TransferPlan
@@ -62,7 +63,7 @@ def transfer_pieces(manifest: Manifest, transfer: TransferPlan, workers: int, ra
     ).pieces  # fmt: skip
 
 
-@pytest.mark.parametrize("name", SPECS)
+@pytest.mark.parametrize("name", one_in(5, SPECS))
 def test_groups_of_messages_agree(name: str) -> None:
     manifest = manifest_of(name)
     transfers = [t for b in manifest.bodies if b.program is not None for t in b.program.transfers if not t.asynchronous]

@@ -82,6 +82,7 @@ def test_asynchronous_workers(workers: int) -> None:
     assert last.iterations == 40 and last.loss < 0.2 * first.loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [
     "relax weights { delay = async(max = 1) }",
     "relax weights { delay = async(max = 2), topology = random_pairs }",
@@ -150,6 +151,7 @@ def test_conclusions_report_a_loss_that_does_not_converge() -> None:
 # --- files and the command
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "start"), [(".png", b"\x89PNG"), (".svg", b"<?xml"), (".pdf", b"%PDF"), (".html", b"<!doctype")]
 )
@@ -208,6 +210,7 @@ def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
     assert all(curve["seconds_of_an_iteration"] > 0.1 for curve in made["curves"]), "computation and an exchange"
 
 
+@pytest.mark.slow
 def test_the_default_task_is_a_transformer_that_learns(tmp_path: Path) -> None:
     assert status("allreduce", "--workers", 2, "--iterations", 12, "-o", tmp_path / "out.json") == 0
     made = json.loads((tmp_path / "out.json").read_text())

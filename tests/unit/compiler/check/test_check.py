@@ -159,6 +159,7 @@ def test_the_quickstart_has_five_lines_at_most() -> None:
     assert file is not None and len(file.source.text.splitlines()) <= 5
 
 
+@pytest.mark.slow
 def test_two_thousand_statements() -> None:
     text = "".join(f'relax gradients for "layer{i}.*" {{ delay = 1 }}\n' for i in range(2000))
     assert len(spec(text + "relax gradients").uses) == 2001

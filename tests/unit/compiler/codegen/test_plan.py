@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 import manual_codecs as codecs
 import msgspec
 import pytest
+from cases import one_in
 from fused_kernel_cases import CASES, G, W, body, transfer
 from manual_codecs import apply
 from operands import operands, store_to
@@ -59,7 +60,7 @@ def mixing(codec=None, **changes) -> PathBody:
     return replace(made, fused_kernels=(sends, receives), paths=(line(("deferred", ())),), **changes)
 
 
-@pytest.mark.parametrize("name", SPECS)
+@pytest.mark.parametrize("name", one_in(4, SPECS))
 def test_manifests_can_be_read_again(name):
     path = folder("specs") / f"{name}.relax"
     typed = pipeline.to_checked(pipeline.to_spec(Source(str(path), path.read_text()), {}))

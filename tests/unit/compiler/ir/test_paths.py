@@ -221,6 +221,7 @@ ALGORITHMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "workers", "dtype"), pairs(ALGORITHMS, [(1, "f64"), (2, "bf16"), (4, "f32")]))
 def test_further_algorithms(name: str, workers: int, dtype: str) -> None:
     check_agreement(program(algorithm(*ALGORITHMS[name])), workers, 3, dtype)

@@ -78,6 +78,7 @@ def test_a_guard_that_depends_on_a_state_is_an_error() -> None:
     assert error.value.diagnostics[0].code == "RX0368"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("apart", [1e-5, 0.01, 3.0])
 def test_an_automatic_unit_follows_the_distance_of_workers(apart: float) -> None:
     """After a few messages the unit fits twice the distance. From then on all checks pass."""

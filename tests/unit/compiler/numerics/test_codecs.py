@@ -240,6 +240,7 @@ def test_codecs_with_squares_are_scale_free_for_extreme_values(codec, power):
     assert (through(codec, x * np.float32(2.0**power)) == through(codec, x) * np.float32(2.0**power)).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [codecs.ternary(100.0), codecs.qsgd(3, 64)], ids=lambda c: c.text)
 def test_dithered_codecs_are_unbiased(codec):
     x = normal(64)

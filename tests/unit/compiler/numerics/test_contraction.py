@@ -118,6 +118,7 @@ def left_of_a_disagreement(compress: str, gamma: float) -> float:
     return spread[-1] / spread[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compress", one_in(3, ["1bit", "2bit", "sparse"]))
 def test_choco_converges_at_half_of_the_contraction_and_diverges_above_twice(compress: str) -> None:
     made = program(f"{SPARSE}relax with choco {{ compress = {compress}, gamma = 0.01 }}")

@@ -76,6 +76,7 @@ def assert_errors_are_found(seed: int, apart: float, size: int, far: int, same: 
     assert np.abs(found - x).max() <= UNIT * 1.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("errors", [1, 2, 3, 6, 50])
 @pytest.mark.parametrize("still", [False, True])
 @pytest.mark.parametrize("wraps", [1, 256])

@@ -125,6 +125,7 @@ def test_error_codes(text: str, expected: list[str]) -> None:
     assert codes(text) == expected
 
 
+@pytest.mark.slow
 def test_a_long_sum_compiles() -> None:
     total = " + ".join(["weight"] * 300)
     text = f"algorithm a() {{ step weight += 0.1 * (mean({total}) - weight) }}\nrelax with a"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from cases import one_in
 from sample_plans import FREE, free_network, manifest_of, profile_of
 
 from relaxc.manifest import BucketPlan, FitPlan
@@ -260,7 +261,7 @@ def test_a_single_worker_has_no_exposed_exchange() -> None:
 LIBRARY = sorted(path.stem for path in folder("specs").glob("*.relax"))
 
 
-@pytest.mark.parametrize("name", LIBRARY)
+@pytest.mark.parametrize("name", one_in(4, LIBRARY))
 def test_every_shipped_spec_can_be_predicted(name: str) -> None:
     found = predict(manifest_of(name), profile_of([5000, 300, 64]), free_network(1e-6, 1e-4), 4, cores=1)
     assert found.iteration >= 3.0 - 1e-6

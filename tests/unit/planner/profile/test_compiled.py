@@ -13,6 +13,8 @@ from relaxc.planner.profile.estimate import Rates
 from relaxc.planner.profile.profile import LATE, describe
 from relaxc.planner.profile.tracer import trace
 
+pytestmark = pytest.mark.slow
+
 X = torch.randn(4, 8)
 
 

@@ -10,6 +10,8 @@ from profile_orders import by_gradient, by_need, sound
 
 from relaxc.planner.profile.tracer import trace
 
+pytestmark = pytest.mark.slow
+
 SMALL = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 32}
 TOKENS = torch.arange(16).reshape(2, 8)
 

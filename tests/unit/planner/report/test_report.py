@@ -209,6 +209,7 @@ document.body.dataset.answer = JSON.stringify({
 """
 
 
+@pytest.mark.slow
 @in_chromium
 def test_a_box_opens_its_bucket(tmp_path: Path) -> None:
     report = a_report()
@@ -220,6 +221,7 @@ def test_a_box_opens_its_bucket(tmp_path: Path) -> None:
     assert found["faults"] == []
 
 
+@pytest.mark.slow
 @in_chromium
 def test_a_link_to_a_bucket_finds_it_open(tmp_path: Path) -> None:
     ask = "document.body.dataset.answer = JSON.stringify({open: document.querySelector('#bucket-0').open});"

@@ -57,6 +57,7 @@ def test_a_codec_that_learns_less_is_not_chosen() -> None:
     assert picks == ["4bit", "8bit"]
 
 
+@pytest.mark.slow
 def test_each_statement_gets_its_own_codec() -> None:
     text = 'relax gradients for "small" { compress = auto }\nrelax gradients { compress = auto }'
     found = routed(text, Network(LinearCost(1e-6, 8 / 1e8)), sizes=[("small", (8,)), ("large", (500, 500))])
@@ -72,6 +73,7 @@ def test_the_codec_depends_on_the_network() -> None:
     assert "4bit" in chosen(1e8).best.routed.source.text
 
 
+@pytest.mark.slow
 def test_a_written_codec_is_kept() -> None:
     text = 'relax gradients for "layer.0.*" { compress = 8bit }\nrelax gradients { compress = auto }\n'
     assert chosen(1e8, text).best.routed.source.text.startswith('relax gradients for "layer.0.*" { compress = 8bit }\n')

@@ -19,6 +19,8 @@ from relaxc.protocol.topology.spectrum import (
 )
 from relaxc.protocol.topology.topology import Topology
 
+pytestmark = pytest.mark.slow
+
 COUNTS = [*range(1, 19), *one_in(15, range(19, 65))]
 PLAIN = [Topology(name) for name, kind in TOPOLOGIES.items() if name not in ("edges", "arrows") and not kind.has_inner]
 CHAIN_OF_FOUR = Topology("edges", ((0, 1), (1, 2), (2, 3)))

@@ -147,6 +147,7 @@ def test_pairs_are_a_matching(topology, workers):
             assert self_weight(topology, workers, round, 5, rank) == (0.5 if mine else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "matchings"), [(4, 3), (5, 15), (6, 15)])
 def test_all_matchings_are_equally_likely(workers, matchings):
     """6000 rounds; chi square within 5 standard deviations of its mean, matchings - 1."""
@@ -226,6 +227,7 @@ def test_changes(topology):
         assert changes(topology) == differs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("topology", "workers"), cases(PLAIN))
 def test_rounds_repeat_after_a_period(topology, workers):
     again = period(topology, workers)
