@@ -85,6 +85,7 @@ def wander(rank: int, workers: int, spec: str, steps: list[int]) -> Any:
     return means, whole(weights), stats
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "workers"), pairs([READY, PAIRS, RING, MEAN], (3, 4, 2)))
 def test_consensus_is_the_mean_after_any_number_of_steps(pool: Pool, spec: str, workers: int) -> None:
     steps = [20 + 9 * rank for rank in range(workers)]
@@ -98,6 +99,7 @@ def test_consensus_is_the_mean_after_any_number_of_steps(pool: Pool, spec: str, 
     assert min(stats["applied"] for _, _, stats in found) >= 1
 
 
+@pytest.mark.slow
 def test_encoded_exchanges_keep_the_sum(pool: Pool) -> None:
     steps = [40, 60, 50]
     found = pool.run(wander, 3, CODED, steps)
@@ -107,6 +109,7 @@ def test_encoded_exchanges_keep_the_sum(pool: Pool) -> None:
         assert stats["applied"] >= 1
 
 
+@pytest.mark.slow
 def test_a_synchronous_gradient_beside_an_asynchronous_exchange(pool: Pool) -> None:
     found = pool.run(wander, 2, MIXED, [30, 30])
     for means, _, stats in found:
@@ -214,6 +217,7 @@ def applies_late(rank: int, workers: int) -> int:
     return applied
 
 
+@pytest.mark.slow
 def test_an_async_exchange_after_a_synchronous_one_is_not_waited_for(pool: Pool) -> None:
     assert min(pool.run(applies_late, 2)) >= 2
 

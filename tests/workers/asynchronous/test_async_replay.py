@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import pairs
+from cases import pairs, some_of
 from pool import Pool
 
 from relaxc import pipeline
@@ -123,7 +123,7 @@ class Sgd:
         raise AssertionError(name)
 
 
-@pytest.mark.parametrize(("name", "workers"), pairs(SPECS, (2, 3, 4)))
+@pytest.mark.parametrize(("name", "workers"), pairs(some_of(SPECS, "ready"), (3, 2, 4)))
 def test_the_interpreter_repeats_a_record(pool: Pool, name: str, workers: int, tmp_path: Path) -> None:
     answers = pool.run(train, workers, SPECS[name], str(tmp_path))
     found, applied = zip(*answers, strict=True)

@@ -138,6 +138,7 @@ def test_without_torch_distributed(pool: Pool) -> None:
     pool.run(outside, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [
     "relax gradients { compress = topk(1%) }", "relax gradients { compress = ternary }", "relax with dgc",
     "algorithm a { step  weight = mix(weight / (1 + norm(weight)), ring) }\nrelax with a",
@@ -183,6 +184,7 @@ def backward(loss: torch.Tensor, relaxed: Any) -> None:
     relaxed.complete()
 
 
+@pytest.mark.slow
 def test_a_kernel_that_gets_no_memory_ends_in_an_error(pool: Pool) -> None:
     for said in pool.run(short_of_memory, 1):
         assert "out of memory for the scratch" in said

@@ -9,6 +9,8 @@ from pool import Pool
 
 from relaxc.runtime.state.entries import entries
 
+pytestmark = pytest.mark.slow
+
 GRADIENTS = "relax gradients { compress = 4bit, feedback = both }"
 DOUBLED = """
 algorithm doubled() {

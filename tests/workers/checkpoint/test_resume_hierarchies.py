@@ -14,6 +14,8 @@ from pool import Pool
 
 from relaxc.protocol.ownership import shares
 
+pytestmark = pytest.mark.slow
+
 GRADIENTS = "relax gradients { compress = 2bit, feedback = both, route = hierarchy }"
 PROGRAM = """
 algorithm a { step  weight = mean(weight, compress = 2bit, feedback = both, route = hierarchy) }

@@ -10,7 +10,7 @@ from typing import Any
 import loops
 import pytest
 import torch
-from cases import pairs
+from cases import pairs, some_of
 from pool import Pool
 from torch import nn
 
@@ -120,7 +120,7 @@ def resumed(rank: int, workers: int, spec: str, stop: int) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize(("name", "stop"), pairs(SPECS, (4, 5, 0)))
+@pytest.mark.parametrize(("name", "stop"), pairs(some_of(SPECS, "ahead", "late", "streaming"), (4, 5, 0)))
 def test_resuming_gives_the_same_bits(pool: Pool, name: str, stop: int) -> None:
     pool.run(resumed, 2, SPECS[name], stop)
 
@@ -165,6 +165,7 @@ def taken_up_by(rank: int, workers: int, union: dict[str, Any]) -> dict[str, Any
     return found
 
 
+@pytest.mark.slow
 def test_another_number_of_workers(pool: Pool) -> None:
     """States of each worker are averaged, and control continues."""
     states = pool.run(saved_by, 2)

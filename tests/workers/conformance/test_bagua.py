@@ -20,6 +20,8 @@ from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.syntax.source import Source
 from relaxc.resources import folder
 
+pytestmark = pytest.mark.slow
+
 ELEMENTS, STEPS, RATE = 512 * 12, 12, 0.05
 
 

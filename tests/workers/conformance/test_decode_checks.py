@@ -8,6 +8,8 @@ import torch
 from cases import short_or_full
 from pool import Pool
 
+pytestmark = pytest.mark.slow
+
 SPEC = "algorithm a { step  let q = encode(weight, modulo(8bit, unit = 0.001))  weight += mix(q, complete) - decode(q) }\nrelax with a"
 ELEMENTS = 512 * 5 + 100
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import one_in, pairs, worker_counts
+from cases import one_in, pairs, some_of, worker_counts
 from pool import Pool
 
 from relaxc import pipeline
@@ -138,7 +138,10 @@ def interpreted(spec: str, workers: int) -> tuple[list[list[list[Any]]], Interpr
     return results, interpreter
 
 
-@pytest.mark.parametrize(("name", "workers"), pairs([*one_in(3, list(LIBRARY)), *VARIANTS], worker_counts()))
+@pytest.mark.parametrize(
+    ("name", "workers"),
+    pairs([*some_of(LIBRARY, "quickstart", "bf16"), *one_in(9, list(VARIANTS))], worker_counts()[::-1]),
+)
 def test_gradients_are_those_of_the_interpreter(pool: Pool, name: str, workers: int) -> None:
     spec = text_of(name)
     answers = pool.run(train, workers, spec)

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from cases import pairs
+from cases import one_in, pairs
 from log_lines import warned
 from pool import Pool, WorkerError
 from workers.conformance import test_gradients as plans
@@ -53,7 +53,7 @@ def written(text: str, inner: int, behind: str = "") -> str:
     return text.replace("%s", f", inner = {inner}" if behind else f"(inner = {inner})")
 
 
-@pytest.mark.parametrize(("name", "workers", "inner"), pairs(GRADIENTS, INNERS))
+@pytest.mark.parametrize(("name", "workers", "inner"), pairs(one_in(5, list(GRADIENTS)), INNERS))
 def test_gradients(pool: Pool, name: str, workers: int, inner: int) -> None:
     spec = written(GRADIENTS[name], inner)
     answers = pool.run(plans.train, workers, spec)
@@ -69,11 +69,13 @@ def test_gradients(pool: Pool, name: str, workers: int, inner: int) -> None:
             assert any(key.startswith("residual/") and value.any() for key, value in state.items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "workers", "inner"), pairs(PROGRAMS, INNERS[::-1]))
 def test_programs(pool: Pool, name: str, workers: int, inner: int) -> None:
     as_the_interpreter(pool, written(PROGRAMS[name], inner), workers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "workers", "inner"), pairs(MIXES, INNERS[::-1]))
 def test_mixes(pool: Pool, name: str, workers: int, inner: int) -> None:
     as_the_interpreter(pool, written(MIXES[name], inner, "topology"), workers)
@@ -115,6 +117,7 @@ def train_under(
         return gradients, [line for line in told if "dropped without optimizer.step()" not in line]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["worker", "exact"])
 def test_the_local_size_is_that_of_torchrun(pool: Pool, name: str) -> None:
     """The spec leaves the local size open. The interpreter is given it."""
@@ -133,6 +136,7 @@ def mix_under(rank: int, workers: int, spec: str, sizes: list[int]) -> Any:
         return programs.train(rank, workers, spec, programs.MOMENTUM)
 
 
+@pytest.mark.slow
 def test_a_mix_of_two_hosts_of_two(pool: Pool) -> None:
     answers = pool.run(mix_under, 4, MIXES["ring"].replace("%s", ""), [2] * 4)
     wanted, _ = programs.interpreted(written(MIXES["ring"], 2, "topology"), 4, programs.MOMENTUM)
@@ -148,6 +152,7 @@ def test_without_torchrun_each_worker_is_a_node_and_is_warned(pool: Pool, number
     assert len(told[0]) == 1 and told[0][0].startswith("LOCAL_WORLD_SIZE is not set") and told[1] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "sizes", "numbers", "what"),
     [
@@ -165,6 +170,7 @@ def test_a_local_size_that_does_not_fit_is_refused(
         pool.run(train_under, 4, GRADIENTS["worker"].replace("%s", spec), sizes, numbers)
 
 
+@pytest.mark.slow
 def test_a_local_size_of_a_mix_that_does_not_fit_is_refused(pool: Pool) -> None:
     with pytest.raises(WorkerError, match=r"RX0608.*4 workers don't fill nodes with 3 workers each"):
         pool.run(programs.train, 4, written(MIXES["ring"], 3, "topology"), 0.0)

@@ -80,6 +80,7 @@ def test_the_mean_arrives_in_the_parameters_own_layout(pool: Pool, kind: str, sp
     pool.run(mean_in_place, workers, kind, spec)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "spec"), pairs(["large_then_small", "thousand"], SPECS[:2]))
 def test_many_tensors_and_one_larger_than_a_bucket(pool: Pool, kind: str, spec: str) -> None:
     pool.run(mean_in_place, 2, kind, spec)

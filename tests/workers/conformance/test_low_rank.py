@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import pairs
+from cases import one_in, pairs
 from low_rank_matrix import exchanged, matrix_on
 from pool import Pool
 
@@ -118,7 +118,7 @@ def interpreted(spec: str, workers: int) -> list[list[list[np.ndarray]]]:
     return made
 
 
-@pytest.mark.parametrize(("spec", "workers"), pairs(SPECS, (1, 2, 3, 4)))
+@pytest.mark.parametrize(("spec", "workers"), pairs(one_in(6, list(SPECS)), (3, 1, 2, 4)))
 def test_real_workers_agree_with_the_interpreter(pool: Pool, spec: str, workers: int) -> None:
     wanted = interpreted(SPECS[spec], workers)
     close = {"f32": 2e-4, "bf16": 0.05, "f64": 1e-9}
@@ -164,6 +164,7 @@ def broken_once(rank: int, workers: int) -> list[bool]:
     return finite
 
 
+@pytest.mark.slow
 def test_training_recovers_from_a_gradient_that_is_not_finite(pool: Pool) -> None:
     assert pool.run(broken_once, 3) == [[True, False, True, True, True]] * 3
 
@@ -264,6 +265,7 @@ def stopped_and_not(rank: int, workers: int, spec: str) -> None:
     relaxed.detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["gradients", "updates", "momentum"])
 def test_resuming_gives_the_same_bits(pool: Pool, spec: str) -> None:
     pool.run(stopped_and_not, 3, SPECS[spec])
@@ -295,6 +297,7 @@ def loaded_by(rank: int, workers: int, union: dict[str, Any]) -> dict[str, Any]:
     return state
 
 
+@pytest.mark.slow
 def test_another_number_of_workers_keeps_q_and_the_mean_residual(pool: Pool) -> None:
     before = {k: v for state in pool.run(saved_by, 3) for k, v in state.items()}
     after = {k: v for state in pool.run(loaded_by, 2, before) for k, v in state.items()}
@@ -329,6 +332,7 @@ def magnitudes(rank: int, workers: int, size: float) -> list[Any]:
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1e-20, 1e20, 1e32])
 def test_results_scale_with_the_gradients(pool: Pool, size: float) -> None:
     for found, wanted in zip(pool.run(magnitudes, 2, size), pool.run(magnitudes, 2, 1.0), strict=True):

@@ -11,6 +11,8 @@ from cases import pairs
 from pool import Pool
 from torch import nn
 
+pytestmark = pytest.mark.slow
+
 SPECS = [
     loops.EXACT, loops.CODED, "relax gradients { compress = 4bit, feedback = both }",
     "relax gradients { compress = 2bit, feedback = worker }", "relax gradients { compress = 1bit, feedback = both }",

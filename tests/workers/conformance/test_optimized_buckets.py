@@ -16,6 +16,8 @@ from relaxc.manifest import BucketPlan, FitPlan
 from relaxc.planner.search.bucket_fit import with_fit
 from relaxc.runtime.plan import Plan
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("0.weight", "0.bias", "2.weight", "2.bias")
 MIX = "relax weights { topology = ring }"
 SPECS = [loops.EXACT, loops.CODED, MIX, "relax weights { topology = ring, compress = 8bit }"]

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import all_cases, one_in, pairs, worker_counts
+from cases import all_cases, pairs, some_of, worker_counts
 from pool import Pool
 
 from relaxc import pipeline
@@ -381,7 +381,16 @@ def only_encoded(spec: str) -> bool:
     return all(exchange.codec is not None for exchange in exchanges)
 
 
-@pytest.mark.parametrize(("name", "workers"), pairs([*one_in(8, LIBRARY), *one_in(2, OTHERS)], worker_counts()))
+@pytest.mark.parametrize(
+    ("name", "workers"),
+    pairs(
+        [
+            *some_of(LIBRARY, "late_gradients", "late_updates", "choco", "dpsgd"),
+            *some_of(OTHERS, "diloco", "streaming_diloco", "two bodies"),
+        ],
+        worker_counts()[::-1],
+    ),
+)
 def test_weights_are_those_of_the_interpreter(pool: Pool, name: str, workers: int) -> None:
     spec, momentum = text_of(name), 0.0 if name in OWNING else MOMENTUM
     answers = pool.run(train, workers, spec, momentum, False, name in LIBRARY and all_cases())
@@ -413,7 +422,8 @@ BROKEN = (
 )
 
 
-@pytest.mark.parametrize("name", one_in(2, BROKEN))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BROKEN)
 def test_nan_and_inf_on_one_worker(pool: Pool, name: str) -> None:
     """No state becomes non-finite, and all workers have the bits of the interpreter."""
     spec, momentum = text_of(name), 0.0 if name in OWNING else MOMENTUM

@@ -21,6 +21,8 @@ from relaxc.simulate.optimizer import warm_up_and_cosine
 from relaxc.simulate.tasks import LoadedTask
 from relaxc.simulate.training import weights_by_iteration
 
+pytestmark = pytest.mark.slow
+
 WORKERS, ITERATIONS = 3, 12
 SHAPES = {"weight": (4, 6), "bias": (4,)}
 OPTIMIZERS = {

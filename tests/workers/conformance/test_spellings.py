@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import loops
+import pytest
 import torch
 from pool import Pool
 from torch import nn
+
+pytestmark = pytest.mark.slow
 
 PLAIN = "grad = mean(grad)  m += grad  step  weight -= m"
 SPELLINGS = [

@@ -83,7 +83,7 @@ def same_bits(rank: int, workers: int, spec: str) -> None:
         loops.same(train(rank, spec, True), train(rank, spec, False))
 
 
-@pytest.mark.parametrize("spec", one_in(3, SPECS))
+@pytest.mark.parametrize("spec", one_in(9, SPECS))
 def test_memory_on_demand_changes_no_bit(pool: Pool, spec: str) -> None:
     pool.run(same_bits, 3, spec)
 
@@ -97,6 +97,7 @@ def many_pieces(rank: int, workers: int) -> None:
     loops.same(*results)
 
 
+@pytest.mark.slow
 def test_pieces_take_turns_with_their_messages(pool: Pool) -> None:
     pool.run(many_pieces, 2)
 

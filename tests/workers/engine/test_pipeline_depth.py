@@ -15,6 +15,8 @@ from pool import Pool
 from relaxc.runtime.comm import process_groups
 from relaxc.schedule.pieces import pipeline_depth
 
+pytestmark = pytest.mark.slow
+
 SHAPES = dict.fromkeys("abcd", (140, 140))
 
 

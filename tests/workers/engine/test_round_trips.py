@@ -14,6 +14,8 @@ from torch import nn
 
 from relaxc.runtime.comm.process_groups import ProcessGroups
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def counted(counts: dict[str, int], name: str) -> Iterator[None]:

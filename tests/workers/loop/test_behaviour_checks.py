@@ -20,7 +20,7 @@ FAMILIES = {
     "compressed": "relax gradients { compress = 4bit }",
     "delayed": "relax gradients { delay = 1 }",
     "local": "relax with local_sgd { period = 4 }",
-    "diloco": "relax with diloco { period = 4 }",
+    "diloco": "relax with diloco { period = 4, momentum = 0.5 }",
     "gossip": "relax with dpsgd",
     "asynchronous": "relax with swarm",
 }

@@ -9,6 +9,8 @@ from cases import pairs
 from pool import Pool
 from torch import nn
 
+pytestmark = pytest.mark.slow
+
 
 def compiled(rank: int, workers: int, backend: str, before: bool, spec: str) -> None:
     torch._dynamo.reset()

@@ -14,6 +14,8 @@ import relaxc
 from relaxc.runtime.comm.objects import decode, encode
 from relaxc.runtime.state.handover_messages import _copy, _tensors, _without_data
 
+pytestmark = pytest.mark.slow
+
 
 def quantized(seed: int, trained: bool = False) -> nn.Sequential:
     from torchao.quantization import to_nf4  # a slow import, which only these tests need

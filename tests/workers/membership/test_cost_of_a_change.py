@@ -18,6 +18,8 @@ from relaxc.runtime.comm import group_addresses
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.membership.store_connection import StoreConnection
 
+pytestmark = pytest.mark.slow
+
 ROUND_TRIPS = {"set": 0, "append": 0, "check": 1, "compare_set": 1, "multi_get": 2}
 """For each request to a TCPStore."""
 ONE_ROUND_TRIP = {"start_all_to_all", "recv", "start_all"}

@@ -7,12 +7,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import loops
+import pytest
 import sharded
 import torch
 from cases import one_in
 from pool import Pool
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
+
+pytestmark = pytest.mark.slow
 
 LIBRARY = Path(__file__).parents[3] / "specs"
 SHAPES = [(64, 64), (2, 2048)]
