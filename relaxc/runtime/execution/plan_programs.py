@@ -148,7 +148,9 @@ class PlanPrograms:
             stepped.result.is_due = self._sees_forwards
         if len(self._stepped) == len(self.per_optimizer):
             self._stepped.clear()
-        self._show_due_results()
+        # With offload each step would copy all weights in both directions, so the result waits for a reader.
+        if all(result.bucket.offloaded is None for result in self.result_buckets):
+            self._show_due_results()
 
     @property
     def waits_in_step(self) -> bool:

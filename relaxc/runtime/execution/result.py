@@ -1,7 +1,7 @@
 """Puts the result of a program into the model between two iterations, and this worker's own weights back for training.
 
-Unless the plan is offloaded, neither direction makes the host wait for a device. The writes go through `.data`, so they
-don't count as changes by the script.
+The own weights are kept beside the states. So neither direction makes the host wait for a device, unless the plan is
+offloaded. The writes go through `.data`, so they don't count as changes by the script.
 """
 
 from __future__ import annotations
@@ -33,25 +33,28 @@ class BucketResult:
     def show(self) -> None:
         if self.own is None:
             weights = self._flat_weights()
-            self.own = torch.cat(weights)
+            self.own = torch.cat([weight.to(self.bucket.device) for weight in weights])
             torch._foreach_copy_(weights, torch.split(self.value(), self.sizes))
 
     def hide(self) -> None:
         """Put the own weights back, plus the changes that the script has made to the result."""
         if self.own is None:
             return
-        changes = self._flat_weights()  # the weights' own memory holds the changes, so that no copy is needed
+        weights = self._flat_weights()
+        changes = [weight.to(self.own.device) for weight in weights]  # the weights' own memory, unless offloaded
         torch._foreach_sub_(changes, torch.split(self.value(), self.sizes))
         for name in self.plan.copies:
             state = self.bucket.memory.states[name].tensor
-            torch._foreach_add_(torch.split(state, self.sizes), [c.to(state.device) for c in changes])
+            torch._foreach_add_(torch.split(state, self.sizes), changes)
         torch._foreach_add_(changes, torch.split(self.own, self.sizes))
+        if self.bucket.offloaded is not None:
+            torch._foreach_copy_(weights, changes)
         self.own = None
 
     def value(self) -> torch.Tensor:
         """The result that is shown, as a flat tensor with the dtype of the weights."""
         assert self.own is not None
-        state = self.bucket.memory.states[self.plan.state].tensor.to(self.own.device)
+        state = self.bucket.memory.states[self.plan.state].tensor
         return (self.own - state if self.plan.is_lead else state).to(self.own.dtype)
 
     def shown_weights(self) -> Iterator[tuple[int, torch.Tensor]]:

@@ -126,7 +126,7 @@ class Checkpoint:
         if not any(key.startswith(f"{OWN}{members[0].name}/") for key in saved.state):
             return None
         parts = [saved.mean(f"{OWN}{p.name}", p.elements, result.plan.is_lead).flatten() for p in members]
-        return torch.cat(parts).to(result.weights[0].device, result.weights[0].dtype)
+        return torch.cat(parts).to(result.bucket.device, result.weights[0].dtype)
 
     def _open(self, state: Mapping[str, Any]) -> SavedState:
         if INCOMPLETE in state:
