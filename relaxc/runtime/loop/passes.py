@@ -33,7 +33,7 @@ NO_OPTIMIZER = -1
 
 
 class LastPass(Enum):
-    """What has become of the last exchanging pass."""
+    """The state of the last exchanging pass."""
 
     USED = auto()
     DELIVERED = auto()
@@ -119,7 +119,7 @@ class OptimizerGradients:
         statements = (scheduled.manifest.bodies[b.bucket.body].statement for b in of_programs)
         self._programs_only_average = all(statement.startswith("relax gradients") for statement in statements)
         self._delayed = [p for b in of_gradients if b.number in self._delays for p in b.sources]
-        self.residuals = Residuals([*of_gradients, *of_programs], set(self.parameters), connection)
+        self.residuals = ResidualCopies([*of_gradients, *of_programs], set(self.parameters), connection)
         self.last, self._is_dropped, self._checked_in = LastPass.USED, False, -1
         self._delivered: dict[int, tuple[int, int]] = {}
         """The marks of the gradients that the last pass has left, by parameter."""
@@ -225,8 +225,8 @@ class OptimizerGradients:
             )  # fmt: skip
 
 
-class Residuals:
-    """The compression errors of the exchanges that run in backward().
+class ResidualCopies:
+    """Restores the compression errors of the exchanges that run in backward().
 
     A loop that has not dropped a pass lately has no copy to return to, so its residuals are cleared instead.
     """

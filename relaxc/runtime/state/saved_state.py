@@ -78,11 +78,6 @@ class SavedState:
             raise ExchangeError("RX0606", f"the state has no {key}", STATE_DICT)
         return rank
 
-    def number(self, key: str) -> float:
-        if key not in self.state:
-            raise ExchangeError("RX0606", f"the state has no {key}", STATE_DICT)
-        return float(self.state[key])
-
     def mean(self, key: str, elements: int, replicated: bool) -> torch.Tensor:
         """A value of this worker. For another number of workers it is the mean, or any copy if it is `replicated`."""
         if self.same_workers:

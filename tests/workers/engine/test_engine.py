@@ -80,6 +80,8 @@ def exchanged(rank: int, workers: int, manifest: Manifest) -> dict[str, Any]:
         train(alone, rank, iteration)
         result["own"].append(gradients_of(alone))
         result["got"].append(gradients_of(model))
+        for bucket in schedule.gradient_buckets:
+            reducer.advance(bucket.number)
     reducer.enabled = False
     train(model, rank, 3)
     reducer.drain()

@@ -45,6 +45,7 @@ def ranges(rank: int, workers: int) -> None:
     model = loops.mlp()
     relaxed = loops.attach(loops.CODED, model)
     loops.backward(model, rank, 0)
+    loops.idle_step(relaxed)
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
         loops.backward(model, rank, 1)
     names = {event.key for event in profile.key_averages()}
