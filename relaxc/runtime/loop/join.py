@@ -115,7 +115,7 @@ class UnevenInputs:
             return DONE
         if DONE in events:
             self._last_rank = next(rank for rank, n in enumerate(events) if n != DONE)
-        return running.pop()
+        return int(running.pop())
 
     def _shadow_backward(self) -> None:
         """Run a backward pass without gradients. Autograd needs one parameter to run at all: its gradient is zero.
