@@ -71,6 +71,7 @@ def _blocks(codec: Codec, dtype: str) -> Iterator[tuple[int, int, int, int, int]
         before += n
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", range(len(CASES)), ids=[f"{c.text}-{k.name}-{d}" for c, k, d in CASES])
 def test_a_call_computes_the_blocks_that_start_in_its_range(number: int, library: Any) -> None:
     codec, kernel, dtype = CASES[number]

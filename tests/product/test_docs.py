@@ -7,7 +7,7 @@ The blocks of a page run in one folder, in their order:
 - `diff` blocks are fragments, too: their new version runs.
 
 An HTML comment before a block changes that. `<!-- file: NAME -->` saves the block as NAME, or applies a diff to NAME.
-`<!-- not run: REASON -->` leaves the block out. `make test` runs the README, and `make test-all` all pages.
+`<!-- not run: REASON -->` leaves the block out.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from cases import some_of
 from pool import Pool
 from ports import free_port
 from waiting import HANG
@@ -128,7 +127,8 @@ def run_fragments(rank: int, _workers: int, fragments: list[str], folder: str) -
         names["model"].detach()
 
 
-@pytest.mark.parametrize("page", some_of(PAGES, ROOT / "README.md"), ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.slow
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, capsys: pytest.CaptureFixture[str]) -> None:
     fragments = []
     for number, block in enumerate(blocks(page)):

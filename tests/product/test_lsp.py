@@ -177,7 +177,7 @@ FAMILIES = {
     "local steps": ("relax with local_sgd { period = 8 }", "0.75 bytes per iteration (12.5 %", "0,"),
     "DiLoCo": ("relax with diloco { period = 50, momentum = 0.5 }", "0.12 bytes per iteration (2 %", "0,"),
     "gossip": ("relax with dpsgd", "8 bytes per iteration (133 %", "0,"),
-    "asynchronous": ("relax with swarm", "up to 4 bytes per iteration", "unlimited,"),
+    "asynchronous": ("relax with swarm", "up to 1 bytes per iteration", "unlimited,"),
 }
 """A statement with its bytes and its staleness. In an all-reduce, each of 4 workers sends 1.5 times its 4 bytes."""
 

@@ -165,6 +165,7 @@ torch.optim.SGD(model.parameters(), 0.1).step()
 """
 
 
+@pytest.mark.slow
 def test_replicate_and_fully_shard_are_reported() -> None:
     output = relaxc_run("allreduce", "-c", NOT_REACHED)
     assert "RX0457: the script uses replicate()" in output
@@ -197,6 +198,7 @@ except Exception as error:
 """
 
 
+@pytest.mark.slow
 def test_a_script_with_unusual_habits_gets_advice_that_it_can_follow() -> None:
     Path("habits.py").write_text(HABITS)
     output = forked("allreduce", Path("habits.py"))

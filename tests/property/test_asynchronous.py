@@ -34,6 +34,7 @@ def test_fixed_peers(body: Body, workers: int, seed: int, drops: bool) -> None:
     agree(body, workers, seed, drops)
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(12), suppress_health_check=SLOW)
 @given(asynchronous_bodies(bounded=True), st.integers(1, 4), st.integers(0, 2**20))
 def test_bounded_staleness(body: Body, workers: int, seed: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from cases import examples
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -227,6 +228,7 @@ gaps = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(80), derandomize=True)
 @given(files)
 def test_formatting_keeps_trees(file: tree.File) -> None:

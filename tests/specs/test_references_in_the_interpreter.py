@@ -58,6 +58,7 @@ def gradients(weights: list[Any], problems: list[Any]) -> list[Any]:
     return [a.numpy() * (w.reshape(a.shape) - b.numpy()) for w, (a, b) in zip(weights, problems, strict=True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_a_spec(name: str) -> None:
     of, workers = reference(name), 5 if name in FIVE else 4

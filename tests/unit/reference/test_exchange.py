@@ -86,6 +86,7 @@ FORMS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "name", "feedback", "route", "workers"), pairs(one_in(5, FORMS), (1, 2, 3, 4, 6)))
 def test_messages_and_definition_give_the_same_bits(
     kind: str, name: str, feedback: str, route: str, workers: int

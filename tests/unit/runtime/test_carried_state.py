@@ -9,6 +9,7 @@ from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.state.carried_state import states_changed_at_start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "changes"),
     [

@@ -51,6 +51,7 @@ def other():
     program.stdout.close()
 
 
+@pytest.mark.slow
 def test_a_process_answers_while_it_holds_the_gil_is_silent_while_stopped_and_has_ended_when_killed(other) -> None:
     program, process = other
     tracker = Tracker()

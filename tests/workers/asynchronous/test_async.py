@@ -11,7 +11,6 @@ import pytest
 import torch.distributed as dist
 from cases import pairs
 from loops import plan
-from manual_async_plan import plan as by_hand
 from pool import Pool
 from waiting import repeat_until_all, until, while_waiting
 
@@ -144,7 +143,8 @@ def test_a_slow_worker_does_not_slow_the_others(pool: Pool) -> None:
 
 
 def bounded(rank: int, workers: int, most: int) -> Any:
-    weights, optimizer, relaxed = start(rank, by_hand("mix", ["random_pairs", []], most))
+    spec = f"relax weights {{ topology = random_pairs, delay = async(max = {most}) }}"
+    weights, optimizer, relaxed = start(rank, spec)
     for _ in range(30):
         step(weights, optimizer, rank)
         time.sleep(0.004 * rank)
@@ -254,6 +254,7 @@ def interrupted(rank: int, workers: int, spec: str, folder: str) -> Any:
     return at_save, after_load, mean, started, stats
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [READY, PAIRS, MEAN], ids=["ready", "pairs", "mean"])
 def test_training_resumes_from_a_checkpoint(pool: Pool, spec: str, tmp_path: Path) -> None:
     found = pool.run(interrupted, 3, spec, str(tmp_path))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import loops
+import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from pool import Pool
@@ -39,5 +40,6 @@ def round_trip(rank: int, workers: int, folder: str) -> None:
     taken_up.detach()
 
 
+@pytest.mark.slow
 def test_round_trip_with_different_residuals(pool: Pool, tmp_path: Path) -> None:
     pool.run(round_trip, 2, str(tmp_path / "checkpoint"))

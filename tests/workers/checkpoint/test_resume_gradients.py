@@ -54,6 +54,7 @@ def resumed(rank: int, workers: int, spec: str) -> None:
     taken_up.detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "workers"), pairs([loops.EVERYTHING, loops.LATE, loops.CODED, BOTH_FEEDBACKS, loops.EXACT], (3, 1))
 )

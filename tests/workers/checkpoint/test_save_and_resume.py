@@ -73,6 +73,7 @@ def test_a_step_that_a_scaler_skips_counts(pool: Pool, tmp_path: Path) -> None:
     loops.same(resumed[0][2], whole[0][2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "has_membership"), pairs(["diloco", "streaming", "gossip"], [False, True]))
 def test_another_number_of_workers(pool: Pool, tmp_path: Path, family: str, has_membership: bool) -> None:
     (*_, expected), _ = lives(pool, 2, family, str(tmp_path), has_membership and free_port())
@@ -239,6 +240,7 @@ def test_hosts_that_have_swapped_their_ranks_resume_with_the_same_bits(pool: Poo
         loops.same(weights, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "workers"), one_in(3, pairs([name for name in FAMILIES if name != "gossip"], [2, 3]))
 )

@@ -51,6 +51,7 @@ def whole(union: State, kind: str, name: str, workers: int) -> Any:
     return [union.get(f"{kind}/grad/{name}/rank{r}") for r in range(workers)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "old", "new"), pairs(SPECS, [(4, 2), (2, 3), (3, 1), (2, 2)], each=2))
 def test_the_mean_of_residuals_and_delayed_gradients_is_kept(pool: Pool, spec: str, old: int, new: int) -> None:
     before = {k: v for state in pool.run(saved_by, old, SPECS[spec]) for k, v in state.items()}

@@ -101,6 +101,7 @@ def in_bf16(rank: int, workers: int) -> None:
     relaxed.detach()
 
 
+@pytest.mark.slow
 def test_rounding_errors_of_bf16_weights_do_not_add_up(pool: Pool) -> None:
     pool.run(in_bf16, 2)
 

@@ -73,6 +73,7 @@ MODELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("kind", ["orders", "sizes", "dtypes"])
 @pytest.mark.parametrize("workers", [1, 3])

@@ -75,6 +75,7 @@ def written_before_training(rank: int, workers: int, family: str, whole: bool) -
     loops.close(loops.weights(model), [torch.full_like(weight, 0.5) for weight in model.parameters()])
 
 
+@pytest.mark.slow
 @each_family
 @pytest.mark.parametrize("whole", [True, False], ids=["model", "layers"])
 def test_the_plan_starts_from_weights_that_are_written_after_attach(pool: Pool, family: str, whole: bool) -> None:
@@ -217,6 +218,7 @@ def reducing(rank: int, workers: int, family: str) -> list[str]:
     return with_habit(rank, family, lambda _model: dist.all_reduce(torch.ones(1)))
 
 
+@pytest.mark.slow
 @each_family
 def test_several_exchanges_in_each_step_cause_one_warning(pool: Pool, family: str) -> None:
     first, second = pool.run(accumulating, 2, family)
@@ -256,6 +258,7 @@ def resumed(rank: int, workers: int, family: str, folder: str, own_keys: tuple[s
     return code, texts
 
 
+@pytest.mark.slow
 @each_family
 def test_a_checkpoint_with_one_replica_is_refused_if_replicas_differ(pool: Pool, family: str, tmp_path: Path) -> None:
     codes = {code for code, _ in pool.run(resumed, 2, family, str(tmp_path), ())}

@@ -120,6 +120,7 @@ def swapped(rank: int, workers: int, spec: str) -> None:
     loops.same(trained(rank, spec, look), plain)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [BEGUN, LATE, BOTH])
 def test_a_swap_and_an_evaluation_change_nothing(pool: Pool, spec: str) -> None:
     pool.run(swapped, 4, spec)
@@ -153,6 +154,7 @@ def loaded_first(rank: int, workers: int, spec: str) -> None:
     relaxed.detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "spec", ["relax with dcd_psgd", "relax with diloco { period = 1 }", "relax updates { every = 1 }"]
 )
@@ -181,6 +183,7 @@ def inherited(rank: int, workers: int, spec: str) -> None:
     loops.same(*found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["relax with one_bit_adam { warmup = 2 }", "relax gradients", LATE])
 def test_a_step_that_calls_that_of_its_base_class(pool: Pool, spec: str) -> None:
     pool.run(inherited, 2, spec)

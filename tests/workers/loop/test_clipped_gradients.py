@@ -42,6 +42,7 @@ def clipped(rank: int, workers: int, spec: str, optimizers: int) -> None:
     relaxed.detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", MIXED)
 def test_clipping_keeps_replicas_equal(pool: Pool, spec: str) -> None:
     pool.run(clipped, 2, spec, 1)

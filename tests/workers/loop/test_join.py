@@ -79,6 +79,7 @@ def test_replicas_end_equal(pool: Pool, spec: str, batches: list[int]) -> None:
     pool.run(uneven, 3, spec, batches, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "batches"), pairs(PROGRAMS, [[1, 4], [3, 0], [2, 2]], each=2))
 def test_programs_with_uneven_inputs(pool: Pool, spec: str, batches: list[int]) -> None:
     pool.run(uneven, 2, spec, batches, False)
@@ -154,6 +155,7 @@ def compiled(rank: int, workers: int, spec: str) -> None:
     relaxed.detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [loops.EXACT, ADAM])
 def test_a_compiled_model(pool: Pool, spec: str) -> None:
     pool.run(compiled, 2, spec)
@@ -211,6 +213,7 @@ def detached(rank: int, workers: int, spec: str, where: str) -> None:
     again.detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "where"), pairs([*PROGRAMS, ADAM, loops.LATE], ["after step", "after forward", "after backward"])
 )

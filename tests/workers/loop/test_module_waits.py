@@ -77,6 +77,7 @@ def weights(rank: int, workers: int, spec: str, readers: bool) -> tuple[list[lis
     return [p.detach().flatten().tolist() for p in net.parameters()], left
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [MIX, CODED, AVERAGE])
 def test_weights_are_complete_where_they_are_read(pool: Pool, spec: str) -> None:
     whole = pool.run(weights, 3, spec, False)
@@ -152,5 +153,6 @@ def compiled(rank: int, workers: int) -> list[int]:
     return left
 
 
+@pytest.mark.slow
 def test_a_compiled_model_waits_for_all(pool: Pool) -> None:
     assert pool.run(compiled, 2) == [[0, 0, 0]] * 2

@@ -126,6 +126,7 @@ def same_bits(rank: int, _workers: int, name: str, way: str) -> None:
 WAYS = ["", "unused", "first bucket last", "checkpoint", "no_sync", "clip", "state_dict", "scaler", "join"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "way"), one_in(3, [(n, w) for n in SPECS for w in WAYS]))
 def test_the_overlap_changes_no_bit(pool: Pool, name: str, way: str) -> None:
     pool.run(same_bits, 2, name, way)
@@ -139,6 +140,7 @@ def same_bits_with_shards(_rank: int, _workers: int) -> None:
     loops.same(sharded.train(setting, mesh, "gossipgrad"), wanted)
 
 
+@pytest.mark.slow
 def test_the_overlap_changes_no_bit_of_a_sharded_model(pool: Pool) -> None:
     pool.run(same_bits_with_shards, 4)
 

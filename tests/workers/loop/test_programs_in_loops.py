@@ -526,6 +526,7 @@ def compiled(rank: int, workers: int, before: bool) -> None:
     relaxed.detach(), same.detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [True, False])
 def test_a_compiled_model(pool: Pool, before: bool) -> None:
     pool.run(compiled, 2, before)

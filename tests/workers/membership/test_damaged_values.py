@@ -90,6 +90,7 @@ def run(pool: Pool, workers: int, *arguments: Any) -> list[Outcome]:
     return outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_worker_with_nan_is_named_and_healed(pool: Pool, family: str) -> None:
     healed = {7: "optimizer"} | ({} if family == "asynchronous" else {13: "weights"})
@@ -104,6 +105,7 @@ def test_an_overflow_under_a_scaler_is_no_fault(pool: Pool, family: str) -> None
         assert (outcome.changes, outcome.log) == (0, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", one_in(2, ["delayed", "streaming", "diloco"]))
 def test_the_minority_takes_the_state_of_the_majority(pool: Pool, family: str) -> None:
     victim, *others = run(pool, 3, family, {5: "bit"})

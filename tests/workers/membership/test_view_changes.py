@@ -155,6 +155,7 @@ def resources() -> tuple[int, int]:
     return threads, files
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", SPECS)
 def test_changes_and_detached_plans_leave_no_threads_and_files(pool: Pool, spec: str) -> None:
     for counts in pool.run(leftovers, 2, spec):
@@ -253,6 +254,7 @@ def overflow_on_rank_1(rank: int, workers: int, spec: str, calls_every: bool) ->
     return iterations, due
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calls_every", [False, True])
 @pytest.mark.parametrize("spec", ["relax updates { every = 2 }", "dpsgd", "relax gradients"])
 def test_a_step_that_one_worker_skips_counts_as_an_iteration(pool: Pool, spec: str, calls_every: bool) -> None:
@@ -308,6 +310,7 @@ def dropped_rounds(rank: int, workers: int, spec: str) -> tuple[float, float]:
     return result, sent / 100_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "spec",
     [

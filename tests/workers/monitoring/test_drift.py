@@ -75,6 +75,7 @@ def corrected_over(rank: int, workers: int, folder: str, topology: str) -> list[
     return said
 
 
+@pytest.mark.slow
 def test_an_unstable_topology_is_warned_of(pool: Pool, tmp_path: Path) -> None:
     """D2 with four workers is at its limit on a ring, beyond it on a graph of pairs, and stable on the lazy version of
     both."""

@@ -102,6 +102,7 @@ def come_late(rank: int, workers: int, spec: str, place: str, expected: str) -> 
 LATE_RANK = r"rank 2 \(in iteration %d, last active \d+ s ago\)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "place", "expected"),
     [

@@ -80,6 +80,7 @@ def logged(rank: int, _workers: int) -> list[str]:
     return lines
 
 
+@pytest.mark.slow
 def test_rank_0_logs_a_line_every_100_iterations(pool: Pool) -> None:
     (first, second), none = pool.run(logged, 2)
     assert not none and first.startswith("iteration 100: waited ") and second.startswith("iteration 200: waited ")
@@ -122,6 +123,7 @@ def drifted(rank: int, workers: int, spec: str, measured_after: int) -> None:
     run.relaxed.detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "measured_after"), [(LOCAL, 50), (DILOCO, 51), (GOSSIP, 50)])
 def test_drift_is_the_distance_of_the_replicas_before_an_exchange(pool: Pool, spec: str, measured_after: int) -> None:
     pool.run(drifted, 3, spec, measured_after)
@@ -231,6 +233,7 @@ def compressed_gradients(rank: int, _workers: int, settings: str, codec: Codec) 
     check_errors(run, values, errors)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "codec"), [("compress = fp16, delay = 1", half), ("compress = topk(2), feedback = worker", largest)]
 )
@@ -246,6 +249,7 @@ def compressed_round(rank: int, _workers: int, spec: str, codec: Codec, from_sta
     check_errors(run, values, [x - codec(x) for x in values])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "codec", "from_start"),
     [
@@ -287,6 +291,7 @@ def measured(rank: int, _workers: int, spec: str) -> float:
     return float(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["bagua_minmax", "async_bytegrad"])
 def test_other_routes_have_the_error_of_8_bits(pool: Pool, spec: str) -> None:
     assert all(1e-3 < error < 5e-2 for error in pool.run(measured, 3, spec))

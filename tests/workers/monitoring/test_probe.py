@@ -20,6 +20,8 @@ from relaxc.planner.cost.network import NUMBERS_OF_CONNECTIONS
 from relaxc.planner.cost.network_file import read_network
 from relaxc.probe import links
 
+pytestmark = pytest.mark.slow
+
 PROBE = """
 from relaxc.cli.main import main
 from relaxc.probe import run

@@ -35,6 +35,7 @@ def bytes_sent(rank: int, workers: int, spec: str) -> None:
         assert stats["predicted_bytes_per_iteration"] < 0.35 * 2 * (workers - 1) / workers * whole, "not compressed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2, 3])
 @pytest.mark.parametrize("spec", SPECS)
 def test_bytes_are_those_that_the_plan_predicts(pool: Pool, spec: str, workers: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import loops
+import pytest
 import sharded
 import torch
 import torch.distributed as dist
@@ -136,6 +137,7 @@ def compare_with_hsdp(_rank: int, _workers: int, names: list[str]) -> list[str]:
     return different
 
 
+@pytest.mark.slow
 def test_same_bits_as_hsdp(pool: Pool) -> None:
     assert pool.run(compare_with_hsdp, 4, one_in(4, list(SETTINGS))) == [[]] * 4
 

@@ -19,6 +19,8 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 import relaxc
 from relaxc.runtime.session import AttachedPlan
 
+pytestmark = pytest.mark.slow
+
 PLAN = """
 relax gradients for ndim < 2 { delay = 1, compensate = none }
 relax gradients for "first.*" { compress = 8bit, feedback = both }
@@ -121,7 +123,6 @@ def member(rank: int, _workers: int, folder: str, ports: list[int]) -> tuple[int
     return membership.rank, first, sharded.full_weights(model)
 
 
-@pytest.mark.slow
 def test_sharded_members_resume_with_the_same_bits(pool: Pool, tmp_path: Path) -> None:
     runs = (pool.run(member, 4, str(tmp_path), [free_port() for _ in range(3)]) for _ in range(2))
     whole, resumed = (sorted(results, key=lambda result: result[0]) for results in runs)

@@ -26,6 +26,8 @@ from waiting import HANG
 from relaxc.errors import ModelError
 from relaxc.runtime.session import AttachedPlan
 
+pytestmark = pytest.mark.slow
+
 
 def attached(mesh: DeviceMesh, spec: str, **settings: object) -> tuple[nn.Module, torch.optim.Optimizer, AttachedPlan]:
     model, optimizer = sharded.make(Setting(), mesh["shard"])
@@ -259,7 +261,6 @@ def tensor_parallelism_below(_rank: int, _workers: int) -> None:
     loops.close(*weights, tolerance=1e-5)
 
 
-@pytest.mark.slow
 def test_tensor_parallelism_below_fully_shard(pool: Pool) -> None:
     pool.run(tensor_parallelism_below, 4)
 
@@ -287,7 +288,6 @@ def library(_rank: int, _workers: int, names: list[str]) -> list[str]:
 ASYNCHRONOUS = ("adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bit")
 
 
-@pytest.mark.slow
 def test_the_library(pool: Pool) -> None:
     names = sorted(path.stem for path in (Path(__file__).parents[3] / "specs").glob("*.relax"))
     refused = sorted(["dgc RX0426", *(f"{name} RX0427" for name in ASYNCHRONOUS)])

@@ -13,6 +13,8 @@ import torch
 from pool import Pool
 from torch import nn
 
+pytestmark = pytest.mark.slow
+
 
 def blocks() -> nn.Module:
     return nn.Sequential(*(nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 6)) for _ in range(2)))

@@ -100,6 +100,7 @@ def refusal(_rank: int, _workers: int, case: str) -> str:
     return loops.refused(code, lambda: call(mesh))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_a_refusal_names_a_remedy(pool: Pool, case: str) -> None:
     for sentence in pool.run(refusal, 4, case):

@@ -121,6 +121,7 @@ def train_by_the_clock(rank: int, _workers: int, spec: str) -> int:
     return skipped
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["relax updates { every = 12 }", *one_in(2, ["swarm"])])
 def test_only_the_slow_worker_skips(pool: Pool, spec: str) -> None:
     fast, slow = pool.run(train_by_the_clock, 2, spec)

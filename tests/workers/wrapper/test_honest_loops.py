@@ -71,6 +71,7 @@ def run_loop(rank: int, workers: int, loop: Callable[..., None], spec: str) -> N
     loops.same(*loops.everywhere(loops.weights(model), workers))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["quickstart", LOCAL])
 @pytest.mark.parametrize(
     "loop",

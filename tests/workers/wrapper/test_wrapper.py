@@ -67,6 +67,7 @@ def replace_the_optimizer(rank: int, _workers: int, spec: str) -> None:
     loops.same(loops.weights(model), by_hand(spec, rank, 8))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", SYNCHRONOUS)
 def test_a_later_and_then_replaced_optimizer_gives_the_bits_of_attach(pool: Pool, spec: str) -> None:
     pool.run(replace_the_optimizer, 2, spec)
@@ -391,6 +392,7 @@ def compiled(rank: int, _workers: int, spec: str) -> None:
     loops.close(loops.weights(model), by_hand(spec, rank, 4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["quickstart", DILOCO])
 def test_torch_compile_around_the_wrapper_compiles_the_module(pool: Pool, spec: str) -> None:
     pool.run(compiled, 2, spec)

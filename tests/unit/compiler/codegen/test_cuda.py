@@ -44,6 +44,7 @@ def test_the_source_depends_on_the_kernels_only():
     assert emit_cuda([])[0].count("#include") == 1
 
 
+@pytest.mark.slow
 def test_every_line_of_code_is_readable():
     text, launches = emit_cuda(of_specs())
     assert max(len(line) for line in text.splitlines() if not line.startswith("//")) <= 130
