@@ -1,7 +1,8 @@
-"""The enums that the compiler, the manifest and the runtime share. Their values are the text in `manifest.json`."""
+"""The types that the compiler, the manifest and the runtime share. An enum's value is its text in `manifest.json`."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from enum import auto
 from typing import TYPE_CHECKING
 
@@ -130,3 +131,13 @@ class OperandKind(StrEnum):
     """The decoded value of the message that a fused kernel encodes."""
     OWN_CODED = auto()
     """The decoded value of the worker's own message, in a fused kernel that decodes the messages of all neighbours."""
+
+
+@dataclass(frozen=True)
+class ResultPlan:
+    """The value that the model holds between two iterations: `state`, or `weight - state` if the state is a lead."""
+
+    state: str
+    is_lead: bool
+    copies: tuple[str, ...] = ()
+    """The states that start as the weights. They follow each change that the script makes to the result."""

@@ -7,7 +7,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from relaxc.kinds import ControlKind, Endpoint, ExchangeKind, OperandKind, OperationKind, Shape, Stage
+from relaxc.kinds import ControlKind, Endpoint, ExchangeKind, OperandKind, OperationKind, ResultPlan, Shape, Stage
 from relaxc.protocol.message_layout import Field, Layout
 
 FORMAT = 10
@@ -338,15 +338,6 @@ class ProgramPlan(msgspec.Struct, frozen=True):
     @property
     def writes_weights(self) -> bool:
         return any(WEIGHT in kernel.writes for kernel in self.fused_kernels)
-
-
-class ResultPlan(msgspec.Struct, frozen=True):
-    """The value that the model holds between two iterations: `state`, or `weight - state` if the state is a lead."""
-
-    state: str
-    is_lead: bool
-    copies: tuple[str, ...] = ()
-    """The states that start as the weights. They follow each change that the script makes to the result."""
 
 
 class BodyPlan(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import astuple, dataclass
 
-from relaxc.kinds import OperandKind, OperationKind, Shape
+from relaxc.kinds import OperandKind, OperationKind, ResultPlan, Shape
 from relaxc.manifest import (
     SCRATCH_LIMIT,
     FusedKernelPlan,
@@ -17,7 +17,6 @@ from relaxc.manifest import (
     Operand,
     PathPlan,
     ProgramPlan,
-    ResultPlan,
     TransferPlan,
     predicates_of,
 )

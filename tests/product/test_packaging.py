@@ -209,5 +209,5 @@ def test_security_md_knows_each_place_that_unpickles() -> None:
     package = ROOT / "relaxc"
     assert {path.relative_to(package).as_posix() for path in package.rglob("*.py") if unpickles.search(path.read_text())} == {
         "compiler/syntax/parser.py", "probe/run.py", "runtime/loop/replica_calls.py",
-        "runtime/state/distributed_checkpoint.py", "integrations/worker_files.py",
+        "runtime/state/distributed_checkpoint.py",
     }  # fmt: skip

@@ -28,8 +28,7 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.ir.replication import LOCAL, replication_facts
-from relaxc.kinds import ExchangeKind
-from relaxc.manifest import ResultPlan
+from relaxc.kinds import ExchangeKind, ResultPlan
 
 
 @dataclass(frozen=True)

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 
 import torch
 
-from relaxc.kinds import OperationKind
-from relaxc.manifest import BodyPlan, Operand, ResultPlan
+from relaxc.kinds import OperationKind, ResultPlan
+from relaxc.manifest import BodyPlan, Operand
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 

@@ -41,15 +41,14 @@ MIXED = """algorithm both() {
 relax with both"""
 
 
-def start(rank: int, spec: Any, **settings: Any) -> Any:
+def start(rank: int, spec: str, **settings: Any) -> Any:
     """The gradient of worker r is -(r + 1) everywhere, so the sum of the weights tells how many steps each worker
     took."""
     import torch
 
     weights = torch.nn.ParameterList([torch.zeros(30), torch.zeros(5, 3)])
     optimizer = torch.optim.SGD(weights.parameters(), 1.0)
-    made = spec if not isinstance(spec, str) else plan(spec)
-    return weights, optimizer, made.attach(weights, optimizer, **settings)
+    return weights, optimizer, plan(spec).attach(weights, optimizer, **settings)
 
 
 def step(weights: Any, optimizer: Any, rank: int) -> None:
