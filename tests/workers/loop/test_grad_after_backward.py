@@ -65,6 +65,7 @@ def coded_as_interpreted(rank: int, workers: int) -> None:
         loops.backward(model, rank, t)
         wanted = [torch.from_numpy(g) for g in oracle.iterate(local)[rank]]
         loops.same([g.ravel() for g in loops.gradients(model)], wanted)
+        loops.idle_step(relaxed)
     relaxed.detach()
 
 
