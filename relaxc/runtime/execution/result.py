@@ -14,10 +14,13 @@ from relaxc.kinds import OperationKind, ResultPlan
 from relaxc.manifest import BodyPlan, Operand
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
+from relaxc.runtime.model.plain_tensors import change_mark
 
 NOTICEABLE_STEPS = 4
 NOTICEABLE_SHARE = 0.05
 """A result is old if it lacks more than these steps, and more than this share of all steps."""
+SAMPLE = 64
+"""This many weights are compared to find out whether the script has swapped other weights in."""
 
 
 class BucketResult:
@@ -32,7 +35,7 @@ class BucketResult:
 
     def show(self) -> None:
         if self.own is None:
-            weights = self._flat_weights()
+            weights = self.flat_weights()
             self.own = torch.cat([weight.to(self.bucket.device) for weight in weights])
             torch._foreach_copy_(weights, torch.split(self.value(), self.sizes))
 
@@ -40,7 +43,7 @@ class BucketResult:
         """Put the own weights back, plus the changes that the script has made to the result."""
         if self.own is None:
             return
-        weights = self._flat_weights()
+        weights = self.flat_weights()
         changes = [weight.to(self.own.device) for weight in weights]  # the weights' own memory, unless offloaded
         torch._foreach_sub_(changes, torch.split(self.value(), self.sizes))
         for name in self.plan.copies:
@@ -63,7 +66,7 @@ class BucketResult:
             parts = zip(self.bucket.members, self.weights, torch.split(self.value(), self.sizes), strict=True)
             yield from ((p.number, part.as_strided(weight.shape, weight.stride())) for p, weight, part in parts)
 
-    def _flat_weights(self) -> list[torch.Tensor]:
+    def flat_weights(self) -> list[torch.Tensor]:
         return [weight.data.as_strided((size,), (1,)) for weight, size in zip(self.weights, self.sizes, strict=True)]
 
 
@@ -79,6 +82,9 @@ class Result:
         self._ages = dict.fromkeys(plans, 0)
         """By lockstep group, the steps since its result last changed."""
         self._has_exchanged = False
+        self._sources = [each.bucket.sources[each.bucket.members[0].number] for each in self.buckets]
+        self._at_forward: tuple[list[object], torch.Tensor] | None = None
+        """The marks of the gradients of `_sources`, and a sample of the weights, at the last training forward."""
 
     def __bool__(self) -> bool:
         return bool(self.buckets)
@@ -86,6 +92,27 @@ class Result:
     def show_if_due(self) -> None:
         for bucket in self.buckets if self.is_due else ():
             bucket.show()
+
+    def note_forward(self) -> None:
+        """Prepare `expect_reader`. Called in a training forward, after `hide`."""
+        if self.buckets:
+            self._at_forward = [change_mark(source.parameter.grad) for source in self._sources], self._sample()
+
+    def expect_reader(self) -> None:
+        """Make the result due after a backward pass that no step has followed, as for the critic of a GAN.
+
+        The own weights stay if the backward pass is still to come, or if the script has swapped other weights in.
+        """
+        if self.is_due or self._at_forward is None:
+            return
+        marks, sample = self._at_forward
+        pairs = zip(self._sources, marks, strict=True)
+        new_gradients = (source.grad for source, mark in pairs if change_mark(source.parameter.grad) != mark)
+        has_run_backward = any(gradient is not None and bool(gradient.any()) for gradient in new_gradients)
+        self.is_due = has_run_backward and torch.equal(sample, self._sample())
+
+    def _sample(self) -> torch.Tensor:
+        return self.buckets[0].flat_weights()[0][:SAMPLE].clone()
 
     def hide(self, keep_leads: bool = False) -> None:
         self.is_due = False

@@ -23,6 +23,7 @@ from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.exchange.buffers import HOST
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.model.optimizer_groups import parameters_of
+from relaxc.runtime.model.plain_tensors import change_mark
 from relaxc.runtime.model.training_objects import TrainingObjects
 
 STEPS_WITH_COPIES = 100
@@ -121,7 +122,7 @@ class OptimizerGradients:
         self._delayed = [p for b in of_gradients if b.number in self._delays for p in b.sources]
         self.residuals = ResidualCopies([*of_gradients, *of_programs], set(self.parameters), connection)
         self.last, self._is_dropped, self._checked_in = LastPass.USED, False, -1
-        self._delivered: dict[int, tuple[int, int]] = {}
+        self._delivered: dict[int, object] = {}
         """The marks of the gradients that the last pass has left, by parameter."""
         self.drops_in_a_row, self._most_drops, self._has_dropped = 0, DROPS_IN_A_ROW, False
 
@@ -142,7 +143,7 @@ class OptimizerGradients:
     def backward_done(self) -> None:
         self.last, self._is_dropped = LastPass.DELIVERED, False
         gradients = ((p, self._tensors[p].grad) for p in self.parameters)
-        self._delivered = {p: _mark(gradient) for p, gradient in gradients if gradient is not None}
+        self._delivered = {p: change_mark(gradient) for p, gradient in gradients if gradient is not None}
 
     def pre_step(self) -> None:
         """Notice gradients that were set to None. A search for zeros would make each step wait for the device."""
@@ -187,7 +188,7 @@ class OptimizerGradients:
     def _is_own_zero(self, parameter: int, due: dict[int, torch.Tensor]) -> bool:
         """Whether a gradient is zero because the delay has delivered zeros, and not because the loop has zeroed it."""
         gradient = self._tensors[parameter].grad
-        if gradient is None or _mark(gradient) != self._delivered[parameter] or parameter not in self._delayed:
+        if gradient is None or change_mark(gradient) != self._delivered[parameter] or parameter not in self._delayed:
             return False
         return parameter not in due or not due[parameter].any()  # a change through `.data` leaves the mark as it is
 
@@ -282,8 +283,3 @@ def _residuals_of(bucket: BoundBucket) -> Iterator[tuple[int, torch.Tensor]]:
     numbers = {0} if bucket.bucket.holds_gradients else {o.number for o in operations if o.kind == OperationKind.START}
     for kept in (bucket.memory.residuals[number] for number in numbers):
         yield from ((p, flat.view(p)) for flat in (kept.worker, kept.owner) for p in bucket.sources)
-
-
-def _mark(gradient: torch.Tensor) -> tuple[int, int]:
-    """Return a value that changes when the gradient is replaced, or changed in place. It keeps no memory alive."""
-    return id(gradient), gradient._version  # noqa: SLF001 - there is no public name

@@ -20,3 +20,8 @@ def plain_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
     inner = [value for name in names if isinstance(value := getattr(tensor, name), torch.Tensor)]
     # A subclass without inner tensors only observes the operations on its own memory.
     return [part for value in inner for part in plain_parts(value)] if inner else [tensor.data]
+
+
+def change_mark(tensor: torch.Tensor | None) -> tuple[int, int] | None:
+    """Return a value that changes when the tensor is replaced, or changed in place. It keeps no memory alive."""
+    return None if tensor is None else (id(tensor), tensor._version)  # noqa: SLF001 - there is no public name

@@ -70,6 +70,38 @@ def test_all_workers_see_the_result_and_train_on_with_the_same_bits(pool: Pool, 
     pool.run(one_model, 2, family)
 
 
+def pass_without_a_step(rank: int, workers: int, family: str) -> None:
+    def evaluate(model: nn.Module) -> None:
+        shown = loops.weights(model)
+        loss = loops.loss(model, loops.batch(rank, 99))
+        own = loops.weights(model)
+        model.state_dict()
+        loops.same(loops.weights(model), own)  # the backward pass needs the weights of its forward pass
+        with relaxed.no_sync():
+            loss.backward()
+        if rank == 0:
+            model.state_dict()
+        else:
+            with torch.no_grad():
+                loops.loss(model, loops.batch(0, 0))
+        loops.same(loops.weights(model), shown)
+
+    found = []
+    for between in (evaluate, lambda _: None):
+        model, optimizer, relaxed = attached(family)
+        for t in range(6):
+            loops.step(model, optimizer, rank, t)
+            between(model)
+        found.append(loops.own_weights(model))
+        relaxed.detach()
+    loops.same(*found)
+
+
+@pytest.mark.parametrize("family", WITH_RESULT)
+def test_the_result_returns_after_a_pass_that_no_step_follows(pool: Pool, family: str) -> None:
+    pool.run(pass_without_a_step, 2, family)
+
+
 def without_lead(rank: int, _workers: int) -> None:
     model = nn.Linear(1, 1, bias=False)
     nn.init.zeros_(model.weight)
