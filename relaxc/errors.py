@@ -33,7 +33,7 @@ class ExchangeError(RelaxError):
 
 
 class WorkerLost(ExchangeError):
-    """Another worker has ended, hangs or can't be reached. All other errors would also happen with other workers."""
+    """Another worker has ended, hangs or can't be reached. A change of the members can cure only this error."""
 
 
 class UsageError(Exception):

@@ -135,7 +135,7 @@ class OperandKind(StrEnum):
 
 @dataclass(frozen=True)
 class ResultPlan:
-    """The value that the model holds between two iterations: `state`, or `weight - state` if the state is a lead."""
+    """The value that the model holds between two iterations: `weight - state` if `is_lead`, and else `state`."""
 
     state: str
     is_lead: bool

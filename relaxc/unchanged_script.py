@@ -1,4 +1,4 @@
-"""Rewords advice and errors under `relaxc run`, whose scripts neither call `attach` nor have an attached plan."""
+"""Rewords advice and errors under `relaxc run`, since an unchanged script calls neither `attach` nor `relaxed`."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ HELP = {
     "RX0616": f"call the wrapped model itself, not its parts; {OTHER_SPEC}",
     "RX0619": f"change the weights before optimizer.step(); {OTHER_SPEC}",
 }
-"""By error code, the replacement of a help that still names the API of attached plans."""
+"""By error code, the help to show if the original help still names relaxc's API after WORDS were replaced."""
 
 API = re.compile(r"relaxed\.|\b(at|de)tach\b")
 

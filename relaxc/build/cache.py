@@ -28,7 +28,7 @@ from relaxc.resources import cache_folder, why_untrusted
 
 LISTING = "entry.json"
 REPORT_WAIT_AFTER = 3.0
-"""Seconds of waiting for another process's build after which the wait is reported, and between looks at its status."""
+"""Seconds until a wait for the build of another process is reported, and between two checks of the build's status."""
 LOCK_TIMEOUT = 1800.0
 """Seconds after which waiting for another process's build fails."""
 SET_CACHE = "set RELAXC_CACHE to a folder on a local disk that only you can write"
@@ -85,10 +85,7 @@ def log_path(folder: Path, key: str) -> Path:
 
 
 def _build_entry(parent: Path, key: str, build: Build) -> Path:
-    """Build the entry `key` in `parent`.
-
-    The caller's lock only saves work. On NFS it may hold within one machine, so another machine may build at once.
-    """
+    """Build the entry `key` in `parent`. Another machine may build it too, since a lock on NFS may be only local."""
     entry = parent / key
     if is_complete(entry, LISTING):  # another process built it while this one waited for the lock
         return entry

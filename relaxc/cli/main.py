@@ -30,7 +30,7 @@ def main() -> None:
 
         autocomplete(make_parser())
     result = status(sys.argv[1:])
-    gc.freeze()  # or Python collects all imported classes and functions at exit, in a quarter of the time of a check
+    gc.freeze()  # skips the garbage collection at exit, which takes a quarter of the time of `relaxc check`
     sys.exit(result)
 
 

@@ -89,7 +89,7 @@ class _SignalLog:
         self._path.touch()
 
     def reaches_command(self, number: int) -> bool:
-        """Whether the command gets this signal by itself. If not, the caller passes it on."""
+        """Whether the sender has also sent this signal to the command. If not, the caller passes the signal on."""
         came = time.time()
         time.sleep(SAME_SIGNAL)
         count = self._path.read_bytes().count(number)

@@ -136,7 +136,7 @@ class LazyAttachment:
         self._relaxed, self._plain_average, self._optimizers, self._scaler = None, None, (), None
 
     def set_sync(self, exchanges: bool) -> None:
-        """Set whether the next backward pass exchanges gradients. As in DDP, later passes don't."""
+        """Set whether the next backward pass exchanges gradients. As in DDP, a further pass needs a new forward."""
         if self.relaxed is not None:
             self.relaxed._attachment.require_sync(exchanges, once=True)  # noqa: SLF001 - the wrapper has the flag
         elif self._plain_average is not None:
@@ -145,7 +145,7 @@ class LazyAttachment:
     def broadcast_buffers(self) -> None:
         """Broadcast the buffers, as DDP does.
 
-        With local steps, training must not wait. So only an evaluation gets the buffers, if the spec has a result.
+        With local steps a training pass must not wait, so a spec with a result broadcasts only before an evaluation.
         """
         iteration = None if self.relaxed is None else self.relaxed._attachment.iteration  # noqa: SLF001
         manifest, evaluates = self._plan.manifest, False

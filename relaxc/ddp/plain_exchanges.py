@@ -21,10 +21,8 @@ BROADCAST_BUCKET_BYTES = 250 << 20
 
 
 def refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> None:
-    """Raises ExchangeError (RX0601) if a worker wraps its model in torch's class.
-
-    DDP's first call gathers the numbers of parameters. This call has the same form, since Gloo aborts on another one.
-    """
+    """Raises ExchangeError (RX0601) if a worker wraps its model in torch's class."""
+    # DDP begins with an all-gather of the number of parameters. relaxc sends -1 in it, as Gloo aborts if calls differ.
     own = torch.tensor([-1], device=next(module.parameters()).device)
     numbers = [torch.empty_like(own) for _ in range(group.size())]
     dist.all_gather(numbers, own, group)
@@ -70,10 +68,8 @@ def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> int:
 
 
 def _broadcast(tensors: Sequence[torch.Tensor], group: dist.ProcessGroup) -> int:
-    """Give all workers the values of rank 0, and return their size in bytes.
-
-    Autograd doesn't see the write, which matters since an earlier forward may have saved a buffer.
-    """
+    """Give all workers the values of rank 0, and return their size in bytes."""
+    # Autograd must not see the write, since an earlier forward pass may have saved a buffer for its backward pass.
     parts = [part for tensor in tensors for part in plain_parts(tensor)]
     parts = [part.view(torch.uint8) if part.element_size() == 1 else part for part in parts]  # Gloo has no float8
     if parts:

@@ -16,10 +16,8 @@ from relaxc.run_environment import MARKER
 
 
 def replace_ddp() -> None:
-    """Overwrite the methods of torch's class. Called as soon as torch is imported.
-
-    A subclass under the same name would change the meaning of `super(DistributedDataParallel, self)`.
-    """
+    """Overwrite the methods of torch's class. Called as soon as torch is imported."""
+    # Binding the name to a subclass instead would change the meaning of `super(DistributedDataParallel, self)`.
     for name, value in vars(DistributedDataParallel).items():
         if name not in ("__module__", "__dict__", "__weakref__"):
             setattr(torch.nn.parallel.DistributedDataParallel, name, value)
@@ -28,12 +26,10 @@ def replace_ddp() -> None:
 
 
 def _check_effect(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
-    """Warn of a step without the plan, since the command may run for days before `relaxc run` can say so.
-
-    A step with a learning rate of 0 doesn't count: torch makes one to create the optimizer's state for a checkpoint.
-    """
+    """Warn of a step without the plan. `relaxc run` itself can warn only when the command ends, perhaps after days."""
     if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0:
         return
+    # torch makes a step with a learning rate of 0 to create the optimizer's state for a checkpoint.
     if any(group.get("lr", 1) for group in optimizer.param_groups):
         advise(
             "the spec of `relaxc run` has no effect so far: an optimizer has stepped, and no forward pass has gone "

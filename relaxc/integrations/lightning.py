@@ -21,7 +21,7 @@ class RelaxStrategy(DDPStrategy):
     """The strategy `ddp`, with a plan instead of DistributedDataParallel.
 
     Validation and checkpoints use the spec's result, or else the average of all workers, and so does the model after
-    `fit`. Checkpoints have a file for each worker, which `fit(ckpt_path=...)` reads. The loggers get the metrics.
+    `fit`. Checkpoints have a folder for each worker, which `fit(ckpt_path=...)` reads. The loggers get the metrics.
 
     Args:
         plan: A plan, or a spec in any form that `relaxc.compile` takes.

@@ -21,7 +21,7 @@ class RelaxTrainer(transformers.Trainer):
     To use it with a subclass, such as Seq2SeqTrainer, name both: `class MyTrainer(RelaxTrainer, Seq2SeqTrainer)`.
 
     During `train()`, evaluations and saved models use the spec's result, or else the average of all workers. The logs
-    have the plan's metrics. Checkpoints have a file for each worker, which `resume_from_checkpoint` reads. After
+    have the plan's metrics. Checkpoints have a folder for each worker, which `resume_from_checkpoint` reads. After
     `train()` all workers have the same model, and the plan is detached.
 
     Args:

@@ -27,7 +27,7 @@ class AttachedPlan(MonitoredPlan):
 
     When backward() returns, `.grad` has the plan's result. Weights are complete when optimizer.step() returns.
     If the plan was compiled for a sample and a network, they may be complete only when the model next reads them.
-    If the spec has a result, the model holds the result from then until the next training pass.
+    If the spec has a result, the model holds the result from the step until the next training pass.
     Buffers, such as the running statistics of BatchNorm, are each worker's own, and averaged within `consensus()`.
 
     The plan stays attached as long as the model exists, also if nobody holds this object.
@@ -60,7 +60,7 @@ class AttachedPlan(MonitoredPlan):
     def consensus(self) -> Iterator[None]:
         """Replace the weights by their average over all workers, for evaluation and for saving a model.
 
-        A spec with a result, such as `late_updates`, needs this method only for the steps since its last exchange.
+        A spec with a result, such as `late_updates`, needs this method only to include the most recent steps.
 
         The buffers of `state_dict()` are averaged, too; integer buffers are copied from rank 0. At the end of the block
         each worker gets back its own weights and buffers.

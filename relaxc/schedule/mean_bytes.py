@@ -89,7 +89,7 @@ def _per_iteration(
 def _block_shares(program: ProgramPlan, workers: int, iteration: float) -> dict[int, tuple[float, bool]]:
     """Return for each block the share of the iterations in which it runs, and whether its period changes.
 
-    A period that changes counts as 1. Of the `phase` blocks inside another block, only an endless one runs.
+    A period that changes counts as 1. A `phase` block inside another block counts only if it has no end.
     """
     predicates = predicates_of(program.control)
     shares = {0: (1.0, False)}
@@ -121,10 +121,8 @@ def _bytes_to_one_peer(bucket: ScheduledBucket, number: int) -> int:
 
 
 def _mean_sends(bucket: ScheduledBucket, number: int, local_size: int) -> dict[bool, float]:
-    """Return the mean bytes of a worker to other nodes (True) and within its node (False).
-
-    The other ranks are not scheduled, since this would take minutes for a thousand workers.
-    """
+    """Return the mean bytes that a worker sends to other nodes (True) and within its node (False)."""
+    # Only this rank's schedule is used, since the schedules of a thousand workers would take minutes.
     exchange = bucket.program.transfers[number].exchange
     if exchange.topology is not None:
         size = _bytes_to_one_peer(bucket, number)
@@ -152,10 +150,8 @@ def _mean_peers(topology: Topology, workers: int, local_size: int) -> dict[bool,
 
 
 def _sends_with_equal_chunks(bucket: ScheduledBucket, number: int, local_size: int) -> dict[bool, float]:
-    """Count the sends of this rank on a route with owners, as if all workers owned equally much.
-
-    The result is the mean of all workers, since a route treats all ranks and all chunks alike.
-    """
+    """Return the bytes that this rank would send on a route with owners if all chunks had the same size."""
+    # These bytes equal the mean over all workers, since a route treats all ranks and all chunks alike.
     transfer, workers = bucket.program.transfers[number], bucket.workers
     exchange, members = transfer.exchange, members_of(transfer, bucket.members)
     assert exchange.codec is not None

@@ -42,7 +42,7 @@ def with_overlap(body: PathBody, path: PathPlan) -> PathPlan:
 
 
 def describe_overlap(body: PathBody, path: PathPlan, number: int, can_defer: bool) -> str:
-    """Say with which computation transfer `number` overlaps on this path, or why it can't. Its name is left out.
+    """Say with which computation transfer `number` overlaps on this path, or why it can't, without naming it.
 
     `can_defer` tells whether the plan can leave its deferred stage to the next forward pass.
     """

@@ -104,7 +104,7 @@ def _set_bytes(tensor: torch.Tensor, raw: torch.Tensor) -> None:
 
 
 INTEGERS = {1: torch.uint8, 2: torch.int16}
-"""The integer type as which elements of each size in bytes are read. Larger elements are read as i32."""
+"""By the size of an element in bytes, the integer type for reading its bits. Larger elements are read as i32."""
 BASE, MODULUS = 0x5851F42D4C957F2D, 1 << 63
 
 

@@ -35,7 +35,7 @@ REPORT_TIMEOUT = 5.0
 READ_TIMEOUT = 0.5
 """Seconds to wait until the others have read all reports, too. The store may end with this process."""
 ANNOUNCE_TIMEOUT = 1.0
-"""Seconds for which the process that hosts the store waits at its end, unless all workers have finished."""
+"""The longest time in seconds for which the store's host waits at its exit until the other workers have finished."""
 IDLE_AFTER = 0.5
 """Seconds without a call of `raise_if_failed` after which a worker counts as idle. A waiting worker calls it often."""
 DELIVERY_TIMEOUT = 60.0
@@ -97,7 +97,7 @@ class FailureLog:
         has_agent = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
         self._hosts_store = dist.is_initialized() and dist.get_rank() == 0 and not has_agent
         self._store_ends = False
-        """Whether another worker ends the store. torch prints a stack trace for each use of a store that is gone."""
+        """Whether the store's host is about to exit. torch prints a stack trace for each use of a closed store."""
 
     def stop(self) -> None:
         """Write the last records, since this process may end now, and end the thread."""

@@ -260,10 +260,14 @@ def make_groups(
 
 
 def _meet(store: Store, rank: int, workers: int, limit: timedelta) -> tuple[Store, list[Process]]:
-    """Wait for all workers. Return a part of the store that only their processes use, and the processes.
+    """Wait for all workers. Return a part of the store that no earlier start has used, and the workers' processes.
 
     torchrun keeps its store when it restarts the workers, and its agents don't agree on the number of restarts. So a
-    key may name an earlier process, and each worker confirms the processes that it reads until all confirm the same.
+    key may still name an earlier process. Each worker confirms the processes that it reads, until all confirm the same:
+
+        Rank 0 restarts as process C. The key of rank 1 still names the old process B, so rank 0 confirms (C, B).
+        Rank 1 restarts as process D, and confirms (C, D).
+        Rank 0 reads the keys again, and confirms (C, D). Both ranks use the hash of (C, D) as their prefix.
     """
     keys = [f"process/{r}" for r in range(workers)]
     store.set(keys[rank], msgspec.json.encode(own_socket().process).decode())
@@ -302,7 +306,7 @@ def _wait_for_all(
 ) -> None:
     """Wait until each rank has written its key. Connecting would also wait, but its error would not name a rank.
 
-    `renew` returns the keys anew after each pause.
+    If `renew` is given, it is called after each pause, and returns the keys to wait for from then on.
     """
     started, log = time.monotonic(), WaitLog(f"rank {rank}")
 

@@ -1,7 +1,7 @@
 """The programs of one optimizer's parameters, and the stage of the iteration that they have reached.
 
 The stages are start, backward, pre_step, the optimizer's own step, post_step and deferred. The next iteration starts at
-once if no work is deferred and the model need not hold a result, else with the next training pass.
+the end of the step. If work is deferred or the spec has a result, it starts with the next training pass instead.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ class OptimizerPrograms:
         self.record_versions()
         if self.has_work(Stage.DEFERRED):
             return
-        if self.result:  # the script may still change the result, so nothing is sent yet
+        if self.result:  # the script may still change the result, so the next iteration must not start yet
             self.complete()
         else:
             self.start()
@@ -241,7 +241,7 @@ class OptimizerPrograms:
         return has_pass and self._current_versions() != self._backward_versions
 
     def allow_changes(self) -> None:
-        """Another optimizer has stepped, so the loop may edit the weights, as it does to clamp a GAN's critic."""
+        """Accept changed weights at the next pass, since an optimizer has stepped. A GAN may then clamp its critic."""
         self._backward_versions = []
 
     def count_backward(self) -> None:

@@ -43,9 +43,9 @@ class PlanPrograms:
         self.lockstep_groups = [group for programs in self.per_optimizer for group in programs.lockstep_groups]
         self.result_buckets = [bucket for programs in self.per_optimizer for bucket in programs.result.buckets]
         self._sees_forwards = False
-        """Whether a hook has seen a training forward. A loop that bypasses all hooks would train on the result."""
+        """Whether a hook has seen a training forward. Until then no step shows the result: no hook might hide it."""
         self._stepped: set[OptimizerPrograms] = set()
-        """The programs that have stepped since all of them last had."""
+        """The programs whose optimizers have stepped. The set is cleared when all optimizers have stepped."""
         self.waits: ModuleWaits | None = None
         """Set if a forward waits for each bucket in the module that reads it, and not for all weights at its start."""
         self.announce_step: Callable[[int], None] = lambda _optimizer: None
@@ -152,7 +152,7 @@ class PlanPrograms:
             stepped.result.is_due = self._sees_forwards
         if len(self._stepped) == len(self.per_optimizer):
             self._stepped.clear()
-        # With offload each step would copy all weights in both directions, so the result waits for a reader.
+        # With offload, showing the result copies all weights in both directions, so only `complete` shows it.
         if all(result.bucket.offloaded is None for result in self.result_buckets):
             self._show_due_results()
 
@@ -179,7 +179,7 @@ class PlanPrograms:
                 programs.result.show_if_due()
 
     def show_result(self) -> None:
-        """Put the result into the model, although no step has just ended."""
+        """Put the result into the model at another time than the end of a step, for example after a resume."""
         for programs in self.per_optimizer:
             programs.result.is_due = True
         self._show_due_results()
@@ -198,7 +198,7 @@ class PlanPrograms:
     def own_weights(self, keep_replicated: bool = False) -> Iterator[None]:
         """Give the model this worker's own weights within the block.
 
-        With `keep_replicated`, weights that are equal on all workers anyway keep their result.
+        With `keep_replicated`, the result stays where the own weights are equal on all workers, as with late_gradients.
         """
         due = [programs.result for programs in self.per_optimizer if programs.result.is_due]
         for result in due:

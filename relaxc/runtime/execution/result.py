@@ -1,7 +1,7 @@
 """Puts the result of a program into the model between two iterations, and this worker's own weights back for training.
 
-The own weights are kept beside the states. So neither direction makes the host wait for a device, unless the plan is
-offloaded. The writes go through `.data`, so they don't count as changes by the script.
+The copy of the own weights is on the device of the states, so the host waits for a device only with offload. The
+weights are written through `.data`, so these writes don't count as changes by the script.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from relaxc.runtime.model.plain_tensors import change_mark
 
 NOTICEABLE_STEPS = 4
 NOTICEABLE_SHARE = 0.05
-"""A result is old if it lacks more than these steps, and more than this share of all steps."""
+"""A result is old if it lacks more than NOTICEABLE_STEPS steps, and more than this share of all steps."""
 SAMPLE = 64
 """This many weights are compared to find out whether the script has swapped other weights in."""
 
@@ -40,7 +40,11 @@ class BucketResult:
             torch._foreach_copy_(weights, torch.split(self.value(), self.sizes))
 
     def hide(self) -> None:
-        """Put the own weights back, plus the changes that the script has made to the result."""
+        """Put the own weights back, plus the changes that the script has made to the result.
+
+        For example, the result is 1.2, and the own weights of ranks 0 and 1 are 1.1 and 1.3. If the script clamps the
+        result to 1.0, the ranks train on with 0.9 and 1.1.
+        """
         if self.own is None:
             return
         weights = self.flat_weights()
@@ -121,7 +125,7 @@ class Result:
                 bucket.hide()
 
     def forget(self) -> None:
-        """Take the weights in the model for this worker's own, since they were loaded."""
+        """Drop the copy of the own weights. The weights in the model were loaded, and become the own weights."""
         self.is_due, self._ages = False, dict.fromkeys(self._ages, 0)
         for bucket in self.buckets:
             bucket.own = None
@@ -133,7 +137,7 @@ class Result:
 
     @property
     def missing_steps(self) -> int:
-        """The steps that the result lacks, if they are a noticeable part of the run, and else 0."""
+        """The number of steps that the result lacks, or 0 if they are no noticeable part of the run."""
         age, steps = max(((age, group.t) for group, age in self._ages.items()), default=(0, 0))
         is_untrained = age == steps and not self._has_exchanged
         return age if is_untrained or age > max(NOTICEABLE_STEPS, NOTICEABLE_SHARE * steps) else 0

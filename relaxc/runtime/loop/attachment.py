@@ -112,7 +112,7 @@ class Attachment:
 
     @_disable_dynamo
     def require_sync(self, required: bool, once: bool = False) -> None:
-        """Obey DDP's flag `require_backward_grad_sync` in the following backward passes, or with `once` in the next."""
+        """Set whether backward passes exchange, as `require_backward_grad_sync` does. `once` permits only one pass."""
         self._syncs_once = once
         if required != self._requires_sync:
             self._requires_sync = required

@@ -1,7 +1,7 @@
 """Runs the file operations of `save()` and `resume()` so that a slow disk doesn't count as a hang.
 
-The operation runs in a thread. Meanwhile the training thread tells all other processes again and again that it is busy,
-so none of their waits is long. The last of these messages carries the error, if there is one.
+The operation runs in a thread. Meanwhile the training threads of all processes gather their status: busy, done, or an
+error. If rank 0 writes for 1 s and rank 1 for 60 s, rank 0 hears "busy" every 0.25 s, so none of its waits times out.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Gather = Callable[[Any], list[Any]]
 
 
 def run_file_work(action: Callable[[], T], gather: Gather, attachment: Attachment, folder: str, name: str) -> T:
-    """Run `action`, and wait until all processes that `gather` reaches have run theirs. `name` is this process.
+    """Run `action` in each process that `gather` reaches, and wait for all. Errors name this process `name`.
 
     If the action raises an error in one process, all processes raise an error. OSError becomes RX0704.
     """

@@ -49,7 +49,7 @@ class Phase(Enum):
     BETWEEN = auto()
     """The last optimizer has stepped, and no training forward has followed. Only now may the members change."""
     OPEN = auto()
-    """An iteration is not finished, and its next training forward calls `begin`, as after the first of two steps."""
+    """Within an iteration, but before its next training forward: for example, after the first of two optimizers."""
     TRAINING = auto()
     """A training forward has run, and no step has followed."""
     SWAPPED = auto()
@@ -75,8 +75,8 @@ class Iteration:
 
     Each method calls the misuse checks first, then `join`, then the programs.
 
-    `begin` runs at the first training forward after a step, `_step_ended` after each step that was made or skipped.
-    Between the two, the model holds the result of the programs. relaxc itself reads weights within `own_weights`.
+    `_step_ended` runs after each step, even a skipped one, and `begin` runs at the next training forward. Between these
+    two calls the model holds the spec's result. Code of relaxc that needs the own weights runs within `own_weights`.
     """
 
     def __init__(self, checked: CheckedModel, options: AttachOptions, progress: Progress) -> None:
@@ -220,7 +220,7 @@ class Iteration:
             raise collective_call_error(call)
 
     def begin(self, in_backward: bool = False) -> None:
-        """Begin to train, unless this has happened since the last step."""
+        """Handle loaded weights, and enter the phase TRAINING if the loop is not in it yet."""
         if not self.paused:
             self.settle_loads(in_backward)
             self._loads.forget()
@@ -232,7 +232,7 @@ class Iteration:
     # --- backward
 
     def pre_accumulate(self, parameter: int) -> None:
-        """Before autograd adds to a gradient, also within no_sync(). Ordinary loops need no such call (passes.py)."""
+        """Before autograd adds to a gradient, even within no_sync(). Called only while `Passes` asks for it."""
         if self.passes.pre_accumulate(parameter):
             self._unused_pass.forget()
 
@@ -349,7 +349,7 @@ class Iteration:
             self.on_iteration_end()
 
     def _finish_step(self, number: int) -> None:
-        """Unlike `_step_ended`, this method also runs in an iteration that a membership leaves out."""
+        """End the iteration after the last optimizer. Unlike `_step_ended`, it also runs in a left-out iteration."""
         self._unused_pass.forget()
         if self._is_last(number):
             self._end_iteration()
@@ -428,7 +428,7 @@ class Iteration:
             self.warn_of_old_result()
 
     def leave_result(self) -> None:
-        """Put the result into the model, in which it stays. Weights that were loaded last stay instead."""
+        """Put the result into the model at a detach, unless the script has loaded weights since the last step."""
         if not self._loads.has_changed_weights:
             self._programs.show_result()
             self.warn_of_old_result()

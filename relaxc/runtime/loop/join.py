@@ -96,7 +96,7 @@ class UnevenInputs:
     def _announce(self, event: int) -> int:
         """Return the event of the workers that have batches, or DONE.
 
-        Each worker also says which optimizers have stepped since the last pass, so that all delays advance together.
+        Each worker also reports which optimizers have stepped, so that workers without batches advance their delays.
         """
         own = [event, *(owned.last is LastPass.USED for owned in self._passes.all)]
         answers = torch.stack(self._groups.gather_tensors(torch.tensor(own, device="cpu")))

@@ -15,24 +15,24 @@ from relaxc.runtime.state.entries import entries, release_unused
 class Loads:
     """Compares the weights at the next training pass with the weights from before `load_state_dict`.
 
-    Only the net change counts, so a running average that is swapped in and out is no load. Before the first iteration
-    of a run each change counts, also a write through `.data`.
+    Weights that are equal again by then don't count as loaded, so a script may swap a running average in and out.
+    Before the first iteration of a run, any change counts as a load, even a write through `.data`.
     """
 
     def __init__(self, scheduled: ScheduledPlan, connection: Connection, has_membership: bool, is_new: bool) -> None:
         """`is_new` is False if the states of the plan come from a run that has already trained."""
         self._connection, self._programs, self._weights = connection, connection.programs, scheduled.parameters.local
-        self._needs_agreement = not (scheduled.manifest.shows_one_model or has_membership)
+        self._votes_on_loads = not (scheduled.manifest.shows_one_model or has_membership)
         self._calls = Counter[int]()
-        """By the id of a module, its loads since the last training pass."""
+        """By the id of a module, the number of its `load_state_dict` calls since the last training pass."""
         self._has_states = not is_new
-        """Whether the plan's states were loaded too. They then belong to the weights, in any order of the loads."""
+        """Whether the plan's states were loaded. Weights that are loaded before or after them cause no new start."""
         self._is_first = is_new
         self._expected = self._before = self._checksum() if is_new and self._programs else None
-        """Checksums of the weights as the plan has left them, and as they were at the first load. The two differ if
-        the script has written to a result before, as torch.distributed.checkpoint does."""
+        """Checksums of the weights as the plan has left them, and just before the first `load_state_dict`. They differ
+        if the script has already written to the result in place, as torch.distributed.checkpoint does."""
         self._was_written = False
-        """Whether the script has written to weights without a result before the first load."""
+        """Whether weights that have no result were written in place before the first `load_state_dict`."""
 
     def before_load(self, module: nn.Module) -> None:
         if not self._calls:
@@ -54,22 +54,26 @@ class Loads:
         if self._expected is None:
             return False
         current = self._checksum()
-        is_undone = self._is_swap and current == self._before
+        is_undone = self._has_loaded_twice and current == self._before
         return (self._was_written or current != self._expected) and not is_undone
 
     @property
-    def _is_swap(self) -> bool:
+    def _has_loaded_twice(self) -> bool:
         return max(self._calls.values(), default=0) > 1
 
     def settle(self, in_backward: bool = False) -> bool:
         """Start anew if other weights were loaded, and return whether they were.
 
-        Where each worker has its own weights, one of them may have loaded the weights that it had. The workers then
-        decide together. A swap that was undone needs no decision, so one worker may make it alone.
+        If the models of the workers hold different weights, the workers decide together:
+
+            Ranks 0 and 1 hold the weights 3 and 5, and both load the checkpoint of rank 0.
+            Rank 0 sees no change, and rank 1 sees 5 become 3. Rank 1 reports the change, so both start anew.
+
+        A swap that was undone needs no such decision, so one worker may swap alone.
         """
         is_loaded = self.has_changed_weights
-        is_asked = self._expected is not None and not self._is_first and (is_loaded or not self._is_swap)
-        if self._needs_agreement and is_asked:
+        needs_vote = self._expected is not None and not self._is_first and (is_loaded or not self._has_loaded_twice)
+        if self._votes_on_loads and needs_vote:
             exchanges = self._programs.async_exchanges
             with self._connection.failures.collective("load_state_dict()"):
                 is_loaded = any((exchanges or self._connection).groups.gather(is_loaded))
@@ -82,12 +86,9 @@ class Loads:
 
     @torch.no_grad()
     def _start_anew(self, in_backward: bool) -> None:
-        """Drop the exchanges in flight, and clear all residuals and states.
-
-        In a backward pass the gradient exchange goes on, since it already has gradients of the new weights.
-        """
+        """Drop the exchanges in flight, and clear all residuals and states."""
         reducer = self._connection.reducer
-        if not in_backward:
+        if not in_backward:  # in a backward pass, the gradient exchange already has gradients of the new weights
             reducer.restore(reducer.iterations, [])
         self._programs.discard_iteration()
         for entry in entries(self._connection):

@@ -1,13 +1,17 @@
-"""Backward passes that no step follows: the loop adds another pass to their gradients, or drops the gradients.
+"""Handles a backward pass that no step follows, because the loop accumulates its gradients or drops them.
 
-In DistributedDataParallel each pass replaces `.grad` by the mean of `.grad`, and leaves no other trace. A plan keeps
-more from a pass: an exchange in flight, and compression errors. With a delay, `.grad` also holds the result of an
-earlier iteration. So before autograd adds to `.grad` again, the earlier pass is taken back:
+In DistributedDataParallel a pass only replaces `.grad` by its mean over all workers. With a plan, a pass also leaves
+an exchange in flight and residuals. With a delay, `.grad` gets the delayed mean, which belongs to an earlier iteration.
+So before autograd adds to `.grad` again, relaxc takes the earlier pass back:
 
-- If the loop has kept `.grad`, it gets the mean of the earlier pass, as with DistributedDataParallel.
+- If the loop has kept the gradients, `.grad` gets the mean of the earlier pass, as with DistributedDataParallel.
 - If the loop has dropped `.grad`, the residuals return to their values from the beginning of the iteration.
 
-The next pass replaces the exchange in flight, and gets the same delayed result. Only a step advances the delay.
+The next pass replaces the exchange in flight, and gets the same delayed mean. Only a step advances the delay:
+
+    pass 1   Ranks 0 and 1 compute 1 and 3, and send them. `.grad` gets the delayed mean, say 9.
+    pass 2   `.grad` gets 2, the mean of pass 1. The ranks add 4 and 6, and send 6 and 8. `.grad` gets 9 again.
+    step     The optimizer applies 9. With a delay of 1, the next step applies 7, the mean of 6 and 8.
 """
 
 from __future__ import annotations
@@ -29,16 +33,16 @@ from relaxc.runtime.model.training_objects import TrainingObjects
 STEPS_WITH_COPIES = 100
 """For this many steps after a dropped pass, each iteration begins with a copy of the residuals."""
 DROPS_IN_A_ROW = 8
-"""After this many dropped passes without any step, the loop is taken to reject the delayed result itself."""
+"""After this many dropped passes without any step, relaxc assumes that the loop rejects the delayed mean."""
 NO_OPTIMIZER = -1
 
 
 class LastPass(Enum):
-    """The state of the last exchanging pass."""
+    """The state of the last backward pass outside no_sync(). It is USED once a step has followed."""
 
     USED = auto()
     DELIVERED = auto()
-    """`.grad` has got its result, and no step has followed."""
+    """The pass has written a mean to `.grad`, and no step has followed."""
     TAKEN_BACK = auto()
 
 
@@ -56,10 +60,8 @@ class Passes:
         self._stepped_by = [[owned for n, owned in self._by_owner.items() if n in owners] for owners in stepped]
 
     def pre_accumulate(self, parameter: int) -> bool:
-        """Before autograd adds to a gradient. Return whether a program will repeat its backward stage.
-
-        An exchanging pass reads all gradients. Other passes concern only the optimizers whose gradients they change.
-        """
+        """Before autograd adds to a gradient. Return whether a program will repeat its backward stage."""
+        # A pass outside no_sync() exchanges all gradients. A pass within it affects only the optimizer of `parameter`.
         exchanges, owner = self._reducer.enabled, self._owners[parameter]
         repeats = [
             owned.pre_pass(exchanges) for number, owned in self._by_owner.items() if exchanges or number == owner
@@ -76,12 +78,12 @@ class Passes:
             self._by_owner[number].pre_step()
 
     def without_result(self) -> list[int]:
-        """Return the parameters whose `.grad` is zero only because no delayed result is due."""
+        """Return the parameters whose `.grad` is zero only because no delayed mean is due yet."""
         taken_back = {number for number, owned in self._by_owner.items() if owned.last is LastPass.TAKEN_BACK}
         return [p for p in self._reducer.pending_parameters() if self._owners[p] not in taken_back]
 
     def stepped(self, number: int | None) -> None:
-        """After a step that was made, or skipped by a GradScaler. None is an optimizer that attach was not given."""
+        """After optimizer `number` has stepped, or a GradScaler has skipped it. None means an unattached optimizer."""
         for owned in self.all if number is None else self._stepped_by[number]:
             owned.end_iteration()
         self.any_optimizer_stepped()
@@ -92,17 +94,17 @@ class Passes:
             owned.drops_in_a_row = 0
 
     def forget(self) -> None:
-        """Let the next pass replace the last one as it is. Called after a load, and by a worker without batches."""
+        """Don't take the last pass back. Called after a load, and within join() by a worker without batches."""
         for owned in self.all:
             owned.forget()
 
     def _update_watch(self) -> None:
-        """Ordinary loops run no Python code during backward()."""
+        """Let the reducer call `pre_accumulate` only when needed, so that ordinary loops avoid this Python call."""
         self._reducer.watch(any(owned.last is not LastPass.USED or owned.residuals.keeps_copies for owned in self.all))
 
 
 class OptimizerGradients:
-    """The gradients of one optimizer, as far as the plan keeps something from their exchange."""
+    """The gradients of one optimizer that have a delay, residuals, or a program that runs in backward()."""
 
     def __init__(
         self, number: int, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection
@@ -121,17 +123,17 @@ class OptimizerGradients:
         self._programs_only_average = all(statement.startswith("relax gradients") for statement in statements)
         self._delayed = [p for b in of_gradients if b.number in self._delays for p in b.sources]
         self.residuals = ResidualCopies([*of_gradients, *of_programs], set(self.parameters), connection)
-        self.last, self._is_dropped, self._checked_in = LastPass.USED, False, -1
+        self.last, self._is_dropped, self._last_graph_task = LastPass.USED, False, -1
         self._delivered: dict[int, object] = {}
-        """The marks of the gradients that the last pass has left, by parameter."""
-        self.drops_in_a_row, self._most_drops, self._has_dropped = 0, DROPS_IN_A_ROW, False
+        """By parameter, the `change_mark` of the gradient that the last pass has left."""
+        self.drops_in_a_row, self._drop_limit, self._has_dropped = 0, DROPS_IN_A_ROW, False
 
     def pre_pass(self, exchanges: bool) -> bool:
-        """Take the last pass back, once in each pass. Return whether the programs will repeat their backward stage."""
+        """Take the previous pass back when a new pass begins. Return whether programs repeat their backward stage."""
         task = torch._C._current_graph_task_id()  # noqa: SLF001 - there is no public name
-        if task == self._checked_in:
+        if task == self._last_graph_task:
             return False
-        self._checked_in = task
+        self._last_graph_task = task
         if self.last is not LastPass.USED:
             self._take_back()
         if not exchanges:
@@ -146,18 +148,18 @@ class OptimizerGradients:
         self._delivered = {p: change_mark(gradient) for p, gradient in gradients if gradient is not None}
 
     def pre_step(self) -> None:
-        """Notice gradients that were set to None. A search for zeros would make each step wait for the device."""
+        """Take the last pass back if its gradients are None. A test for zeros would make each step wait for the GPU."""
         if self.last is LastPass.USED or not self._delivered:
             return
         if all(self._tensors[p].grad is None for p in self._delivered):
             self._take_back()
 
     def end_iteration(self) -> None:
-        """A pass that was taken back doesn't advance the delay: the step has used its mean, and not the due result."""
+        """Advance the delay, unless the last pass was taken back: the step has then not used the delayed mean."""
         for bucket in self._delays if self.last is LastPass.DELIVERED else ():
             self._reducer.advance(bucket)
         if not self._has_dropped:
-            self._most_drops = DROPS_IN_A_ROW
+            self._drop_limit = DROPS_IN_A_ROW
         self.last, self._has_dropped = LastPass.USED, False
         self.residuals.end_iteration()
 
@@ -172,28 +174,28 @@ class OptimizerGradients:
         is_delivered = self.last is LastPass.DELIVERED
         zeroed = [p for p in self._delivered if (gradient := self._sources[p].grad) is None or not gradient.any()]
         due = self._results(is_due=True) if zeroed and is_delivered else {}
-        dropped = {p for p in zeroed if not is_delivered or not self._is_own_zero(p, due)}
+        dropped = {p for p in zeroed if not is_delivered or not self._is_delivered_zero(p, due)}
         if dropped and len(dropped) == len(self._delivered):
             if not self._has_scaler and not all(result.isfinite().all() for result in due.values()):
-                self.end_iteration()  # the loop has skipped the step because of the due result, and not of this pass
+                self.end_iteration()  # the loop has rejected the delayed mean, so the gradients of this pass stay
                 return
             dropped, self._is_dropped = set(self.parameters), True  # also the gradients that only other workers had
             if due:
                 self._count_drop()
         if is_delivered:
-            self._put_back([p for p in self._delayed if p not in dropped])
+            self._write_means([p for p in self._delayed if p not in dropped])
         self.residuals.undo(dropped)
         self.last = LastPass.TAKEN_BACK
 
-    def _is_own_zero(self, parameter: int, due: dict[int, torch.Tensor]) -> bool:
+    def _is_delivered_zero(self, parameter: int, due: dict[int, torch.Tensor]) -> bool:
         """Whether a gradient is zero because the delay has delivered zeros, and not because the loop has zeroed it."""
         gradient = self._tensors[parameter].grad
         if gradient is None or change_mark(gradient) != self._delivered[parameter] or parameter not in self._delayed:
             return False
-        return parameter not in due or not due[parameter].any()  # a change through `.data` leaves the mark as it is
+        return parameter not in due or not due[parameter].any()  # a change through `.data` keeps the version
 
-    def _put_back(self, parameters: Sequence[int]) -> None:
-        """Replace the delayed results in `.grad` by the means of the last pass."""
+    def _write_means(self, parameters: Sequence[int]) -> None:
+        """Replace the delayed means in `.grad` by the means of the last pass."""
         means = self._results(is_due=False) if parameters else {}
         for p in parameters:
             source = self._sources[p]
@@ -209,14 +211,11 @@ class OptimizerGradients:
         return {p: result for results in by_bucket for p, result in results.items()}
 
     def _count_drop(self) -> None:
-        """Discard a due result that the loop rejects again and again, as it would for a large norm.
-
-        The limit doubles, so that a loop that drops many passes in each iteration soon loses no more gradients.
-        """
+        """Count a dropped pass. Discard a delayed mean that the loop keeps rejecting, for example for its norm."""
         self.drops_in_a_row, self._has_dropped = self.drops_in_a_row + 1, True
-        if self.drops_in_a_row < self._most_drops:
+        if self.drops_in_a_row < self._drop_limit:
             return
-        self._most_drops *= 2
+        self._drop_limit *= 2  # so a loop that drops 10 passes in each iteration loses a mean only in the first one
         for bucket in self._delays:
             self._reducer.discard_due(bucket)
         if self._rank == 0:
@@ -227,7 +226,7 @@ class OptimizerGradients:
 
 
 class ResidualCopies:
-    """Restores the compression errors of the exchanges that run in backward().
+    """Restores the residuals of the exchanges that run in backward().
 
     A loop that has not dropped a pass lately has no copy to return to, so its residuals are cleared instead.
     """

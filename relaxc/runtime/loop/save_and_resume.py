@@ -111,7 +111,7 @@ class Save(FolderAccess):
         try:
             self._with_files(partial(self._write, name, state), self._gather)
         except RelaxError as error:
-            if self._membership is None or not self._has_written:  # only the member that can't write ends
+            if self._membership is None or not self._has_written:  # in a membership, only the failed writer raises
                 raise
             return self._not_finished(error.message)
         if self._failures.view_ended:
@@ -131,7 +131,7 @@ class Save(FolderAccess):
         from relaxc.runtime.state.distributed_checkpoint import write_part
 
         for other, stored in files.stored_checkpoints(self._folder).items():
-            if not stored.is_finished and other != name:  # an interrupted save may take the room of this save
+            if not stored.is_finished and other != name:  # its files may fill the space that this save needs
                 files.remove(stored.path)
         progress, place, schedule = self._attachment.progress, self._place, self._attachment.scheduled.schedule
         if place.workers != schedule.workers:
@@ -171,7 +171,7 @@ class Found(NamedTuple):
         return set().union(*self.readable)
 
     def source_of(self, rank: int) -> int:
-        """Return the saved rank whose state stands for saved rank `rank`: itself, unless its files are lost."""
+        """Return `rank` if its files can be read, and else the lowest saved rank whose files can be read."""
         return rank if rank in self.ranks else min(self.ranks)
 
     @property
@@ -221,7 +221,7 @@ class Resume(FolderAccess):
         return None
 
     def _examine(self, name: str, stored: StoredCheckpoint, workers: int) -> Found:
-        """Verify the files that this worker needs. If a worker lacks some of them, all verify all their files."""
+        """Verify the files that this worker needs. If any worker lacks files, each verifies all files that it has."""
         place, intact, damaged = self._place, list[int](), list[str]()
 
         def verify(ranks: Collection[int]) -> Found:
@@ -244,7 +244,7 @@ class Resume(FolderAccess):
         return verify(set(range(workers)) - needed)
 
     def _needed(self, rank: int, workers: int) -> set[int]:
-        """Return the ranks of the `workers` that saved whose states worker `rank` needs."""
+        """Return the saved ranks whose states worker `rank` needs. `workers` is the number of workers that saved."""
         if self._membership is not None:
             return {rank % max(workers, 1)}
         # The residuals of a hierarchy are divided anew if the nodes have another size.
@@ -254,7 +254,7 @@ class Resume(FolderAccess):
     def _is_usable(self, found: Found, is_finished: bool) -> bool:
         if not found.ranks or self._membership is not None:  # a handover completes the state of a member
             return bool(found.ranks)
-        # A worker's copies of the values of its neighbours would not fit a neighbour that has another state.
+        # With choco, rank 0 has a copy of rank 1's weights. The copy would be wrong if rank 1 got rank 2's state.
         has_copies = any(map(depends_on_neighbours, self._attachment.scheduled.manifest.bodies))
         return not found.stand_ins or (is_finished and not has_copies)
 

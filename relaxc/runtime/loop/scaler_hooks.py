@@ -48,7 +48,7 @@ class MethodWrapper:
 class ScalerHooks:
     """Calls `on_skip(index)` when the scaler skips the step of `optimizers[index]`.
 
-    A fused optimizer skips within its step. With `sees_all_skips` the scaler decides for such an optimizer, too.
+    A fused optimizer skips within its own step, which no hook sees. `sees_all_skips` makes the scaler skip it instead.
     """
 
     def __init__(

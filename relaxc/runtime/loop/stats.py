@@ -13,7 +13,7 @@ COUNTERS = (
 
 
 def carried_over(stats: dict[str, float | int], connection: Connection) -> dict[str, float | int]:
-    """Return the part of `stats` that the next view would lose. Only the reducer hands over its `iterations`."""
+    """Return the counters of `stats` that restart at 0 in the next view. The reducer's `iterations` don't restart."""
     names = (*COUNTERS, "staleness", *(("iterations",) if connection.programs else ()))
     return {name: stats[name] for name in names if name in stats}
 

@@ -16,9 +16,9 @@ from relaxc.runtime.execution.plan_programs import PlanPrograms
 
 
 class UnusedPass:
-    """Follows the last backward pass outside no_sync(), until any optimizer steps.
+    """Watches whether the loop drops the gradients of the last backward pass outside no_sync() before any step.
 
-    The step of another optimizer counts too: in a GAN, the pass of the generator is no iteration of the discriminator.
+    A step of another model counts too. In a GAN, the discriminator hasn't skipped a step when the generator steps.
     """
 
     def __init__(self, programs: PlanPrograms) -> None:
@@ -29,7 +29,7 @@ class UnusedPass:
         """A parameter that has got a gradient from the pass, and the version counter of this gradient."""
         self._hook: RemovableHandle | None = None
         self._dropped_late: list[bool] = []
-        """The answers of the hook. The hook holds only this list, since a reference to the plan would keep it alive."""
+        """Whether the hook found `.grad` cleared. The hook refers only to this list, so it keeps no plan alive."""
 
     def backward_done(self) -> None:
         self.forget()
@@ -65,7 +65,7 @@ class UnusedPass:
         return any(self._dropped_late) and self._weights_are_unchanged()
 
     def _weights_are_unchanged(self) -> bool:
-        """A loop that has changed the weights, as SAM does, has used the gradients. The next pass refuses this."""
+        """Whether the loop has not used the gradients to change weights, as SAM does. Such a change raises RX0620."""
         return not any(each.changed_since_backward for each in self._programs)
 
 

@@ -127,8 +127,12 @@ def carry_saved(saved: SavedPart, scheduled: ScheduledPlan, connection: Connecti
 def _drop_rounds(state: CarriedState, scheduled: ScheduledPlan, in_flight: Collection[int]) -> CarriedState:
     """Undo the start of the rounds that were in flight in the bodies with the numbers `in_flight`.
 
-    `relax updates` with a delay sends `start - weight` and sets `start = weight`. When `start` returns to the result,
-    the next round sends all that the result lacks. Other states that the start has changed can't be restored.
+    A state that starts as the weights is reset to the result. Any other state that the start has changed can't be
+    restored, and sets `has_lost_a_round`. For example, in `relax updates` with a delay:
+
+        Rank 0 has the result 10, `start` 10 and `weight` 7. It sends `start - weight` = 3, and sets `start` to 7.
+        Rank 1 leaves, so the round is dropped. Rank 0 resets `start` to 10.
+        Rank 0 trains on until `weight` is 5. Its next round sends 5, which includes the 3 that were dropped.
     """
     tensors, has_lost_a_round = dict(state.tensors), False
     for number in in_flight:
@@ -145,7 +149,7 @@ def _drop_rounds(state: CarriedState, scheduled: ScheduledPlan, in_flight: Colle
 
 
 def _with_rounds_in_flight(programs: OptimizerPrograms) -> Iterator[LockstepGroup]:
-    """An exchange leaves its queue at the start of the iteration that applies it, so the earlier queues count, too."""
+    """Yield the groups with an exchange in flight now, or before the current iteration took it from its queue."""
     for group, before in _before_iteration(programs):
         if any([*before.counters.queues.values(), *group.control.counts.queues.values()]):
             yield group
@@ -159,7 +163,7 @@ def _before_iteration(programs: OptimizerPrograms) -> Iterator[tuple[LockstepGro
 
 
 def states_changed_at_start(program: ProgramPlan) -> set[str]:
-    """The states that a program changes when it starts a mean or sum over all workers, and not only by the result."""
+    """Return the states that a program changes when it starts a mean or sum, before the mean or sum has arrived."""
     if any(transfer.exchange.topology is not None for transfer in program.transfers):
         return set()
     starting = (path for path in program.paths if program.starts_exchange(path))

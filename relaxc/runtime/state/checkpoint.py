@@ -4,13 +4,12 @@ The state is a flat dictionary. It has the entries of entries.py, whose residual
 
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
     own/weight/NAME         this worker's own weights, if the model holds the result
-    delayed/B/scales        by parameter, the loss scale of the delayed result B steps before the newest one; 0 if none
+    delayed/B/scales        each parameter's loss scale in delayed exchange B (0 is the newest), or 0 without a mean
     workers, iterations, delayed, machines, format
 
-Keys end in `/rankR`, except the five keys of the last line.
-
-A state can be loaded by another number of workers. They then share replicated values, and get the mean of local ones.
-The mean of the residuals is preserved, since error feedback has yet to add it to later results.
+Keys end in `/rankR`, except the five keys of the last line. If another number of workers loads the state, each gets
+the replicated values, and the mean of each local value. The mean of the residuals is preserved, since error feedback
+has yet to add it to later results.
 """
 
 from __future__ import annotations
@@ -121,7 +120,7 @@ class Checkpoint:
         self._programs.resume_async()
 
     def _own_weights(self, saved: SavedState, result: BucketResult) -> torch.Tensor | None:
-        """The own weights of a bucket, or None if the model that was saved with the state had these weights."""
+        """Return the saved own weights of a bucket, or None if the model held them, and not the result, at the save."""
         members = result.bucket.members
         if not any(key.startswith(f"{OWN}{members[0].name}/") for key in saved.state):
             return None

@@ -6,7 +6,7 @@
         finished                                        all workers have written their parts
 
 The parts of a sharded worker are named `worker-0-of-4-shard-1-of-2`. Older checkpoints are deleted only after the new
-checkpoint is finished. Paths are strings, since they may be URLs of fsspec. No folder is renamed, since buckets can't.
+checkpoint is finished. Paths are strings, since they may be URLs of fsspec. Nothing is renamed, as S3 can't rename.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ def mark_finished(checkpoint: str) -> None:
 
 
 def remove_older(folder: str, name: str, keep: int | None) -> None:
-    """Delete the finished checkpoints before `name`, so that `keep` iterations are left. None keeps all iterations."""
+    """Delete the finished checkpoints before `name`, so that `keep` checkpoints are left. None keeps all."""
     finished = [other for other, each in stored_checkpoints(folder).items() if each.is_finished and other != name]
     older = [other for other in reversed(finished) if iteration_of(other) < iteration_of(name)]
     replaced = [other for other in finished if iteration_of(other) == iteration_of(name)]
@@ -157,7 +157,7 @@ def remove_older(folder: str, name: str, keep: int | None) -> None:
 def remove(path: str) -> None:
     """Delete a folder as far as possible. Other processes may delete the same files meanwhile."""
     with suppress(OSError):
-        _file_system(path).rm_file(f"{path}/{FINISHED}")  # so that the next save deletes the rest
+        _file_system(path).rm_file(f"{path}/{FINISHED}")  # first, so that the next save deletes any files that stay
     if "://" not in path:
         shutil.rmtree(path, ignore_errors=True)  # fsspec would stop at the first file that is gone
     else:
@@ -194,7 +194,7 @@ def _write(file: str, text: str) -> None:
     if "://" not in file:
         _flush(Path(file))
         for folder in Path(file).parents[:3]:
-            with suppress(OSError):  # a mounted bucket can't flush folders
+            with suppress(OSError):  # a mounted object store can't flush folders
                 _flush(folder)
 
 

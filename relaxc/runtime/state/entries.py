@@ -113,7 +113,7 @@ def _read(connection: Connection, bucket: BoundBucket, temporary: Version, param
     (operand, version), flat = temporary, bucket.memory.of(*temporary)
     if not _is_in_flight(connection, bucket, temporary):
         return flat.tensor.new_zeros(flat.numels[parameter])
-    if bucket.bucket.holds_gradients:  # a checkpoint numbers the copies as if each pass had been followed by a step
+    if bucket.bucket.holds_gradients:  # a checkpoint numbers the copies by passes, but the reducer by steps
         age = (connection.reducer.iterations - version) % bucket.program.transfers[0].copies
         result, elements = connection.reducer.results(bucket.number, age).get(parameter), flat.numels[parameter]
         return flat.tensor.new_zeros(elements) if result is None else result.as_strided((elements,), (1,))
