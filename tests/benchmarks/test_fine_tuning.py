@@ -36,7 +36,7 @@ def save_tiny_model(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_example_reports_the_loss_of_the_saved_model_although_the_workers_differ(
+def test_the_example_reports_the_loss_of_the_saved_model_and_gets_no_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transformers = pytest.importorskip("transformers")
@@ -47,7 +47,7 @@ def test_the_example_reports_the_loss_of_the_saved_model_although_the_workers_di
     output = output_of(
         start("-m", "relaxc", "run", "--spec=late_updates", "--", sys.executable, "-c", LAUNCHER, *script)
     )
-    assert "the workers have different weights" in output and "such as its RelaxTrainer" in output, output
+    assert output.count("relaxc: ") == output.count("relaxc: attached") == 1, output
     losses = {step.number: step.loss for step in steps_in(output.splitlines()) if step.loss is not None}
     assert list(losses) == [0, 4, 8, 10] and losses[10] < losses[0] - 0.5, output
 

@@ -14,8 +14,7 @@ from ports import free_port
 from worker_processes import Worker, WorkerProcesses
 
 pytestmark = pytest.mark.slow
-PERIODS = {"coded": 1, "updates": 4, "exact": 1, "late": 1, "momentum": 1, "choco": 0}
-"""By spec, after how many iterations the weights are the same on all replicas. 0: they may always differ."""
+SPECS = ("coded", "updates", "exact", "late", "momentum", "choco")
 
 
 class Run(member_runs.Run):
@@ -55,7 +54,7 @@ def run(processes: WorkerProcesses) -> Run:
     return Run(processes)
 
 
-@pytest.mark.parametrize(("spec", "shard"), [(spec, 1 - n % 2) for n, spec in enumerate(PERIODS)])
+@pytest.mark.parametrize(("spec", "shard"), [(spec, 1 - n % 2) for n, spec in enumerate(SPECS)])
 def test_a_replica_with_a_killed_rank_is_lost_and_comes_back(run: Run, spec: str, shard: int) -> None:
     run.job["spec"] = spec
     healthy, faulty = run.start(), run.start({shard: "is killed"}, may_end=True)
@@ -68,9 +67,9 @@ def test_a_replica_with_a_killed_rank_is_lost_and_comes_back(run: Run, spec: str
     run.end(healthy, again)
     assert again[0].event("attached")["iteration"] > 12
     assert equal_steps([healthy, again], "rate") == 8
-    if PERIODS[spec]:
-        assert equal_steps([healthy, again], "weights") == 8 // PERIODS[spec]
-    if PERIODS[spec] == 1:
+    if spec != "choco":
+        assert equal_steps([healthy, again], "weights") == 8
+    if spec not in ("choco", "updates"):
         assert equal_steps([healthy, again], "moments") == 8
     samples = [sample for worker in healthy + again for sample in worker.events("step")[-1]["samples"]]
     assert len(samples) == len(set(samples)) == 12
@@ -98,7 +97,7 @@ def test_a_round_that_completes_on_some_shards(run: Run, shard: int) -> None:
     run.arm()
     run.until(lambda: last_step(second[0])["left_out"] > before)
     run.end(first, second)
-    assert equal_steps([first, second], "weights") == 2
+    assert equal_steps([first, second], "weights") == 8
 
 
 def test_a_replica_with_a_stopped_rank_is_excluded_and_joins_again(run: Run) -> None:

@@ -28,7 +28,7 @@ def loop_checks(
     if not programs or not has_peers:
         return
     if scheduled.manifest.exchanges_seldom:
-        yield BlockingCalls(workers)
+        yield BlockingCalls(workers, programs)
     for number, of_optimizer in enumerate(programs.by_optimizer_number):
         groups = of_optimizer.lockstep_groups if of_optimizer is not None else ()
         buckets = [bucket for group in groups for bucket in group.buckets]
