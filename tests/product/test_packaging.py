@@ -153,7 +153,7 @@ for _ in range(40):
     optimizer.step()
     optimizer.zero_grad()
     losses.append(loss.item())
-assert type(model).__module__.startswith("relaxc.") and losses[-1] < losses[0] / 100, losses
+assert model.is_attached and losses[-1] < losses[0] / 100, losses
 print(f"weights {model.module.weight.sum().item()!r};", flush=True)
 dist.destroy_process_group()
 """
