@@ -241,7 +241,7 @@ class OptimizerPrograms:
         return has_pass and self._current_versions() != self._backward_versions
 
     def allow_changes(self) -> None:
-        """Accept changed weights at the next pass, since an optimizer has stepped. A GAN may then clamp its critic."""
+        """Let the loop change the weights before the next backward pass, as it does to clamp a GAN's critic."""
         self._backward_versions = []
 
     def count_backward(self) -> None:

@@ -103,6 +103,8 @@ class PlanPrograms:
         self.hide_result()
         for programs in self.per_optimizer if whole else ():
             programs.result.note_forward()
+            if not programs.changed_since_backward:
+                programs.allow_changes()  # the forward itself may change weights, as an Embedding with max_norm does
         if self.waits is None or not (whole and self.waits.forward_started()):
             self.start()
 

@@ -19,8 +19,8 @@ from relaxc.runtime.model.plain_tensors import change_mark
 NOTICEABLE_STEPS = 4
 NOTICEABLE_SHARE = 0.05
 """A result is old if it lacks more than NOTICEABLE_STEPS steps, and more than this share of all steps."""
-SAMPLE = 64
-"""This many weights are compared to find out whether the script has swapped other weights in."""
+SAMPLE = 16
+"""This many elements of this many parameters show whether the script has swapped other weights in."""
 
 
 class BucketResult:
@@ -35,7 +35,7 @@ class BucketResult:
 
     def show(self) -> None:
         if self.own is None:
-            weights = self.flat_weights()
+            weights = self._flat_weights()
             self.own = torch.cat([weight.to(self.bucket.device) for weight in weights])
             torch._foreach_copy_(weights, torch.split(self.value(), self.sizes))
 
@@ -47,7 +47,7 @@ class BucketResult:
         """
         if self.own is None:
             return
-        weights = self.flat_weights()
+        weights = self._flat_weights()
         changes = [weight.to(self.own.device) for weight in weights]  # the weights' own memory, unless offloaded
         torch._foreach_sub_(changes, torch.split(self.value(), self.sizes))
         for name in self.plan.copies:
@@ -70,7 +70,7 @@ class BucketResult:
             parts = zip(self.bucket.members, self.weights, torch.split(self.value(), self.sizes), strict=True)
             yield from ((p.number, part.as_strided(weight.shape, weight.stride())) for p, weight, part in parts)
 
-    def flat_weights(self) -> list[torch.Tensor]:
+    def _flat_weights(self) -> list[torch.Tensor]:
         return [weight.data.as_strided((size,), (1,)) for weight, size in zip(self.weights, self.sizes, strict=True)]
 
 
@@ -86,7 +86,9 @@ class Result:
         self._ages = dict.fromkeys(plans, 0)
         """By lockstep group, the steps since its result last changed."""
         self._has_exchanged = False
-        self._sources = [each.bucket.sources[each.bucket.members[0].number] for each in self.buckets]
+        sources = [each.bucket.sources[p.number] for each in self.buckets for p in each.bucket.members]
+        self._sources = sources[:: len(sources) // SAMPLE + 1]
+        """Parameters from all parts of the model, since a single one may be unused or frozen."""
         self._at_forward: tuple[list[object], torch.Tensor] | None = None
         """The marks of the gradients of `_sources`, and a sample of the weights, at the last training forward."""
 
@@ -116,7 +118,8 @@ class Result:
         self.is_due = has_run_backward and torch.equal(sample, self._sample())
 
     def _sample(self) -> torch.Tensor:
-        return self.buckets[0].flat_weights()[0][:SAMPLE].clone()
+        weights = [source.local.data for source in self._sources]
+        return torch.cat([w.as_strided((min(w.numel(), SAMPLE),), (max(w.numel() // SAMPLE, 1),)) for w in weights])
 
     def hide(self, keep_leads: bool = False) -> None:
         self.is_due = False

@@ -189,6 +189,8 @@ class Iteration:
         if training:
             self._unused_pass.watch_next_pass()
             self.begin()
+        elif whole and not self._model.training:
+            self._allow_changes()  # an evaluation between two passes of one step may swap a running average in and out
         if torch.is_grad_enabled() and self._reducer.enabled:
             self.join.pre_forward()
         # The weights may change here. In the middle of a forward, FSDP still needs its gathered weights.
@@ -458,12 +460,14 @@ class Iteration:
         """Before other weights are loaded into a module."""
         if not self.paused:
             self._loads.before_load(module)
+            self._allow_changes()
 
     def settle_loads(self, in_backward: bool = False) -> None:
         """Start the plan anew if the script has loaded other weights."""
         if self._loads.settle(in_backward):
             self._unused_pass.forget()
             self.passes.forget()
+            self._loads.warn_if_frequent(self._progress.iterations)
 
     def state_loaded(self, state: Mapping[str, Any]) -> None:
         """Called when the plan has loaded `state` from a checkpoint."""

@@ -7,9 +7,13 @@ from collections import Counter
 import torch
 from torch import nn
 
+from relaxc.log import advise
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import checksum
 from relaxc.runtime.state.entries import entries, release_unused
+
+FREQUENT_LOADS, FREQUENT_STEPS = 4, 12
+"""This many loads within this many steps discard a large part of the training."""
 
 
 class Loads:
@@ -25,6 +29,8 @@ class Loads:
         self._votes_on_loads = not (scheduled.manifest.shows_one_model or has_membership)
         self._calls = Counter[int]()
         """By the id of a module, the number of its `load_state_dict` calls since the last training pass."""
+        self._recent: list[int] = []
+        """The iterations in which the plan has lately started anew."""
         self._has_states = not is_new
         """Whether the plan's states were loaded. Weights that are loaded before or after them cause no new start."""
         self._is_first = is_new
@@ -83,6 +89,15 @@ class Loads:
             self._programs.accept_weights()
         self.forget(self._has_states)
         return is_loaded
+
+    def warn_if_frequent(self, iteration: int) -> None:
+        """Count a load. With a load after each step, no delayed exchange would ever arrive."""
+        self._recent = [*(earlier for earlier in self._recent if iteration - earlier < FREQUENT_STEPS), iteration]
+        if self._programs and len(self._recent) >= FREQUENT_LOADS:
+            advise(
+                "the script loads other weights every few steps, and each load discards the updates that are not yet "
+                "exchanged. Change the parameters in place instead of calling load_state_dict, or use quickstart"
+            )
 
     @torch.no_grad()
     def _start_anew(self, in_backward: bool) -> None:

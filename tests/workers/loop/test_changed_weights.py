@@ -237,6 +237,21 @@ def test_weights_that_change_between_two_passes(pool: Pool) -> None:
     pool.run(perturbed, 2)
 
 
+def renormalized(rank: int, _workers: int) -> None:
+    model = nn.Embedding(4, 3, max_norm=0.5)
+    relaxed, optimizer = attached(LATE, model)
+    for _ in range(3):
+        optimizer.zero_grad()
+        for row in (rank, rank + 2):
+            model(torch.tensor([row])).sum().backward()
+        optimizer.step()
+    relaxed.detach()
+
+
+def test_a_forward_may_change_weights_between_two_passes(pool: Pool) -> None:
+    pool.run(renormalized, 2)
+
+
 def laid_out_anew(rank: int, workers: int) -> None:
     model = nn.Sequential(nn.Conv2d(3, 8, 3), nn.Flatten())
     _relaxed, optimizer = attached(BEGUN, model, lr=0.0)

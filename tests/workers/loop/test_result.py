@@ -102,6 +102,58 @@ def test_the_result_returns_after_a_pass_that_no_step_follows(pool: Pool, family
     pool.run(pass_without_a_step, 2, family)
 
 
+def swapped_between_passes(rank: int, _workers: int, family: str, loads: bool) -> None:
+    """An epoch ends within an accumulation. The last parameter is unused, so its running average equals it."""
+
+    def write(model: nn.Module, values: list[torch.Tensor]) -> None:
+        if loads:
+            model.load_state_dict(dict(zip(dict(model.named_parameters()), values, strict=True)))
+        for parameter, value in () if loads else zip(model.parameters(), values, strict=True):
+            parameter.copy_(value)
+
+    found = []
+    for swaps in (True, False):
+        model = loops.mlp()
+        model[4].unused = nn.Parameter(torch.zeros(3))
+        average = loops.weights(model)
+        _, optimizer, relaxed = attached(family, model)
+        for t in range(4):
+            loops.step(model, optimizer, rank, t)
+        loops.backward(model, rank, 4)
+        with torch.no_grad():
+            if swaps:
+                current = loops.weights(model)
+                write(model, average)
+                if not loads:
+                    loops.loss(model.eval(), loops.batch(0, 0))
+                loops.same(loops.weights(model), average)
+                write(model.train(), current)
+        loops.backward(model, rank, 5)
+        optimizer.step()
+        found.append(loops.own_weights(model))
+        relaxed.detach()
+    loops.same(*found)
+
+
+@pytest.mark.parametrize("loads", [False, True])
+@pytest.mark.parametrize("family", ["delayed", "updates"])
+def test_a_swap_between_two_passes_of_one_step_changes_nothing(pool: Pool, family: str, loads: bool) -> None:
+    pool.run(swapped_between_passes, 2, family, loads)
+
+
+def loaded_in_each_step(rank: int, _workers: int) -> None:
+    model, optimizer, relaxed = attached("delayed")
+    with warned("loads other weights every few steps"):
+        for t in range(6):
+            loops.step(model, optimizer, rank, t)
+            model.load_state_dict({name: value * 0.99 for name, value in model.state_dict().items()})
+    relaxed.detach()
+
+
+def test_a_load_after_each_step_warns(pool: Pool) -> None:
+    pool.run(loaded_in_each_step, 2)
+
+
 def without_lead(rank: int, _workers: int) -> None:
     model = nn.Linear(1, 1, bias=False)
     nn.init.zeros_(model.weight)
