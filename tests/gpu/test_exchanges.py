@@ -78,6 +78,7 @@ def typed(rank: int, workers: int, dtype: str, device: str) -> bytes:
         optimizer.zero_grad()
         fixed_gradients.backward(model, rank, iteration)
         made += b"".join(p.grad.cpu().view(torch.uint8).numpy().tobytes() for p in model.values())
+        optimizer.step()
     relaxed.detach()
     return made
 
@@ -88,7 +89,7 @@ def over_nccl(rank: int, workers: int, spec: str) -> tuple[list[bytes], gpu.Coun
         return train(rank, workers, spec, str(device), SHAPES), counts
 
 
-@pytest.mark.parametrize("name", ["ring, stochastic, late", "dct", "dense"])
+@pytest.mark.parametrize("name", ["stochastic, late", "dct", "dense"])
 def test_over_nccl(name: str, pool: Pool) -> None:
     """Routes and codecs that no spec of the library has. A sum of more than two floats has no fixed order."""
     workers = 2 if name == "dense" else 3

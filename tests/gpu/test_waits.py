@@ -51,9 +51,26 @@ def drop_a_result(rank: int, workers: int, wait: Wait | None) -> set[int]:
     return reached
 
 
+def load_an_earlier_state(rank: int, _workers: int, wait: Wait | None) -> set[int]:
+    """The load writes the buffers of a delayed exchange whose result nobody has read."""
+    device = gpu.use_device(rank)
+    model, data = loops.mlp().to(device), tuple(part.to(device) for part in loops.batch(rank, 0))
+    relaxed = loops.attach(gpu.FAMILIES["delayed"], model)
+    with removed(wait) as reached:
+        for _ in range(3):
+            state = relaxed.state_dict()
+            loops.loss(model, data).backward()
+            loops.idle_step(relaxed)
+        relaxed.load_state_dict(state)
+        relaxed.detach()
+    torch.cuda.synchronize()
+    return reached
+
+
 Run = tuple[Callable[..., set[int]], int, *tuple[Any, ...]]
 RUNS: list[Run] = [
     *((train, 1, gpu.FAMILIES[family], {}) for family in ("compressed", "delayed")),
+    (load_an_earlier_state, 1),
     (train, 2, gpu.FAMILIES["compressed"], {"offload": True}),
     *((train, 2, gpu.FAMILIES[family], {}) for family in ("delayed", "diloco", "gossip", "asynchronous")),
     (train, 2, gpu.FAMILIES["delayed"], {"transport": "nccl"}),

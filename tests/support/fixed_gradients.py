@@ -15,7 +15,7 @@ SPECS = {
     "choco": "relax with choco { compress = topk(10%), gamma = 0.3 }",
     "one_bit_adam": "relax with one_bit_adam { warmup = 2 }",
     "topk": "relax gradients { compress = topk(5%) }",
-    "ring, stochastic, late": "relax gradients { compress = minmax(4, block = 96, rounding = stochastic), "
+    "stochastic, late": "relax gradients { compress = minmax(4, block = 96, rounding = stochastic), "
     "feedback = worker, delay = 1, compensate = none }",
     "dct": "relax gradients { compress = dct(8, 5) }",
     "modulo": "relax weights { compress = modulo(8bit) }",
