@@ -79,7 +79,7 @@ def test_another_number_of_workers(pool: Pool, tmp_path: Path, family: str, has_
     (*_, expected), _ = lives(pool, 2, family, str(tmp_path), has_membership and free_port())
     for _, first, weights in lives(pool, 3, family, str(tmp_path), has_membership and free_port()):
         assert first == SAVED
-        loops.close(weights, expected, 0.1)
+        loops.close(weights, expected, 0.2 if family == "gossip" else 0.1)  # gossip leaves the workers apart
 
 
 def fused_life(rank: int, _workers: int, folder: str) -> list[torch.Tensor]:

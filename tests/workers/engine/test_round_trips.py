@@ -61,7 +61,7 @@ def messages(rank: int, workers: int, layers: int, spec: str) -> dict[str, int]:
 def test_more_tensors_take_no_more_messages(pool: Pool, spec: str) -> None:
     few, many = (pool.run(messages, 2, layers, spec) for layers in (5, 150))
     assert few == many
-    assert few[0]["attach"] <= 2
+    assert few[0]["attach"] <= 3  # the comparison, the checksums of the tensors, and the tensors that differ
     assert few[0]["state"] == 0
 
 
