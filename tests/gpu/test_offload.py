@@ -24,6 +24,8 @@ from torch.distributed.device_mesh import init_device_mesh
 import relaxc
 from relaxc.cli.probe import codec_plan
 from relaxc.probe import codecs
+from relaxc.runtime.comm import averaging
+from relaxc.runtime.comm.averaging import checksums
 from relaxc.runtime.loop.drift import make_sketch
 
 SHAPES = {"a": (9, 37), "b": (1,), "images": (4, 3, 2, 2), "empty": (0,), "sometimes": (130,)}
@@ -219,7 +221,7 @@ def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
         torch.manual_seed(3)
         model = sharded.shard(sharded.Net(width=15).to(device), mesh["shard"])
         optimizer, plan = loops.sgd(model), relaxc.compile(spec, model=model)
-        # Checksums are left out: they take a BLOCK for each tensor, which is as much as a copy of this small model.
+        # A checksum on the GPU takes a BLOCK for each tensor, which is as much as a copy of this small model.
         relaxed = plan.attach(model, optimizer, group=mesh["replicate"], offload=offload, check_every=0)
         for iteration in range(5):
             optimizer.zero_grad()
@@ -228,7 +230,7 @@ def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
             if offload and iteration == 2:
                 assert all(value.is_cpu for value in relaxed.state_dict().values() if isinstance(value, torch.Tensor))
                 relaxed.save(folder)
-                with patch("relaxc.runtime.loop.loads.checksum", return_value=0):
+                with patch.object(averaging, "checksums", lambda tensors: checksums([t.cpu() for t in tensors])):
                     assert peak_of(partial(relaxed.resume, folder)) <= torch.cuda.memory_allocated() + 4 * BLOCK
         relaxed.detach()
         weights.append(sharded.full_weights(model))
