@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from pool import Pool
+from waiting import until, while_waiting
 
 import relaxc
 
@@ -47,11 +48,16 @@ def ranges(rank: int, workers: int) -> None:
     relaxed = loops.attach(loops.CODED, model)
     loops.backward(model, rank, 0)
     loops.idle_step(relaxed)
+    store = torch.distributed.distributed_c10d._get_default_store()
+    if rank == 0:
+        while_waiting(relaxed, lambda: store.set("rank 0 waits", ""))
+    else:
+        until(lambda: store.check(["rank 0 waits"]))
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
         loops.backward(model, rank, 1)
     names = {event.key for event in profile.key_averages()}
     assert {f"relaxc::{what}/bucket0" for what in ("encode", "reduce", "decode", "send", "receive")} <= names, names
-    assert "relaxc::wait" in names
+    assert "relaxc::wait" in names or rank != 0
     relaxed.detach()
 
 
