@@ -16,7 +16,7 @@ from kernel_inputs import WORKERS, KernelInputs, drawn, run_on_cpu, same
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.manifest import LaunchPlan
 
-ROOM = 96 << 20
+ROOM = 128 << 20
 """Bytes on the device for one call. The largest calls need them for the scratch memory of 64 thread blocks."""
 UNWRITTEN = 0xAB
 LIBRARY = frozenset({"exp", "log", "log2", "power"})

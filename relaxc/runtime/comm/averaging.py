@@ -115,7 +115,8 @@ def checksums(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     single flipped bit changes it, and it also depends on the order of the elements.
     """
     plain = [(number, part) for number, tensor in enumerate(tensors) for part in plain_parts(tensor) if part.numel()]
-    size = min(part_elements(t for _, t in plain), max((t.numel() for _, t in plain), default=0))
+    longest = max((t.numel() for _, t in plain), default=0)
+    size = min(part_elements(t for _, t in plain) // 2, longest)  # the tensors may include states beside the weights
     totals, counts = [0] * len(tensors), [0] * len(tensors)
     for device in dict.fromkeys(t.device for _, t in plain):
         powers = torch.full((size,), BASE, dtype=torch.int64, device=device).cumprod_(0)

@@ -67,7 +67,8 @@ class TransferCache:
         """By bucket and transfer, and then by peers and version."""
         self._encoded: dict[Key, tuple[BoundTransfer, int]] = {}
         """The transfers whose result stays encoded, with the iteration or round that their random numbers depend on."""
-        self._retired: dict[int, tuple[torch.Tensor, native.PersistentExchange | None]] = {}
+        self._retired: dict[int, tuple[torch.Tensor, native.PersistentExchange | None, bool]] = {}
+        """By id, a retired tensor, its last job, and whether the result of this synchronous job was applied."""
         """The tensors that are no longer needed, by `id`. Each is released as soon as its job has ended."""
         self._jobs: OrderedDict[Hashable, native.PersistentExchange] = OrderedDict()
         self._active: dict[Key, tuple[native.PersistentExchange | None, BoundTransfer]] = {}
@@ -202,20 +203,27 @@ class TransferCache:
         """
         key, storage = (bucket.number, number, version), self._storage(bucket, number, version)
         is_encoded = self.is_encoded(bucket, number, version)
+        is_async = bucket.program.transfers[number].asynchronous
+        is_applied = not (in_flight or is_async)
         if not in_flight:
             self._encoded.pop(key, None)
-        if not in_flight or not (is_encoded or bucket.program.transfers[number].asynchronous):
-            self._retire(storage.flat_tensors, storage.last_job)
+        if not in_flight or not (is_encoded or is_async):
+            self._retire(storage.flat_tensors, storage.last_job, is_applied)
         if not in_flight or is_encoded:
             buffers = bucket.memory.exchange_buffers[number][version : version + 1]
-            self._retire([flat.tensor for flat in buffers], self._active.get(key, (None,))[0])
+            self._retire([flat.tensor for flat in buffers], self._active.get(key, (None,))[0], is_applied)
 
-    def _retire(self, tensors: Sequence[torch.Tensor], job: native.PersistentExchange | None) -> None:
-        self._retired.update((id(t), (t, job)) for t in tensors if t.numel() and on_demand.is_allocated(t))
+    def _retire(self, tensors: Sequence[torch.Tensor], job: native.PersistentExchange | None, is_applied: bool) -> None:
+        self._retired.update((id(t), (t, job, is_applied)) for t in tensors if t.numel() and on_demand.is_allocated(t))
 
-    def release_retired(self) -> None:
-        """Release the retired tensors whose jobs have ended, without waiting for the other jobs."""
-        for key, (tensor, job) in list(self._retired.items()):
+    def release_retired(self, wait_for_applied: bool = False) -> None:
+        """Release the retired tensors whose jobs have ended.
+
+        A job ends shortly after its result has arrived. With `wait_for_applied`, this method waits for such jobs.
+        """
+        for key, (tensor, job, is_applied) in list(self._retired.items()):
+            if job is not None and is_applied and wait_for_applied:
+                self._engine.wait_reusable(job)
             if job is None or self._engine.is_done(job):
                 on_demand.release(tensor)
                 del self._retired[key]

@@ -155,7 +155,8 @@ class PlanPrograms:
         if len(self._stepped) == len(self.per_optimizer):
             self._stepped.clear()
         # With offload, showing the result copies all weights in both directions, so only `complete` shows it.
-        if all(result.bucket.offloaded is None for result in self.result_buckets):
+        if self.result_buckets and all(result.bucket.offloaded is None for result in self.result_buckets):
+            self.transfers.release_retired(wait_for_applied=True)  # the copy of the own weights takes this memory
             self._show_due_results()
 
     @property
