@@ -3,6 +3,8 @@ plan."""
 
 from __future__ import annotations
 
+import gc
+
 import fixed_gradients
 import gpu
 import numpy as np
@@ -101,8 +103,9 @@ def test_over_nccl(name: str, pool: Pool) -> None:
 
 
 def test_memory_is_checked_before_the_model_is_changed() -> None:
-    model = torch.nn.Linear(3000, 3000, device="cuda")
+    gc.collect()
     torch.cuda.empty_cache()  # the check counts the memory that earlier tests have left in the cache as free
+    model = torch.nn.Linear(3000, 3000, device="cuda")
     free, _ = torch.cuda.mem_get_info()
     filled = torch.empty(free - (8 << 20), dtype=torch.uint8, device="cuda")
     try:
