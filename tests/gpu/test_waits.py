@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from pool import Pool
 from wait_removal import Wait, count_in_source_of_runtime, removed, waits_of_python, waits_of_runtime
+from waiting import until
 
 from relaxc.build import native
 from relaxc.build.runtime_library import build_runtime
@@ -36,7 +37,7 @@ def train(rank: int, _workers: int, spec: str, options: dict[str, Any], wait: Wa
     return reached
 
 
-def drop_a_result(rank: int, workers: int, wait: Wait | None) -> set[int]:
+def drop_a_result(rank: int, workers: int, polls: bool, wait: Wait | None) -> set[int]:
     """A buffer is written again, and nobody has waited for the result of its exchange."""
     values = torch.ones(4, device=gpu.use_device(rank))
     library = native.DeviceLibrary(None, values.device, b"", [])
@@ -44,7 +45,10 @@ def drop_a_result(rank: int, workers: int, wait: Wait | None) -> set[int]:
     exchange = engine.make_exchange([native.Piece(0, sums=[values])])
     with removed(wait) as reached:
         engine.start(exchange, 0)
-        engine.wait_reusable(exchange)
+        if polls:
+            until(lambda: engine.is_done(exchange))
+        else:
+            engine.wait_reusable(exchange)
         values.zero_()
     engine.stop()
     torch.cuda.synchronize()
@@ -74,7 +78,7 @@ RUNS: list[Run] = [
     (train, 2, gpu.FAMILIES["compressed"], {"offload": True}),
     *((train, 2, gpu.FAMILIES[family], {}) for family in ("delayed", "diloco", "gossip", "asynchronous")),
     (train, 2, gpu.FAMILIES["delayed"], {"transport": "nccl"}),
-    (drop_a_result, 2),
+    *((drop_a_result, 2, polls) for polls in (False, True)),
 ]
 """The arguments of `pool.run`. One worker sends nothing through the host, so no wait of the host hides a race."""
 
