@@ -95,14 +95,11 @@ class PlanPrograms:
         """
         self.transfers.release_retired()
         if not training:
-            if whole:
-                self.expect_reader()
             self.complete()
             return
         self._sees_forwards = True
         self.hide_result()
         for programs in self.per_optimizer if whole else ():
-            programs.result.note_forward()
             if not programs.changed_since_backward:
                 programs.allow_changes()  # the forward itself may change weights, as an Embedding with max_norm does
         if self.waits is None or not (whole and self.waits.forward_started()):
@@ -186,12 +183,6 @@ class PlanPrograms:
         for programs in self.per_optimizer:
             programs.result.is_due = True
         self._show_due_results()
-
-    def expect_reader(self) -> None:
-        """Let `complete` show the result to an evaluation or a state_dict(), also if a pass has followed the step."""
-        for programs in self.per_optimizer:
-            if programs.iterations and not programs.has_work(Stage.START):  # else a kernel may be reading the weights
-                programs.result.expect_reader()
 
     def hide_result(self) -> None:
         for programs in self.per_optimizer:

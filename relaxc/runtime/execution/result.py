@@ -14,13 +14,10 @@ from relaxc.kinds import OperationKind, ResultPlan
 from relaxc.manifest import BodyPlan, Operand
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
-from relaxc.runtime.model.plain_tensors import change_mark
 
 NOTICEABLE_STEPS = 4
 NOTICEABLE_SHARE = 0.05
 """A result is old if it lacks more than NOTICEABLE_STEPS steps, and more than this share of all steps."""
-SAMPLE = 16
-"""This many elements of this many parameters show whether the script has swapped other weights in."""
 
 
 class BucketResult:
@@ -86,11 +83,6 @@ class Result:
         self._ages = dict.fromkeys(plans, 0)
         """By lockstep group, the steps since its result last changed."""
         self._has_exchanged = False
-        sources = [each.bucket.sources[p.number] for each in self.buckets for p in each.bucket.members]
-        self._sources = sources[:: len(sources) // SAMPLE + 1]
-        """Parameters from all parts of the model, since a single one may be unused or frozen."""
-        self._at_forward: tuple[list[object], torch.Tensor] | None = None
-        """The marks of the gradients of `_sources`, and a sample of the weights, at the last training forward."""
 
     def __bool__(self) -> bool:
         return bool(self.buckets)
@@ -98,28 +90,6 @@ class Result:
     def show_if_due(self) -> None:
         for bucket in self.buckets if self.is_due else ():
             bucket.show()
-
-    def note_forward(self) -> None:
-        """Prepare `expect_reader`. Called in a training forward, after `hide`."""
-        if self.buckets:
-            self._at_forward = [change_mark(source.parameter.grad) for source in self._sources], self._sample()
-
-    def expect_reader(self) -> None:
-        """Make the result due after a backward pass that no step has followed, as for the critic of a GAN.
-
-        The own weights stay if the backward pass is still to come, or if the script has swapped other weights in.
-        """
-        if self.is_due or self._at_forward is None:
-            return
-        marks, sample = self._at_forward
-        pairs = zip(self._sources, marks, strict=True)
-        new_gradients = (source.grad for source, mark in pairs if change_mark(source.parameter.grad) != mark)
-        has_run_backward = any(gradient is not None and bool(gradient.any()) for gradient in new_gradients)
-        self.is_due = has_run_backward and torch.equal(sample, self._sample())
-
-    def _sample(self) -> torch.Tensor:
-        weights = [source.local.data for source in self._sources]
-        return torch.cat([w.as_strided((min(w.numel(), SAMPLE),), (max(w.numel() // SAMPLE, 1),)) for w in weights])
 
     def hide(self, keep_leads: bool = False) -> None:
         self.is_due = False

@@ -423,8 +423,6 @@ class Iteration:
 
     def before_state_dict(self, _module: nn.Module) -> None:
         self.finish_skipped_step()
-        if not self.paused:
-            self._programs.expect_reader()
         self.complete_deferred()
         if not self.paused:
             self.warn_of_old_result()
