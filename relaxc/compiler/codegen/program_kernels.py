@@ -35,6 +35,9 @@ from relaxc.protocol.message_layout import Field
 
 BLOCK = 512
 """Elements of a block in a kernel without a codec. The results don't depend on it."""
+OPEN_AVERAGE = Apply("where", (Apply("==", (Read("workers"), Constant(2.0))), Constant(0.5), Constant(1.0)))
+"""The factor of a mean with an open route, whose kernel adds the messages that it gets. On the route `gather` it gets
+the messages of two workers. On the route `all` it gets one message, which already holds the mean."""
 
 
 @dataclass
@@ -259,7 +262,10 @@ class _KernelBuilder:
         if not self.receives_many():
             return decoded(self.builder, self.codec, lambda: self.reference(self.builder))
         total = add("total")
-        return add("mul", total, add("average")) if self.exchange.kind == ExchangeKind.MEAN else total
+        if self.exchange.kind != ExchangeKind.MEAN:
+            return total
+        average = self.expressions.value(OPEN_AVERAGE) if self.exchange.has_open_route else add("average")
+        return add("mul", total, average)
 
     def own_coded(self) -> int:
         """The decoded value of this worker's own message, which is among the messages that it receives."""
@@ -268,7 +274,8 @@ class _KernelBuilder:
         return decoded(self.builder, self.codec, lambda: self.reference(self.builder))
 
     def receives_many(self) -> bool:
-        return self.transfer is not None and gathers(self.exchange.kind, self.transfer.pre_encoded, self.exchange.route)
+        exchange, is_encoded = self.exchange, self.transfer is not None and self.transfer.pre_encoded
+        return exchange.has_open_route or gathers(exchange.kind, is_encoded, exchange.route)
 
     def reference(self, builder: Builder) -> int:
         """The decode reference: the value that this worker has encoded."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from relaxc.compiler.ir.program import (
     EXACT,
@@ -154,8 +154,6 @@ class Expressions:
         """The current scope. Statements enters and leaves scopes."""
         self.messages: set[str] = set()
         """The lets that are encoded messages."""
-        self.open_routes: set[int] = set()
-        """The encoding ids of the exchanges that may take either of the routes `all` and `gather`."""
         self.constants: dict[str, Constant] = {}
         """The lets whose values are constants."""
         self.delayed: list[DelayedValue] = []
@@ -293,9 +291,8 @@ class Expressions:
         if codec is None and (kind in NEIGHBOURLY or route != DEFAULT_ROUTE):
             codec = EXACT
         exchange = Exchange(kind, value, codec, feedback, route, topology, self.encoding_ids.next(), self.span_of(e))
-        if route == DEFAULT_ROUTE and codec is not None and not self.needs_owners(knobs, codec):
-            self.open_routes.add(exchange.encoding_id)
-        return exchange
+        is_open = route == DEFAULT_ROUTE and codec is not None and not self.needs_owners(knobs, codec)
+        return replace(exchange, has_open_route=is_open)
 
     def needs_owners(self, knobs: Mapping[str, tree.Expression], codec: Codec) -> bool:
         """Whether the route `all` is written, or the feedback or the codec refers to the owners of chunks."""

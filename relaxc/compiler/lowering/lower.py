@@ -5,23 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from relaxc.compiler.analysis.summary import is_mean_of_gradient
-from relaxc.compiler.ir.program import (
-    ASYNC,
-    After,
-    Assign,
-    Body,
-    Every,
-    Exchange,
-    Let,
-    PhaseBlock,
-    Program,
-    Selector,
-    State,
-    Statement,
-    expressions,
-    reads,
-)
+from relaxc.compiler.ir.program import Assign, Body, Program, Selector, State
 from relaxc.compiler.ir.shapes import infer_types
 from relaxc.compiler.lowering.default_gamma import with_automatic_numbers
 from relaxc.compiler.lowering.expressions import Codecs, EncodingIds, Expressions
@@ -56,31 +40,10 @@ def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector
     lowered = Statements(expressions).block(use.definition.body)
     result = next((s for s in lowered if isinstance(s, Assign) and s.name == RESULT), None)
     statements = with_leading_mean(tuple(s for s in lowered if s is not result))
-    statements = _with_open_routes(statements, expressions.open_routes)
     selector = None if use.selector is None else lower_selector(use.selector)
     is_own = use.definition.span.source is use.span.source
     title = name_span(use.definition, "algorithm") if is_own else None
     return with_state_shapes(Body(selector, states, statements, use.span, title, result))
-
-
-def _with_open_routes(statements: tuple[Statement, ...], ids: set[int], is_body: bool = True) -> tuple[Statement, ...]:
-    """Give an open route to each exchange in `ids` that is delayed or is the gradient exchange.
-
-    Other exchanges need a fixed route, since the fused kernel that decodes their result is generated for one route.
-    """
-    afters = [s for s in statements if isinstance(s, After) and s.delay != ASYNC]
-    delayed = {name for after in afters for e in expressions(after.body) for name in reads(e)}
-
-    def opened(position: int, s: Statement) -> Statement:
-        if isinstance(s, Every | PhaseBlock):
-            return replace(s, body=_with_open_routes(s.body, ids, is_body=False))
-        if not (isinstance(s, Let | Assign) and isinstance(s.value, Exchange) and s.value.encoding_id in ids):
-            return s
-        is_gradient = is_body and position == 0 and s.name == "grad" and is_mean_of_gradient(s.value)
-        is_open = s.name in delayed if isinstance(s, Let) else is_gradient
-        return replace(s, value=replace(s.value, has_open_route=is_open))
-
-    return tuple(opened(position, s) for position, s in enumerate(statements))
 
 
 def _states(use: Use, expressions: Expressions) -> Iterator[State]:

@@ -73,7 +73,7 @@ def _transfer(use: ExchangeUse) -> Transfer:
         message = "a codec with states can't have several of its exchanges in flight"
         help = "let the exchanges be further apart than their delay, or write a number in place of `auto`"
         raise spec_error("RX0368", message, exchange.span, help)
-    buffers_result = uses_buffers or use.delayed or reference_has_residual or exchange.has_open_route
+    buffers_result = uses_buffers or use.delayed or reference_has_residual
     return Transfer(
         exchange,
         pre_encoded=use.message is not None,

@@ -27,12 +27,25 @@ def trained(rank: int, _workers: int, spec: str, state: dict[str, Any] | None = 
     return {key: value.tolist() if isinstance(value, torch.Tensor) else value for key, value in values.items()}
 
 
-@pytest.mark.parametrize(
-    "spec", [AUTO, pytest.param("relax updates { every = 2, delay = 1, compress = 4bit }", marks=pytest.mark.slow)]
-)
-def test_two_workers_have_the_bits_of_gather(pool: Pool, spec: str) -> None:
-    auto, gather = (pool.run(trained, 2, text)[0] for text in (spec, spec.replace(" }", ", route = gather }")))
+PROGRAMS = {
+    "updates": "relax updates { every = 2, compress = 4bit, route = auto }",
+    "late updates": "relax updates { every = 2, delay = 1, compress = 4bit, route = auto }",
+    "sum in an expression": "algorithm a { step  weight = sum(weight, compress = bf16, route = auto) / workers }\nrelax with a",
+}
+
+
+def test_two_workers_exchange_gradients_with_the_bits_of_gather(pool: Pool) -> None:
+    auto, gather = (pool.run(trained, 2, text)[0] for text in (AUTO, AUTO.replace(" }", ", route = gather }")))
     assert auto["0.weight"] == gather["0.weight"] and not any(key.startswith("owner/") for key in auto)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_program_has_the_bits_of_gather_on_two_workers_and_of_all_on_three(pool: Pool, name: str) -> None:
+    spec = PROGRAMS[name]
+    for workers, route in ((2, "gather"), (3, "all")):
+        auto, fixed = (pool.run(trained, workers, text)[0] for text in (spec, spec.replace("auto", route)))
+        assert auto["0.weight"] == fixed["0.weight"] and auto.keys() == fixed.keys()
 
 
 def unsent(states: list[dict[str, Any]]) -> float:

@@ -77,6 +77,7 @@ def shared_and_alone(rank: int, workers: int, spec: str, hosts: str, width: int 
         pytest.param(loops.EVERYTHING, "aabbcc", marks=slow), pytest.param("powersgd", "aabb", marks=slow),
         pytest.param(FAMILIES["gossip"], "aabbcc", marks=slow), pytest.param("topk", "aabbcc", marks=slow),
         pytest.param("relax weights { topology = random_pairs }", "aabc", marks=slow),
+        pytest.param("relax updates { every = 2, compress = 4bit, route = auto }", "aabb", marks=slow),
     ],
 )  # fmt: skip
 def test_a_host_has_the_bits_and_the_bytes_of_one_worker(pool: Pool, spec: str, hosts: str) -> None:
