@@ -96,11 +96,11 @@ class ActionKind(StrEnum):
     TO_DEVICE = auto()
     """Copies `buffer` back to the device, if messages go through the memory of the host."""
     READ_SUM = auto()
-    """Copies the uncompressed values of a small sum to `buffer`, which is on the host."""
+    """Copies the uncompressed values of a direct sum to `buffer`, which is on the host."""
     ADD = auto()
     """Adds the uncompressed `inputs` on the host, and writes the result to `buffer`."""
     WRITE_SUM = auto()
-    """Copies the result of a small sum back from `buffer`."""
+    """Copies the result of a direct sum back from `buffer`."""
     CHECK = auto()
     """Runs a decode check, and expects the blocks that fail from `peer`."""
     RESEND = auto()

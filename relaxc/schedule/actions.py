@@ -139,16 +139,18 @@ def used_parameters_piece(parameters: int, workers: int, rank: int, tag: int, bu
     return Piece(bucket, (parameters,) * workers, (sends, receives), places, parameters, tag)
 
 
-SMALL_SUM_TAGS = 2
+DIRECT_SUM_TAGS = 2
 
 
-def small_sum_piece(elements: int, item_bytes: int, workers: int, rank: int, tag: int, bucket: int) -> Piece:
+def direct_sum_piece(elements: int, item_bytes: int, workers: int, rank: int, tag: int, bucket: int) -> Piece:
     """Return a piece that sums uncompressed values like the route `all`, and so waits for the latency only twice.
 
     With 3 workers and 6 elements, rank 1 receives elements 2 and 3 from ranks 0 and 2, adds them to its own in rank
     order, and sends the sums back. The values are added on the CPU. Buffer w is the chunk of rank w, and buffer
     `workers` has all chunks. The further buffers receive the contributions to this worker's chunk.
     """
+    if workers == 2 and elements:
+        return _sum_of_two(elements * item_bytes, rank, tag, bucket)
     borders = [elements * worker // workers * item_bytes for worker in range(workers + 1)]
     sizes = [borders[worker + 1] - borders[worker] for worker in range(workers)]
     owners = [peer for peer in other_ranks(rank, workers) if sizes[peer]]
@@ -165,6 +167,19 @@ def small_sum_piece(elements: int, item_bytes: int, workers: int, rank: int, tag
     places = tuple((Area.HOST, offset) for offset in (*borders[:-1], 0, *accumulate(whole[:-1])))
     phases = (read, *scatter), tuple(reduce), (*gather, write)
     return Piece(bucket, (*sizes, *whole), phases, places, borders[-1], tag)
+
+
+def _sum_of_two(size: int, rank: int, tag: int, bucket: int) -> Piece:
+    """Return a direct sum on the route `gather`, which waits for the latency once. Buffer w has the values of rank w.
+
+    The sum replaces the peer's values, since the own values may still be in flight. It is written in a phase of its
+    own, so that the leader of a host can forward it first (hosts.py).
+    """
+    peer = 1 - rank
+    send = Action(ActionKind.READ_SUM, buffer=rank), Action(ActionKind.SEND, buffer=rank, peer=peer, tag=tag)
+    receive = Action(ActionKind.RECEIVE, buffer=peer, peer=peer, tag=tag)
+    add, write = Action(ActionKind.ADD, inputs=(0, 1), buffer=peer), Action(ActionKind.WRITE_SUM, buffer=peer)
+    return Piece(bucket, (size, size), (send, (receive, add), (write,)), ((Area.HOST, 0), (Area.HOST, size)), size, tag)
 
 
 _Key = tuple[int, Message]

@@ -145,7 +145,7 @@ def _follower_memory(piece: Piece, results: Sequence[int], schedule: TransferSch
     The leader's messages may arrive at any time, so they share no memory with the encoded messages.
     """
     encoded = [a.buffer for a in piece.phases[0]] or [c.buffers[0] for c in schedule.encodes if c.piece == number]
-    if not encoded:  # a small sum
+    if not encoded:  # a direct sum
         return piece
     sizes = [*(size * (b in results) for b, size in enumerate(piece.buffers)), piece.buffers[encoded[0]]]
     areas = [Area.DECODED if schedule.decodes else Area.TRANSIENT] * len(piece.buffers)

@@ -14,12 +14,9 @@ from relaxc.manifest import ExchangePlan, TransferPlan
 from relaxc.protocol.collectives.routes import DEFAULT_ROUTE, kernels_of, replaced_kernels
 from relaxc.protocol.low_rank import factors_of
 from relaxc.protocol.parameters import ITEM_BYTES, Parameter
-from relaxc.schedule.actions import SMALL_SUM_TAGS, Action, Chunks, Piece, bind, small_sum_piece
+from relaxc.schedule.actions import DIRECT_SUM_TAGS, Action, Chunks, Piece, bind, direct_sum_piece
 from relaxc.schedule.pieces import Chunk
 from relaxc.schedule.routes import is_gathered, phases_of, pieces_of
-
-SMALL_SUM = 1 << 20
-"""Below this many bytes, an all-reduce around a ring spends more time on latency than on sending."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +37,7 @@ class TransferSchedule:
     encodes: tuple[MessageCall, ...]
     decodes: tuple[MessageCall, ...]
     dense_bytes: int
-    """The bytes of the all-reduce of an uncompressed exchange, which has no pieces. A small sum has pieces instead."""
+    """The bytes of the all-reduce of an uncompressed exchange, which has no pieces. A direct sum has pieces instead."""
     sent_bytes: int
     """The bytes that leave this worker each time. An all-reduce sends 2 (n - 1) / n of its buffer."""
     next_tag: int
@@ -54,7 +51,7 @@ def schedule_transfer(
     """Schedule the exchange of a bucket with the parameters `members`, which have the same dtype.
 
     For an exchange with neighbours, `targets` are the ranks to send to and `sources` the ranks to receive from. They
-    may include this rank. With `avoids_rings`, an uncompressed exchange below SMALL_SUM becomes a small sum.
+    may include this rank. With `avoids_rings`, an uncompressed exchange is a direct sum and not an all-reduce.
     """
     exchange = transfer.exchange
     members = members_of(transfer, members)
@@ -63,13 +60,13 @@ def schedule_transfer(
         sums = [sum(each) for each in zip(*(dense_elements(exchange, p) for p in members), strict=True)]
         size = item_bytes * sum(sums)
         sent = 2 * (workers - 1) * size // workers
-        if not (avoids_rings and workers > 1 and 0 < size < SMALL_SUM * len(sums)):
+        if not (avoids_rings and workers > 1 and size > 0):
             return TransferSchedule((), (), (), size, sent, first_tag)
-        small = [
-            small_sum_piece(elements, item_bytes, workers, rank, first_tag + i * SMALL_SUM_TAGS, bucket)
+        direct = [
+            direct_sum_piece(elements, item_bytes, workers, rank, first_tag + i * DIRECT_SUM_TAGS, bucket)
             for i, elements in enumerate(sums)
         ]
-        return TransferSchedule(tuple(small), (), (), 0, sent, first_tag + len(small) * SMALL_SUM_TAGS)
+        return TransferSchedule(tuple(direct), (), (), 0, sent, first_tag + len(direct) * DIRECT_SUM_TAGS)
     layout, real_bytes = exchange.codec.layout, members[0].real_bytes
     phases, tags = phases_of(exchange, workers, rank, targets, sources)
     kernels = kernels_of(

@@ -159,7 +159,7 @@ def launches_after_backward(rank: int, _workers: int) -> int:
     return launches
 
 
-def test_a_small_sum_of_hosts_is_launched_before_the_loop_goes_on(pool: Pool) -> None:
+def test_a_direct_sum_of_hosts_is_launched_before_the_loop_goes_on(pool: Pool) -> None:
     gpu.needs_devices(3)
     assert pool.run(launches_after_backward, 3) == [0] * 3
 

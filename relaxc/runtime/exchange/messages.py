@@ -107,8 +107,9 @@ def runtime_piece(
 
 
 def piece_without_kernels(piece: Piece, sums: Sequence[torch.Tensor] = ()) -> native.Piece:
-    """Make the runtime's Piece of a piece without kernels: the flags of used parameters, or a small sum of `sums`."""
-    memory = torch.zeros(piece.areas[Area.HOST], dtype=torch.uint8, device=HOST)
+    """Make the runtime's Piece of a piece without kernels: the flags of used parameters, or a direct sum of `sums`."""
+    allocate = torch.empty if sums else torch.zeros  # NCCL never writes the buffers of a sum, so they take no memory
+    memory = allocate(piece.areas[Area.HOST], dtype=torch.uint8, device=HOST)
     phases = [[_action(action) for action in phase] for phase in piece.phases]
     return native.Piece(piece.bucket, buffers_of(piece, {Area.HOST: memory}), phases, sums, bytes=piece.size)
 

@@ -58,10 +58,14 @@ def all_reduces(spec: str, parameters: list[Parameter]) -> list[int]:
 
 
 @pytest.mark.parametrize("spec", ["quickstart", "powersgd"])
-def test_small_uncompressed_buckets_do_not_go_around_a_ring(spec: str) -> None:
-    assert all_reduces(spec, GPT2) == []
+def test_a_plan_that_compresses_sends_nothing_around_a_ring(spec: str) -> None:
+    assert all_reduces(spec, GPT2) == all_reduces(spec, [Parameter(0, "vector", (1 << 20,), "f32")]) == []
 
 
-def test_large_buckets_and_exact_specs_keep_the_all_reduce() -> None:
-    assert all_reduces("quickstart", [Parameter(0, "vector", (1 << 18,), "f32")]) == [1 << 20]
+def test_two_workers_wait_for_the_link_once() -> None:
+    for piece in schedule_plan(manifest_of("quickstart"), GPT2, 2, 0).pieces:
+        assert sum(any(action.kind == ActionKind.RECEIVE for action in phase) for phase in piece.phases) == 1
+
+
+def test_a_plan_that_compresses_nothing_keeps_the_all_reduce() -> None:
     assert all_reduces("allreduce", [Parameter(0, "vector", (10,), "f32")]) == [40]

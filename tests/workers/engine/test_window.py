@@ -28,9 +28,11 @@ def attach(model: Any, spec: str, sizes: dict[str, int], latency: float) -> tupl
         return sized.attach(model, optimizer), optimizer
 
 
-def train(rank: int, workers: int, spec: str, sizes: dict[str, int], latency: float) -> list[bytes]:
+def train(
+    rank: int, workers: int, spec: str, sizes: dict[str, int], latency: float, shapes: dict[str, Any] = SHAPES
+) -> list[bytes]:
     """Return the trained weights. Only the last rank reports `latency`, and its backward is slow."""
-    is_last, model = rank == workers - 1, model_of(SHAPES)
+    is_last, model = rank == workers - 1, model_of(shapes)
     for parameter in model.values():
         parameter.register_hook(lambda _: time.sleep(0.02 * is_last))
     relaxed, optimizer = attach(model, spec, sizes, latency * is_last)
@@ -50,6 +52,16 @@ def test_buckets_pieces_and_the_window_change_no_bit(pool: Pool, spec: str) -> N
     weights = pool.run(train, 4, spec, {}, 0.0)
     for latency in (0.0, 2e-5, 0.025):
         assert pool.run(train, 4, spec, SMALL, latency) == weights
+
+
+def test_the_bits_of_uncompressed_vectors_do_not_depend_on_the_size_of_their_bucket(pool: Pool) -> None:
+    """The vectors have 1.2 MB together. They are in one bucket, or each in its own."""
+    shapes = {"a": (150_000,), "b": (150_000,), "matrix": (4, 4)}
+    together, apart = (
+        pool.run(train, 3, "quickstart", {"first_bucket_bytes": size, "bucket_bytes": size}, 0.0, shapes)
+        for size in (1 << 22, 1)
+    )
+    assert [one == other for one, other in zip(together[0], apart[0], strict=True)] == [True] * 3
 
 
 def send_without_an_answer(rank: int, _workers: int) -> None:
