@@ -467,6 +467,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     piece_bytes: int
     connections: int = 1
     """TCP connections between two workers, over which messages are spread. 0 in a prediction: the best number."""
+    bandwidth: float | None = None
+    """The bits per second of the link that the plan was compiled for, if any. The window is sized for this rate."""
     parameters: tuple[ParameterPlan, ...] | None = None
     """None if the plan was compiled without a model."""
     cautions: tuple[str, ...] = ()

@@ -202,7 +202,9 @@ def _write_plan(
         sources = replace(sources, manifest=fitted(sources.manifest, profile, *cluster).manifest)
         (folder / NETWORK).write_bytes(encode_network(cluster[0]))
     manifest = _compile(sources, targets, report, folder) if sources.kernels else sources.manifest
-    manifest = msgspec.structs.replace(manifest, cautions=cautions_of(checked.spec))
+    link = checked.spec.cluster if cluster is None else cluster[0].with_connections(connections)
+    bandwidth = None if link is None else link.bandwidth
+    manifest = msgspec.structs.replace(manifest, cautions=cautions_of(checked.spec), bandwidth=bandwidth)
     (folder / MANIFEST).write_bytes(encode(manifest))
     (folder / PLAN_SPEC).write_text(text)
     (folder / "program.relax").write_text(sources.program)

@@ -21,7 +21,7 @@ from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
 from benchmarks.support.training import DDP, NO_EXCHANGE
 from benchmarks.support.workers import on_workers
-from relaxc.schedule import pieces
+from relaxc.schedule.pieces import DEFAULT_BANDWIDTH
 
 SCALE = 64
 ROUNDS = 3
@@ -53,6 +53,7 @@ def scaled_plan(spec: str, scale: int) -> relaxc.Plan:
     """Compile a spec. A spec has no setting for the sizes of buckets and messages, so the manifest is changed."""
     plan = relaxc.compile(spec)
     sizes = {name: size // scale for name, size in msgspec.structs.asdict(plan.manifest).items() if "_bytes" in name}
+    sizes["bandwidth"] = DEFAULT_BANDWIDTH / scale  # the window shrinks with the model
     return replace(plan, manifest=msgspec.structs.replace(plan.manifest, **sizes))
 
 
@@ -90,7 +91,6 @@ def time_steps(cluster: Cluster, methods: Mapping[str, Method]) -> Row:
 
 
 def _in_turns(cluster: Cluster, methods: Mapping[str, Method]) -> Row:
-    pieces.HIGHEST_RATE /= SCALE  # the window of this forked worker shrinks with the model
     steps = {}
     for name, method in methods.items():
         torch.manual_seed(0)

@@ -24,7 +24,7 @@ from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.session import AttachedPlan
-from relaxc.runtime.setup.arguments import AttachOptions, check_arguments
+from relaxc.runtime.setup.arguments import AttachOptions, bits_per_second, check_arguments
 from relaxc.runtime.setup.consistency import LowRankDeviceError, report_refusal
 from relaxc.runtime.setup.groups import join_workers
 from relaxc.runtime.setup.hosts import hosts_of
@@ -62,6 +62,7 @@ class Plan:
         timeout: timedelta | float | None = None, check_every: int = 100, membership: Membership | None = None,
         state: Sequence[Any] = (), gradient_as_bucket_view: bool = False, transport: str = "auto",
         offload: bool = False, sample: Any = None, overlap_forward: bool = False, worker_per: str = "auto",
+        bandwidth: str | float | None = None,
     ) -> AttachedPlan:  # fmt: skip
         """Exchange gradients and weights of `model` as the plan says, from the next iteration on.
 
@@ -101,6 +102,9 @@ class Plan:
                 their gradients exactly, and only one of them sends messages to other hosts. With "process", each
                 process is a worker, as it always is on a single machine. "auto" means "host", except that a spec
                 without any relaxation, such as `allreduce`, keeps the all-reduce and the bits of DDP.
+            bandwidth: The rate of the link, such as "100Gbps" or a number of bits per second. It sets how many bytes a
+                worker sends before it waits for an answer, and changes no result. Default: the rate that the plan was
+                compiled for, or else the speed of the network interface, or else 10 Gbit/s.
 
         Returns:
             The attached plan, for checkpoints, evaluation and statistics.
@@ -120,8 +124,9 @@ class Plan:
         optimizers = check_arguments(model, optimizer, scaler, check_every)
         training = TrainingObjects(model, optimizers, scaler, tuple(state))
         workers = process_group(group) if membership is None else membership.replica.own_group
+        rate = self.manifest.bandwidth if bandwidth is None else bits_per_second(bandwidth)
         options = AttachOptions(
-            workers, timeout, check_every, membership, gradient_as_bucket_view, transport, offload, worker_per
+            workers, timeout, check_every, membership, gradient_as_bucket_view, transport, offload, worker_per, rate
         )
         check_transport(transport, membership is not None)
         if group is not None and membership is not None:

@@ -15,9 +15,8 @@ from relaxc.protocol.message_layout import Layout
 from relaxc.protocol.ownership import shares
 from relaxc.protocol.parameters import ITEM_BYTES, Parameter
 
-HIGHEST_RATE = 10e9 / 8
-"""The bytes per second for which the window is sized. Gloo's thread is hardly faster on any link. On a slower link TCP
-holds the bytes back, so the window needs no measured rate."""
+DEFAULT_BANDWIDTH = 10e9
+"""The bits per second for which the window is sized if nothing is known about the link."""
 SHARE_TO_SEND_APART = 1 / 32
 """A parameter of at least this share of a piece is sent separately in `cut_apart`, which saves a copy."""
 
@@ -35,12 +34,12 @@ Chunk = tuple[Range, ...]
 """The ranges of a piece that one rank owns."""
 
 
-def window_bytes(latency: float) -> int:
+def window_bytes(bandwidth: float, latency: float) -> int:
     """Return the bytes that a worker sends before it waits for an answer: the rate times the round trip.
 
-    `latency` is the one-way delay of the link in seconds. The window never changes a result.
+    `bandwidth` is in bits per second, and `latency` is the one-way delay in seconds. The window never changes a result.
     """
-    return int(HIGHEST_RATE * 2 * latency)
+    return int(bandwidth / 8 * 2 * latency)
 
 
 def pipeline_depth(window: int, sizes: Sequence[int]) -> int:

@@ -58,6 +58,11 @@ class Network:
     offload: LinearCost | None = None
     """A copy between a worker's device and its host, in one direction. None unless the workers offload."""
 
+    @property
+    def bandwidth(self) -> float | None:
+        """The bits per second between nodes. None if the rate is unlimited."""
+        return 8 / self.link.each if self.link.each > 0 else None
+
     def between(self, sender: int, receiver: int) -> LinearCost:
         if (sender, receiver) in self.pairs:
             return self.pairs[sender, receiver]

@@ -144,7 +144,7 @@ def _error(text: str, problem: str, help: str) -> ModelError:
 
 def describe_network(network: Network) -> str:
     """Describe a network as in `10 Gbit/s, 50 us, 16 workers, 4 per node`."""
-    bandwidth = format_rate(BITS / network.link.each) if network.link.each > 0 else "unlimited bandwidth"
+    bandwidth = format_rate(network.bandwidth) if network.bandwidth else "unlimited bandwidth"
     workers = f", {network.workers} workers" if network.workers else ""
     per_node = f", {network.per_machine} per node" if network.per_machine > 1 else ""
     loss = f", {100 * network.loss:g} % loss" if network.loss else ""

@@ -14,6 +14,7 @@ from relaxc.manifest import ExchangePlan
 from relaxc.planner.cost.links import SharedLinks, all_reduce_cost, ring_utilization, shared_links
 from relaxc.planner.cost.network import LinearCost, Network
 from relaxc.planner.predict.events import SAME_TIME, Compute, SimulatedEvent, Simulator, Thread
+from relaxc.schedule.pieces import DEFAULT_BANDWIDTH, window_bytes
 from relaxc.schedule.timeline import Activity
 
 
@@ -29,8 +30,9 @@ class _Messages:
 class Links:
     def __init__(self, simulator: Simulator, network: Network, workers: int, rank: int) -> None:
         self._simulator, self._network, self._workers, self._rank = simulator, network, workers, rank
-        self.latency = max((network.between(0, peer).fixed for peer in range(1, workers)), default=0.0)
-        """The highest latency from rank 0, in seconds. It estimates the latency to the store that attach measures."""
+        latency = max((network.between(0, peer).fixed for peer in range(1, workers)), default=0.0)
+        self.window = window_bytes(network.bandwidth or DEFAULT_BANDWIDTH, latency)
+        """The highest latency from rank 0 estimates the latency to the store, which attach measures."""
         self._shared: dict[int, SharedLinks] = {}
         self._messages: dict[Hashable, _Messages] = defaultdict(_Messages)
         self._out_free: dict[bool, float] = defaultdict(float)

@@ -14,7 +14,7 @@ from relaxc.planner.predict.events import Compute, SimulatedEvent, Simulator, Th
 from relaxc.planner.predict.kernel_costs import KernelCosts
 from relaxc.planner.predict.links import Links
 from relaxc.schedule.actions import Action, Piece
-from relaxc.schedule.pieces import pipeline_depth, window_bytes
+from relaxc.schedule.pieces import pipeline_depth
 from relaxc.schedule.transfers import TransferSchedule
 
 
@@ -96,7 +96,7 @@ class _Execution:
     def __init__(self, work: Work, simulator: Simulator, links: Links, costs: KernelCosts) -> None:
         self._work, self._simulator, self._links, self._costs = work, simulator, links, costs
         self._pieces = work.pieces
-        self._depth = pipeline_depth(window_bytes(links.latency), [p.piece.size if p.piece else 0 for p in work.pieces])
+        self._depth = pipeline_depth(links.window, [p.piece.size if p.piece else 0 for p in work.pieces])
         self._phase = [0] * len(self._pieces)
         """The next phase of each piece."""
         self._all_reduces: dict[int, SimulatedEvent] = {}

@@ -13,6 +13,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 GLOO_INTERFACE = "GLOO_SOCKET_IFNAME"
+INTERFACES = Path("/sys/class/net")
 REACH_EACH_OTHER = f"open all ports between the workers, or name another network interface in {GLOO_INTERFACE}"
 
 
@@ -43,10 +44,27 @@ def use_interface(host: str = "") -> None:
         os.environ[GLOO_INTERFACE] = chosen[0]
 
 
+def _gloo_interface() -> str:
+    return os.environ.get(GLOO_INTERFACE, "").split(",")[0]
+
+
+def interface_speed(default: float) -> float:
+    """Return the speed of Gloo's network interface in bits per second, or `default` if Linux reports none.
+
+    A tunnel or the interface of a container may report a speed far below its link's. So only an interface with a
+    device can lower the default.
+    """
+    folder = INTERFACES / _gloo_interface()
+    try:
+        speed = 1e6 * int((folder / "speed").read_text())
+    except (OSError, ValueError):
+        return default
+    return speed if speed > 0 and (folder / "device").exists() else max(speed, default)
+
+
 def listen_as_gloo() -> socket.socket:
     """Listen on the address that Gloo uses, so that all workers reach it."""
-    interface = os.environ.get(GLOO_INTERFACE, "").split(",")[0]
-    for host in (*interface_addresses(interface), socket.gethostname(), "127.0.0.1"):
+    for host in (*interface_addresses(_gloo_interface()), socket.gethostname(), "127.0.0.1"):
         try:
             family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
             return socket.create_server(address[:2], family=family, backlog=socket.SOMAXCONN)

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from relaxc import units
 from relaxc.errors import ExchangeError
 from relaxc.manifest import ModelTrace
 from relaxc.runtime.membership.membership import Membership
@@ -34,6 +35,8 @@ class AttachOptions:
     """Whether the user has asked for offload. `CheckedModel.offloads` says whether this worker offloads."""
     worker_per: str = "auto"
     """One of "auto", "host" or "process"."""
+    bandwidth: float | None = None
+    """The bits per second of the link, if the user or the plan gives them."""
     trace: ModelTrace | None = None
     overlaps_forward: bool = False
 
@@ -58,6 +61,14 @@ def check_arguments(model: Any, optimizer: Any, scaler: Any, check_every: Any) -
     if not isinstance(check_every, int) or check_every < 0:
         raise ExchangeError("RX0607", f"check_every = {check_every!r}", "give a number of iterations, or 0 for never")
     return optimizers
+
+
+def bits_per_second(bandwidth: str | float) -> float:
+    """Read the argument `bandwidth`. Raises ExchangeError (RX0607) if no link has such a rate."""
+    bits = units.rate(*units.measure(bandwidth) or (0.0, "")) if isinstance(bandwidth, str) else bandwidth
+    if not isinstance(bits, int | float) or units.wrong_rate(bits):
+        raise ExchangeError("RX0607", f"bandwidth = {bandwidth!r}", f"give {units.RATE_WANTED}, or bits per second")
+    return float(bits)
 
 
 def _unwrapped(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:

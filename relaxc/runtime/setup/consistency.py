@@ -16,6 +16,7 @@ from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
 from relaxc.runtime.comm.averaging import checksum, tensors_of
 from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
 from relaxc.runtime.comm.transport_choice import TransportChoice, Vote, choose_transport
+from relaxc.runtime.detection.interface import interface_speed
 from relaxc.runtime.membership.facts import Facts, difference, hash_of
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.optimizer_checks import optimizer_facts
@@ -23,6 +24,7 @@ from relaxc.runtime.setup.sharding import PASS_REPLICAS, part_facts
 from relaxc.runtime.setup.traces import compare_traces, trace_facts
 from relaxc.schedule.actions import Piece
 from relaxc.schedule.nodes import local_sizes_of
+from relaxc.schedule.pieces import DEFAULT_BANDWIDTH, window_bytes
 
 PART = "their part of a parameter"
 LOW_RANK_DEVICE = "the device of low-rank exchanges"
@@ -37,8 +39,8 @@ class Comparison(NamedTuple):
 
     models_are_equal: bool
     """Whether parameters and buffers are equal on all workers. Always true with a membership, which skips the check."""
-    max_latency: float
-    """The longest one-way delay between a worker and the store, in seconds."""
+    window: int
+    """The highest bandwidth of a worker times the longest round trip between a worker and the store, in bytes."""
     transport: TransportChoice
 
 
@@ -56,6 +58,7 @@ def compare_workers(
     messages = _message_sizes(scheduled.schedule.pieces)
     values = 0 if is_handed_over else int(checksum(tensors_of(checked.training.model)))
     answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
+    answer["bandwidth"] = options.bandwidth or interface_speed(DEFAULT_BANDWIDTH)
     answer["trace"] = trace_facts(scheduled.manifest)
     answers = _gather(groups, answer | messages | {"vote": vote})
     _raise_refusals(answers)
@@ -68,7 +71,8 @@ def compare_workers(
         sender, receiver = (ranks[worker] for worker in unequal)
         raise ExchangeError("RX0601", f"ranks {sender} and {receiver} differ in the sizes of their messages")
     transport = choose_transport([Vote(*a["vote"]) for a in answers])
-    return Comparison(all(a["values"] == values for a in answers), max(a["latency"] for a in answers), transport)
+    window = window_bytes(max(a["bandwidth"] for a in answers), max(a["latency"] for a in answers))
+    return Comparison(all(a["values"] == values for a in answers), window, transport)
 
 
 def report_refusal(groups: ProcessGroups, error: RelaxError) -> None:

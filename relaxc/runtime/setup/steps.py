@@ -45,7 +45,6 @@ from relaxc.runtime.setup.worker_counts import mixing_warnings, world_size_warni
 from relaxc.runtime.state.handover import Handover
 from relaxc.schedule.hosts import Placement
 from relaxc.schedule.nodes import manifest_with_local_size
-from relaxc.schedule.pieces import window_bytes
 from relaxc.schedule.plan_schedule import unused_bodies
 
 
@@ -108,8 +107,7 @@ def connect(
     """
     parameters, membership = checked.parameters, options.membership
     vote = transport_vote(checked, scheduled.manifest, options, groups)
-    models_are_equal, max_latency, transport = compare_workers(checked, scheduled, options, groups, vote)
-    window = window_bytes(max_latency)
+    models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups, vote)
     handover = None if start_handover is None else start_handover()
     if not models_are_equal:
         try:

@@ -41,8 +41,8 @@ def test_a_step_has_few_launches_copies_and_waits(spec: str, period: int, worker
 
 def test_a_round_trip_of_50_ms_holds_most_pieces() -> None:
     sizes = [piece.size for piece in schedule_plan(manifest_of("quickstart"), GPT2, 2, 0).pieces]
-    assert pipeline_depth(window_bytes(0.025), sizes) >= 0.8 * len(sizes)
-    assert pipeline_depth(window_bytes(0.0002), sizes) == 1
+    assert pipeline_depth(window_bytes(10e9, 0.025), sizes) >= 0.8 * len(sizes)
+    assert pipeline_depth(window_bytes(10e9, 0.0002), sizes) == 1
 
 
 @pytest.mark.parametrize(("workers", "shards"), [(8, 1), (256, 1), (32, 8)])
