@@ -156,6 +156,18 @@ def test_the_wrapper_gets_the_options_of_attach(
     }
 
 
+@pytest.mark.slow
+def test_with_overlap_forward_the_layers_wait_in_the_order_of_the_trace() -> None:
+    """Without the trace, all weights would be complete before the first layer, as they are without the option."""
+    command, found = [sys.executable, str(SCRIPTS / "launch.py"), str(SCRIPTS / "out_of_order.py"), "torch._dynamo"], []
+    for options in ([], ["--overlap-forward"]):
+        output = output_of(start("-m", "relaxc", "run", "--spec", "relax weights", *options, "--", *command))
+        found.append(sorted(re.findall(r"rank (\d) completed late: \[(.*?)\] weights: (\w+)", output)))
+    at_once, by_layer = found
+    assert [late for _, late, _ in at_once] == ["", ""]
+    assert by_layer == [(rank, "a c", weights) for rank, _, weights in at_once]
+
+
 def test_signals_reach_the_command_and_its_status_is_returned() -> None:
     process = start("-m", "relaxc", "run", "--spec", "allreduce", "--", "sh", "-c", "echo started; exec sleep 100")
     assert "started\n" in iter(process.stdout.readline, "")

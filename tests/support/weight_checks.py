@@ -1,39 +1,51 @@
-"""The checks that read all weights now and then."""
+"""A training run in which the checks that read all weights take turns, so that the cost of each can be counted."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from types import SimpleNamespace
+from contextlib import AbstractContextManager
 from typing import Any
 
+import loops
 import torch
+from families import FAMILIES
 from torch import nn
 
-from relaxc.runtime.comm.averaging import checksums
-from relaxc.runtime.loop.checks.finite_values import FiniteValues, has_nan
-from relaxc.runtime.loop.drift import make_sketch
+CHECK_EVERY = 26
+STEPS = {"finite weights": (16, 12), "checksums": (28, 16), "drift": (52, 28)}
+"""By check, a step in which it runs, and a step that differs only by the lack of this check.
+
+The spec exchanges in every 4th step. Its weights are checked in the steps 4, 16, 28, 40 and 52. The checksums follow in
+the first exchange from each multiple of CHECK_EVERY on, and the drift in the first exchange from step 50 on.
+"""
 
 
-def weights_of(tensors: int) -> list[torch.Tensor]:
-    """Return 1200 elements in so many tensors, in which three dtypes take turns."""
-    values = torch.randn(1200, generator=torch.Generator().manual_seed(0)).chunk(tensors)
-    return [
-        value.to((torch.float32, torch.bfloat16, torch.float16)[n % 3], copy=True) for n, value in enumerate(values)
-    ]
+class Weights(nn.ParameterList):
+    """Has 1200 elements in so many tensors, in which three dtypes take turns."""
+
+    def __init__(self, tensors: int) -> None:
+        values = torch.randn(1200, generator=torch.Generator().manual_seed(0)).chunk(tensors)
+        dtypes = (torch.float32, torch.bfloat16, torch.float16)
+        super().__init__(nn.Parameter(value.to(dtypes[n % 3], copy=True)) for n, value in enumerate(values))
+
+    def backward(self) -> None:
+        torch.autograd.backward(list(self), [torch.ones_like(weight) for weight in self])
 
 
-def finite_values(weights: list[torch.Tensor], states: list[torch.Tensor]) -> FiniteValues:
-    """Return the check for a model with these weights, whose optimizer has these states."""
-    training: Any = SimpleNamespace(model=nn.Module(), optimizers=[SimpleNamespace(state=dict(enumerate(states)))])
-    return FiniteValues(training, weights)
-
-
-CHECKS: dict[str, Callable[[list[torch.Tensor]], Callable[[], object]]] = {
-    "finite weights": lambda weights: finite_values(weights, []).weights_are_finite,
-    "finite states": lambda weights: finite_values(weights, weights).all_are_finite,
-    "NaN": lambda weights: partial(has_nan, weights),
-    "drift": lambda weights: partial(make_sketch, weights, 1),
-    "checksums": lambda weights: lambda: checksums(weights).tolist(),
-}
-"""By name, a function that takes the weights and returns the check."""
+def costs_of_checks(
+    model: Weights, counting: Callable[[], AbstractContextManager[Any]], *counters: str
+) -> dict[str, list[int]]:
+    """Train `model`, and return how much each check adds to the attributes `counters` of `counting()`."""
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, foreach=True)
+    relaxed, counts = loops.plan(FAMILIES["diloco"]).attach(model, optimizer, check_every=CHECK_EVERY), {}
+    for step in range(1, max(map(max, STEPS.values())) + 1):
+        model.backward()
+        with counting() as counts[step]:
+            optimizer.step()
+            relaxed.complete()
+        optimizer.zero_grad()
+    relaxed.detach()
+    return {
+        name: [getattr(counts[step], counter) - getattr(counts[without], counter) for counter in counters]
+        for name, (step, without) in STEPS.items()
+    }

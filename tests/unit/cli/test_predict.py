@@ -312,3 +312,8 @@ def test_the_options_that_explain_names_let_the_next_forward_pass_wait_by_module
     named = [argument for option in re.findall(r"`(.*?)`", promise) for argument in values[option]]
     assert status("compile", "local_sgd", *named, "-o", "plan") == 0
     assert weight_readers(decode((folder / "plan" / "manifest.json").read_bytes()))["2.weight"] == "2"
+
+
+def test_a_plan_keeps_the_bandwidth_of_its_network_for_the_window(folder: Path) -> None:
+    assert status("compile", "allreduce", *ON, "--network", "40Gbps, 1ms", "--workers", "2", "-o", "plan") == 0
+    assert decode((folder / "plan" / "manifest.json").read_bytes()).bandwidth == pytest.approx(40e9)
