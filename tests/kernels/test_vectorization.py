@@ -99,9 +99,7 @@ def test_the_kernels_of_dense_codecs(codec: str, processor: str, tmp_path: Path)
 @pytest.mark.parametrize("processor", PROCESSORS)
 @pytest.mark.parametrize("spec", RECOMMENDED)
 def test_the_kernels_of_recommended_specs(spec: str, processor: str, tmp_path: Path) -> None:
-    # A known gap: with AVX-512, g++ 12 leaves a loop scalar in the kernels that add messages of `2bit` in f64.
-    has_gap = (spec, processor) == ("late_updates", "x86-64-v4")
-    kernels = Kernels(tuple(dtype for dtype in DTYPES if not (has_gap and dtype == "f64")))
+    kernels = Kernels(DTYPES)
     for body in pipeline.to_paths(program_of((folder("specs") / f"{spec}.relax").read_text())).bodies:
         if body.gradient is not None:
             native_exchange(body.gradient.exchange, kernels)
