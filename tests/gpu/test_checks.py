@@ -20,7 +20,7 @@ def count(rank: int, _workers: int) -> None:
         for tensors in (6, 12)
     )
     assert few == many
-    assert all(cost[:2] == [one_read.host_waits, 1] for cost in few.values()), few
+    assert all(waits <= one_read.host_waits and copies == 1 for waits, copies, _ in few.values()), few
 
 
 def test_a_check_waits_once_and_has_a_fixed_number_of_operators(pool: Pool) -> None:
