@@ -16,26 +16,21 @@ if TYPE_CHECKING:
 
 def compile(
     spec: str | Path, *, model: nn.Module | None = None, sample: Any = None, settings: Mapping[str, Any] | None = None,
-    network: str | None = None, workers: int | None = None, shards: int = 1, target: str | None = None,
+    target: str | None = None,
 ) -> Plan:  # fmt: skip
     """Compile a spec into a plan.
 
-    With a `sample`, the model is traced and timed, and left unchanged. The buckets then follow its FX graph. If
-    `network` and `workers` are known too, the sizes of the buckets are optimized for them, and an exchange after the
-    step may overlap with the next forward pass.
+    With a `sample`, the model is traced and timed, and left unchanged. The buckets then follow its FX graph.
     Measured times differ between processes, and so do the plans: compile once with a sample, and `load` this plan on
     all workers.
 
     Args:
         spec: The name of a spec of the library such as "bytegrad", the path of a file, the text of a spec (a string
             with a space or a line end), or the folder of a plan. A plan is loaded as it is, unless `settings`,
-            `sample`, `network`, `workers` or `target` is given: then its spec is compiled again.
+            `sample` or `target` is given: then its spec is compiled again.
         model: The model to compile for. The plan then has kernels for this model's dtypes, and fits no other model.
         sample: An input of the model: a tensor, a tuple of positional arguments, or a mapping of named arguments.
         settings: Values that replace the defaults of the spec's params, by name.
-        network: The bandwidth and the latency, such as "1Gbps, 200us". Default: the spec's `cluster`.
-        workers: The number of workers to optimize for. Default: the number in the spec's `cluster`.
-        shards: The number of ranks that share one replica, if you will call `fully_shard` on the model later.
         target: The devices to compile kernels for: "cpu", "cuda" or "cpu,cuda". Default: "cpu". `attach` compiles any
             missing kernels, and knows the GPU and its driver then.
 
@@ -45,7 +40,7 @@ def compile(
     Raises:
         SpecError: The spec has mistakes.
         RelaxError: (RX0112) There is no spec of this name.
-        ModelError: (RX04) The model, the sample or the network doesn't fit.
+        ModelError: (RX04) The model or the sample doesn't fit.
         BuildError: (RX05) There is no working compiler.
         OSError: A file can't be read.
 
@@ -56,7 +51,7 @@ def compile(
     from relaxc.build.plan_directory import is_plan
     from relaxc.build.torch_flags import import_torch
 
-    if is_plan(spec) and not settings and all(option is None for option in (sample, network, workers, target)):
+    if is_plan(spec) and not settings and sample is None and target is None:
         return load(spec)
     import_torch()
     from relaxc import pipeline, plan_builder
@@ -68,10 +63,8 @@ def compile(
     source = pipeline.read_spec(spec)
     texts = {name: str(value) for name, value in (settings or {}).items()}
     targets = targets_of(target.replace(" ", "").split(",")) if target is not None else None
-    compiled = plan_builder.compile_plan(
-        source, texts, Path(source.name).name, model=model, sample=sample, network=network, workers=workers,
-        shards=shards, targets=targets,
-    )  # fmt: skip
+    name = Path(source.name).name
+    compiled = plan_builder.compile_plan(source, texts, name, model=model, sample=sample, targets=targets)
     if compiled.profile is not None:
         for line in describe(compiled.profile):
             on_stderr(line)

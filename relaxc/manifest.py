@@ -435,14 +435,6 @@ class ModelTrace(msgspec.Struct, frozen=True):
         return f"the buckets follow the FX graph of the model, which reads {len(self.weights)} weights"
 
 
-class FitPlan(msgspec.Struct, frozen=True):
-    """The size of buckets that planner/search/bucket_fit.py chose for `workers` workers over `network`."""
-
-    workers: int
-    network: str
-    bucket_bytes: int
-
-
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """All that a worker needs to know of a plan, besides the binaries.
 
@@ -466,15 +458,13 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     coded_bucket_bytes: int
     piece_bytes: int
     connections: int = 1
-    """TCP connections between two workers, over which messages are spread. 0 in a prediction: the best number."""
+    """TCP connections between two workers, over which messages are spread."""
     bandwidth: float | None = None
-    """The bits per second of the link that the plan was compiled for, if any. The window is sized for this rate."""
+    """The bits per second of the link in the spec's `cluster`, if any. The window is sized for this rate."""
     parameters: tuple[ParameterPlan, ...] | None = None
     """None if the plan was compiled without a model."""
     cautions: tuple[str, ...] = ()
     """Warnings that `attach` shows, about algorithms that need a long run or another setting."""
-    fit: FitPlan | None = None
-    """Set if the plan is optimized for a model, a network and a number of workers."""
     trace: ModelTrace | None = None
     """The order of the weights in buckets. Without a trace it is the reverse order of registration."""
     overlaps_forward: bool = False

@@ -102,7 +102,7 @@ def to_accepted(spec: Spec, workers: Sequence[int] = ()) -> CheckedProgram:
 
 def counts_of(spec: Spec) -> list[int]:
     """The number of workers in the spec's `cluster`. Empty if it has none."""
-    return [] if spec.cluster is None or spec.cluster.workers is None else [spec.cluster.workers]
+    return [] if spec.workers is None else [spec.workers]
 
 
 def to_program(spec: Spec) -> Program:

@@ -1,6 +1,6 @@
 """Rates, times and numbers of workers as people write them, such as `10Gbps`, `1.25GB/s` and `50us`.
 
-Specs, network files and command lines use the same limits, which are checked here.
+Specs and command lines use the same limits, which are checked here.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ LARGEST_LOSS = 0.5
 RATE_WANTED = "a rate such as 100Mbps, 10 Gbit/s or 1.25GB/s"
 LATENCY_WANTED = "a time such as 50us or 0.2ms"
 LOSS_WANTED = "a share of lost packets such as 0.02%"
-RATE_WANTED_IN_SPECS = "a rate such as 100Mbps or 10Gbps"
 
 
 def measure(text: str) -> tuple[float, str] | None:
@@ -68,19 +67,6 @@ def wrong_latency(time: float) -> str | None:
 def wrong_loss(share: float) -> str | None:
     """Why a link can't lose this share of its packets. None if it can."""
     return None if 0 <= share <= LARGEST_LOSS else "not between 0 and 50 %"
-
-
-def wrong_workers(count: float | None, per_machine: float) -> str | None:
-    """Why a cluster can't have `count` workers, `per_machine` of them on each node. None if it can.
-
-    `count` is None if the number of workers is not known yet.
-    """
-    for number, noun in ((count, "workers"), (per_machine, "workers of a node")):
-        if number is not None and (number != int(number) or not 1 <= number <= MAX_WORKERS):
-            return f"{number:g} is not a number of {noun}"
-    if count is not None and count % per_machine:
-        return f"{count:g} workers don't fill nodes of {per_machine:g}"
-    return None
 
 
 def format_rate(bits: float) -> str:

@@ -1,35 +1,28 @@
 """Compares predicted with measured steps of six specs, on two hosts that train a transformer with one core each.
 
-Each step is predicted twice: from the rate and the delay of the link, as with `relaxc tune --network 1Gbps`, and from
-the network that `relaxc probe` has measured.
-
-The profile of the model is scaled to a measured step without an exchange, because the speed of a shared machine varies
-by more than the error of a prediction.
+Each step is predicted as `relaxc run` predicts it: from the shapes of the parameters, the measured step without an
+exchange, and the rate and the delay of the link.
 """
 
 import os
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
 from torch import nn
 
-import relaxc
-from benchmarks.support.profiles import scaled_to
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import medians, rounded
 from benchmarks.support.training import NO_EXCHANGE, training_step
 from benchmarks.support.workers import on_workers
-from relaxc.cli.probe import codec_plan
 from relaxc.demo.events import Size
 from relaxc.demo.model import CharTransformer
 from relaxc.planner.cost.network_text import parse_network
-from relaxc.planner.predict.forecast import predict
-from relaxc.planner.profile.measure import profile_model
-from relaxc.probe.run import probe
+from relaxc.planner.ladder import Target, manifest_of, predict_rung
+from relaxc.planner.profile.profile import estimated_profile
+from relaxc.runtime.model.parameters import read_parameters
 
 RESULTS = Results.beside(__file__)
 HOSTS, NETWORKS = 2, ("200Mbps, 25ms", "1Gbps")
@@ -67,24 +60,18 @@ def pin_to_a_core() -> None:
     os.sched_setaffinity(0, {cores[dist.get_rank() % len(cores)]})
 
 
-def step_seconds(link: str, codecs: Path | None) -> Row:
+def predicted_seconds(link: str, computing: float) -> Row:
+    profile = estimated_profile(read_parameters(model_and_sample()[0]).parameters, computing)
+    target = Target(profile, parse_network(link), HOSTS, cores=1)
+    return {spec: rounded(predict_rung(spec, manifest_of(spec), target).step) for spec in SPECS}
+
+
+def step_seconds(link: str) -> Row:
     pin_to_a_core()
-    networks = {"from_link": parse_network(link), "from_probe": probe(codecs).network}
-    model, sample = model_and_sample()
-    traced = profile_model(model, (sample,), loss=lambda out: out.square().mean())
     measured = medians({spec: turn(spec) for spec in (NO_EXCHANGE, *SPECS)}, ROUNDS)
-    profile = scaled_to(traced, measured[NO_EXCHANGE])
-    plans = {spec: relaxc.compile(spec).manifest for spec in SPECS}
-    predicted = {
-        source: {
-            spec: rounded(predict(plan, profile, network, HOSTS, cores=1).iteration) for spec, plan in plans.items()
-        }
-        for source, network in networks.items()
-    }
-    return {"measured": measured, **predicted}
+    return {"measured": measured, "predicted": predicted_seconds(link, measured[NO_EXCHANGE])}
 
 
 def measure() -> None:
     for link in NETWORKS:
-        worker = partial(step_seconds, link, codec_plan())
-        RESULTS.measure(partial(on_workers, worker, HOSTS, link), network=link)
+        RESULTS.measure(partial(on_workers, partial(step_seconds, link), HOSTS, link), network=link)

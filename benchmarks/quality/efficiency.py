@@ -7,9 +7,11 @@ from itertools import pairwise
 from benchmarks.quality.results import spec_of
 from benchmarks.quality.suite import SUGGESTED, comparisons, scales
 from benchmarks.quality.tasks import TASKS, profile_of
-from benchmarks.quality.training import ALONE, DDP, Outcome, Run
-from relaxc.pipeline import read_spec
-from relaxc.planner.search.candidates import compiled
+from benchmarks.quality.training import ALONE, Outcome, Run
+from relaxc.pipeline import manifest_of, read_spec
+from relaxc.planner.predict.forecast import Forecast, parameters_of
+from relaxc.schedule.ddp import ddp_bytes
+from relaxc.schedule.mean_bytes import mean_bytes
 
 Outcomes = Mapping[Run, Outcome]
 
@@ -45,9 +47,10 @@ def share_of_bytes(run: Run, outcomes: Outcomes) -> float:
     if run.spec == ALONE:
         return 0.0
     profile = profile_of(run.task)
-    plan, ddp = (compiled(spec, read_spec(spec), {}, run.workers) for spec in (spec_of(run), DDP))
-    sent = outcomes[run].bytes_per_step if plan.asynchronous else plan.sent_bytes(profile).size
-    return float(f"{sent / ddp.sent_bytes(profile).size:.3g}")
+    plan = manifest_of(read_spec(spec_of(run)), {}, "plan")
+    counted = mean_bytes(Forecast(plan, profile, run.workers).schedule).size
+    sent = outcomes[run].bytes_per_step if plan.has_asynchronous_exchanges else counted
+    return float(f"{sent / ddp_bytes(parameters_of(profile), run.workers):.3g}")
 
 
 def table(outcomes: Outcomes) -> dict[str, object]:

@@ -21,7 +21,7 @@ DELAY = "relax gradients { delay = 1 }"
 FOUR_BITS = "relax gradients { compress = 4bit }"
 UPDATES = "relax updates"
 STATEMENTS = ("relax gradients { compress = 8bit }", FOUR_BITS, DELAY, UPDATES)
-"""Short forms that run on all tasks, because `compress = auto` and `relaxc tune SPEC` choose among them."""
+"""Short forms that run on all tasks, because the documents compare them."""
 SHORT_FORMS = ("relax weights", UPDATES)
 """With their defaults, `relax gradients` is DDP, and so is `relax momentum` during its warm-up of 1000 steps."""
 

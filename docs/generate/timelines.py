@@ -29,7 +29,8 @@ def predicted(spec: str, network: str, iterations: int, model: Profile = MODEL) 
     """Return the activities and the start times of the iterations, for a plan with one bucket for each layer."""
     manifest = pipeline.manifest_of(pipeline.read_spec(spec), {}, "figure", WORKERS)
     manifest = replace(manifest, first_bucket_bytes=1, bucket_bytes=1, coded_bucket_bytes=1)
-    return Forecast(manifest, model, WORKERS).simulate(parse_network(network), iterations)
+    spans, starts, _ = Forecast(manifest, model, WORKERS).simulate(parse_network(network), iterations)
+    return spans, starts
 
 
 def draw_lanes(axes: Axes, names: Iterable[str], end: float) -> None:

@@ -65,7 +65,7 @@ def add_model(parser: ArgumentParser, help: str) -> None:
 
 
 def add_network(parser: ArgumentParser, help: str) -> None:
-    parser.add_argument("--network", metavar="TEXT|FILE", help=f'{help}: "1Gbps, 200us", or a file of `relaxc probe`')
+    parser.add_argument("--network", metavar="TEXT", help=f'{help}: "1Gbps, 200us", or "1Gbps, per_machine=4"')
 
 
 def add_workers(parser: ArgumentParser, help: str, default: int | None = None, repeatable: bool = False) -> None:
@@ -78,14 +78,9 @@ def add_workers(parser: ArgumentParser, help: str, default: int | None = None, r
         parser.add_argument("--workers", type=count, default=default, metavar="N", help=help)
 
 
-def add_shards(parser: ArgumentParser, default: int | None) -> None:
+def add_shards(parser: ArgumentParser) -> None:
     help = "the ranks over which fully_shard divides the model of each worker"
-    parser.add_argument("--shards", type=integer(1), default=default, metavar="N", help=help)
-
-
-def add_cores(parser: ArgumentParser) -> None:
-    help = "cores of each worker; with one, codecs and the model take turns (default: this machine's, shared by a node)"
-    parser.add_argument("--cores", type=integer(1), metavar="N", help=help)
+    parser.add_argument("--shards", type=integer(1), default=1, metavar="N", help=help)
 
 
 def integer(least: int, most: int | None = None) -> Callable[[str], int]:

@@ -52,10 +52,6 @@ def _compile(parser: ArgumentParser) -> None:
     parser.add_argument("-o", "--output", type=Path, metavar="FOLDER", help="the plan's folder (default: build/SPEC)")
     arguments.add_settings(parser)
     arguments.add_model(parser, "compile for this model only: the plan has kernels for its dtypes")
-    arguments.add_network(parser, "optimize the sizes of buckets for this network")
-    arguments.add_workers(parser, "optimize the sizes of buckets for this number of workers")
-    arguments.add_shards(parser, default=1)
-    arguments.add_cores(parser)
     parser.add_argument(
         "--carry-runtime", action="store_true", help="include the compiled runtime, for hosts without a C++ compiler"
     )
@@ -92,7 +88,6 @@ def _demo(parser: ArgumentParser) -> None:
 
 
 def _doctor(parser: ArgumentParser) -> None:
-    arguments.add_network(parser, "also say if other settings of TCP would make this network faster")
     parser.add_argument(
         "--store",
         metavar="ADDRESS",
@@ -144,24 +139,19 @@ def _explain(parser: ArgumentParser) -> None:
     arguments.add_model(parser, "the model to predict for")
     arguments.add_network(parser, "the network to predict for")
     arguments.add_workers(parser, "a number of workers to show costs for", repeatable=True)
-    arguments.add_shards(parser, default=None)
-    arguments.add_cores(parser)
+    arguments.add_shards(parser)
     parser.add_argument("--html", type=Path, metavar="FILE", help="write a page with advice and the timeline")
     parser.add_argument("--trace", type=Path, metavar="FILE", help="write a trace for Chrome or Perfetto")
 
 
 def _tune(parser: ArgumentParser) -> None:
-    add_spec(parser, "spec", f"your own spec to compare: {SPEC_HELP}", nargs="?")
-    arguments.add_settings(parser)
     arguments.add_model(parser, "the model to predict for")
-    arguments.add_network(parser, "the network to predict for")
-    arguments.add_workers(parser, "the number of workers")
-    arguments.add_shards(parser, default=1)
-    arguments.add_cores(parser)
     parser.add_argument(
-        "--steps", type=integer(1), metavar="N", help="steps of your run with DistributedDataParallel (default: 1000)"
+        "--computation", type=float, metavar="SECONDS", help="in place of --sample: the time of a step on one GPU"
     )
-    parser.add_argument("--divided-data", action="store_true", help="each worker has another kind of data")
+    arguments.add_network(parser, "the network to predict for")
+    arguments.add_workers(parser, "the number of processes on all machines")
+    arguments.add_shards(parser)
 
 
 def _simulate(parser: ArgumentParser) -> None:
@@ -185,11 +175,6 @@ def _simulate(parser: ArgumentParser) -> None:
         help="time of an iteration without exchange (default: the task's, or 0.1)",
     )  # fmt: skip
     parser.add_argument("-o", "--output", type=Path, metavar="FILE", help="a .png, .svg, .pdf, .html or .json")
-
-
-def _probe(parser: ArgumentParser) -> None:
-    parser.add_argument("-o", "--output", type=Path, required=True, metavar="FILE", help="the file for the network")
-    parser.add_argument("--offload", action="store_true", help="measure for workers that attach with offload=True")
 
 
 GROUPS = {
@@ -244,22 +229,17 @@ GROUPS = {
         "explain": Command(
             "explain_command:explain", _explain, "Show a spec's program and cost, or explain an error code.",
             "It prints the program, and each worker's messages. With a model, a sample of its input and a network, it "
-            "also predicts an iteration. A plan that was compiled with --model and --sample has the times of its "
-            "model, so its iteration is predicted without these options.",
+            "also predicts an iteration.",
         ),
         "tune": Command(
-            "tune:tune", _tune, "Find the spec that trains your model fastest on your network.",
-            "Plans are ranked by the time in which they reach the loss of DistributedDataParallel. The time is the "
-            "predicted iteration, divided by the efficiency that was measured on small tasks. The table has plans "
-            "of all kinds, and your own spec if you give one.",
+            "tune:tune", _tune, "Predict the best spec for machines that you don't have yet.",
+            "It makes the same choice as `relaxc run` without a spec, from a description of the network. Plans are "
+            "compared by the time in which they reach the loss of DistributedDataParallel. The time is the predicted "
+            "step, divided by the lowest efficiency that was measured on small tasks.",
         ),
         "simulate": Command(
             "simulate:simulate", _simulate, "Train with simulated workers to see if a spec converges.",
             "All workers run in this process. With a network, it also shows when the spec is faster.",
-        ),
-        "probe": Command(
-            "probe:probe", _probe, "Measure the links and codecs of this cluster.",
-            "Start it with torchrun on all nodes. Other commands take its file as --network.",
         ),
     },
 }  # fmt: skip

@@ -13,26 +13,22 @@ from relaxc.cli.model_option import load_model
 
 if TYPE_CHECKING:
     from relaxc.build.targets import Targets
-    from relaxc.planner.cost.network import Network
-    from relaxc.planner.profile.profile import Profile
     from relaxc.protocol.parameters import Parameter
 
 
 def compile(
     spec: str, settings: dict[str, str], *, output: Path | None, model: str | None, sample: str | None,
-    network: str | None, workers: int | None, shards: int, cores: int | None, carry_runtime: bool, target: str | None,
-    arch: str | None, verbose: bool,
+    carry_runtime: bool, target: str | None, arch: str | None, verbose: bool,
 ) -> int:  # fmt: skip
-    """Compile a spec into the folder of a plan. Return the exit status. relaxc/cli/commands.py describes the
+    """Compile a spec into the folder of a plan. Return the exit status.
 
     Raises UsageError, SpecError, ModelError (RX04) and BuildError (RX05).
     """
     source, targets = spec_commands.read_spec(spec), _targets(target, arch)
     name = spec_commands.name_of(source)
-    built, parameters, profile, cluster = plan_builder.compile_plan(
+    built, parameters, profile = plan_builder.compile_plan(
         source, settings, name, model=None if model is None else load_model(model), sample=_sample(sample),
-        network=network, workers=workers, shards=shards, cores=cores, targets=targets, log=_print,
-        warn=spec_commands.show,
+        targets=targets, warn=spec_commands.show,
     )  # fmt: skip
     folder = output or Path("build") / name
     plan_builder.deliver(built, folder, carry_runtime)
@@ -44,8 +40,6 @@ def compile(
 
         for line in describe_profile(profile):
             _print(line)
-    if profile is not None and cluster is not None:
-        _print(_prediction(built, profile, *cluster, cores))
     if verbose and targets is not None:
         for line in _registers(built, targets):
             _print(line)
@@ -59,18 +53,6 @@ def _sample(option: str | None) -> Any:
     from relaxc.planner.profile.sample import parse_sample
 
     return parse_sample(option)
-
-
-def _prediction(built: Path, profile: Profile, network: Network, workers: int, cores: int | None) -> str:
-    """Describe the predicted iteration of the plan that was written."""
-    from relaxc.build.plan_directory import MANIFEST
-    from relaxc.manifest import decode
-    from relaxc.planner.predict.forecast import slowest
-    from relaxc.planner.search.choose import cores_of
-    from relaxc.units import format_seconds
-
-    timeline = slowest(decode((built / MANIFEST).read_bytes()), profile, network, workers, cores_of(network, cores))
-    return f"predicted: {format_seconds(timeline.iteration)} an iteration, {format_seconds(timeline.exposed)} exposed"
 
 
 def _idle_statements(built: Path, parameters: Sequence[Parameter]) -> list[str]:

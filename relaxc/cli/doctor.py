@@ -16,7 +16,7 @@ import sysconfig
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rich.console import Console
 from rich.markup import escape
@@ -30,9 +30,6 @@ from relaxc.errors import BuildError
 from relaxc.resources import FOLDERS, MissingResource, folder
 from relaxc.units import format_bytes
 
-if TYPE_CHECKING:
-    from relaxc.planner.cost.network import Network
-
 TUN = "/dev/net/tun"
 """The device through which emulated hosts reach each other."""
 TORCH_SECONDS = 120
@@ -41,11 +38,8 @@ SELF_TEST_SECONDS = 900
 """The time limit for the self-test on a GPU, which may have to build the runtime first."""
 
 
-def examine(network: Network | None = None) -> list[Finding]:
-    """All findings, in the order in which a user would fix them. With a GPU they include the self-test of its kernels.
-
-    With a `network`, they also say if other settings of TCP would make it faster.
-    """
+def examine() -> list[Finding]:
+    """All findings, in the order in which a user would fix them. With a GPU they include the kernels' self-test."""
     torch = _ask_torch()
     return [
         _python(),
@@ -59,7 +53,6 @@ def examine(network: Network | None = None) -> list[Finding]:
         *_runtime(torch),
         _package("lark", "pip install lark"),
         _package("jinja2", "pip install jinja2"),
-        _tcp(network),
         _hosts(),
     ]
 
@@ -199,16 +192,6 @@ def _package(name: str, help: str) -> Finding:
     return Finding(name, Level.WARN, "not installed: relaxc can load plans, but not compile specs", help)
 
 
-def _tcp(network: Network | None) -> Finding:
-    from relaxc.planner.cost.tcp_advice import advice, congestion_control
-
-    algorithm = congestion_control() or "unknown"
-    if network is None:
-        return Finding("TCP", Level.OK, f"{algorithm}; --network FILE says if something else is faster on your network")
-    lines = advice(network)
-    return Finding("TCP", Level.WARN if lines else Level.OK, algorithm, " ".join(lines))
-
-
 def _hosts() -> Finding:
     """Whether `relaxc hosts` and the demo can emulate hosts with slow links."""
     problem = help = ""
@@ -231,17 +214,15 @@ def _may_unshare() -> bool:
 COLORS = {Level.OK: "green", Level.WARN: "yellow", Level.MISSING: "red"}
 
 
-def doctor(network: str | None = None, store: str | None = None) -> int:
-    """Print the table of findings, then the advice. `network` and `store` are the texts of --network and --store."""
+def doctor(store: str | None = None) -> int:
+    """Print the table of findings, then the advice. `store` is the text of --store."""
     if store is not None:
         from relaxc.cli.reachability import examine_store
 
         findings = list(examine_store(store))
         _print(findings)
         return int(any(finding.level is Level.MISSING for finding in findings))
-    from relaxc.cli.predict import network_of
-
-    _print(examine(None if network is None else network_of(network, None)))
+    _print(examine())
     print("To report a problem, paste this output into the issue.")
     return 0
 

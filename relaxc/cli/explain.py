@@ -15,7 +15,6 @@ from relaxc.compiler.ir.printer import print_program, print_selector, print_topo
 from relaxc.compiler.ir.program import Body, Program, State
 from relaxc.compiler.ir.replication import phase_blocks_of
 from relaxc.compiler.passes.overlap import BY_BUCKET, describe_overlap
-from relaxc.compiler.spec.spec import Cluster
 from relaxc.kinds import ExchangeKind, OperationKind, Shape, Stage
 from relaxc.manifest import Manifest
 from relaxc.planner.cost import spec_exchanges
@@ -115,14 +114,6 @@ def explain_memory(
         if not any(spec_exchanges.impossible_counts(body, [count]) for body in program.bodies)
     ]
     return f"\n{describe_memory(manifest, parameters, possible)}"
-
-
-def explain_cluster(cluster: Cluster) -> str:
-    """A line about the network in the spec's `cluster`."""
-    from relaxc.planner.cost.network_text import describe_network, network_of
-
-    network = network_of(cluster)
-    return f"\nnetwork: {describe_network(network)} ({network.source})\n"
 
 
 def _statement(

@@ -16,9 +16,7 @@ from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.errors import UsageError
 
 if TYPE_CHECKING:
-    from relaxc.compiler.syntax.source import Source
     from relaxc.planner.cost.network import Network
-    from relaxc.protocol.parameters import Parameter
     from relaxc.simulate.curves import Curve
     from relaxc.simulate.tasks import LoadedTask
     from relaxc.simulate.training import Progress, Training
@@ -62,8 +60,8 @@ def simulate(**given: Any) -> int:
     programs = [program for program, _ in results if program is not None]
     if len(programs) < len(results):
         return spec_commands.WRONG_SPEC
-    network = _network(options, first, workers)
-    curves = _curves(options, programs, settings, workers, network)
+    network = None if options.network is None else _network(options.network, workers)
+    curves = _curves(options, programs, workers, network)
     lines = conclusions(curves)
     title = f"{options.task}, {workers} workers"
     _print(curves, lines, title, network)
@@ -92,29 +90,25 @@ def _workers(options: SimulateOptions, program: CheckedProgram) -> int:
     return options.workers or declared[0]
 
 
-def _network(options: SimulateOptions, program: CheckedProgram, workers: int) -> Network | None:
-    from relaxc.planner.cost.network_file import require_workers
-    from relaxc.planner.cost.network_text import network_of, parse_network
+def _network(text: str, workers: int) -> Network:
+    from relaxc.cli.predict import require_full_nodes
+    from relaxc.planner.cost.network_text import parse_network
 
-    if options.network is not None:
-        network = parse_network(options.network)
-    elif program.spec.cluster is not None:
-        network = network_of(program.spec.cluster)
-    else:
-        return None
-    require_workers(network, workers)
+    network = parse_network(text)
+    require_full_nodes(network, workers)
     return network
 
 
 def _curves(
-    options: SimulateOptions, programs: Sequence[CheckedProgram], settings: Sequence[dict[str, str]], workers: int,
-    network: Network | None,
-) -> list[Curve]:  # fmt: skip
+    options: SimulateOptions, programs: Sequence[CheckedProgram], workers: int, network: Network | None
+) -> list[Curve]:
+    from relaxc.planner.predict.forecast import Forecast
+    from relaxc.planner.profile.profile import estimated_profile
     from relaxc.simulate.curves import Curve
     from relaxc.simulate.tasks import COMPUTATION, load_task
 
     curves = []
-    for program, values in zip(programs, settings, strict=True):
+    for program in programs:
         source = program.spec.source
         name = " ".join(source.text.split()) if source.name == pipeline.TEXT else spec_commands.name_of(source)
         task = load_task(options.task, workers, 0)
@@ -124,7 +118,8 @@ def _curves(
         computation = task.setting("computation", COMPUTATION) if options.computation is None else options.computation
         seconds = None
         if network is not None:
-            seconds = _iteration_seconds(program.spec.source, values, task.parameters, workers, network, computation)
+            manifest, profile = pipeline.to_manifest(program, name), estimated_profile(task.parameters, computation)
+            seconds = Forecast(manifest, profile, workers, network.per_machine).seconds(network).step
         curves.append(Curve(name, runs, seconds))
     return curves
 
@@ -142,21 +137,6 @@ def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
         for parameter, number in zip(task.parameters, numbers, strict=True)
         if number is not None and uses[number].definition.name == COMPENSATED_DELAY
     )
-
-
-def _iteration_seconds(
-    source: Source, settings: dict[str, str], parameters: Sequence[Parameter], workers: int, network: Network,
-    computation: float,
-) -> float:  # fmt: skip
-    """Predict an iteration of the plan that `relaxc compile` would write for a model with the task's parameters."""
-    from relaxc.planner.search.bucket_fit import fitted
-    from relaxc.planner.search.choose import cores_of, resolved
-    from relaxc.simulate.task_profile import task_profile
-
-    profile = task_profile(parameters, computation)
-    chosen = resolved(source, settings, "simulated", profile, network, workers, lambda _: None)
-    manifest = pipeline.manifest_of(chosen, settings, "simulated", workers)
-    return fitted(manifest, profile, network, workers, cores_of(network)).timeline.iteration
 
 
 def _train(

@@ -1,58 +1,81 @@
-"""`relaxc tune`: ranks plans by their time to a loss."""
+"""`relaxc tune`: shows the choice that `relaxc run` would make for a model on machines that you don't have yet."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import textwrap
+from collections.abc import Iterator
+
+from rich.table import Table
 
 from relaxc.cli import predict as prediction
-from relaxc.cli import spec_commands
+from relaxc.cli.model_option import load_model
 from relaxc.errors import UsageError
+from relaxc.planner import ladder
+from relaxc.planner.cost.network_text import parse_network
+from relaxc.planner.ladder import Choice, Rung, Target
+from relaxc.planner.profile.profile import Profile, estimated_profile, with_shards
+from relaxc.units import format_bytes, format_seconds
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from relaxc.compiler.syntax.source import Source
-    from relaxc.planner.search.candidates import Candidate, Target
+TEXT_WIDTH = 100
 
 
 def tune(
-    spec: str | None, settings: dict[str, str], model: str | None, sample: str | None, network: str | None,
-    workers: int | None, shards: int, cores: int | None, steps: int | None, divided_data: bool,
+    model: str | None, sample: str | None, computation: float | None, network: str | None, workers: int | None,
+    shards: int,
 ) -> int:  # fmt: skip
-    """Rank the suggested plans and the user's spec, and print the result. Return the exit status.
+    """Print the prediction for each rung of the ladder, and the choice. Return the exit status.
 
-    relaxc/cli/commands.py describes the arguments. Raises UsageError, SpecError and ModelError (RX04).
+    relaxc/cli/commands.py describes the arguments. Raises UsageError and ModelError (RX04).
     """
-    from relaxc.cli import tune_output
-    from relaxc.planner.search.candidates import DEFAULT_STEPS, Target
-    from relaxc.planner.search.choose import cluster_of, cores_of
-    from relaxc.planner.search.ranking import rank
-    from relaxc.planner.search.suggestions import suggestions
-
-    if model is None or sample is None:
-        raise UsageError("tune predicts for a model: give --model and --sample")
-    if spec is None and settings:
-        raise UsageError("--set changes the params of a spec: name the spec")
-    source = None if spec is None else spec_commands.read_spec(spec)
-    declared = None if source is None else cluster_of(source, settings)
-    link = prediction.network_of(network, declared)
-    count = prediction.workers_of(workers, link)
-    if count < 2:
-        raise UsageError("tune compares plans for several workers: give --workers 2 or more")
-    profile = prediction.profile_of(model, sample, shards)
-    target = Target(profile, link, count, cores_of(link, cores), steps or DEFAULT_STEPS, divided_data)
-    candidates = suggestions(target, None if source is None else _own(source, settings, target))
-    for note in prediction.notes(profile):
-        print(f"note: {note}")
-    tune_output.print_ranking(rank(candidates, target), target)
-    return spec_commands.OK
+    if model is None or (sample is None) == (computation is None):
+        raise UsageError("tune predicts for a model: give --model, and either --sample or --computation")
+    if network is None or workers is None or workers < 2:
+        raise UsageError('tune compares plans for several workers: give --network "1Gbps, 200us" and --workers 4')
+    link = parse_network(network)
+    prediction.require_full_nodes(link, workers)
+    if sample is None:
+        profile = _on_a_gpu(model, computation or 0.0, shards)
+    else:
+        profile = prediction.profile_of(model, sample, shards)
+        for note in prediction.notes(profile):
+            print(f"note: {note}")
+    choice = ladder.choose(Target(profile, link, workers))
+    _print_table(choice)
+    print(textwrap.fill(" ".join(_verdict(choice)), TEXT_WIDTH, break_on_hyphens=False))
+    print(f"\n    relaxc run {choice.best.option} -- COMMAND")
+    return 0
 
 
-def _own(source: Source, settings: Mapping[str, str], target: Target) -> Candidate:
-    """Compile the user's spec, and print the choice for each `compress = auto`."""
-    from relaxc.planner.search.choose import choose, describe_codecs
+def _on_a_gpu(model: str, seconds: float, shards: int) -> Profile:
+    from relaxc.runtime.model.parameters import read_parameters
 
-    selection = choose(source, settings, "as written", target)
-    for ranking in selection.codecs:
-        print(describe_codecs(ranking))
-    return selection.best.candidate
+    if not 0 < seconds < float("inf"):
+        raise UsageError("--computation takes seconds above 0")
+    return with_shards(estimated_profile(read_parameters(load_model(model)).parameters, seconds, "cuda"), shards)
+
+
+def _print_table(choice: Choice) -> None:
+    table = Table(box=None, padding=(0, 1), pad_edge=False)
+    for number, name in enumerate(("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory")):
+        table.add_column(name, justify="left" if number < 2 else "right", no_wrap=number != 1)
+    for rung in choice.rungs:
+        table.add_row("->" if rung is choice.best else "", rung.spec, *_figures(rung, choice))
+    if choice.alone.efficiency is not None:
+        table.add_row("", "one machine alone", *_figures(choice.alone, choice))
+    prediction.console().print(table, "")
+
+
+def _figures(rung: Rung, choice: Choice) -> list[str]:
+    time = f"{choice.of_ddp(rung):.3f}" if rung.efficiency else ""
+    efficiency = str(rung.efficiency or "not measured")
+    return [time, format_seconds(rung.step), efficiency, f"{100 * rung.share:.3g} %", format_bytes(rung.memory)]
+
+
+def _verdict(choice: Choice) -> Iterator[str]:
+    yield "The time to a loss and the bytes are shares of DDP's. The time is the step divided by the lowest efficiency."
+    yield "The efficiencies were measured on small tasks."
+    yield f"The arrow marks the most exact plan within {ladder.shipped().tolerance:.0%} of the shortest time."
+    if choice.best is choice.rungs[0]:
+        yield "No plan is clearly faster than DDP."
+    if choice.alone_is_faster:
+        yield "One machine alone is faster than each plan."

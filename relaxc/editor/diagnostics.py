@@ -37,7 +37,7 @@ def check_file(file: tree.File) -> CheckedProgram:
     """Check a spec as `relaxc check` does, but ignore a cluster above LARGEST_CLUSTER. Raises SpecError."""
     spec = check(file)
     if max(pipeline.counts_of(spec), default=0) > LARGEST_CLUSTER:
-        return replace(pipeline.to_accepted(replace(spec, cluster=None)), spec=spec)
+        return replace(pipeline.to_accepted(replace(spec, workers=None)), spec=spec)
     return pipeline.to_accepted(spec)
 
 

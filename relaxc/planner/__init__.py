@@ -1,1 +1,1 @@
-"""Predicts how fast a plan trains a model on a network, and chooses buckets, codecs and routes accordingly."""
+"""Predicts how fast a plan trains a model on a network, and chooses the plan that reaches a loss soonest."""

@@ -103,8 +103,8 @@ class Plan:
                 process is a worker, as it always is on a single machine. "auto" means "host", except that a spec
                 without any relaxation, such as `allreduce`, keeps the all-reduce and the bits of DDP.
             bandwidth: The rate of the link, such as "100Gbps" or a number of bits per second. It sets how many bytes a
-                worker sends before it waits for an answer, and changes no result. Default: the rate that the plan was
-                compiled for, or else the speed of the network interface, or else 10 Gbit/s.
+                worker sends before it waits for an answer, and changes no result. Default: the rate in the spec's
+                `cluster`, or else the speed of the network interface, or else 10 Gbit/s.
 
         Returns:
             The attached plan, for checkpoints, evaluation and statistics.
@@ -135,7 +135,7 @@ class Plan:
             )
         build_error, progress = self._load_runtime(), Progress()  # no other worker should wait during a build
         trace = self.manifest.trace if sample is None else trace_sample(model, sample)
-        options = replace(options, trace=trace, overlaps_forward=overlap_forward or self.manifest.overlaps_forward)
+        options = replace(options, trace=trace, overlaps_forward=overlap_forward)
         if membership is None:
             checked, scheduled, connection = self._join_group(build_error, training, options)
         else:

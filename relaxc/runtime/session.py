@@ -26,7 +26,7 @@ class AttachedPlan(MonitoredPlan):
     """A plan that exchanges the gradients and weights of a model while it trains.
 
     When backward() returns, `.grad` has the plan's result. Weights are complete when optimizer.step() returns.
-    With `overlap_forward`, or a plan for a sample and a network, they may be complete only when the model reads them.
+    With `overlap_forward` they may be complete only when the model reads them.
     If the spec has a result, the model holds the result from the step until the next training pass.
     Buffers, such as the running statistics of BatchNorm, are each worker's own, and averaged within `consensus()`.
 
@@ -251,7 +251,7 @@ class AttachedPlan(MonitoredPlan):
     def complete(self) -> None:
         """Complete the weights of the last iteration. Call it before other code reads or changes the weights.
 
-        `overlap_forward`, or a plan for a sample and a network, leaves this work to the model's next forward pass.
+        `overlap_forward` leaves this work to the model's next forward pass.
         state_dict() completes the weights, too.
 
         Raises:

@@ -82,10 +82,7 @@ def _bucket(key: _Key, members: Sequence[Parameter]) -> Bucket:
 
 
 def with_grown_buckets(manifest: Manifest, parameters: Sequence[Parameter], workers: int) -> Manifest:
-    """Return the manifest with the sizes of encoded buckets and of pieces for this model and these workers.
-
-    A fitted size is raised too, since predictions leave out the costs of launches.
-    """
+    """Return the manifest with the sizes of encoded buckets and of pieces for this model and these workers."""
     encoded = [exchange for body in manifest.bodies for exchange in body.exchanges if exchange.codec]
     owners = 1 if all(map(is_gathered, encoded)) else workers
     shards = round(full_bytes(parameters) / max(sum(p.bytes for p in parameters), 1))
@@ -96,8 +93,7 @@ def with_grown_buckets(manifest: Manifest, parameters: Sequence[Parameter], work
     if growth <= 1 or not encoded:
         return manifest
     bucket, piece = int(growth * manifest.coded_bucket_bytes), int(growth * manifest.piece_bytes)
-    fit = manifest.fit and replace(manifest.fit, bucket_bytes=max(manifest.fit.bucket_bytes, bucket))
-    return replace(manifest, coded_bucket_bytes=bucket, piece_bytes=piece, fit=fit)
+    return replace(manifest, coded_bucket_bytes=bucket, piece_bytes=piece)
 
 
 def make_buckets(
@@ -110,8 +106,6 @@ def make_buckets(
     """
     limits = [manifest.coded_bucket_bytes if p and _has_codec(p) else manifest.bucket_bytes for p in programs]
     first_bytes, trace = manifest.first_bucket_bytes, manifest.trace
-    if manifest.fit is not None:
-        limits, first_bytes = [manifest.fit.bucket_bytes] * len(programs), min(first_bytes, manifest.fit.bucket_bytes)
 
     def divide(members: Sequence[Parameter]) -> tuple[Bucket, ...]:
         keys = [groups[p.number] for p in members]

@@ -10,9 +10,7 @@ from msgspec.structs import replace
 from relaxc.manifest import ExchangePlan, ProgramPlan
 from relaxc.protocol.collectives.operations import Phase
 from relaxc.protocol.collectives.routes import (
-    HIERARCHY,
     NEIGHBOURLY,
-    ROUTES,
     gather_phases,
     gather_tags,
     gathers,
@@ -24,7 +22,6 @@ from relaxc.protocol.message_layout import EXACT
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.registry import base_period, max_in_degree, rows
 from relaxc.protocol.topology.topology import Topology, from_plain
-from relaxc.schedule.nodes import exchange_with_local_size
 from relaxc.schedule.pieces import Chunk, cut_apart, cut_pieces, cut_whole
 
 
@@ -55,26 +52,6 @@ def phases_of(
     has_decode_check = exchange.codec is not None and exchange.codec.has_decode_check
     receives_from, sends_to = [p for p in sources if p != rank], [p for p in targets if p != rank]
     return gather_phases(rank, receives_from, sends_to, has_decode_check), gather_tags(has_decode_check)
-
-
-def encodings_of(exchange: ExchangePlan, workers: int) -> int:
-    """How often a value is rounded between a contribution and the result; 0 for uncompressed values."""
-    if exchange.codec is None or exchange.codec.layout == EXACT:
-        return 0
-    return route_of(exchange.route).encodings(workers)
-
-
-def other_routes(exchange: ExchangePlan, workers: int, local_size: int) -> list[str]:
-    """Other routes for a mean or sum that don't round more often.
-
-    A hierarchy is never included, since the workers of a node share their messages without it (hosts.py).
-    """
-    current = exchange_with_local_size(on_route(exchange, workers), local_size)
-    names = [name for name in ROUTES if name != HIERARCHY]
-    others = {name: exchange_with_local_size(replace(exchange, route=name), local_size) for name in names}
-    limit = encodings_of(current, workers)
-    return [name for name, other in others.items()
-            if other.route != current.route and encodings_of(other, workers) <= limit]  # fmt: skip
 
 
 def max_peers(exchange: ExchangePlan, workers: int) -> int:

@@ -22,8 +22,6 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import relaxc
-from relaxc.cli.probe import codec_plan
-from relaxc.probe import codecs
 from relaxc.runtime.comm import averaging
 from relaxc.runtime.comm.averaging import checksums
 from relaxc.runtime.loop.drift import make_sketch
@@ -243,20 +241,3 @@ def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
 def test_a_sharded_model_offloads_with_the_same_bits(family: str, pool: Pool, tmp_path: Path) -> None:
     gpu.needs_devices(4)
     pool.run(sharded_replicas, 4, FAMILIES[family], tmp_path)
-
-
-def probed(rank: int, _workers: int, offload: bool) -> tuple[int, list[int]]:
-    gpu.use_device(rank)
-    folder = codec_plan()
-    assert folder is not None
-    with patch.multiple(codecs, ELEMENTS=(64, 512), REPETITIONS=2), gpu.counting() as counts:
-        codings, copies = codecs.worker_times(folder, offload)
-    assert len(codings) == 4
-    return counts.launches, list(copies)
-
-
-@gpu.only_stand_in
-def test_the_probe_times_the_codecs_on_the_gpu_or_the_copies_of_offload(pool: Pool) -> None:
-    ((launches, copies),) = pool.run(probed, 1, False)
-    assert launches >= 4 * 2 * 2 * 2 and not copies
-    assert pool.run(probed, 1, True) == [(0, [256, 2048])]

@@ -14,10 +14,7 @@ PROGRAM = """
 import os, select, socket, sys
 import torch
 
-from dataclasses import replace
-from efficiencies import table
 from relaxc.cli.main import run
-from relaxc.planner.search import measurements
 
 ONLY_ON_LINUX = {
     os: "sched_ pidfd_ memfd_ eventfd unshare setns splice pipe2 getrandom posix_fadvise getxattr".split(),
@@ -42,11 +39,10 @@ def model():
 
 sys.addaudithook(as_on_macos)
 os.environ["CXX"] = "no-compiler"
-measurements.shipped = lambda: replace(table(), suggested=("quickstart",))  # fewer plans take less time
 cluster = ["--network", "100Mbps, 20ms, 0.1%", "--workers", "4"]
 measured = ["--model", "__main__:model", "--sample", "f32[4,64]", *cluster]
 assert run(["check", "quickstart"]) == 0
-assert run(["explain", "relax gradients { compress = auto }", *measured, "--html", "page.html"]) == 0
+assert run(["explain", "relax gradients { compress = 4bit }", *measured, "--html", "page.html"]) == 0
 assert run(["tune", *measured]) == 0
 assert run(["simulate", "quickstart", "--task", "quadratic", "--iterations", "2", *cluster]) == 0
 assert "relaxc_runtime" not in sys.modules

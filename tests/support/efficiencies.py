@@ -1,33 +1,37 @@
-"""A small table of efficiencies with invented values, so that no test depends on the measured ones."""
+"""A short ladder and a table of efficiencies with invented values, so that no test depends on the measured ones."""
 
 from __future__ import annotations
 
-from relaxc.planner.search.measurements import Measurement, Table
+from dataclasses import replace
 
-EIGHT_BITS, FOUR_BITS = (f"relax gradients {{ compress = {codec} }}" for codec in ("8bit", "4bit"))
+import pytest
+
+from relaxc.planner import ladder
+from relaxc.planner.search import measurements
+from relaxc.planner.search.measurements import Measurement
+
+FOUR_BITS = "relax gradients { compress = 4bit }"
 DELAYED = "relax gradients { delay = 1 }"
-TASKS = {"gpt": "a GPT", "cnn": "a convolutional network"}
+RUNGS = ("allreduce", "bf16", DELAYED, "local_sgd")
 BY_SPEC = {
     "alone": (0.36, 0.36),
     "allreduce": (1.0, 1.0),
-    "bf16": (1.02, 1.0),
-    EIGHT_BITS: (1.0, 1.0),
-    FOUR_BITS: (1.0, 0.98),
+    "bf16": (1.02, 0.97),
+    FOUR_BITS: (1.0, 0.9),
     DELAYED: (0.5, 0.7),
     "local_sgd": (0.7, 0.8),
 }
+_LADDER, _TABLE = ladder.shipped(), measurements.shipped()
 
 
 def measurement(spec: str, efficiency: float, **changes: object) -> Measurement:
-    usual = {"task": "gpt", "steps": 1000, "workers": 4, "data": "equal", "network": "", "bytes": 0.1}
-    return Measurement(spec=spec, efficiency=efficiency, **{**usual, **changes})
+    return replace(_TABLE.of("allreduce")[0], spec=spec, efficiency=efficiency, **changes)
 
 
-def table(*more: Measurement, **changed: tuple[float, float]) -> Table:
-    """The efficiencies of BY_SPEC on both tasks, except for the specs in `changed`, and `more`."""
-    rows = [
-        measurement(spec, value, task=task)
-        for spec, values in {**BY_SPEC, **changed}.items()
-        for task, value in zip(TASKS, values, strict=True)
-    ]
-    return Table(TASKS, ("allreduce", "bf16", DELAYED, "local_sgd"), (*rows, *more))
+def invent(
+    monkeypatch: pytest.MonkeyPatch, *more: Measurement, rungs: tuple[str, ...] = RUNGS, **changed: tuple[float, ...]
+) -> None:
+    """Replace the ladder by `rungs`, and the efficiencies of 4 workers by BY_SPEC, `changed` and `more`."""
+    rows = [measurement(spec, value) for spec, values in {**BY_SPEC, **changed}.items() for value in values]
+    monkeypatch.setattr(measurements, "shipped", lambda: replace(_TABLE, measurements=(*rows, *more)))
+    monkeypatch.setattr(ladder, "shipped", lambda: replace(_LADDER, rungs=rungs))

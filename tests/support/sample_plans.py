@@ -6,18 +6,13 @@ from relaxc import pipeline
 from relaxc.compiler.codegen.plan import emit
 from relaxc.compiler.syntax.source import Source
 from relaxc.manifest import Manifest
-from relaxc.planner.cost.network import CodecCost, LinearCost, Network
+from relaxc.planner.cost.network import LinearCost, Network
+from relaxc.planner.predict.kernel_costs import Processor
 from relaxc.planner.profile.profile import ParameterTimes, Profile
 from relaxc.resources import folder
 
-FREE = LinearCost(0.0, 0.0)
-
-
-class Free(dict[str, CodecCost]):
-    """Codec costs of zero."""
-
-    def get(self, name, default=None):
-        return CodecCost(FREE, FREE)
+FREE = Processor(LinearCost(0.0, 0.0), LinearCost(0.0, 0.0))
+"""Kernels and messages take no time on this processor, so only links do."""
 
 
 def manifest_of(text: str) -> Manifest:
@@ -39,6 +34,6 @@ def profile_of(
     return Profile(forward, backward, step, named, "recorded")
 
 
-def free_network(each: float, fixed: float = 0.0) -> Network:
-    """A network on which codecs and memory cost nothing, so only links take time."""
-    return Network(LinearCost(fixed, each), codec_costs=Free())
+def network_with(each: float, fixed: float = 0.0) -> Network:
+    """A network with these seconds for each byte and for each message."""
+    return Network(LinearCost(fixed, each))

@@ -31,7 +31,7 @@ def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
     checker = StatementChecker(definitions, faulty, report)
     statements = [item for item in file.items if isinstance(item, tree.Relax)]
     uses = tuple(use for item in statements if (use := checker.use(item)) is not None)
-    cluster, connections = read_cluster(file, params, report)
+    counts, bandwidth = read_cluster(file, params, report)
     unused = _unused_algorithms(statements, checker)
     codec_uses = _check_codecs(definitions, report)
     _check_coverage(uses, report)
@@ -43,8 +43,8 @@ def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
         warn_of_cautions(use, report)
     algorithms, codecs = tuple(definitions.algorithms.values()), tuple(definitions.codecs.values())
     return Spec(
-        file.source, param_values(params), uses, algorithms, codecs, unused, codec_uses, report.finish(), cluster,
-        connections,
+        file.source, param_values(params), uses, algorithms, codecs, unused, codec_uses, report.finish(),
+        counts.get("workers"), counts.get("connections", 1), bandwidth,
     )  # fmt: skip
 
 

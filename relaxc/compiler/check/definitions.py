@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from relaxc.compiler.spec import library
-from relaxc.compiler.spec.builtins import BUILT_IN, BUILT_IN_CODECS, CODEC_WORDS
+from relaxc.compiler.spec.builtins import AUTO, BUILT_IN, BUILT_IN_CODECS, CODEC_WORDS
 from relaxc.compiler.spec.params import ParamTable, name_span, parameter_spans, read_params
 from relaxc.compiler.spec.spec import FileNames
 from relaxc.compiler.syntax import tree
@@ -84,7 +84,7 @@ def _is_new(
 
 def _check_codec_name(item: tree.Codec, params: ParamTable, report: Collector) -> None:
     span = name_span(item, "codec")
-    if item.name in (*CODEC_WORDS, *BUILT_IN_CODECS):
+    if item.name in (AUTO, *CODEC_WORDS, *BUILT_IN_CODECS):
         label = "a codec can't have this name"
         report.error("RX0104", f"`{item.name}` is a word of the language", span, label, "choose another name")
     elif item.name in params.spans:

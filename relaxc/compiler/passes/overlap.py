@@ -17,7 +17,7 @@ from relaxc.kinds import Endpoint, OperationKind, Stage
 from relaxc.manifest import WEIGHT, OperationPlan, PathPlan
 
 BY_BUCKET = "overlaps with the backward pass, bucket by bucket"
-WITH_NEXT_FORWARD = "with `--sample`, `--network` and `--workers` it overlaps with the next forward pass"
+WITH_NEXT_FORWARD = "with `--overlap-forward` it overlaps with the next forward pass"
 
 
 @dataclass(frozen=True)

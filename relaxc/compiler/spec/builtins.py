@@ -120,9 +120,9 @@ SCOPE = (*READABLE, RESULT, "optimizer", "x", "index")
 BLOCK_UNITS = ("block", "tensor", "chunk")
 """The units that can follow `per` in a codec."""
 AUTO = "auto"
-"""Leaves a codec, a route or a number of an algorithm or codec to the compiler."""
+"""Leaves a route or a number of an algorithm or codec to the compiler."""
 ROUTE_NAMES = (AUTO, *ROUTES)
-CODEC_WORDS = ("none", "auto")
+CODEC_WORDS = ("none",)
 BUILT_IN_CODECS = ("lowrank",)
 """Codecs that are not defined in the language. A file can't define a codec with such a name."""
 

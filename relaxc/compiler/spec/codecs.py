@@ -31,11 +31,6 @@ CODECS_BY_WIDTH: dict[float, tuple[str, tuple[tuple[str, Value], ...]]] = {
 }
 """The codecs that 1bit, 2bit, 4bit and 8bit stand for."""
 
-AUTO_HELP = (
-    "give them when you compile: relaxc compile SPEC --model M --sample S --network '1Gbps, 200us' --workers 4; or "
-    "write a codec. `auto` must stand in the statement itself, not in a param"
-)
-
 MAX_FIELD_BITS = 8
 """The largest width of an integer field of a message."""
 
@@ -109,12 +104,7 @@ Keywords = tuple[tree.Keyword, ...]
 def _by_name(
     name: str, positional: Positional, keywords: Keywords, e: tree.Expression, names: FileNames, report: Collector
 ) -> CodecUse | None:
-    definition = names.codecs.get(name)
-    if definition is None and name == AUTO:
-        label = "the choice depends on the model, the network and the number of workers"
-        report.error("RX0242", "`compress = auto` can't choose a codec yet", e.span, label, AUTO_HELP)
-        return None
-    definition = definition or (LOWRANK_DEFINITION if name == LOWRANK else library.codec(name))
+    definition = names.codecs.get(name) or (LOWRANK_DEFINITION if name == LOWRANK else library.codec(name))
     if definition is None:
         span = Span(e.span.source, e.span.start, e.span.start + len(name)) if isinstance(e, tree.Call) else e.span
         label = "this is a topology, for mixing weights" if name in TOPOLOGIES else ""
@@ -126,7 +116,7 @@ def _by_name(
 
 def _codec_help(name: str, defined: Mapping[str, tree.Codec]) -> str:
     known = sorted({*library.codecs(), *defined, "none", LOWRANK})
-    return did_you_mean(name, [*known, AUTO]) or f"codecs are 8bit, 4bit, 2bit, 1bit, {join_words(known, 'and')}"
+    return did_you_mean(name, known) or f"codecs are 8bit, 4bit, 2bit, 1bit, {join_words(known, 'and')}"
 
 
 def _arguments(

@@ -13,7 +13,7 @@ from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words
 from relaxc.compiler.syntax.diagnostics import Label, SpecError
 from relaxc.compiler.syntax.formatter import short_text
-from relaxc.compiler.syntax.parser import parse_expression
+from relaxc.compiler.syntax.parser import parse, parse_expression
 from relaxc.compiler.syntax.source import Source, Span
 
 Named = tree.Algorithm | tree.Codec | tree.State | tree.Let | tree.SendField | tree.PhaseBlock | tree.Param
@@ -166,3 +166,12 @@ def _parse_setting(source: Source, start: int, report: Collector) -> tree.Expres
     except SpecError as error:
         report.errors.extend(error.diagnostics)
         return None
+
+
+def with_settings(source: Source, settings: Mapping[str, str]) -> str:
+    """Return the text of a correct spec with the values of `settings` (`--set`) written into its params."""
+    text = source.text
+    for item in reversed(parse(source).items if settings else ()):
+        if isinstance(item, tree.Param) and item.name in settings:
+            text = text[: item.value.span.start] + settings[item.name].strip() + text[item.value.span.end :]
+    return text

@@ -114,25 +114,6 @@ class Use:
 
 
 @dataclass(frozen=True)
-class Cluster:
-    """The network in `cluster { ... }`. `bandwidth` (between nodes) and `inner` (within a node) are in bits per second,
-    `latency` is in seconds, `per_machine` is the local size, `loss` the share of the packets that is lost. A value that
-    the file doesn't give is None. `span` is the word `cluster`."""
-
-    bandwidth: float
-    latency: float | None
-    workers: int | None
-    per_machine: int
-    inner: float | None
-    loss: float
-    span: Span = field(compare=False, repr=False)
-
-
-AUTO_CONNECTIONS = 0
-"""Stands for `connections = auto`."""
-
-
-@dataclass(frozen=True)
 class Spec:
     """A checked file.
 
@@ -149,6 +130,9 @@ class Spec:
     unused: tuple[Use, ...]
     codec_uses: tuple[CodecUse, ...]
     warnings: tuple[Diagnostic, ...] = field(compare=False)
-    cluster: Cluster | None = None
+    workers: int | None = None
+    """The number of workers for which the spec is checked, as `cluster` says."""
     connections: int = 1
-    """TCP connections between two workers, as `cluster` says. AUTO_CONNECTIONS: the best number for the network."""
+    """TCP connections between two workers, as `cluster` says."""
+    bandwidth: float | None = None
+    """The bits per second of a link, as `cluster` says."""

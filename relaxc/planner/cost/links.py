@@ -24,14 +24,11 @@ RING_WINDOW = 2 << 20
 def all_reduce_cost(network: Network, workers: int) -> LinearCost:
     """The cost of an uncompressed all-reduce by the bytes of its buffer.
 
-    It is the measured cost, or else the cost of Gloo's ring: 2 (n - 1) steps over its slowest link. Each step takes a
-    round trip, because the sender waits until the receiver is ready. In a round trip at most RING_WINDOW bytes are
-    sent.
+    Gloo's ring has 2 (n - 1) steps over its slowest link. Each step takes a round trip, because the sender waits until
+    the receiver is ready. In a round trip at most RING_WINDOW bytes are sent.
     """
     if workers == 1:
         return LinearCost(0.0, 0.0)
-    if network.reduce is not None and network.workers in (None, workers):
-        return network.reduce
     steps, (round_trip, each) = 2 * (workers - 1), _slowest_of_ring(network, workers)
     return LinearCost(steps * round_trip, steps / workers * max(round_trip / RING_WINDOW, each))
 
@@ -44,8 +41,8 @@ def ring_utilization(network: Network, workers: int) -> float:
 
 def _slowest_of_ring(network: Network, workers: int) -> tuple[float, float]:
     """The longest round trip between neighbours, and the longest time of a byte."""
-    links = [network.between(rank, (rank + 1) % workers) for rank in range(workers)]
-    return 2 * max(link.fixed for link in links), max(link.each for link in links)
+    link = network.cost(within_node=workers <= network.per_machine)
+    return 2 * link.fixed, link.each
 
 
 @dataclass(frozen=True, slots=True)

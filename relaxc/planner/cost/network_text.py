@@ -1,19 +1,14 @@
-"""Networks from the option `--network` (text such as "1Gbps, 200us", or a file) and from the `cluster { }` of a spec,
-and networks as text."""
+"""Networks from the text of the option `--network`, such as "1Gbps, 200us", and networks as text."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-from pathlib import Path
-
-from relaxc.compiler.spec.spec import Cluster
 from relaxc.compiler.syntax.collector import did_you_mean, join_words
 from relaxc.errors import ModelError
-from relaxc.planner.cost.network import NUMBERS_OF_CONNECTIONS, LinearCost, Network, tcp_seconds_per_byte
-from relaxc.planner.cost.network_file import read_network
+from relaxc.planner.cost.network import DEFAULT_LATENCY, Network, network_from_rates
 from relaxc.units import (
     LATENCY_WANTED,
     LOSS_WANTED,
+    MAX_WORKERS,
     RATE_WANTED,
     format_rate,
     format_seconds,
@@ -23,42 +18,25 @@ from relaxc.units import (
     wrong_latency,
     wrong_loss,
     wrong_rate,
-    wrong_workers,
 )
 
-DEFAULT_LATENCY = 50e-6
-"""Seconds of a message: about the latency of a switch and two network stacks."""
-
-BITS = 8
-COUNTS = ("workers", "per_machine")
 RATES = ("bandwidth", "inner", "offload")
-KEYS = (*RATES, "latency", "loss", *COUNTS)
-EXAMPLE = "write it as --network '10Gbps, 50us, per_machine=4, workers=16', or name a file that `relaxc probe` wrote"
+KEYS = (*RATES, "latency", "loss", "per_machine")
+EXAMPLE = "write it as --network '10Gbps, 50us, per_machine=4'"
 
 
 def parse_network(text: str) -> Network:
-    """Read a network from text or from the file that the text names.
+    """Read a network from text. Raises ModelError (RX0440) where the text is wrong.
 
-    In "10Gbps, 50us, 0.02%, inner=100Gbps, per_machine=4, workers=16" only the bandwidth is required. The second value
-    is the latency, the third one the share of lost packets. `inner` is the bandwidth within a node. For workers that
-    offload, `offload=12GB/s` is the rate of copies between a device and its host.
-
-    Raises ModelError: RX0440 where the text is wrong, RX0441 where the file is.
+    In "10Gbps, 50us, 0.02%, inner=100Gbps, per_machine=4" only the bandwidth is required. The second value is the
+    latency, the third one the share of lost packets. `inner` is the bandwidth within a node. For workers that offload,
+    `offload=12GB/s` is the rate of copies between a device and its host.
     """
-    name = text.strip()
-    if name.endswith(".json") or (name and Path(name).exists()):
-        return read_network(Path(name))
     values = parse_measures(text)
-    network = network_from_rates(
-        values["bandwidth"],
-        values.get("latency"),
-        int(values["workers"]) if "workers" in values else None,
-        int(values.get("per_machine", 1)),
-        values.get("inner"),
-        f"--network {name}",
-        values.get("loss", 0.0),
-    )
-    return replace(network, offload=LinearCost(0.0, BITS / values["offload"])) if "offload" in values else network
+    return network_from_rates(
+        values["bandwidth"], values.get("latency", DEFAULT_LATENCY), int(values.get("per_machine", 1)),
+        values.get("inner"), values.get("loss", 0.0), values.get("offload"),
+    )  # fmt: skip
 
 
 def parse_measures(text: str) -> dict[str, float]:
@@ -74,29 +52,7 @@ def parse_measures(text: str) -> dict[str, float]:
         values[key] = value
     if "bandwidth" not in values:
         raise _error(text, "it has no bandwidth", f"add {RATE_WANTED}")
-    if (problem := wrong_workers(values.get("workers"), values.get("per_machine", 1))) is not None:
-        raise _error(text, problem, "give positive numbers, with workers a multiple of per_machine")
     return values
-
-
-def network_from_rates(
-    bandwidth: float,
-    latency: float | None = None,
-    workers: int | None = None,
-    per_machine: int = 1,
-    inner: float | None = None,
-    source: str = "",
-    loss: float = 0.0,
-) -> Network:
-    """Make a network from bandwidths in bits per second (`inner` within a node), a latency in seconds, and the share of
-    lost packets."""
-    fixed = DEFAULT_LATENCY if latency is None else latency
-    within_node = None if inner is None else LinearCost(fixed, BITS / inner)
-    tcp_limit = tcp_seconds_per_byte(loss, fixed)
-    each = {count: max(BITS / bandwidth, tcp_limit / count) for count in NUMBERS_OF_CONNECTIONS}
-    shares = {count: seconds / each[1] for count, seconds in each.items()} if loss else {}
-    link = LinearCost(fixed, each[1])
-    return Network(link, workers, per_machine, within_node, source=source, loss=loss, connections=shares)
 
 
 def _parse_part(part: str, text: str) -> tuple[str, float]:
@@ -105,20 +61,15 @@ def _parse_part(part: str, text: str) -> tuple[str, float]:
         return _parse_measure(part, text)
     if key not in KEYS:
         raise _error(text, f"a network has no `{key}`", did_you_mean(key, KEYS) or f"it has {join_words(KEYS)}")
-    if key in COUNTS:
-        return key, _count(value, part, text)
+    if key == "per_machine":
+        if not value.isdecimal() or not 1 <= int(value) <= MAX_WORKERS:
+            raise _error(text, f"`{part}` is not a number of workers", "write per_machine=4")
+        return key, int(value)
     kind, number = _parse_measure(value, text)
     if kind != ("bandwidth" if key in RATES else key):
         wanted = {"latency": LATENCY_WANTED, "loss": LOSS_WANTED}.get(key, RATE_WANTED)
         raise _error(text, f"`{part}` has the wrong unit", f"give {wanted}")
     return key, number
-
-
-def _count(value: str, part: str, text: str) -> float:
-    try:
-        return float(int(value))
-    except ValueError:
-        raise _error(text, f"`{part}` is not a whole number", "write per_machine=4, workers=16") from None
 
 
 def _parse_measure(value: str, text: str) -> tuple[str, float]:
@@ -143,26 +94,8 @@ def _error(text: str, problem: str, help: str) -> ModelError:
 
 
 def describe_network(network: Network) -> str:
-    """Describe a network as in `10 Gbit/s, 50 us, 16 workers, 4 per node`."""
-    bandwidth = format_rate(network.bandwidth) if network.bandwidth else "unlimited bandwidth"
-    workers = f", {network.workers} workers" if network.workers else ""
+    """Describe a network as in `10 Gbit/s, 50 us, 4 per node`."""
     per_node = f", {network.per_machine} per node" if network.per_machine > 1 else ""
     loss = f", {100 * network.loss:g} % loss" if network.loss else ""
-    if network.loss:
-        bandwidth += " a connection"
     offload = ", with offload" if network.offload is not None else ""
-    return f"{bandwidth}, {format_seconds(network.link.fixed)}{loss}{workers}{per_node}{offload}"
-
-
-def network_of(cluster: Cluster) -> Network:
-    """The network that a spec describes."""
-    line, _ = cluster.span.source.position(cluster.span.start)
-    return network_from_rates(
-        cluster.bandwidth,
-        cluster.latency,
-        cluster.workers,
-        cluster.per_machine,
-        cluster.inner,
-        f"the cluster in {cluster.span.source.name}:{line}",
-        cluster.loss,
-    )
+    return f"{format_rate(network.rate)}, {format_seconds(network.link.fixed)}{loss}{per_node}{offload}"

@@ -8,24 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
-from functools import cache
+from functools import cache, lru_cache
 from typing import NamedTuple
 
-from relaxc.manifest import Manifest
+import msgspec
+
+from relaxc.manifest import Manifest, decode, encode
 from relaxc.planner.cost.network import Network
 from relaxc.planner.predict.events import Simulator
-from relaxc.planner.predict.kernel_costs import KernelCosts
+from relaxc.planner.predict.kernel_costs import KernelCosts, Processor, processor_of
 from relaxc.planner.predict.links import Links
 from relaxc.planner.predict.programs import Programs, groups_of, periods
 from relaxc.planner.predict.queue import Queue
 from relaxc.planner.predict.training_loop import TrainingLoop
-from relaxc.planner.profile.profile import Profile
+from relaxc.planner.profile.profile import Profile, trace_of
 from relaxc.protocol.parameters import Parameter, largest_part
 from relaxc.schedule.ddp import ddp_bytes
 from relaxc.schedule.hosts import planned_workers
 from relaxc.schedule.module_waits import can_defer_by_bucket, weight_readers
 from relaxc.schedule.nodes import manifest_with_local_size
-from relaxc.schedule.plan_schedule import ScheduledBucket, schedule_plan
+from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket, schedule_plan
 from relaxc.schedule.timeline import Activity, Timeline, clip_spans, limiting_lane, while_idle
 
 WARM_UP = 3
@@ -34,71 +36,75 @@ MAX_PERIOD = 512
 MIN_ITERATIONS = 2
 
 
-def predict(
-    manifest: Manifest, profile: Profile, network: Network, workers: int, rank: int = 0, cores: int = 2
-) -> Timeline:
-    """Predict the iteration of one worker. Times are in seconds.
+class StepSeconds(NamedTuple):
+    """The mean seconds of a step, and the mean seconds of a step in which an exchange is in flight."""
 
-    `cores` is the number of cores of the worker. With one core, computation, codecs and the copies of messages take
-    turns. For a plan with `phase` blocks the prediction is for the last `phase` block.
-
-    Raises ModelError (RX0401) where no statement governs a parameter.
-    """
-    return Forecast(manifest, profile, workers, rank, network.per_machine).over(network, cores)
+    step: float
+    exchange: float
 
 
-def slowest(manifest: Manifest, profile: Profile, network: Network, workers: int, cores: int = 2) -> Timeline:
-    """As `predict`, for the worker with the longest iteration.
+class Simulation(NamedTuple):
+    """The first iterations of a run."""
 
-    Only networks with different links between pairs need more than one worker.
-    """
-    ranks = range(workers) if network.pairs else range(1)
-    timelines = (predict(manifest, profile, network, workers, rank, cores) for rank in ranks)
-    return max(timelines, key=lambda timeline: timeline.iteration)
+    spans: list[Activity]
+    starts: list[float]
+    """When each iteration starts, and when the last one ends."""
+    exchanges: list[tuple[float, float]]
+    """When each exchange starts and ends."""
 
 
 class Forecast:
-    """Predictions of one plan on one model for several networks, which use the same buckets and pieces."""
+    """Predictions of one plan on one model, for networks with `per_machine` workers on a node.
 
-    def __init__(self, manifest: Manifest, profile: Profile, workers: int, rank: int = 0, per_machine: int = 1) -> None:
-        manifest = manifest_with_local_size(manifest, per_machine)
-        self._manifest, self._profile = manifest, profile
-        planned = planned_workers(manifest, workers, per_machine, profile.shards, rank)
-        self._hosts_are_workers = planned.count < workers
-        self.schedule = schedule_plan(manifest, parameters_of(profile), planned.count, planned.number)
+    For a plan with `phase` blocks, they are for the last `phase` block. Without a `processor`, the profile's device
+    runs the kernels. Raises ModelError (RX0401) where no statement governs a parameter.
+    """
+
+    def __init__(self, manifest: Manifest, profile: Profile, workers: int, per_machine: int = 1) -> None:
+        manifest = msgspec.structs.replace(manifest_with_local_size(manifest, per_machine), trace=trace_of(profile))
+        self.manifest, self._profile = manifest, profile
+        count = planned_workers(manifest, workers, per_machine, profile.shards).count
+        self._hosts_are_workers = count < workers
+        self.schedule = _schedule(encode(manifest), parameters_of(profile), count)
         self._schedules = cache(ScheduledBucket.schedule)
+        self._iterations = _simulated_iterations(manifest, count)
 
-    def over(self, network: Network, cores: int = 2) -> Timeline:
-        """Predict an iteration on a network with the same number of workers on a node."""
-        iterations = _simulated_iterations(self._manifest, self.schedule.workers)
-        spans, starts = self.simulate(network, iterations.warm_up + iterations.counted, cores)
-        return _timeline(spans, starts, iterations.warm_up, self._profile.iteration)
+    def over(self, network: Network, processor: Processor | None = None) -> Timeline:
+        """Predict an iteration with all its activities."""
+        spans, starts, _ = self.simulate(network, sum(self._iterations), processor)
+        return _timeline(spans, starts, self._iterations.warm_up, self._profile.iteration)
 
-    def simulate(self, network: Network, iterations: int, cores: int = 2) -> tuple[list[Activity], list[float]]:
-        """Return the spans of the first iterations of a run, and when each iteration starts and the last one ends."""
-        network = network.with_connections(self._manifest.connections).divided(self._profile.shards)
-        profile = self._profile
+    def seconds(self, network: Network, processor: Processor | None = None) -> StepSeconds:
+        """Predict only the seconds of an iteration, which is faster."""
+        _, starts, exchanges = self.simulate(network, sum(self._iterations), processor)
+        first, last, count = starts[self._iterations.warm_up], starts[-1], self._iterations.counted
+        in_flight = sum(max(min(end, last) - max(start, first), 0.0) for start, end in exchanges)
+        return StepSeconds((last - first) / count, in_flight / count)
+
+    def simulate(self, network: Network, iterations: int, processor: Processor | None = None) -> Simulation:
+        profile, processor = self._profile, processor or processor_of(self._profile, network)
+        network = network.of_one_rank(profile.shards, self.manifest.connections)
         if self._hosts_are_workers:
-            profile, network = _with_host_mean(profile, network), network.between_nodes()
-        simulator, costs = Simulator(cores), KernelCosts(network)
-        links = Links(simulator, network, self.schedule.workers, self.schedule.rank)
+            profile, network = _with_host_mean(profile, network), replace(network, per_machine=1)
+        simulator, costs = Simulator(processor.cores), KernelCosts(processor, network.offload)
+        links = Links(simulator, network, self.schedule.workers, processor.message)
 
         def make_queue() -> Queue:
             return Queue(simulator, links, costs)
 
-        groups = groups_of(self.schedule.program_buckets, self._manifest.seed, make_queue)
+        groups = groups_of(self.schedule.program_buckets, self.manifest.seed, make_queue)
         programs = Programs(simulator, costs, make_queue(), self._schedules, groups)
         loop = TrainingLoop(simulator, costs, profile, make_queue(), self.schedule, programs, self._first_reads())
         simulator.start(loop.run(lambda count: count < iterations))
         simulator.run()
-        return simulator.spans, loop.starts
+        return Simulation(simulator.spans, loop.starts, links.exchanges)
 
     def _first_reads(self) -> dict[int, float] | None:
         """When forward first reads the weights of each program bucket, in seconds.
 
         None where the deferred stage completes all buckets at once.
         """
-        buckets, readers = self.schedule.program_buckets, weight_readers(self._manifest)
+        buckets, readers = self.schedule.program_buckets, weight_readers(self.manifest)
         members = [p for bucket in buckets for p in bucket.members]
         if not all(can_defer_by_bucket(bucket.program) for bucket in buckets):
             return None
@@ -106,6 +112,12 @@ class Forecast:
             return None
         needed = {p.name: p.needed or 0.0 for p in self._profile.parameters}
         return {bucket.number: min(needed[p.name] for p in bucket.members) for bucket in buckets}
+
+
+@lru_cache(maxsize=32)
+def _schedule(manifest: bytes, parameters: tuple[Parameter, ...], workers: int) -> Schedule:
+    """Schedule an encoded manifest. A running script predicts the same plans again with other times."""
+    return schedule_plan(decode(manifest), parameters, workers, rank=0)
 
 
 def _with_host_mean(profile: Profile, network: Network) -> Profile:

@@ -1,22 +1,44 @@
-"""The time of kernels on one worker."""
+"""The time of kernels and messages on the processor of one worker."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
 from relaxc.manifest import CodecPlan
-from relaxc.planner.cost.network import CodecCost, LinearCost, Network
+from relaxc.planner.cost.network import LinearCost, Network
+from relaxc.planner.profile.profile import Profile
 from relaxc.protocol.collectives.operations import Kernel
 from relaxc.protocol.message_layout import Layout
 from relaxc.schedule.plan_schedule import ScheduledBucket
 
-MEMORY_RATE = 4e9
-"""Bytes per second that a kernel reads and writes, where no codec was measured. About the copy rate of one core."""
-CALL_SECONDS = 2e-6
-"""Seconds for each call of a kernel, where no codec was measured."""
-UNCOMPRESSED = "exact"
-"""The name of uncompressed values in Network.codec_costs."""
+CORES = 2
+"""The cores of a worker, unless they are known: one for the training loop and one for the exchange."""
+
+
+@dataclass(frozen=True)
+class Processor:
+    """The processor that runs the kernels of a worker."""
+
+    kernel: LinearCost
+    """A call of a kernel, by the bytes that it reads and writes."""
+    message: LinearCost
+    """The time of a core at each end of a message, for copies and the system's work."""
+    cores: int = CORES
+    """With one core, computation, kernels and messages take turns."""
+
+
+CPU = Processor(LinearCost(2e-6, 1 / 8e9), LinearCost(30e-6, 0.5e-9))
+"""The rates are fitted to the results of benchmarks/steps/processor_time.py."""
+GPU = Processor(LinearCost(7e-6, 1 / 600e9), LinearCost(0.0, 0.0))
+"""The rates are estimates for a recent card. Messages take no time from it."""
+
+
+def processor_of(profile: Profile, network: Network, cores: int = CORES) -> Processor:
+    """Return the processor of a worker with this profile. With offload it is the CPU, and the model takes no core."""
+    if profile.device != "cuda":
+        return replace(CPU, cores=cores)
+    return GPU if network.offload is None else replace(CPU, cores=cores + 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,42 +51,34 @@ class KernelCost:
 
 @dataclass(frozen=True)
 class KernelCosts:
-    network: Network
+    """All kernels are assumed to be bound by the memory."""
 
-    def codec(self, codec: CodecPlan) -> CodecCost:
-        """The measured cost if the network has it, or else an estimate from the bytes that are read and written."""
-        return self.network.codec_costs.get(codec.text) or _estimated(codec.layout)
+    processor: Processor
+    offload: LinearCost | None
+
+    def coding(self, codec: CodecPlan, elements: int) -> float:
+        """The cost of encoding a message, or of decoding one."""
+        return self.processor.kernel.at(elements * _bytes_of_an_element(codec.layout))
 
     def route_kernel(self, kernel: Kernel, codec: CodecPlan, elements: int, inputs: int) -> KernelCost:
         """The cost of a route's kernel, which decodes and adds its inputs and may encode the sum."""
-        cost = self.codec(codec)
-        decodes = 1 if kernel.reads_sum or kernel.checks else inputs
-        decode = decodes * cost.decode.at(elements) if inputs else 0.0
+        cost = self.coding(codec, elements)
+        decode = cost * (min(inputs, 1) if kernel.reads_sum or kernel.checks else inputs)
         if kernel.decodes or kernel.checks:
             return KernelCost(decode, 0.0)
-        return KernelCost(
-            decode, cost.encode.at(elements) + (self.elementwise(elements, 2) if kernel.residual else 0.0)
-        )
+        return KernelCost(decode, cost + (self.elementwise(elements, 2) if kernel.residual else 0.0))
 
     def elementwise(self, elements: int, operands: int, real_bytes: int = 4) -> float:
-        """The cost of elementwise operations, which read or write each operand once and are bound by memory.
-
-        Encoding uncompressed values reads and writes 4 bytes per element, so its cost gives the speed of the memory.
-        """
-        copy = self.network.codec_costs.get(UNCOMPRESSED, ESTIMATED_COPY).encode
-        return copy.fixed + elements * operands * real_bytes * copy.each / 8
+        """The cost of elementwise operations, which read or write each operand once."""
+        return self.processor.kernel.at(elements * operands * real_bytes)
 
     def offload_copies(self, bucket: ScheduledBucket, operands: int = 1) -> float:
         """The cost of copying so many operands of a bucket to the host or to the device; 0 without offload."""
-        cost = self.network.offload
-        return 0.0 if cost is None else operands * sum(cost.at(p.bytes) for p in bucket.members)
-
-
-ESTIMATED_COPY = CodecCost(LinearCost(CALL_SECONDS, 8 / MEMORY_RATE), LinearCost(CALL_SECONDS, 8 / MEMORY_RATE))
+        return 0.0 if self.offload is None else operands * sum(self.offload.at(p.bytes) for p in bucket.members)
 
 
 @cache
-def _estimated(layout: Layout) -> CodecCost:
+def _bytes_of_an_element(layout: Layout) -> float:
+    """The bytes of an element in f32 and in its message."""
     elements = 1 << 16
-    cost = LinearCost(CALL_SECONDS, (4 + layout.bytes_of(elements) / elements) / MEMORY_RATE)
-    return CodecCost(cost, cost)
+    return 4 + layout.bytes_of(elements) / elements

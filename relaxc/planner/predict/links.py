@@ -1,14 +1,15 @@
-"""Simulates the links of one worker: one to send and one to receive, each of which carries one message at a time.
+"""Simulates the links of rank 0: one to send and one to receive, each of which carries one message at a time.
 
-All workers are assumed to do the same at the same time. So a message from a peer is sent when this worker sends its own
-message with the same tag. A message keeps the link busy for the time of its bytes, and arrives after the latency.
+All workers are assumed to do the same at the same time. So messages from peers are sent when this worker sends its own
+messages with the same tag. A message keeps the link busy for the time of its bytes, and arrives after the latency.
+Messages that follow one another on a link are simulated together, so many workers take hardly longer than two.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable
-from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from relaxc.manifest import ExchangePlan
 from relaxc.planner.cost.links import SharedLinks, all_reduce_cost, ring_utilization, shared_links
@@ -18,26 +19,29 @@ from relaxc.schedule.pieces import DEFAULT_BANDWIDTH, window_bytes
 from relaxc.schedule.timeline import Activity
 
 
-@dataclass
-class _Messages:
-    """The messages with the same tag."""
+class MessageRun(NamedTuple):
+    """Messages with the same tag that follow one another on a link."""
 
-    sent: list[float] = field(default_factory=list)
-    """When each of this worker's messages was sent."""
-    received: int = 0
+    tag: Hashable
+    within_node: bool
+    sizes: list[int]
+    bucket: int
 
 
 class Links:
-    def __init__(self, simulator: Simulator, network: Network, workers: int, rank: int) -> None:
-        self._simulator, self._network, self._workers, self._rank = simulator, network, workers, rank
-        latency = max((network.between(0, peer).fixed for peer in range(1, workers)), default=0.0)
-        self.window = window_bytes(network.bandwidth or DEFAULT_BANDWIDTH, latency)
-        """The highest latency from rank 0 estimates the latency to the store, which attach measures."""
+    """`exchanges` records when each exchange starts and ends. `message` is the time of a core for a message."""
+
+    def __init__(self, simulator: Simulator, network: Network, workers: int, message: LinearCost) -> None:
+        self._simulator, self.network, self._workers, self._message = simulator, network, workers, message
+        rate = network.rate if network.link.each else DEFAULT_BANDWIDTH
+        self.window = window_bytes(rate, network.cost(workers <= network.per_machine).fixed)
+        self.exchanges: list[tuple[float, float]] = []
         self._shared: dict[int, SharedLinks] = {}
-        self._messages: dict[Hashable, _Messages] = defaultdict(_Messages)
+        self._sent: dict[Hashable, dict[bool, float]] = defaultdict(dict)
+        """When the messages with a tag were sent. True is the link within the node, False the one to other nodes."""
         self._out_free: dict[bool, float] = defaultdict(float)
         self._in_free: dict[bool, float] = defaultdict(float)
-        """When the links are free: True is the link within the node, False the one to other nodes."""
+        """When the links are free."""
         self._all_reduce_ends = 0.0, 0.0
         """When the last two all-reduces end. Gloo runs two at a time."""
 
@@ -45,59 +49,62 @@ class Links:
         """How the messages of an exchange share the link of the node. None stands for messages to all workers."""
         shared = self._shared.get(id(exchange))
         if shared is None:
-            shared = shared_links(exchange, self._workers, self._rank, self._network.per_machine)
+            shared = shared_links(exchange, self._workers, 0, self.network.per_machine)
             self._shared[id(exchange)] = shared
         return shared
 
-    def _link(self, sender: int, receiver: int, sharing: float) -> tuple[LinearCost, bool]:
-        """The cost of a message, and whether it stays within a node. `sharing` messages share the link to others."""
-        size = self._network.per_machine
-        within = size > 1 and sender // size == receiver // size
-        cost = self._network.between(sender, receiver)
-        return LinearCost(cost.fixed, cost.each * (1 if within else sharing)), within
+    def _cost(self, run: MessageRun, sharing: float) -> tuple[float, float]:
+        """The latency of messages and the seconds of their bytes. `sharing` workers share the link to other nodes."""
+        cost = self.network.cost(run.within_node)
+        return cost.fixed, cost.each * sum(run.sizes) * (1 if run.within_node else sharing)
 
-    def send(self, tag: Hashable, peer: int, count: int, bucket: int, sharing: float = 1.0) -> SimulatedEvent:
-        """Send `count` bytes as soon as the link is free. The event happens when they were sent."""
-        cost, within = self._link(self._rank, peer, sharing)
-        start = max(self._simulator.now, self._out_free[within])
-        end = start + cost.each * count
-        self._out_free[within] = end
-        self._simulator.spans.append(Activity("link", start, end, f"{count} bytes to {peer}", bucket))
-        self._messages[tag].sent.append(end)
-        self._simulator.start(self._copy(self._simulator.at(start), count))
-        return self._simulator.at(end)
+    def send(self, run: MessageRun, sharing: float, exchange_start: float) -> None:
+        """Send as soon as the link is free.
 
-    def _copy(self, start: SimulatedEvent, count: int) -> Thread:
-        """The time of a core for a message."""
-        yield start
-        yield Compute(self._network.wire.at(count), "", "wire")
+        Gloo sends no bytes before the receiver's notice has arrived, which leaves when the exchange starts. So an
+        exchange on the route `all` waits for the latency three times.
+        """
+        latency, seconds = self._cost(run, sharing)
+        free = max(self._simulator.now, self._out_free[run.within_node])
+        start = max(free, exchange_start + latency)
+        self._out_free[run.within_node] = self._sent[run.tag][run.within_node] = end = start + seconds
+        if start > free:
+            self._simulator.spans.append(Activity("latency", free, start, "latency", run.bucket))
+        self._simulator.spans.append(Activity("link", start, end, f"{sum(run.sizes)} bytes sent", run.bucket))
+        self._copy(start, run.sizes)
 
-    def receive(self, tag: Hashable, peer: int, count: int, bucket: int, sharing: float = 1.0) -> SimulatedEvent:
-        """The event happens when the next message with this tag has arrived."""
-        cost, within = self._link(peer, self._rank, sharing)
-        messages = self._messages[tag]
-        sent = messages.sent[min(messages.received, len(messages.sent) - 1)] if messages.sent else self._simulator.now
-        messages.received += 1
-        end = max(sent, self._in_free[within] + cost.each * count)
-        self._in_free[within] = end
+    def receive(self, run: MessageRun, sharing: float) -> SimulatedEvent:
+        """The event happens when all messages have arrived."""
+        latency, seconds = self._cost(run, sharing)
+        own = self._sent[run.tag]
+        sent = own.get(run.within_node, max(own.values(), default=self._simulator.now))
+        self._in_free[run.within_node] = end = max(sent, self._in_free[run.within_node] + seconds)
         if end > sent + SAME_TIME:  # the link to this worker is slower or busier than the link from it
-            self._simulator.spans.append(Activity("link", sent, end, f"{count} bytes from {peer}", bucket))
-        self._simulator.spans.append(Activity("latency", end, end + cost.fixed, "latency", bucket))
-        arrival = self._simulator.at(end + cost.fixed)
-        self._simulator.start(self._copy(arrival, count))
-        return arrival
+            self._simulator.spans.append(Activity("link", sent, end, f"{sum(run.sizes)} bytes received", run.bucket))
+        self._simulator.spans.append(Activity("latency", end, end + latency, "latency", run.bucket))
+        self._copy(end + latency, run.sizes)
+        return self._simulator.at(end + latency)
+
+    def _copy(self, start: float, sizes: list[int]) -> None:
+        """Occupy a core with messages from the time `start` on."""
+
+        def thread() -> Thread:
+            yield self._simulator.at(start)
+            yield Compute(seconds, "", "wire")
+
+        if seconds := self._message.fixed * len(sizes) + self._message.each * sum(sizes):
+            self._simulator.start(thread())
 
     def all_reduce(self, count: int, bucket: int) -> SimulatedEvent:
         """All-reduce `count` bytes. Two concurrent all-reduces overlap their latency, but share the bandwidth."""
-        cost = all_reduce_cost(self._network, self._workers)
+        cost = all_reduce_cost(self.network, self._workers)
         start = max(self._simulator.now, self._out_free[False])
         end_if_alone = max(self._simulator.now, self._all_reduce_ends[0]) + cost.at(count)
         end = self._out_free[False] = max(end_if_alone, start + cost.each * count)
         self._all_reduce_ends = self._all_reduce_ends[1], end
         # The ring alternates between sending and waiting. The timeline has the sum of each.
-        sent = start + cost.each * count * ring_utilization(self._network, self._workers)
+        sent = start + cost.each * count * ring_utilization(self.network, self._workers)
         self._simulator.spans.append(Activity("link", start, sent, f"all-reduce of {count} bytes", bucket))
         self._simulator.spans.append(Activity("latency", sent, end, "latency", bucket))
-        for _ in range(2 if self._workers > 1 else 0):  # about `count` bytes are sent, and as many received
-            self._simulator.start(self._copy(self._simulator.at(start), count))
+        self._copy(start, [count // self._workers] * 4 * (self._workers - 1))  # both ends of each step of the ring
         return self._simulator.at(end)

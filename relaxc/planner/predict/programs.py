@@ -191,7 +191,7 @@ class Programs:
 
     def stage(self, name: Stage) -> Thread:
         started = [group for group in self.groups if name == Stage.BACKWARD and group.path.overlaps]
-        for group in self.groups if self._costs.network.offload is not None else ():
+        for group in self.groups if self._costs.offload is not None else ():
             for bucket in group.buckets:
                 yield from self.copies(bucket, len(stage_operands(group, name, group in started)))
         for starting in stage_parts(self.groups, name, self._exchange_key, started):
@@ -258,7 +258,7 @@ class Programs:
     ) -> Thread:
         for operation in operations:
             yield from self._operation(group, bucket, operation)
-        if self._costs.network.offload is not None:
+        if self._costs.offload is not None:
             yield from self.copies(bucket, len(stored_operands(group.program, operations)))
 
     def _operation(self, group: SimulatedGroup, bucket: ScheduledBucket, operation: OperationPlan) -> Thread:
@@ -307,6 +307,5 @@ class Programs:
         codec = group.program.transfers[number].exchange.codec
         assert codec is not None
         elements = sum(r.elements for r in call.ranges)
-        cost = self._costs.codec(codec)
-        seconds = cost.encode.at(elements) if lane == "encode" else len(call.buffers) * cost.decode.at(elements)
+        seconds = self._costs.coding(codec, elements) * (1 if lane == "encode" else len(call.buffers))
         return Compute(seconds + self._costs.elementwise(elements, operands - 1), lane, lane, bucket.number)

@@ -7,12 +7,13 @@ import math
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 
 from relaxc.kinds import ActionKind
 from relaxc.manifest import ExchangePlan
 from relaxc.planner.predict.events import Compute, SimulatedEvent, Simulator, Thread
 from relaxc.planner.predict.kernel_costs import KernelCosts
-from relaxc.planner.predict.links import Links
+from relaxc.planner.predict.links import Links, MessageRun
 from relaxc.schedule.actions import Action, Piece
 from relaxc.schedule.pieces import pipeline_depth
 from relaxc.schedule.transfers import TransferSchedule
@@ -105,8 +106,12 @@ class _Execution:
         self._unfinished = Counter(piece.bucket for piece in self._pieces)
         """The number of unfinished pieces by bucket."""
         self._started = 0
+        self._start_time = 0.0
 
     def run(self) -> Thread:
+        if self._pieces:
+            yield self._next_ready()
+        self._start_time = self._simulator.now
         while self._started < len(self._pieces) or self._in_flight:
             if self._starts_next():
                 yield self._next_ready()
@@ -114,6 +119,7 @@ class _Execution:
                 yield from self._advance(self._started - 1)
             else:
                 yield from self._advance(heapq.heappop(self._in_flight)[-1])
+        self._links.exchanges.append((self._start_time, self._simulator.now))
 
     def _next_ready(self) -> SimulatedEvent:
         return self._work.ready[self._pieces[self._started].bucket]
@@ -148,15 +154,22 @@ class _Execution:
             yield self._all_reduces[number]
 
     def _actions(self, number: int, queued: QueuedPiece, piece: Piece, actions: Iterable[Action]) -> Thread:
-        shared = self._links.shared(queued.exchange)
+        shared, per_machine = self._links.shared(queued.exchange), self._links.network.per_machine
+        for (kind, tag, within_node), alike in groupby(actions, lambda a: (a.kind, a.tag, a.peer < per_machine)):
+            if kind in (ActionKind.RUN, ActionKind.CHECK):
+                yield from self._kernels(queued, alike)
+            elif kind in (ActionKind.SEND, ActionKind.RECEIVE):
+                sizes = [piece.buffers[action.buffer] for action in alike]
+                run = MessageRun((self, number, tag), within_node, sizes, queued.bucket)
+                if kind == ActionKind.SEND:
+                    self._links.send(run, shared.out, self._start_time)
+                else:
+                    yield self._links.receive(run, shared.into)
+
+    def _kernels(self, queued: QueuedPiece, actions: Iterable[Action]) -> Thread:
         codec = None if queued.exchange is None else queued.exchange.codec
         for action in actions:
-            tag = (self, number, action.tag)
-            if action.kind == ActionKind.SEND:
-                self._links.send(tag, action.peer, piece.buffers[action.buffer], queued.bucket, shared.out)
-            elif action.kind == ActionKind.RECEIVE:
-                yield self._links.receive(tag, action.peer, piece.buffers[action.buffer], queued.bucket, shared.into)
-            elif action.kind in (ActionKind.RUN, ActionKind.CHECK) and action.kernel is not None and codec is not None:
+            if action.kernel is not None and codec is not None:
                 elements = sum(r.elements for r in action.ranges)
                 cost = self._costs.route_kernel(action.kernel, codec, elements, len(action.inputs))
                 yield Compute(cost.decode, "decode", action.kernel.label, queued.bucket)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from statistics import median
 from typing import Any
 
@@ -13,9 +13,8 @@ from torch import nn
 from torch.utils._pytree import tree_map_only
 
 from relaxc.errors import ModelError
-from relaxc.manifest import WeightUse
 from relaxc.planner.profile.model_state import preserve_model
-from relaxc.planner.profile.profile import ParameterTimes, Profile
+from relaxc.planner.profile.profile import Profile, in_order_of_registration, times_of
 from relaxc.planner.profile.sample import name_of
 from relaxc.protocol.parameters import plain_name
 from relaxc.trace.batch import Sample, as_sample, tensors_in
@@ -54,8 +53,11 @@ def profile_model(model: nn.Module, sample: Any, *, loss: Loss | None = None, ru
         else:  # a step reads the weights and the gradients, and writes the weights
             step = 3 * sum(weight.nbytes for weight in weights.values()) / BYTES_PER_SECOND
             forward, backward = trace.seconds, 2 * trace.seconds
-    uses = trace.weights or _in_order_of_registration(weights)
-    times = tuple(_times(name, weight, uses.get(name), forward, backward) for name, weight in weights.items())
+    uses = trace.weights or in_order_of_registration({name: weight.numel() for name, weight in weights.items()})
+    times = tuple(
+        times_of(name, tuple(weight.shape), name_of(weight.dtype), uses.get(name), forward, backward)
+        for name, weight in weights.items()
+    )
     is_compiled = "_orig_mod" in dict(model.named_children()) or model.__dict__.get("_compiled_call_impl") is not None
     return Profile(
         forward, backward, step, times, estimated=device.type == "meta", device=device.type,
@@ -73,20 +75,6 @@ def _trained_weights(model: nn.Module) -> dict[str, nn.Parameter]:
             "RX0402", "the model has no parameter that requires a gradient", "profile it before you freeze it"
         )
     return weights
-
-
-def _in_order_of_registration(weights: Mapping[str, nn.Parameter]) -> dict[str, WeightUse]:
-    """Assume that the weights are read one after the other, and that each element takes the same time."""
-    *before, total = accumulate((weight.numel() for weight in weights.values()), initial=0)
-    return {name: WeightUse(1 - start / total, start / total) for name, start in zip(weights, before, strict=True)}
-
-
-def _times(name: str, weight: nn.Parameter, use: WeightUse | None, forward: float, backward: float) -> ParameterTimes:
-    shape, dtype = tuple(weight.shape), name_of(weight.dtype)
-    if use is None:
-        return ParameterTimes(name, shape, dtype, None, None)
-    ready = None if use.ready is None else use.ready * backward
-    return ParameterTimes(name, shape, dtype, ready, use.needed * forward, use.module)
 
 
 def _median_seconds(model: nn.Module, sample: Sample, loss: Loss, device: torch.device, runs: int) -> list[float]:

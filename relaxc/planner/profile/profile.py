@@ -1,19 +1,22 @@
 """The profile of a model: when its gradients are ready and when its weights are read.
 
-Buckets are optimized for it, and predictions use its times. A plan directory keeps it as profile.json.
+Predictions use its times, and a plan that is compiled for a sample orders its buckets by them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
+from itertools import accumulate
 
-import msgspec
-
-from relaxc.errors import BuildError
 from relaxc.manifest import ModelTrace, WeightUse
+from relaxc.protocol.parameters import Parameter
 from relaxc.units import format_seconds
+
+BACKWARD_SHARE = 2 / 3
+"""The share of the backward pass in the computing. It has about twice the operations of the forward pass."""
+DIGITS = 9
+"""The digits of the shares in a trace. Profiles that differ only in their speed then have equal traces."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +63,9 @@ def trace_of(profile: Profile) -> ModelTrace:
     weights = {}
     for p in profile.parameters:
         if p.needed is not None and not profile.trace_failure:
-            ready = None if p.ready is None else p.ready / backward
-            weights[p.name] = WeightUse(ready, p.needed / forward, "" if profile.late_gradients else p.module)
+            ready = None if p.ready is None else round(p.ready / backward, DIGITS)
+            module = "" if profile.late_gradients else p.module
+            weights[p.name] = WeightUse(ready, round(p.needed / forward, DIGITS), module)
     return ModelTrace(weights, failure=profile.trace_failure)
 
 
@@ -70,33 +74,44 @@ def with_shards(profile: Profile, shards: int) -> Profile:
     return replace(profile, shards=shards, step=profile.step * profile.shards / shards)
 
 
-PROFILE = "profile.json"
+def estimated_profile(
+    parameters: Sequence[Parameter], seconds: float, device: str = "cpu", trace: ModelTrace | None = None,
+    backward: float | None = None,
+) -> Profile:  # fmt: skip
+    """Make a profile from the shapes of the parameters and the time of a step.
 
-
-def encode(profile: Profile) -> bytes:
-    return msgspec.json.format(msgspec.json.encode(profile), indent=2)
-
-
-def decode(raw: bytes) -> Profile:
-    """Raises msgspec.DecodeError (or its subclass ValidationError) where `raw` is not a profile of this version."""
-    return msgspec.json.decode(raw, type=Profile)
-
-
-def read_profile(folder: Path) -> Profile | None:
-    """Read the profile of the plan in `folder`. Return None where the plan was compiled without a sample.
-
-    Raises BuildError (RX0512) where the file is damaged.
+    Args:
+        parameters: The trained parameters in the order of registration. They may be the shards of one rank.
+        seconds: The computing in a step, without an exchange.
+        device: The type of the model's device, such as "cuda".
+        trace: When each weight is used. Without it, each parameter is a layer whose time is proportional to its size.
+        backward: The seconds of the backward pass that an exchange can overlap with. With gradient accumulation this is
+            only the last pass.
     """
-    path = folder / PROFILE
-    try:
-        return decode(path.read_bytes())
-    except FileNotFoundError:
-        return None
-    except (OSError, msgspec.DecodeError) as error:
-        raise BuildError(
-            "RX0512", f"the plan {folder} is damaged: {PROFILE} can't be read as a profile: {error}",
-            f"compile it again with `relaxc compile SPEC --model M --sample S -o {folder}`",
-        ) from error  # fmt: skip
+    backward = BACKWARD_SHARE * seconds if backward is None else min(backward, seconds)
+    uses = (trace.weights if trace else None) or in_order_of_registration({p.name: p.elements for p in parameters})
+    times = tuple(
+        times_of(p.name, p.full_shape, p.dtype, uses.get(p.name), seconds - backward, backward) for p in parameters
+    )
+    shards = round(sum(p.full_elements for p in parameters) / max(sum(p.elements for p in parameters), 1))
+    return Profile(seconds - backward, backward, 0.0, times, estimated=True, device=device, shards=max(shards, 1))
+
+
+def in_order_of_registration(elements: Mapping[str, int]) -> dict[str, WeightUse]:
+    """Assume that the weights are read one after the other, and that each element takes the same time."""
+    *before, total = accumulate(elements.values(), initial=0)
+    shares = (start / max(total, 1) for start in before)
+    return {name: WeightUse(1 - share, share) for name, share in zip(elements, shares, strict=True)}
+
+
+def times_of(
+    name: str, shape: tuple[int, ...], dtype: str, use: WeightUse | None, forward: float, backward: float
+) -> ParameterTimes:
+    """Turn the shares in a trace into seconds. `use` is None for a weight that the model doesn't read."""
+    if use is None:
+        return ParameterTimes(name, shape, dtype, None, None)
+    ready = None if use.ready is None else use.ready * backward
+    return ParameterTimes(name, shape, dtype, ready, use.needed * forward, use.module)
 
 
 LISTED = 5

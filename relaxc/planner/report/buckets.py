@@ -1,15 +1,25 @@
-"""The table of buckets in a report: their parameters, how they are exchanged, and how long that takes."""
+"""The tables of a report: the buckets with their exchanges and times, and when each exchange starts and completes."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass
 
+from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import ExchangePlan, Manifest
 from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.profile.profile import ParameterTimes, Profile
 from relaxc.protocol.message_layout import EXACT
 from relaxc.schedule.timeline import LANES, Timeline, busy
+
+STAGE_NAMES = {
+    Stage.START: "at the start of the iteration",
+    Stage.BACKWARD: "at the end of backward",
+    Stage.PRE_STEP: "at the beginning of optimizer.step()",
+    Stage.POST_STEP: "at the end of optimizer.step()",
+    Stage.DEFERRED: "before the next forward",
+}
+VERBS = {OperationKind.START: "starts", OperationKind.FINISH: "completes"}
 
 
 @dataclass(frozen=True)
@@ -39,7 +49,7 @@ def bucket_rows(manifest: Manifest, profile: Profile, forecast: Forecast, timeli
         names = (_exchange_name("gradients" if bucket.holds_gradients else "", e) for e in exchanges)
         rows.append(BucketRow(
             bucket.number, ", ".join(dict.fromkeys(names)) or "no exchange",
-            ", ".join(dict.fromkeys(map(codec_name, exchanges))), manifest.bodies[bucket.body].statement,
+            ", ".join(dict.fromkeys(map(_codec_name, exchanges))), manifest.bodies[bucket.body].statement,
             tuple(profile.parameters[p] for p in bucket.parameters), _lane_seconds(timeline, bucket.number),
         ))  # fmt: skip
     return rows
@@ -56,7 +66,19 @@ def _exchange_name(quantity: str, exchange: ExchangePlan) -> str:
     return f"{exchange.kind}{over}{' of ' + quantity if quantity else ''}{route}"
 
 
-def codec_name(exchange: ExchangePlan) -> str:
+def _codec_name(exchange: ExchangePlan) -> str:
     if exchange.rank:
         return f"lowrank({exchange.rank})"
     return "none" if exchange.codec is None or exchange.codec.layout == EXACT else exchange.codec.text
+
+
+def schedule_reasons(manifest: Manifest) -> list[tuple[str, str, str, str]]:
+    """Return the statement, the event, its stage and the reason for each start and end of an exchange in a program."""
+    reasons = []
+    for body, program in ((body, body.program) for body in manifest.bodies if body.program is not None):
+        for stage, operations in (item for path in program.paths for item in path.stages.items()):
+            for operation in (o for o in operations if o.kind in VERBS and o.why):
+                event = f"the {program.transfers[operation.number].exchange.kind} {VERBS[operation.kind]}"
+                when = "during backward" if operation.is_early else STAGE_NAMES[stage]
+                reasons.append((body.statement, event, when, operation.why))
+    return list(dict.fromkeys(reasons))

@@ -9,10 +9,9 @@ from dataclasses import dataclass
 from html import escape
 from pathlib import Path
 from string import Template
-from typing import Any
+from typing import Any, NamedTuple
 
 from relaxc.planner.profile.profile import ParameterTimes
-from relaxc.planner.report.advice import Advice, Figure
 from relaxc.planner.report.buckets import BucketRow
 from relaxc.planner.report.chart import summary
 from relaxc.planner.report.svg import drawing
@@ -21,6 +20,22 @@ from relaxc.units import format_seconds
 
 TEMPLATE = Path(__file__).with_name("page.html")
 REMEDIES = {"link": "Fewer bits or fewer rounds help.", "latency": "A delay or fewer rounds help."}
+
+
+class Figure(NamedTuple):
+    """One of the key results at the top of the page, such as the time of an iteration."""
+
+    name: str
+    value: str
+    detail: str
+
+
+class Advice(NamedTuple):
+    """The next thing to try, and the shell command for it, if there is one."""
+
+    action: str
+    reason: str
+    command: str = ""
 
 
 @dataclass(frozen=True)
@@ -32,13 +47,8 @@ class PageContent:
     """Lines under the title."""
     ratios: Sequence[Figure]
     advice: Advice
-    commands: Sequence[str]
-    """The shell commands that carry out the advice."""
     predicted: Timeline
     buckets: Sequence[BucketRow]
-    bucket_reason: str = ""
-    alternatives: Sequence[tuple[str, str, float]] = ()
-    """The predicted iterations with other codecs and routes, from `codec_reasons`."""
     schedule: Sequence[tuple[str, str, str, str]] = ()
     """When and why each exchange starts and completes, from `schedule_reasons`."""
     warnings: Sequence[str] = ()
@@ -55,12 +65,11 @@ def page(report: PageContent) -> str:
         figures="".join("<div><h2>{}</h2><b>{}</b><p>{}</p></div>".format(*map(_text, each)) for each in figures),
         action=_text(report.advice.action),
         reason=_text(report.advice.reason),
-        commands="".join(f"<pre>{escape(command)}</pre>" for command in report.commands),
+        command=f"<pre>{escape(report.advice.command)}</pre>" if report.advice.command else "",
         summary=_table(("", "predicted"), summary(report.predicted)),
         lanes=drawing(report.predicted, [row.number for row in report.buckets]),
         buckets="".join(_bucket(row) for row in report.buckets),
-        bucket_reason=_text(report.bucket_reason),
-        reasons=_reasons(report),
+        reasons=_reasons(report.schedule),
     )
 
 
@@ -73,15 +82,10 @@ def _bound(timeline: Timeline) -> Figure:
     return Figure("Bound by", timeline.bound, f"The loop waits {link} for the link and {latency} for latency. {remedy}")
 
 
-def _reasons(report: PageContent) -> str:
-    """A table of other codecs and routes, and a table of the stages of exchanges. An empty table is left out."""
-    own = report.predicted.iteration
-    others = [(s, name, format_seconds(time), f"{time / own - 1:+z.0%}") for s, name, time in report.alternatives]
-    tables = {
-        ("statement", "alternative", "iteration", "change"): others,
-        ("statement", "event", "when", "reason"): report.schedule,
-    }
-    return "".join(_table(heads, _by_statement(rows)) for heads, rows in tables.items() if rows)
+def _reasons(rows: Sequence[tuple[str, ...]]) -> str:
+    if not rows:
+        return "<p>Each bucket of gradients is sent as soon as it is ready.</p>"
+    return _table(("statement", "event", "when", "reason"), _by_statement(rows))
 
 
 def _by_statement(rows: Sequence[tuple[str, ...]]) -> Iterator[tuple[str, ...]]:

@@ -1,1 +1,1 @@
-"""Ranks plans by their time to a loss, for `compress = auto` and `relaxc tune`, and fits their buckets."""
+"""The measured efficiencies by which relaxc/planner/ladder.py compares plans."""

@@ -55,22 +55,12 @@ class Table:
         """Return all measurements of the spec with this name."""
         return [each for each in self.measurements if each.spec == name]
 
-    def matches(self, spec: Spec) -> list[str]:
-        """Find the measured specs that describe `spec`, by algorithms and arguments rather than by text.
-
-        Returns:
-            The name of a spec with the same statements. If there is none, one name for each statement, of a spec that
-            applies this statement to the whole model. The list is empty if a statement was never measured.
-        """
+    def name_of(self, spec: Spec) -> str:
+        """Return the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""
         names = dict.fromkeys(each.spec for each in self.measurements if each.spec != ALONE)
-
-        def find(wanted: list[object]) -> list[str]:
-            same = [name for name in names if _computation_of(name) == wanted]
-            return sorted(same, key=lambda name: -len(self.of(name)))[:1]
-
-        whole = find([(use.selector, _computation(use)) for use in spec.uses])
-        parts = [find([(None, _computation(use))]) for use in spec.uses]
-        return whole or ([name for (name,) in parts] if all(parts) else [])
+        wanted = [(use.selector, _computation(use)) for use in spec.uses]
+        same = (name for name in names if _computation_of(name) == wanted)
+        return max(same, key=lambda name: len(self.of(name)), default="")
 
 
 @cache

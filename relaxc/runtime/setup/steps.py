@@ -41,7 +41,7 @@ from relaxc.runtime.setup.scheduling import schedule_model
 from relaxc.runtime.setup.sharding import check_sharding
 from relaxc.runtime.setup.summary import obstacle_warning
 from relaxc.runtime.setup.transport_vote import transport_vote
-from relaxc.runtime.setup.worker_counts import mixing_warnings, world_size_warnings
+from relaxc.runtime.setup.worker_counts import mixing_warnings
 from relaxc.runtime.state.handover import Handover
 from relaxc.schedule.hosts import Placement
 from relaxc.schedule.nodes import manifest_with_local_size
@@ -81,7 +81,6 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
         *(f"`{body.statement}` governs no parameter of this model" for body in unused),
         *local_size_warnings(checked.compiled),
         *mixing_warnings(manifest, workers),
-        *world_size_warnings(manifest, len(hosts.by_rank)),
         *(large_block_warnings(manifest, schedule) if checked.device.type == "cuda" else ()),
     )
     scheduled = ScheduledPlan(manifest, parameters, schedule, optimizer_groups, hosts, warnings)

@@ -22,14 +22,6 @@ WORKER_COUNTS = 16
 """How many numbers of workers are tried for a run whose workers come and go."""
 
 
-def world_size_warnings(manifest: Manifest, workers: int) -> list[str]:
-    """Warn if the buckets of the plan were optimized for another number of workers."""
-    if manifest.fit is None or manifest.fit.workers == workers:
-        return []
-    optimized = f"the plan was optimized for {manifest.fit.workers} workers, and {workers} train"
-    return [f"{optimized}: compile it with --workers {workers}"]
-
-
 def refuse_topologies(program: ProgramPlan, workers: int) -> None:
     """Raises ExchangeError (RX0608) if a topology does not exist for this number of workers."""
     for transfer in program.transfers:

@@ -6,12 +6,11 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from efficiencies import table
+from efficiencies import invent
 from sample_plans import profile_of
 
 import relaxc
@@ -20,7 +19,7 @@ from relaxc.cli.commands import COMMANDS, GROUPS, make_parser
 from relaxc.cli.main import status
 
 TEXT = "relax gradients { delay = 1 }"
-MODEL = ["--model", "m", "--sample", "s", "--cores", "2", "--workers", "4"]
+MODEL = ["--model", "m", "--sample", "s", "--workers", "4"]
 SIMULATION = ["--task", "quadratic", "--workers", "2", "--iterations", "2"]
 USES_OF_A_SPEC = [
     ["run", "--spec", "SPEC", "--", "true"],
@@ -30,7 +29,6 @@ USES_OF_A_SPEC = [
     ["compile", "SPEC"],
     ["explain", "SPEC"],
     ["explain", "SPEC", *MODEL, "--network", "1Gbps"],
-    ["tune", "SPEC", *MODEL, "--network", "1Gbps"],
     ["simulate", "SPEC", *SIMULATION],
     ["simulate", "allreduce", "--against", "SPEC", *SIMULATION],
 ]
@@ -40,7 +38,7 @@ USES_OF_A_SPEC = [
 def in_a_folder_with_a_measured_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     profile = replace(profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05]), estimated=False)
     monkeypatch.setattr("relaxc.cli.predict.profile_of", lambda *options: profile)
-    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", table)
+    invent(monkeypatch)
     monkeypatch.chdir(tmp_path)
 
 
@@ -80,14 +78,14 @@ def test_bash_completes_commands_options_and_specs(tmp_path: Path) -> None:
         relaxc() {{ {sys.executable} -m relaxc "$@"; }}
         eval "$(relaxc --completion bash)"
         function=$(complete -p relaxc | sed -E 's/.*-F ([^ ]+).*/\\1/')
-        for COMP_LINE in 'relaxc ex' 'relaxc tune --div' 'relaxc simulate bf16 --against quick'; do
+        for COMP_LINE in 'relaxc ex' 'relaxc tune --comp' 'relaxc simulate bf16 --against quick'; do
             COMP_POINT=${{#COMP_LINE}}
             $function relaxc
             echo ${{COMPREPLY[@]}}
         done
     """
     done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines() == ["explain", "--divided-data", "quickstart quick.relax"], done.stderr
+    assert done.stdout.splitlines() == ["explain", "--computation", "quickstart quick.relax"], done.stderr
 
 
 def use_everywhere(spec: str) -> None:
@@ -112,22 +110,10 @@ def test_every_form_of_a_spec_works_everywhere(spec: str) -> None:
     use_everywhere(spec)
 
 
-def pasted(output: str) -> Iterator[str]:
-    """The pick, as a shell reads it, and then the texts in the table."""
-    yield from shlex.split(re.search(r"for other commands: (.*?)\n\n", output, re.DOTALL)[1])
-    yield from re.findall(r"^[-> ]+(relax .*?})  ", output, re.MULTILINE)
-
-
 def test_what_tune_prints_can_be_pasted(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: replace(table(), suggested=(TEXT,)))
-    assert status(["tune", *MODEL, "--network", "1000Gbps, 1us"]) == 0
-    assert list(pasted(capsys.readouterr().out)) == ["allreduce", TEXT]
-    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: replace(table(), suggested=()))
-    Path("mine.relax").write_text('# Mine.\nparam n = none\nrelax gradients for "*" { compress = n }\n')
-    assert status(["tune", "mine.relax", "--set", "n=bf16", *MODEL, "--network", "2Mbps"]) == 0
-    (pick,) = pasted(capsys.readouterr().out)
-    assert pick.startswith("param n = bf16\nrelax gradients")
-    use_everywhere(pick)
+    invent(monkeypatch, rungs=(TEXT,))
+    assert status(["tune", *MODEL, "--network", "2Mbps"]) == 0
+    assert shlex.split(capsys.readouterr().out.splitlines()[-1]) == ["relaxc", "run", "--spec", TEXT, "--", "COMMAND"]
 
 
 def test_compile_loads_a_plan_unless_it_is_asked_to_change_it() -> None:

@@ -180,7 +180,7 @@ def test_overlap_is_explained(statements: str, text: str) -> None:
 
 def test_an_overlap_with_the_next_forward_pass_is_promised_only_where_all_statements_allow_it() -> None:
     """`dpsgd` begins an iteration with an exchange, which needs all weights."""
-    promise = "with `--sample`, `--network` and `--workers` it overlaps with the next forward pass"
+    promise = "with `--overlap-forward` it overlaps with the next forward pass"
     assert promise in explained("relax with dpsgd_atc")
     assert "overlaps with the next forward" not in explained("relax with dpsgd for ndim < 2\nrelax with dpsgd_atc")
     assert "overlaps with the next forward" not in explained("relax with sgp")

@@ -5,18 +5,16 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from html import unescape
 from pathlib import Path
 
 import pytest
-from efficiencies import FOUR_BITS, table
+from efficiencies import FOUR_BITS, invent
 from sample_plans import profile_of
 
 from relaxc.cli import main, predict
 from relaxc.planner.report.svg import LEFT, WIDTH
-from relaxc.planner.search.candidates import Candidate, Target
-from relaxc.planner.search.suggestions import suggestions
 
 FAMILIES = {
     "exact": "allreduce",
@@ -29,10 +27,8 @@ FAMILIES = {
 }
 FAST, SLOW, LONG = "100Gbps, 5us", "5Mbps, 100us", "10Gbps, 200ms"
 PROFILE = profile_of([50_000, 50_000], forward=0.02, backward=0.04)
-TABLE = replace(table(late_gradients=(0.9, 1.0), alone=(0.01, 0.01)), suggested=("allreduce", "bf16", "late_gradients"))
+RUNGS = ("allreduce", "bf16", "late_gradients")
 MODEL = ["--model", "mine:model", "--sample", "f32[8,16]"]
-CANDIDATES: dict[int, list[Candidate]] = {}
-"""The suggested specs by the number of workers. They are compiled only once."""
 
 
 @dataclass(frozen=True)
@@ -62,12 +58,6 @@ class Page:
         return len(set(range(LEFT, LEFT + WIDTH)) - covered) / WIDTH
 
 
-def candidates(target: Target, own: None = None) -> list[Candidate]:
-    if target.workers not in CANDIDATES:
-        CANDIDATES[target.workers] = suggestions(target)
-    return CANDIDATES[target.workers]
-
-
 Explain = Callable[..., Page]
 
 
@@ -76,11 +66,10 @@ def explain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Explain:
     """Writes the page of a spec. The model has fixed times, since measured times vary."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(predict, "profile_of", lambda *_: PROFILE)
-    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: TABLE)
-    monkeypatch.setattr("relaxc.planner.search.suggestions.suggestions", candidates)
+    invent(monkeypatch, rungs=RUNGS, late_gradients=(0.9, 1.0), alone=(0.01,))
 
     def page(spec: str, network: str, workers: int = 4) -> Page:
-        cluster = ["--network", network, "--workers", str(workers), "--cores", "2"]
+        cluster = ["--network", network, "--workers", str(workers)]
         assert main.status(["explain", spec, *MODEL, *cluster, "--html", "page.html"]) == 0
         return Page(Path("page.html").read_text())
 
@@ -100,40 +89,24 @@ def test_the_page_of_each_family_on_each_link(explain: Explain, family: str, net
     assert page.blank < 0.02
     assert (page.action == "Stay with DDP") == (network == FAST)
     assert bool(page.texts("next", "pre")) == page.action.startswith(("Try", "Compare"))
-    assert page.texts("reasons", "td") and not page.texts("reasons", "li")
+    assert page.texts("reasons", "td") or page.texts("reasons", "p")
 
 
 def test_the_ratio_and_the_advice_agree_with_tune(explain: Explain, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.status(["tune", *MODEL, "--network", SLOW, "--workers", "4", "--cores", "2"]) == 0
-    found = re.search(r"the pick is `(\w+)`, with ([\d.]+) of DDP's", " ".join(capsys.readouterr().out.split()))
+    assert main.status(["tune", *MODEL, "--network", SLOW, "--workers", "4"]) == 0
+    found = re.search(r"-> +(\w+) +([\d.]+)", capsys.readouterr().out)
     assert found is not None
     assert explain("allreduce", SLOW).action == f"Try {found[1]}"
     picked = explain(found[1], SLOW)
     assert picked.action == "Keep this plan"
     iteration, to_loss = (float(picked.figures[name].split()[0]) for name in ("Iteration", "Time to a loss"))
     assert to_loss == pytest.approx(float(found[2]), abs=0.006)
-    assert iteration == pytest.approx(0.95 * to_loss, abs=0.006)
+    assert iteration == pytest.approx(0.9 * to_loss, abs=0.006)
 
 
-def test_the_commands_of_the_advice_are_valid(explain: Explain) -> None:
-    compile_, run = (
-        shlex.split(command.replace("\\\n", "")) for command in explain("allreduce", SLOW).texts("next", "pre")
-    )
-    assert compile_ == [
-        "relaxc",
-        "compile",
-        "late_gradients",
-        *MODEL,
-        "--network",
-        SLOW,
-        "--workers",
-        "4",
-        "--cores",
-        "2",
-        "-o",
-        run[3],
-    ]
-    assert run[:3] == ["relaxc", "run", "--spec"]
+def test_the_command_of_the_advice_is_valid(explain: Explain) -> None:
+    (command,) = explain("allreduce", SLOW).texts("next", "pre")
+    assert shlex.split(command)[:5] == ["relaxc", "run", "--spec", "late_gradients", "--"]
 
 
 def test_a_plan_without_a_measured_efficiency_is_never_called_the_best(explain: Explain) -> None:
@@ -142,20 +115,10 @@ def test_a_plan_without_a_measured_efficiency_is_never_called_the_best(explain: 
     assert re.search(r"only if its efficiency on your model is above 0\.\d\d", page.section("next"))
 
 
-def test_ddp_is_counted_on_its_own_route(explain: Explain) -> None:
-    page = explain("allreduce", LONG)
-    found = re.search(r"against ([\d.]+) s with DDP", page.section("figures"))
-    assert found is not None and float(found[1]) > 2.4, "a ring of 4 workers takes 6 round trips"
-    assert float(page.figures["Iteration"].split()[0]) < 0.5
-
-
-def test_the_page_says_where_one_worker_is_faster(explain: Explain, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "One worker alone" not in explain("bf16", LONG).html
-    monkeypatch.setattr(
-        "relaxc.planner.search.measurements.shipped",
-        lambda: replace(table(alone=(0.9, 0.9)), suggested=TABLE.suggested),
-    )
-    assert "One worker alone is faster" in explain("bf16", LONG).section("next")
+def test_the_page_says_where_one_machine_is_faster(explain: Explain, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "One machine alone" not in explain("bf16", LONG).html
+    invent(monkeypatch, rungs=RUNGS, alone=(0.9,))
+    assert "One machine alone is faster" in explain("bf16", LONG).section("next")
 
 
 def test_one_worker_has_a_page(explain: Explain) -> None:

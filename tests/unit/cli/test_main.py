@@ -251,9 +251,7 @@ def test_a_check_leaves_the_collector_little_to_do_at_exit() -> None:
 
 def test_a_cluster_sets_the_number_of_workers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "t.relax"
-    path.write_text(
-        "cluster { workers = 6, per_machine = 2, bandwidth = 10Gbps }\nrelax weights { topology = hypercube }\n"
-    )
+    path.write_text("cluster { workers = 6 }\nrelax weights { topology = hypercube }\n")
     assert main.status(["check", str(path)]) == 1
     assert "hypercube" in capsys.readouterr().err
     assert main.status(["check", "--workers", "8", str(path)]) == 0
@@ -261,5 +259,4 @@ def test_a_cluster_sets_the_number_of_workers(tmp_path: Path, capsys: pytest.Cap
     path.write_text(path.read_text().replace("hypercube", "ring"))
     assert main.status(["explain", str(path)]) == 0
     out = capsys.readouterr().out
-    assert f"network: 10 Gbit/s, 50 us, 6 workers, 2 per node (the cluster in {path}:1)" in out
     assert "ring of 6 workers" in out

@@ -1,19 +1,18 @@
-"""All commands predict the same time: the time of the plan that `relaxc compile` writes."""
+"""All commands predict the same time for a plan."""
 
 from __future__ import annotations
 
 import re
 import sys
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from efficiencies import table
+from efficiencies import invent
 
 from relaxc.cli import main
 from relaxc.planner.profile import measure
-from relaxc.simulate.task_profile import task_profile
+from relaxc.planner.profile.profile import estimated_profile
 from relaxc.simulate.tasks import load_task
 from relaxc.units import format_seconds
 
@@ -44,7 +43,6 @@ class Task:
 CLUSTER = ["--network", "1Gbps, 25ms", "--workers", "4"]
 ON = ["--model", "six_layers:model", "--sample", "f32[1]", *CLUSTER]
 SPECS = ["allreduce", "choco"]
-"""On this network, `allreduce` gets another route than the default one, and `choco` waits for each module."""
 Run = Callable[..., str]
 
 
@@ -55,9 +53,9 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.delitem(sys.modules, "six_layers", raising=False)
-    profile = task_profile(load_task("six_layers:Task", 4, 0).parameters, 0.2)
+    profile = estimated_profile(load_task("six_layers:Task", 4, 0).parameters, 0.2)
     monkeypatch.setattr(measure, "profile_model", lambda model, sample: profile)
-    monkeypatch.setattr("relaxc.planner.search.measurements.shipped", lambda: replace(table(), suggested=tuple(SPECS)))
+    invent(monkeypatch, rungs=tuple(SPECS))
 
     def command(*arguments: str) -> str:
         main.status(arguments)
@@ -78,13 +76,9 @@ def found(pattern: str, text: str) -> str:
 def test_all_commands_predict_the_same_time(run: Run, spec: str) -> None:
     simulated = run("simulate", spec, "--task", "six_layers:Task", "--iterations", "1", *CLUSTER)
     times = {
-        "compile": found("predicted: TIME", run("compile", spec, *ON, "-o", "plan")),
         "explain": found("^iteration +TIME", run("explain", spec, *ON, "--html", "page.html")),
         "page": found("TIME an iteration", Path("page.html").read_text()),
-        "explain of the plan": found("^iteration +TIME", run("explain", "plan")),
         "tune": found(rf"^[-> ]+{spec} .* TIME +(?:1.00|not measured)", run("tune", *ON)),
-        "tune of the spec": found(r"your spec\).* TIME +(?:1.00|not measured)", run("tune", spec, *ON)),
         "simulate": format_seconds(float(found(rf"an iteration over .*{spec} ([\d.]+) s", simulated))),
     }
     assert len(set(times.values())) == 1, times
-    assert ("route =" in Path("plan/spec.relax").read_text()) == (spec == "allreduce")

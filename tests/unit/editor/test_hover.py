@@ -36,21 +36,21 @@ def test_each_phase_has_its_bytes() -> None:
 
 
 def test_the_cluster_sets_the_workers() -> None:
-    assert "With 8 workers" in (shown := hover("relax gradients cluster { workers = 8, bandwidth = 1Gbps }"))
+    assert "With 8 workers" in (shown := hover("relax gradients cluster { workers = 8 }"))
     assert "Sent: 7 bytes" in shown
-    assert "Sent: 0 bytes per iteration\n" in hover("relax gradients cluster { workers = 1, bandwidth = 1Gbps }")
+    assert "Sent: 0 bytes per iteration\n" in hover("relax gradients cluster { workers = 1 }")
 
 
 def test_a_huge_cluster_does_not_block_the_server() -> None:
     """Its mixing matrix would take 8 TB."""
-    text = "relax weights { topology = ring } cluster { workers = 1000000, bandwidth = 1Gbps }"
+    text = "relax weights { topology = ring } cluster { workers = 1000000 }"
     assert diagnose(Source("my.relax", text)) == []
     assert "With 64 workers" in hover(text) and "The cluster has 1000000 workers" in hover(text)
 
 
 def test_a_dense_graph_of_many_workers_is_not_analysed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("relaxc.protocol.topology.spectrum.connected")
-    text = "relax weights { topology = complete } cluster { workers = 1024, bandwidth = 1Gbps }"
+    text = "relax weights { topology = complete } cluster { workers = 1024 }"
     assert diagnose(Source("my.relax", text)) == []
 
 

@@ -10,8 +10,7 @@ from pool import Pool
 from same_members import end_view, same_members
 from torch import nn
 
-from relaxc.pipeline import read_spec
-from relaxc.planner.search.candidates import compiled
+from relaxc.pipeline import manifest_of, read_spec
 
 SPEC = "relax gradients { delay = 1 }"
 CLIP = 0.3
@@ -192,7 +191,7 @@ def test_refusals_name_the_plain_delay(pool: Pool) -> None:
 
 def test_a_program_for_a_low_rank_codec_is_no_compensated_delay() -> None:
     def compensated(spec: str) -> list[bool]:
-        return [body.compensates_delay for body in compiled(spec, read_spec(spec), {}, 2).manifest.bodies]
+        return [body.compensates_delay for body in manifest_of(read_spec(spec), {}, spec).bodies]
 
     assert compensated("powersgd") == [False, False] and compensated(SPEC) == [True]
 

@@ -12,8 +12,7 @@ from pool import Pool, WorkerError
 from torch import nn
 
 import relaxc
-from relaxc.manifest import FitPlan, ModelTrace, WeightUse
-from relaxc.planner.search.bucket_fit import with_fit
+from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.runtime.plan import Plan
 
 MIX = "relax weights { topology = ring }"
@@ -44,14 +43,14 @@ def plan_of(spec: str, readers: bool = True) -> Plan:
         for module, share in (("first", 0.0), ("second", 0.5))
         for name in ("weight", "bias")
     }
-    traced = msgspec.structs.replace(plan.manifest, trace=ModelTrace(weights))
-    return replace(plan, manifest=with_fit(traced, FitPlan(2, "by hand", 4 * (12 * 9 + 9))))  # a bucket for each layer
+    sizes = dict.fromkeys(("first_bucket_bytes", "bucket_bytes", "coded_bucket_bytes"), 4 * (12 * 9 + 9))  # one layer
+    return replace(plan, manifest=msgspec.structs.replace(plan.manifest, trace=ModelTrace(weights), **sizes))
 
 
 def start(spec: str, readers: bool = True) -> tuple[Net, torch.optim.Optimizer, Any]:
     net = Net()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
-    return net, optimizer, plan_of(spec, readers).attach(net, optimizer)
+    return net, optimizer, plan_of(spec, readers).attach(net, optimizer, overlap_forward=True)
 
 
 def step(net: Net, optimizer: torch.optim.Optimizer, rank: int, t: int) -> None:
@@ -133,7 +132,7 @@ class Functional(Net):
 def functional(rank: int, workers: int) -> None:
     net = Functional()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
-    plan_of(MIX).attach(net, optimizer)
+    plan_of(MIX).attach(net, optimizer, overlap_forward=True)
     for t in range(3):
         step(net, optimizer, rank, t)
     net.early = True

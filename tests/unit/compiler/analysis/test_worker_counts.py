@@ -61,7 +61,7 @@ def test_knobs_have_no_warnings_for_any_number_of_workers(text: str) -> None:
 @pytest.mark.parametrize("command", ["check", "explain"])
 def test_a_huge_cluster_is_not_analysed(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     """Its mixing matrix would take 80 GB."""
-    spec = "relax weights { topology = ring } cluster { workers = 100000, bandwidth = 1Gbps }"
+    spec = "relax weights { topology = ring } cluster { workers = 100000 }"
     assert main.status([command, spec]) == 0
     shown = "".join(capsys.readouterr())
     assert "warning[RX0385]" in shown and ("100000   not counted" in shown) == (command == "explain")

@@ -166,16 +166,7 @@ def test_two_thousand_statements() -> None:
 
 
 def test_a_cluster() -> None:
-    full = "cluster { workers = 2 * n, per_machine = n, bandwidth = 10Gbps; latency = 50us, inner = 100Gbps }"
-    cluster = spec(f"param n = 4 {full} relax gradients").cluster
-    assert cluster is not None and cluster.span.text == "cluster"
-    assert (cluster.workers, cluster.per_machine, cluster.bandwidth, cluster.inner) == (8, 4, 1e10, 1e11)
-    assert cluster.latency == pytest.approx(50e-6)
-    assert spec("relax gradients").cluster is None
+    full = "cluster { workers = 2 * n; connections = n }"
+    checked, plain = spec(f"param n = 4 {full} relax gradients"), spec("relax gradients")
+    assert (checked.workers, checked.connections, plain.workers, plain.connections) == (8, 4, None, 1)
     assert not spec(f"param n = 4 {full} relax gradients").warnings
-
-
-def test_a_cluster_with_defaults() -> None:
-    cluster = spec("relax gradients cluster { bandwidth = 25Mbps }").cluster
-    assert cluster is not None
-    assert (cluster.workers, cluster.per_machine, cluster.bandwidth, cluster.latency) == (None, 1, 2.5e7, None)

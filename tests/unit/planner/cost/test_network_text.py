@@ -2,19 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from pathlib import Path
-
 import pytest
 
-from relaxc.compiler.check.check import check
-from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 from relaxc.errors import ModelError
-from relaxc.planner.cost.network import LinearCost, Network
-from relaxc.planner.cost.network_file import encode_network
-from relaxc.planner.cost.network_text import DEFAULT_LATENCY, describe_network, network_of, parse_network
-from relaxc.planner.cost.tcp_advice import advice
+from relaxc.planner.cost.network import DEFAULT_LATENCY, LinearCost
+from relaxc.planner.cost.network_text import describe_network, parse_network
 from relaxc.units import format_rate, format_seconds
 
 
@@ -33,16 +25,16 @@ from relaxc.units import format_rate, format_seconds
 )
 def test_rates_and_times(text: str, fixed: float, each: float) -> None:
     network = parse_network(text)
-    assert network.link == LinearCost(pytest.approx(fixed), pytest.approx(each))
-    assert (network.workers, network.per_machine, network.inner) == (None, 1, None)
+    assert (network.link.fixed, 8 / network.rate) == pytest.approx((fixed, each))
+    assert 1.05 * each < network.link.each < 1.1 * each, "TCP's headers take a part of the rate"
+    assert (network.per_machine, network.inner) == (1, None)
 
 
 def test_machines() -> None:
-    network = parse_network("10 Gbit/s, 50us, per_machine=4, workers=16, inner=80Gbps")
-    assert (network.workers, network.per_machine) == (16, 4)
-    assert network.between(0, 3).each == pytest.approx(1e-10)
-    assert network.between(3, 4).each == pytest.approx(8e-10)
-    assert describe_network(network) == "10 Gbit/s, 50 us, 16 workers, 4 per node"
+    network = parse_network("10 Gbit/s, 50us, per_machine=4, inner=80Gbps")
+    assert network.cost(within_node=True).each == pytest.approx(1e-10)
+    assert network.cost(within_node=False) == network.link
+    assert describe_network(network) == "10 Gbit/s, 50 us, 4 per node"
 
 
 @pytest.mark.parametrize(
@@ -60,12 +52,9 @@ def test_machines() -> None:
         ("", "neither a rate nor a time", "100Mbps"),
         ("50us", "no bandwidth", "100Mbps"),
         ("1Gbps, 2Gbps", "bandwidth is given twice", "per_machine=4"),
-        ("1Gbps, worker=4", "a network has no `worker`", "did you mean `workers`?"),
-        ("1Gbps, workers=four", "not a whole number", "workers=16"),
-        ("1Gbps, workers=4, per_machine=0", "0 is not a number of workers of a node", "positive"),
-        ("1Gbps, workers=0", "0 is not a number of workers", "positive"),
-        ("1Gbps, workers=-4", "-4 is not a number of workers", "positive"),
-        ("1Gbps, workers=6, per_machine=4", "6 workers don't fill nodes", "multiple"),
+        ("1Gbps, per_machin=4", "a network has no `per_machin`", "did you mean `per_machine`?"),
+        ("1Gbps, per_machine=four", "not a number of workers", "per_machine=4"),
+        ("1Gbps, per_machine=0", "not a number of workers", "per_machine=4"),
         ("bandwidth=5us", "`bandwidth=5us` has the wrong unit", "100Mbps"),
         ("1Gbps, latency=5Gbps", "wrong unit", "50us"),
         ("1Gbps, loss=5us", "wrong unit", "0.02%"),
@@ -84,46 +73,16 @@ def test_lost_packets_limit_a_connection() -> None:
     """A window of 1.22 / sqrt(loss) packets in each round trip (Mathis et al., 1997)."""
     network = parse_network("200Mbps, 25ms, 0.02%")
     seconds = 0.05 / (1.22 / 0.0002**0.5 * 1448)
-    assert network.link == LinearCost(0.025, pytest.approx(seconds))
-    assert network.connections == pytest.approx({1: 1, 2: 1 / 2, 4: 1 / 4, 8: 1 / 8})
-    assert network.best_connections() == 8
-    assert network.with_connections(4).between(0, 1).each == pytest.approx(seconds / 4)
-    assert network.with_connections(0) == network.with_connections(8)
-    assert describe_network(network) == "20 Mbit/s a connection, 25 ms, 0.02 % loss"
-    assert "cluster { connections = 8 }" in advice(network)[0]
+    assert network.of_one_rank(shards=1, connections=1).link == LinearCost(0.025, pytest.approx(seconds))
+    assert network.of_one_rank(shards=1, connections=4).link.each == pytest.approx(seconds / 4)
+    assert network.of_one_rank(shards=1, connections=16).rate == pytest.approx(200e6)
+    assert describe_network(network) == "200 Mbit/s, 25 ms, 0.02 % loss"
 
 
-def test_more_connections_do_not_exceed_the_bandwidth() -> None:
-    network = parse_network("50Mbps, 25ms, 0.02%")
-    assert network.with_connections(8).link.each == pytest.approx(8 / 50e6)
-    assert network.best_connections() == 4
-    assert advice(parse_network("50Mbps, 25ms")) == []
-
-
-def test_the_rate_of_offload_is_kept_in_a_file(tmp_path: Path) -> None:
-    (tmp_path / "cluster.json").write_bytes(encode_network(parse_network("1Gbps, offload=10GB/s")))
-    network = parse_network(str(tmp_path / "cluster.json"))
+def test_the_rate_of_offload() -> None:
+    network = parse_network("1Gbps, offload=10GB/s")
     assert network.offload == LinearCost(0.0, pytest.approx(1e-10))
     assert describe_network(network) == "1 Gbit/s, 50 us, with offload"
-
-
-def test_a_file(tmp_path: Path) -> None:
-    path = tmp_path / "cluster.json"
-    network = parse_network("1Gbps, 200us, workers=4")
-    path.write_bytes(encode_network(network))
-    assert parse_network(str(path)).link == network.link and parse_network(f" {path} ").source == str(path)
-    with pytest.raises(ModelError, match="RX0441") as caught:
-        parse_network(str(tmp_path / "absent.json"))
-    assert "probe" in (caught.value.help or "")
-
-
-def test_a_cluster_in_a_spec_gives_the_same_network_as_the_option() -> None:
-    text = "relax gradients\ncluster { workers = 16, per_machine = 4, bandwidth = 10Gbps, latency = 50us }"
-    cluster = check(parse(Source("t.relax", text))).cluster
-    assert cluster is not None
-    made, same = network_of(cluster), parse_network("10Gbps, 50us, workers=16, per_machine=4")
-    assert made.source == "the cluster in t.relax:2"
-    assert replace(made, source="") == replace(same, source="")
 
 
 @pytest.mark.parametrize(
@@ -146,11 +105,3 @@ def test_format_rate(bits: float, text: str) -> None:
 )
 def test_format_seconds(time: float, text: str) -> None:
     assert format_seconds(time) == text
-
-
-def test_only_links_between_nodes_become_slower() -> None:
-    near, far = LinearCost(0, 1), LinearCost(0, 2)
-    network = Network(far, 4, 2, None, {(0, 1): near, (1, 2): far}, connections={1: 1.0, 4: 0.5})
-    shared = network.divided(3)
-    assert [shared.between(0, 1).each, shared.between(1, 2).each, shared.between(0, 3).each] == [1, 6, 6]
-    assert [network.with_connections(4).between(*pair).each for pair in ((0, 1), (1, 2))] == [1, 1]

@@ -7,21 +7,27 @@ from dataclasses import replace
 import msgspec
 import pytest
 from cases import one_in
-from sample_plans import FREE, free_network, manifest_of, profile_of
+from sample_plans import FREE, manifest_of, network_with, profile_of
 
-from relaxc.manifest import FitPlan
-from relaxc.planner.cost.network import CodecCost, LinearCost, Network
+from relaxc.manifest import Manifest
+from relaxc.planner.cost.network import LinearCost, Network
 from relaxc.planner.predict import queue
 from relaxc.planner.predict.events import Compute, SimulatedEvent, Simulator
-from relaxc.planner.predict.forecast import Forecast, predict
-from relaxc.planner.profile.profile import trace_of, with_shards
-from relaxc.planner.search.bucket_fit import with_fit
+from relaxc.planner.predict.forecast import Forecast
+from relaxc.planner.predict.kernel_costs import Processor
+from relaxc.planner.profile.profile import Profile, with_shards
 from relaxc.resources import folder
-from relaxc.schedule.timeline import busy
+from relaxc.schedule.timeline import Timeline, busy
 
 MILLION = 1_000_000
 EACH = 1e-7
 """Seconds per byte: 10 MB/s."""
+
+
+def predict(
+    manifest: Manifest, profile: Profile, network: Network, workers: int, processor: Processor = FREE, cores: int = 2
+) -> Timeline:
+    return Forecast(manifest, profile, workers, network.per_machine).over(network, replace(processor, cores=cores))
 
 
 def near(seconds: float) -> object:
@@ -57,7 +63,7 @@ def test_a_waiting_thread_uses_no_core() -> None:
 @pytest.mark.parametrize("workers", [2, 4, 5])
 def test_an_all_reduce_takes_the_time_of_a_ring(workers: int) -> None:
     profile = profile_of([MILLION], ready=[2.0])
-    found = predict(manifest_of("relax gradients"), profile, free_network(EACH), workers)
+    found = predict(manifest_of("relax gradients"), profile, network_with(EACH), workers)
     wire = 2 * (workers - 1) / workers * 4 * MILLION * EACH
     assert found.iteration == near(3.0 + wire)
     assert found.exposed == near(wire)
@@ -67,37 +73,29 @@ def test_an_all_reduce_takes_the_time_of_a_ring(workers: int) -> None:
 def test_the_shards_of_a_replica_share_its_link() -> None:
     """They send as much as a worker without shards, and their steps take as long together."""
     profile = profile_of([MILLION, MILLION // 2], step=0.4, ready=[2.0, 1.0])
-    alone = predict(manifest_of("relax gradients"), profile, free_network(EACH), 2)
-    sharded = predict(manifest_of("relax gradients"), with_shards(profile, 4), free_network(EACH), 2)
+    alone = predict(manifest_of("relax gradients"), profile, network_with(EACH), 2)
+    sharded = predict(manifest_of("relax gradients"), with_shards(profile, 4), network_with(EACH), 2)
     assert sharded.iteration == near(alone.iteration - 0.3)
     assert sharded.exposed == near(alone.exposed)
-
-
-def test_a_measured_all_reduce_is_used() -> None:
-    network = replace(free_network(EACH), reduce=LinearCost(0.5, 1e-7))
-    found = predict(manifest_of("relax gradients"), profile_of([MILLION], ready=[2.0]), network, 4)
-    assert found.iteration == near(3.0 + 0.5 + 0.4)
 
 
 def test_a_bucket_is_sent_when_it_is_ready() -> None:
     """The second bucket's gradient comes 1.5 s after the first one's, whose exchange takes 0.8 s at 2 workers."""
     manifest = replace_buckets(manifest_of("relax gradients"), 4 * MILLION)
     profile = profile_of([MILLION, 2 * MILLION], ready=[2.0, 0.5])
-    found = predict(manifest, profile, free_network(EACH), 2)
+    found = predict(manifest, profile, network_with(EACH), 2)
     assert found.iteration == near(3.0 + 0.4)
     assert found.bound == "link"
 
 
 def replace_buckets(manifest, size):
-    import msgspec
-
-    return msgspec.structs.replace(manifest, first_bucket_bytes=size, bucket_bytes=size)
+    return msgspec.structs.replace(manifest, first_bucket_bytes=size, bucket_bytes=size, coded_bucket_bytes=size)
 
 
 def test_late_gradients_are_sent_after_backward() -> None:
     manifest = replace_buckets(manifest_of("relax gradients"), 4 * MILLION)
     profile = replace(profile_of([MILLION, 2 * MILLION], ready=[2.0, 0.5]), late_gradients=True)
-    assert predict(manifest, profile, free_network(EACH), 2).iteration == near(3.0 + 1.2)
+    assert predict(manifest, profile, network_with(EACH), 2).iteration == near(3.0 + 1.2)
 
 
 @pytest.mark.parametrize(("each", "longer"), [(1e-7, 3.0), (2e-6, 8.0)])
@@ -105,7 +103,7 @@ def test_a_delay_hides_the_shorter_of_exchange_and_computation(each: float, long
     found = predict(
         manifest_of("relax gradients { delay = 1, compensate = none }"),
         profile_of([MILLION], ready=[2.0]),
-        free_network(each),
+        network_with(each),
         2,
     )
     assert found.iteration == near(longer)
@@ -113,12 +111,12 @@ def test_a_delay_hides_the_shorter_of_exchange_and_computation(each: float, long
 
 def test_a_compensated_delay_hides_the_exchange_too() -> None:
     manifest, profile = manifest_of("relax gradients { delay = 1 }"), profile_of([MILLION], ready=[2.0])
-    assert predict(manifest, profile, free_network(1e-7), 2).iteration == pytest.approx(3.0, rel=0.01)
+    assert predict(manifest, profile, network_with(1e-7), 2).iteration == pytest.approx(3.0, rel=0.01)
 
 
 def test_an_encoded_exchange_takes_the_time_of_its_bytes() -> None:
     """An element has 8 bits, and a block of 512 elements two more numbers. Messages go to the owner and back."""
-    found = predict(manifest_of("bytegrad"), profile_of([MILLION], ready=[2.0]), free_network(EACH), 2)
+    found = predict(manifest_of("bytegrad"), profile_of([MILLION], ready=[2.0]), network_with(EACH), 2)
     half = MILLION // 2
     payload = 2 * (half + 8 * -(-half // 512))
     assert busy(found.spans, "link") == near(payload * EACH)
@@ -127,31 +125,31 @@ def test_an_encoded_exchange_takes_the_time_of_its_bytes() -> None:
 
 def test_the_simulator_sends_the_bytes_of_the_schedule() -> None:
     forecast = Forecast(manifest_of("quickstart"), profile_of([MILLION, 100], ready=[2.0, 2.0]), 4)
-    found = forecast.over(free_network(EACH))
-    messages = sum(int(s.label.split()[0]) for s in found.spans if s.label.endswith(("to 1", "to 2", "to 3")))
+    found = forecast.over(network_with(EACH), FREE)
+    messages = sum(int(s.label.split()[0]) for s in found.spans if s.label.endswith("sent"))
     assert messages == sum(piece.sent for piece in forecast.schedule.pieces)
 
 
 @pytest.mark.parametrize(("each", "longer"), [(1e-7, 3.0), (1e-6, 8.0)])
 def test_a_mix_overlaps_with_forward_and_backward(each: float, longer: float) -> None:
     """On a ring of 4 workers the weights are sent to two neighbours."""
-    found = predict(manifest_of("dpsgd"), profile_of([MILLION]), free_network(each), 4)
+    found = predict(manifest_of("dpsgd"), profile_of([MILLION]), network_with(each), 4)
     assert found.iteration == pytest.approx(longer, rel=1e-3)
 
 
 def test_forward_waits_for_weights_when_it_reads_them() -> None:
     """Each of two buckets is sent to two neighbours in 0.4 s. The second one arrives while the first layer computes."""
     plain, profile = manifest_of("dpsgd_atc"), profile_of([MILLION, MILLION])
-    fitted = with_fit(msgspec.structs.replace(plain, trace=trace_of(profile)), FitPlan(4, "by hand", 1))
-    network = free_network(EACH / 2)
+    overlapping = replace_buckets(msgspec.structs.replace(plain, overlaps_forward=True), 4 * MILLION)
+    network = network_with(EACH / 2)
     assert predict(plain, profile, network, 4).iteration == near(3.0 + 0.8)
-    assert predict(fitted, profile, network, 4).iteration == near(3.0 + 0.4)
+    assert predict(overlapping, profile, network, 4).iteration == near(3.0 + 0.4)
 
 
 @pytest.mark.parametrize("round_trip", [0.01, 1.0])
 def test_an_all_reduce_is_divided_into_bytes_and_latency(round_trip: float) -> None:
     """With the longer round trip, the ring can't use the whole bandwidth. That time is latency, too."""
-    network = free_network(EACH, round_trip / 2)
+    network = network_with(EACH, round_trip / 2)
     found = predict(manifest_of("allreduce"), profile_of([MILLION], ready=[2.0]), network, 2)
     assert busy(found.spans, "link") == pytest.approx(4 * MILLION * EACH, rel=1e-3)
     assert busy(found.spans, "link") + busy(found.spans, "latency") == pytest.approx(found.exposed, rel=1e-3)
@@ -159,39 +157,36 @@ def test_an_all_reduce_is_divided_into_bytes_and_latency(round_trip: float) -> N
 
 def test_the_wait_for_a_slower_incoming_link_is_in_the_timeline() -> None:
     """In some rounds rank 0 sends within its node, and receives from another node."""
-    network = replace(free_network(1e-6, 0.1), per_machine=2, inner=LinearCost(0.0, 0.0))
+    network = replace(network_with(1e-6, 0.1), per_machine=2, inner=LinearCost(0.0, 0.0))
     found = predict(manifest_of("sgp"), profile_of([MILLION]), network, 8)
     assert busy([replace(span, lane="any") for span in found.spans], "any") == near(found.length)
 
 
 def test_times_are_means_over_a_period() -> None:
-    found = predict(manifest_of("local_sgd"), profile_of([MILLION]), free_network(EACH), 2)
+    found = predict(manifest_of("local_sgd"), profile_of([MILLION]), network_with(EACH), 2)
     assert found.iteration == near(3.0 + 0.4 / 8)
     assert busy(found.spans, "link") == near(0.4)
 
 
 def test_every_parameter_of_a_staggered_block_is_counted_once() -> None:
     manifest = manifest_of("algorithm s() { step every staggered(4) { weight = mean(weight) } } relax with s")
-    found = predict(manifest, profile_of([MILLION] * 4), free_network(EACH), 2)
+    found = predict(manifest, profile_of([MILLION] * 4), network_with(EACH), 2)
     assert found.iteration == near(3.0 + 0.4)
     assert busy(found.spans, "link") == near(0.4)
 
 
 def test_an_asynchronous_exchange_is_never_exposed() -> None:
-    found = predict(manifest_of("async_average"), profile_of([MILLION]), free_network(1e-5), 4)
+    found = predict(manifest_of("async_average"), profile_of([MILLION]), network_with(1e-5), 4)
     assert found.exposed == near(0.0)
 
 
 def test_with_one_core_codecs_and_computation_take_turns() -> None:
-    """The worker encodes everything once and, as the owner, the mean of one half again. Backward still runs then."""
-    text = "relax gradients { compress = bf16, route = all }"
-    coding = CodecCost(LinearCost(0.0, 2e-7), LinearCost(0.0, 0.0))
-    costly = Network(LinearCost(0.0, 0.0), codec_costs=_One(coding))
-    profile = profile_of([MILLION], ready=[1.0])
-    two = predict(manifest_of(text), profile, costly, 2, cores=2)
-    one = predict(manifest_of(text), profile, costly, 2, cores=1)
+    """Backward still runs while the worker encodes and decodes."""
+    manifest, profile = manifest_of("relax gradients { compress = bf16 }"), profile_of([MILLION], ready=[1.0])
+    costly = replace(FREE, kernel=LinearCost(0.0, 1e-8))
+    two, one = (predict(manifest, profile, network_with(0.0), 2, costly, cores) for cores in (2, 1))
     assert two.iteration == near(3.0)
-    assert one.iteration == near(3.0 + 0.3)
+    assert one.iteration == near(3.0 + 3 * 6 * MILLION * 1e-8), "one message is encoded, and two are decoded"
 
 
 def test_messages_need_time_of_a_core() -> None:
@@ -200,33 +195,22 @@ def test_messages_need_time_of_a_core() -> None:
         manifest_of("relax gradients { delay = 1, compensate = none }"),
         profile_of([MILLION], ready=[2.0]),
     )
-    network = replace(free_network(EACH), wire=LinearCost(0.0, 2.5e-8))
-    assert predict(manifest, profile, network, 2, cores=3).iteration == near(3.0)
-    assert predict(manifest, profile, network, 2, cores=1).iteration == near(3.0 + 2 * 0.1)
-
-
-class _One(dict[str, CodecCost]):
-    """All codecs have the same cost. Uncompressed values cost nothing."""
-
-    def __init__(self, coding: CodecCost) -> None:
-        super().__init__()
-        self._coding = coding
-
-    def get(self, name, default=None):
-        return CodecCost(FREE, FREE) if name == "exact" else self._coding
+    network, costly = network_with(EACH), replace(FREE, message=LinearCost(0.0, 2.5e-8))
+    assert predict(manifest, profile, network, 2, costly, cores=3).iteration == near(3.0)
+    assert predict(manifest, profile, network, 2, costly, cores=1).iteration == near(3.0 + 2 * 0.1)
 
 
 def test_each_message_has_a_latency() -> None:
-    free, slow = (predict(manifest_of("bytegrad"), profile_of([1000], ready=[2.0]), free_network(0.0, fixed), 2)
+    free, slow = (predict(manifest_of("bytegrad"), profile_of([1000], ready=[2.0]), network_with(0.0, fixed), 2)
                   for fixed in (0.0, 0.25))  # fmt: skip
-    # to the owner and back
-    assert slow.iteration - free.iteration == near(0.5)
+    # the receiver's notice, then to the owner and back
+    assert slow.iteration - free.iteration == near(0.75)
 
 
 def test_workers_of_a_node_share_its_link() -> None:
     mix = manifest_of("algorithm m() { weight = mix(weight, ring) step } relax with m")
-    apart = predict(mix, profile_of([MILLION], 0.0, 0.0), free_network(EACH), 8)
-    network = replace(free_network(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
+    apart = predict(mix, profile_of([MILLION], 0.0, 0.0), network_with(EACH), 8)
+    network = replace(network_with(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
     together = predict(mix, profile_of([MILLION], 0.0, 0.0), network, 8)
     assert apart.iteration == near(0.8)
     assert together.iteration == near(0.4)  # the two nodes are the workers, and each has one neighbour
@@ -234,13 +218,13 @@ def test_workers_of_a_node_share_its_link() -> None:
 
 def test_the_mean_within_a_node_takes_time_on_a_slow_inner_link() -> None:
     manifest, profile = manifest_of("relax gradients { compress = bf16 }"), profile_of([MILLION], 0.0, 0.0)
-    network = replace(free_network(0.0), per_machine=2, inner=LinearCost(0.0, EACH))
+    network = replace(network_with(0.0), per_machine=2, inner=LinearCost(0.0, EACH))
     assert predict(manifest, profile, network, 4).iteration == near(0.4)
 
 
 def test_a_hierarchy_uses_the_nodes_of_the_network() -> None:
     """Two nodes with four workers each. The sum of a node is sent once, as if the node were one worker."""
-    machines = replace(free_network(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
+    machines = replace(network_with(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
     open_, written, plain = (
         predict(manifest_of(f"relax gradients {{ compress = bf16, route = {route} }}"), profile_of([MILLION], 0.0, 0.0),
                 machines, 8).iteration
@@ -255,12 +239,12 @@ def test_a_hierarchy_uses_the_nodes_of_the_network() -> None:
 def test_a_parameter_without_a_gradient_counts_at_the_end_of_backward() -> None:
     profile = profile_of([MILLION], ready=[2.0])
     absent = replace(profile, parameters=(replace(profile.parameters[0], ready=None),))
-    assert predict(manifest_of("relax gradients"), absent, free_network(EACH), 2).iteration == near(3.4)
+    assert predict(manifest_of("relax gradients"), absent, network_with(EACH), 2).iteration == near(3.4)
 
 
 def test_a_single_worker_has_no_exposed_exchange() -> None:
     for name in ("allreduce", "bytegrad", "dpsgd", "choco"):
-        assert predict(manifest_of(name), profile_of([1000]), free_network(EACH), 1).exposed == near(0.0)
+        assert predict(manifest_of(name), profile_of([1000]), network_with(EACH), 1).exposed == near(0.0)
 
 
 LIBRARY = sorted(path.stem for path in folder("specs").glob("*.relax"))
@@ -268,7 +252,7 @@ LIBRARY = sorted(path.stem for path in folder("specs").glob("*.relax"))
 
 @pytest.mark.parametrize("name", one_in(4, LIBRARY))
 def test_every_shipped_spec_can_be_predicted(name: str) -> None:
-    found = predict(manifest_of(name), profile_of([5000, 300, 64]), free_network(1e-6, 1e-4), 4, cores=1)
+    found = predict(manifest_of(name), profile_of([5000, 300, 64]), network_with(1e-6, 1e-4), 4, cores=1)
     assert found.iteration >= 3.0 - 1e-6
     assert all(0 <= s.start <= s.end <= found.length + 1e-9 for s in found.spans)
 
@@ -277,25 +261,23 @@ def test_the_prediction_does_not_depend_on_memory_addresses(monkeypatch: pytest.
     sizes = [16384, 256, 256, 256, 65536, 256, 2560, 10]
     ready = [0.00539, 0.00537, 0.00528, 0.00529, 0.00521, 0.00519, 0.0003, 0.00029]
     profile = profile_of(sizes, 0.0064, 0.0054, 0.0003, ready)
-    traced = msgspec.structs.replace(manifest_of("relax gradients { compress = 4bit }"), trace=trace_of(profile))
-    fitted = with_fit(traced, FitPlan(5, "by hand", 1024))
+    small = replace_buckets(manifest_of("relax gradients { compress = 4bit }"), 1024)
     network = Network(LinearCost(0.0, 8e-7))
-    found = predict(fitted, profile, network, 5, cores=1).iteration
+    found = predict(small, profile, network, 5, cores=1).iteration
     monkeypatch.setattr(queue, "id", lambda of: 0, raising=False)
-    assert predict(fitted, profile, network, 5, cores=1).iteration == found
+    assert predict(small, profile, network, 5, cores=1).iteration == found
 
 
 def test_two_all_reduces_wait_for_their_round_trips_together() -> None:
-    manifest, network = replace_buckets(manifest_of("relax gradients"), 4), free_network(0.0)
-    network = replace(network, reduce=LinearCost(1.0, 0.0))
+    manifest, network = replace_buckets(manifest_of("relax gradients"), 4), network_with(0.0, 0.25)
     exposed = [predict(manifest, profile_of([10] * n, ready=[2.0] * n), network, 2).exposed for n in (1, 2, 3)]
-    assert exposed == [near(1.0), near(1.0), near(2.0)]
+    assert exposed == [near(1.25), near(1.25), near(2.25)], "the flags of used parameters follow with one delay"
 
 
 def test_the_latencies_of_pipelined_pieces_overlap() -> None:
     manifest = manifest_of("relax gradients { compress = 8bit }")
-    network = replace(free_network(0.0), link=LinearCost(1.0, 0.0))
-    assert predict(manifest, profile_of([2 * MILLION], ready=[2.0]), network, 2).exposed < 2.1  # with 8 pieces
+    network = replace(network_with(0.0), link=LinearCost(1.0, 0.0))
+    assert predict(manifest, profile_of([2 * MILLION], ready=[2.0]), network, 2).exposed < 3.1  # with 8 pieces
 
 
 @pytest.mark.parametrize("statements", ["grad = sum(grad)  step", "grad = mix(grad, ring)  step"])
@@ -303,7 +285,7 @@ def test_the_exchange_of_a_program_overlaps_with_the_backward_pass(statements: s
     """The large gradient is ready 1.5 s before the backward pass ends, and takes 0.4 s to send."""
     manifest = manifest_of(f"algorithm a() {{ {statements} }}\nrelax with a")
     early, late = (profile_of([10, MILLION], ready=[2.0, ready]) for ready in (0.5, 2.0))
-    exposed = [predict(manifest, profile, free_network(EACH), 2).exposed for profile in (early, late)]
+    exposed = [predict(manifest, profile, network_with(EACH), 2).exposed for profile in (early, late)]
     assert exposed[1] - exposed[0] == pytest.approx(4 * MILLION * EACH, abs=0.01)
 
 
@@ -317,7 +299,7 @@ def test_the_exchange_of_a_program_overlaps_with_the_backward_pass(statements: s
     ],
 )
 def test_offload_adds_the_copies_of_an_iteration(spec: str, ready: float, copies: float) -> None:
-    manifest, profile, network = manifest_of(spec), profile_of([MILLION], ready=[ready]), free_network(1e-12)
+    manifest, profile, network = manifest_of(spec), profile_of([MILLION], ready=[ready]), network_with(1e-12)
     offloaded = replace(network, offload=LinearCost(0.0, EACH))
     added = predict(manifest, profile, offloaded, 2).iteration - predict(manifest, profile, network, 2).iteration
     assert added == near(copies * 4 * MILLION * EACH)

@@ -1,11 +1,10 @@
-"""`relaxc compile --model --sample` and `relaxc.compile(model=, sample=)`: the plan holds the profile, the profile is
+"""`relaxc compile --model --sample` and `relaxc.compile(model=, sample=)`: the plan holds the trace, the profile is
 printed, and an error writes no plan."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -15,7 +14,7 @@ import relaxc
 from relaxc.build.plan_directory import read_plan
 from relaxc.cli import main
 from relaxc.errors import ModelError
-from relaxc.planner.profile.profile import PROFILE, read_profile
+from relaxc.manifest import ModelTrace, WeightUse
 
 SPEC = "relax gradients\n"
 MODELS = """
@@ -71,12 +70,8 @@ def line(text: str) -> str:
 
 
 @pytest.mark.parametrize("sample", ["f32[4,8]", "users_models:batch"])
-def test_a_plan_with_a_sample_holds_its_profile(folder: Path, capsys: pytest.CaptureFixture[str], sample: str) -> None:
+def test_a_plan_with_a_sample_holds_its_trace(folder: Path, capsys: pytest.CaptureFixture[str], sample: str) -> None:
     assert compiled("mlp", sample) == 0
-    read_plan(folder / "plan")  # profile.json is one of its files
-    profile = read_profile(folder / "plan")
-    assert profile is not None
-    assert [p.name for p in profile.parameters] == ["0.weight", "0.bias", "2.weight", "2.bias"]
     out, err = capsys.readouterr()
     assert out.startswith("plan: compiled s.relax\nprofile on cpu: forward ")
     assert "  0.weight  gradient at " in out and "\nthe buckets follow the FX graph of the model" in out
@@ -87,7 +82,7 @@ def test_a_plan_with_a_sample_holds_its_profile(folder: Path, capsys: pytest.Cap
 
 def test_a_plan_without_a_sample_has_no_profile(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert compiled("made", None) == 0  # a model instance, which is callable like a factory
-    assert not (folder / "plan" / PROFILE).exists() and "profile on" not in capsys.readouterr().out
+    assert read_plan(folder / "plan").trace is None and "profile on" not in capsys.readouterr().out
     assert main.status(["compile", "s.relax", "--sample", "f32[4,8]", "-o", "other"]) == 1
     assert "no model" in capsys.readouterr().err and not (folder / "other").exists()
 
@@ -127,37 +122,16 @@ def test_compile_in_python_prints_the_profile(capsys: pytest.CaptureFixture[str]
     assert caught.value.code == "RX0421"
 
 
-@pytest.mark.parametrize(
-    ("options", "said"),
-    [
-        ({"sample": "f32[4,8]", "network": "1Gbps"}, "no number of workers"),
-        ({"sample": "f32[4,8]", "workers": 2}, "no network"),
-        ({"network": "1Gbps", "workers": 2}, "no sample"),
-        ({"shards": 2}, "no sample"),
-    ],
-)
-def test_the_command_and_the_function_refuse_the_same_options(
-    folder: Path, capsys: pytest.CaptureFixture[str], options: dict[str, Any], said: str
-) -> None:
-    given = [f"--{name}={value}" for name, value in options.items()]
-    assert main.status(["compile", "s.relax", "--model", "users_models:mlp", *given]) == 1
-    sample = {"sample": torch.ones(4, 8)} if "sample" in options else {}
-    with pytest.raises(ModelError, match=f"RX0456: .*{said}") as caught:
-        relaxc.compile(SPEC, model=nn.Linear(8, 4), **options | sample)
-    assert caught.value.message in capsys.readouterr().err
-
-
-def test_plans_with_different_profiles_are_cached_apart(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_plans_with_different_traces_are_cached_apart(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     from relaxc import pipeline, plan_builder
     from relaxc.compiler.syntax.source import Source
-    from relaxc.planner.profile.profile import Profile
 
     monkeypatch.setenv("RELAXC_CACHE", str(tmp_path))
     spec = pipeline.to_spec(Source("<text>", SPEC), {})
-    profiles = (None, Profile(1.0, 2.0, 3.0, ()), Profile(1.0, 2.5, 3.0, ()))
-    folders = [plan_builder.build(pipeline.to_checked(spec), {}, "s", None, profile=profile) for profile in profiles]
-    assert len(set(folders)) == 3 and tuple(map(read_profile, folders)) == profiles
-    assert plan_builder.build(pipeline.to_checked(spec), {}, "s", None, profile=profiles[1]) == folders[1]
+    traces = (None, ModelTrace({"a": WeightUse(0.5)}), ModelTrace({"a": WeightUse(0.6)}))
+    folders = [plan_builder.build(pipeline.to_checked(spec), {}, "s", None, trace=trace) for trace in traces]
+    assert len(set(folders)) == 3
+    assert plan_builder.build(pipeline.to_checked(spec), {}, "s", None, trace=traces[1]) == folders[1]
 
 
 def test_compile_without_a_sample_imports_no_torch(folder: Path) -> None:

@@ -1,39 +1,26 @@
-"""Writing and reading profile.json."""
+"""The profile that is made from the shapes of the parameters and the time of a step."""
 
 from __future__ import annotations
 
-from pathlib import Path
-
-import msgspec
 import pytest
 
-from relaxc.errors import BuildError
-from relaxc.planner.profile.profile import PROFILE, ParameterTimes, Profile, decode, encode, read_profile
+from relaxc.planner.profile.profile import estimated_profile, trace_of
+from relaxc.protocol.parameters import Parameter
 
-MADE = Profile(
-    1e-3,
-    2.5e-3,
-    1 / 3,
-    (ParameterTimes("a.b", (2, 3), "f32", 1e-7, 0.0, "a"), ParameterTimes("c", (), "f64", None, None)),
-    estimated=True,
-    device="meta",
-    late_gradients=True,
-)
+PARAMETERS = [Parameter(0, "a", (10, 3), "f32"), Parameter(1, "b", (10,), "f32")]
 
 
-def test_round_trip(tmp_path: Path) -> None:
-    assert decode(encode(MADE)) == MADE
-    assert read_profile(tmp_path) is None
-    (tmp_path / PROFILE).write_bytes(encode(MADE))
-    assert read_profile(tmp_path) == MADE
+def test_each_parameter_takes_time_in_proportion_to_its_size() -> None:
+    profile = estimated_profile(PARAMETERS, 1.2)
+    assert (profile.forward, profile.backward, profile.iteration) == pytest.approx((0.4, 0.8, 1.2))
+    assert [p.needed for p in profile.parameters] == pytest.approx([0.0, 0.3])
+    assert [p.ready for p in profile.parameters] == pytest.approx([0.8, 0.2])
 
 
-@pytest.mark.parametrize("content", [b"", b"{}", encode(MADE)[:-5], encode(MADE).replace(b'"f32"', b"32")])
-def test_damaged_files(content: bytes, tmp_path: Path) -> None:
-    with pytest.raises(msgspec.DecodeError):
-        decode(content)
-    (tmp_path / PROFILE).write_bytes(content)
-    with pytest.raises(BuildError) as caught:
-        read_profile(tmp_path)
-    assert caught.value.code == "RX0512" and str(tmp_path) in caught.value.message
-    assert "--sample" in (caught.value.help or "")
+def test_the_trace_does_not_depend_on_the_speed() -> None:
+    assert trace_of(estimated_profile(PARAMETERS, 0.37)) == trace_of(estimated_profile(PARAMETERS, 9.1, backward=0.3))
+
+
+def test_shards_are_found_in_the_parameters() -> None:
+    profile = estimated_profile([Parameter(0, "a", (5, 3), "f32", (20, 3))], 1.0)
+    assert profile.shards == 4 and profile.parameters[0].shape == (20, 3)

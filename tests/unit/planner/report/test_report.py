@@ -6,25 +6,18 @@ import json
 import re
 import shutil
 import subprocess
-from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
 
 import pytest
-from sample_plans import free_network, manifest_of, profile_of
+from sample_plans import manifest_of, network_with, profile_of
 from waiting import HANG
 
-from relaxc.cli.report import codecs, exact
-from relaxc.manifest import Manifest
-from relaxc.planner.cost.network import LinearCost, Network
 from relaxc.planner.predict.forecast import Forecast
-from relaxc.planner.report.advice import Advice
-from relaxc.planner.report.buckets import bucket_rows
+from relaxc.planner.report.buckets import bucket_rows, schedule_reasons
 from relaxc.planner.report.chart import chart, summary
-from relaxc.planner.report.page import PageContent, page, trace_events
-from relaxc.planner.report.reasons import codec_reasons, schedule_reasons
+from relaxc.planner.report.page import Advice, PageContent, page, trace_events
 from relaxc.planner.report.svg import LEFT, WIDTH, drawing
-from relaxc.planner.search.bucket_fit import fitted
 from relaxc.schedule.timeline import Activity, Timeline
 
 HALF = Timeline(
@@ -80,29 +73,6 @@ def test_a_trace_has_a_thread_for_each_lane() -> None:
     assert threads[1, spans[1]["tid"]] == "link" and len(threads) == 5
 
 
-def told_of(text: str, network: Network) -> dict[str, float]:
-    def seconds(manifest: Manifest) -> float:
-        return fitted(manifest, profile_of([100_000], 0.0, 0.0), network, 4).timeline.iteration
-
-    given = {name: way for name, way in codecs().items() if name in ("none", "8bit")}
-    told = codec_reasons(manifest_of(text), 4, network.per_machine, given, exact(), seconds)
-    return {name.strip("`"): time for _, name, time in told}
-
-
-def test_a_statement_is_compared_with_other_codecs_and_routes() -> None:
-    told = told_of("relax gradients { compress = 8bit }", free_network(1e-6))
-    # A worker sends 2 * 3/4 of 100,000 elements at 1 us per byte: 4 bytes each, or about 1 + 8/512 when encoded.
-    # With `gather` it sends the encoded tensor 3 times instead of 2 * 3/4 times.
-    assert told == pytest.approx({"compress = none": 0.6, "route = gather": 0.305}, rel=0.01)
-
-
-def test_the_reason_of_a_route_compares_it_with_the_others() -> None:
-    slow = free_network(0.0, 0.25)
-    assert "an all-reduce" in told_of("relax gradients { route = gather }", slow)
-    machines = replace(slow, per_machine=2, inner=LinearCost(0.0, 0.0))
-    assert "route = hierarchy" not in told_of("relax gradients { compress = 8bit }", machines)
-
-
 def test_each_schedule_reason_is_given_once() -> None:
     told = list(schedule_reasons(manifest_of("dpsgd")))
     assert len(told) == len(set(told)) == 2
@@ -112,9 +82,9 @@ def test_each_schedule_reason_is_given_once() -> None:
 def a_report(text: str = "quickstart", **more) -> PageContent:
     manifest, profile = manifest_of(text), profile_of([1000, 2000])
     forecast = Forecast(manifest, profile, 2)
-    timeline = forecast.over(free_network(1e-4))
+    timeline = forecast.over(network_with(1e-4))
     return PageContent(
-        "a <b> & c", ["2 workers"], [], Advice("Keep this plan", ""), [], timeline,
+        "a <b> & c", ["2 workers"], [], Advice("Keep this plan", ""), timeline,
         bucket_rows(manifest, profile, forecast, timeline), **more
     )  # fmt: skip
 
@@ -161,7 +131,7 @@ def test_a_page_has_no_external_resources_and_links_every_bucket(text: str) -> N
 
 
 def test_text_is_escaped() -> None:
-    text = page(a_report(alternatives=[("<script>alert(1)</script>", "`<script>alert(1)`", 1.0)]))
+    text = page(a_report(schedule=[("<script>alert(1)</script>", "`<script>alert(1)`", "", "")]))
     assert "<title>a &lt;b&gt; &amp; c</title>" in text
     assert "<script>alert" not in text
 

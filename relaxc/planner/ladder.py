@@ -1,0 +1,261 @@
+"""Chooses the plan that reaches a loss soonest. `relaxc run` and `relaxc tune` both call `choose`.
+
+The candidates are the *rungs* of specs/ladder.toml, from the most exact plan to the most relaxed one. The time to a
+loss is the predicted step divided by the lowest measured efficiency. Equal arguments give equal results, and no
+function needs torch or a C++ compiler. The first call checks the specs, and the first call for a model schedules them.
+"""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import cache, lru_cache
+from typing import NamedTuple
+
+import msgspec
+
+from relaxc import pipeline
+from relaxc.manifest import Manifest, decode, encode
+from relaxc.planner.cost.network import Network
+from relaxc.planner.predict.forecast import Forecast, StepSeconds, parameters_of
+from relaxc.planner.predict.kernel_costs import CORES, processor_of
+from relaxc.planner.profile.profile import Profile
+from relaxc.planner.search import measurements
+from relaxc.planner.search.measurements import ALONE, DDP, source_of
+from relaxc.protocol.parameters import Parameter
+from relaxc.resources import folder
+from relaxc.schedule.buckets import BUCKETS_IN_A_MODEL, GROWTH_WITH_THE_MODEL
+from relaxc.schedule.ddp import ddp_bytes
+from relaxc.schedule.mean_bytes import host_mean_bytes
+from relaxc.schedule.memory_use import count_memory
+from relaxc.schedule.nodes import manifest_with_local_size
+from relaxc.schedule.pieces import full_bytes
+from relaxc.units import format_bytes
+
+RATE_RANGE, BISECTIONS = 4096, 10
+"""`link_rate` searches rates that differ by up to this factor. So many bisections leave an error below 1 %."""
+
+
+@dataclass(frozen=True)
+class Ladder:
+    """The content of specs/ladder.toml, whose comments describe the fields."""
+
+    rungs: tuple[str, ...]
+    tolerance: float
+    noise: float
+
+
+@dataclass(frozen=True)
+class Target:
+    """The model and the cluster for which a plan is chosen."""
+
+    profile: Profile
+    """The parameters and the seconds of computing. `estimated_profile` makes it without a model."""
+    network: Network
+    """The link of each host, and the number of processes on a host. `network_from_rates` makes it."""
+    workers: int
+    """The processes on all hosts. The shards of a replica count as one process."""
+    cores: int = CORES
+    """The cores of each process. They matter only if the CPU runs the kernels."""
+    free_memory: int | None = None
+    """The bytes that a plan may take beside the model. None stands for any amount."""
+
+    @property
+    def hosts(self) -> int:
+        return self.workers // self.network.per_machine
+
+
+class Efficiency(NamedTuple):
+    """The steps that DDP needs for a loss, divided by the steps of a plan: the range over the measurements."""
+
+    low: float
+    high: float
+
+    def __str__(self) -> str:
+        return " to ".join(dict.fromkeys(f"{value:.2f}" for value in self))
+
+
+@dataclass(frozen=True)
+class Rung:
+    """The prediction for one plan."""
+
+    spec: str
+    """The name of a spec of the library, or the text of a spec."""
+    step: float
+    """The seconds of a step, on average."""
+    bytes: float
+    """The bytes that leave a host in a step, on average. On a single host, the bytes that leave a process."""
+    share: float
+    """`bytes` as a share of DDP's bytes."""
+    memory: int
+    """The bytes that each process needs beside the model, its gradients and its optimizer."""
+    efficiency: Efficiency | None
+    """None if it was not measured."""
+    ruled_out: str = ""
+    """Why the plan can't be chosen."""
+
+    @property
+    def time_to_loss(self) -> float:
+        """The seconds for the progress that DDP makes in one step, at the lowest efficiency."""
+        return self.step / self.efficiency.low if self.efficiency and self.efficiency.low else math.inf
+
+    @property
+    def option(self) -> str:
+        """The option of `relaxc run` that trains with this plan."""
+        return f"--spec {shlex.quote(self.spec)}"
+
+
+@dataclass(frozen=True)
+class Choice:
+    """The result of `choose`."""
+
+    rungs: tuple[Rung, ...]
+    """All rungs in the order of the ladder. The first one computes the same results as DDP, in the same time."""
+    best: Rung
+    alone: Rung
+    """One host that trains with its own batches and without a network."""
+
+    @property
+    def alone_is_faster(self) -> bool:
+        return self.alone.time_to_loss * (1 + shipped().tolerance) < self.best.time_to_loss
+
+    def of_ddp(self, rung: Rung) -> float:
+        """Return the time to a loss of a plan as a share of DDP's time."""
+        return rung.time_to_loss / self.rungs[0].time_to_loss
+
+
+@cache
+def shipped() -> Ladder:
+    """Read the ladder that comes with the library."""
+    return msgspec.toml.decode((folder("specs") / "ladder.toml").read_bytes(), type=Ladder)
+
+
+@cache
+def manifest_of(spec: str) -> Manifest:
+    """Return the manifest of a rung, without compiling its kernels."""
+    return pipeline.manifest_of(source_of(spec), {}, "rung")
+
+
+def choose(target: Target, left_out: Mapping[str, str] | None = None) -> Choice:
+    """Predict each rung, and choose the most exact one that comes close to the shortest time to a loss.
+
+    If no rung fits into the memory, the choice is the smallest rung that is not left out. `attach` then explains what
+    to do.
+
+    Args:
+        target: The model and the cluster.
+        left_out: The rungs that must not be chosen, each with the reason. At least one rung must remain.
+
+    Example:
+        >>> profile = estimated_profile(parameters, seconds=0.5, device="cuda")
+        >>> network = network_from_rates(1e9, latency=200e-6, per_machine=4)
+        >>> choose(Target(profile, network, workers=8, free_memory=4 << 30)).best.option
+    """
+    ladder, left_out = shipped(), left_out or {}
+    predicted = [predict_rung(spec, manifest_of(spec), target) for spec in ladder.rungs]
+    rungs = tuple(replace(rung, ruled_out=left_out.get(rung.spec, rung.ruled_out)) for rung in predicted)
+    possible = [rung for rung in rungs if not rung.ruled_out]
+    possible = possible or [min((rung for rung in rungs if rung.spec not in left_out), key=lambda rung: rung.memory)]
+    limit = (1 + ladder.tolerance) * min(rung.time_to_loss for rung in possible)
+    of_one_host = efficiency_of(ALONE, target.hosts) if target.hosts > 1 else None
+    alone = Rung(ALONE, target.profile.iteration, 0.0, 0.0, 0, of_one_host)
+    return Choice(rungs, next(rung for rung in possible if rung.time_to_loss <= limit), alone)
+
+
+def predict_rung(spec: str, manifest: Manifest, target: Target) -> Rung:
+    """Predict any plan as `choose` predicts a rung. `spec` is the plan's name in the table of efficiencies.
+
+    Raises:
+        ModelError: RX0401, if no statement governs a parameter.
+    """
+    forecast, parameters = _forecast(manifest, target), parameters_of(target.profile)
+    sent, workers = _sent_bytes(forecast, target), forecast.schedule.workers
+    memory = _memory(encode(manifest_with_local_size(manifest, target.network.per_machine)), parameters, workers)
+    efficiency = efficiency_of(spec, workers)
+    reason = "" if efficiency else "its efficiency was not measured"
+    if target.free_memory is not None and memory > target.free_memory:
+        reason = f"it needs {format_bytes(memory)}, and {format_bytes(target.free_memory)} are free"
+    share = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
+    return Rung(spec, _seconds(forecast, target).step, sent, share, memory, efficiency, reason)
+
+
+def link_rate(manifest: Manifest, target: Target, seconds: float, exposed: bool = False) -> float:
+    """Return the bits per second of the link with which the prediction for a running plan matches a measurement.
+
+    The rate in `target.network` is ignored. If the link is too fast to affect the measurement, the result is thousands
+    of times the rate that the plan needs.
+
+    Args:
+        manifest: The running plan.
+        target: The model and the cluster, with the measured latency.
+        seconds: The increase of the counter `exchange_seconds` in an average step.
+        exposed: Whether `seconds` is instead the time by which a step exceeds its computing. Prefer this for a plan
+            without a delay, since its exchange also waits for the backward pass.
+    """
+    forecast, computing = _forecast(manifest, target), target.profile.iteration
+    slow = 8 * max(_sent_bytes(forecast, target), 1) / (max(seconds, 0.0) + computing)  # the bytes alone take longer
+    fast = slow * RATE_RANGE
+    for _ in range(BISECTIONS):
+        rate = math.sqrt(slow * fast)
+        found = _seconds(forecast, replace(target, network=target.network.with_rate(rate)))
+        is_too_slow = (found.step - computing if exposed else found.exchange) > seconds
+        slow, fast = (rate, fast) if is_too_slow else (slow, rate)
+    return math.sqrt(slow * fast)
+
+
+def _forecast(manifest: Manifest, target: Target) -> Forecast:
+    """Return the forecast of a plan. Encoded buckets grow without a limit here, so large models take no longer."""
+    largest = BUCKETS_IN_A_MODEL * GROWTH_WITH_THE_MODEL * manifest.coded_bucket_bytes
+    growth = max(full_bytes(parameters_of(target.profile)) / largest, 1)
+    bucket, piece = int(growth * manifest.coded_bucket_bytes), int(growth * manifest.piece_bytes)
+    grown = msgspec.structs.replace(manifest, coded_bucket_bytes=bucket, piece_bytes=piece)
+    return Forecast(grown, target.profile, target.workers, target.network.per_machine)
+
+
+def _seconds(forecast: Forecast, target: Target) -> StepSeconds:
+    return forecast.seconds(target.network, processor_of(target.profile, target.network, target.cores))
+
+
+def _sent_bytes(forecast: Forecast, target: Target) -> float:
+    share_a_link = 1 < target.hosts < forecast.schedule.workers
+    per_host = target.network.per_machine if share_a_link else 1
+    return target.profile.shards * host_mean_bytes(forecast.schedule, per_host).size
+
+
+@lru_cache(maxsize=32)
+def _memory(manifest: bytes, parameters: tuple[Parameter, ...], workers: int) -> int:
+    return count_memory(decode(manifest), parameters, workers).total
+
+
+def efficiency_of(spec: str, workers: int) -> Efficiency | None:
+    """Return the efficiency of a spec of specs/efficiency.json with this number of workers, or None if it has none.
+
+    More workers never raise the efficiency. Between two measured numbers, it is interpolated in the logarithm of the
+    number. Beyond the largest number, the additional steps are assumed to grow with the number of other workers.
+    """
+    if spec == DDP or (spec != ALONE and workers == 1):
+        return Efficiency(1.0, 1.0)
+    by_count = _ranges_by_workers(spec)
+    if not by_count:
+        return None
+    below = max((count for count in by_count if count <= workers), default=min(by_count))
+    above = min((count for count in by_count if count >= workers), default=below)
+    if above > below:
+        part = math.log(workers / below) / math.log(above / below)
+        return Efficiency(*(a + part * (b - a) for a, b in zip(by_count[below], by_count[above], strict=True)))
+    # A plan loses steps by its delay also with few workers. One host alone loses only the batches of the others.
+    growth = (workers - 1) / (below - 1) if workers > below or spec == ALONE else 1.0
+    return Efficiency(*(value / (value + growth * (1 - value)) for value in by_count[below]))
+
+
+def _ranges_by_workers(spec: str) -> dict[int, Efficiency]:
+    """Return the range of a spec for each measured number of workers. Measurements on emulated links are left out."""
+    rows = [row for row in measurements.shipped().of(spec) if not row.network]
+    ranges, low, high = {}, 1.0, 1.0
+    for count in sorted({row.workers for row in rows}):
+        values = [row.efficiency for row in rows if row.workers == count]
+        low, high = min(low, *values), min(high, max(values))
+        ranges[count] = Efficiency(1.0, 1.0) if low >= 1 - shipped().noise else Efficiency(low, high)
+    return ranges

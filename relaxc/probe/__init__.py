@@ -1,1 +1,0 @@
-"""`relaxc probe`: measures the links and codecs of a cluster, with a worker on each of its devices."""

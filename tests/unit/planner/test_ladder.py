@@ -1,0 +1,134 @@
+"""The choice of a plan from the ladder, and its predictions against the measured steps of benchmarks/steps."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from statistics import median
+
+import msgspec
+import pytest
+from efficiencies import DELAYED, invent, measurement
+
+from relaxc.manifest import ModelTrace, WeightUse
+from relaxc.planner import ladder
+from relaxc.planner.cost.memory_text import gpt2_parameters
+from relaxc.planner.cost.network import network_from_rates
+from relaxc.planner.cost.network_text import parse_network
+from relaxc.planner.ladder import Target, choose, efficiency_of, link_rate, manifest_of, predict_rung
+from relaxc.planner.predict.forecast import Forecast
+from relaxc.planner.profile.profile import estimated_profile, in_order_of_registration
+from relaxc.protocol.parameters import Parameter
+
+GPT2 = gpt2_parameters()
+STEPS = [json.loads(line) for line in (Path(__file__).parents[3] / "benchmarks/steps/links.jsonl").open()]
+
+
+def target(network: str, seconds: float = 0.5, workers: int = 4, **more: int) -> Target:
+    return Target(estimated_profile(GPT2, seconds, "cuda"), parse_network(network), workers, **more)
+
+
+@pytest.mark.parametrize(
+    ("network", "spec"),
+    [("400Gbps, 5us", "allreduce"), ("50Gbps, 5us", "bf16"), ("1Gbps", "local_sgd")],
+)
+def test_the_choice_is_the_most_exact_rung_near_the_shortest_time(
+    monkeypatch: pytest.MonkeyPatch, network: str, spec: str
+) -> None:
+    invent(monkeypatch, bf16=(1.0,), local_sgd=(0.7, 1.0))
+    choice = choose(target(network))
+    shortest = min(rung.step / rung.efficiency.low for rung in choice.rungs)
+    assert choice.best is next(rung for rung in choice.rungs if rung.time_to_loss <= 1.03 * shortest)
+    assert choice.best.spec == spec
+
+
+def test_the_shipped_ladder_is_measured_and_goes_down_with_the_link() -> None:
+    choices = [choose(target(network)) for network in ("400Gbps, 5us", "20Gbps", "1Gbps", "100Mbps, 25ms")]
+    assert not [rung for rung in choices[0].rungs if rung.ruled_out]
+    places = [choice.rungs.index(choice.best) for choice in choices]
+    assert places[0] == 0 and places == sorted(set(places))
+    assert [rung.efficiency for rung in choices[0].rungs[:3]] == [(1, 1)] * 3
+
+
+def test_rungs_that_are_left_out_or_too_large_are_not_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent(monkeypatch, **{DELAYED: (0.9,)}, rungs=("allreduce", DELAYED, "local_sgd", "bytegrad"))
+    choice = choose(target("10Gbps"), {"local_sgd": "the script shards its optimizer"})
+    reasons = ["", "", "the script shards its optimizer", "its efficiency was not measured"]
+    assert [rung.ruled_out for rung in choice.rungs] == reasons
+    assert choice.best.option == f"--spec '{DELAYED}'"
+    tight = choose(target("10Gbps", free_memory=choice.best.memory - 1), {"local_sgd": "no"})
+    assert tight.best.spec == "allreduce" and "are free" in tight.rungs[1].ruled_out
+    assert choose(target("10Gbps", free_memory=-1)).best.memory == min(rung.memory for rung in choice.rungs)
+
+
+def test_one_machine_alone_can_be_faster(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent(monkeypatch)
+    assert choose(target("10Mbps")).alone_is_faster
+    assert not choose(target("10Gbps")).alone_is_faster
+    assert not choose(target("10Mbps, per_machine=4")).alone_is_faster, "there is only one machine"
+
+
+def test_more_workers_lower_the_efficiency(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent(monkeypatch, measurement("local_sgd", 0.5, workers=16), measurement("local_sgd", 0.1, network="1Mbps"))
+    found = [str(efficiency_of("local_sgd", workers)) for workers in (2, 4, 8, 16, 31)]
+    assert found == ["0.70 to 0.80", "0.70 to 0.80", "0.60 to 0.65", "0.50", "0.33"]
+    assert efficiency_of("bf16", 64) == (1, 1), "0.97 is within the noise of seeds"
+    assert efficiency_of("alone", 2).low > 0.5
+    by_host = predict_rung("local_sgd", manifest_of("local_sgd"), target("1Gbps, per_machine=4", workers=16))
+    assert by_host.efficiency == (0.7, 0.8)
+
+
+@pytest.mark.parametrize(("spec", "exposed"), [("quickstart", False), ("quickstart", True), ("late_updates", False)])
+def test_the_rate_of_the_link_follows_from_a_measured_exchange(spec: str, exposed: bool) -> None:
+    real, manifest = target("300Mbps, 10ms"), manifest_of(spec)
+    step, exchange = Forecast(manifest, real.profile, 4).seconds(real.network)
+    unknown = replace(real, network=real.network.with_rate(1e12))
+    assert link_rate(manifest, unknown, step - 0.5 if exposed else exchange, exposed) == pytest.approx(3e8, rel=0.02)
+    assert link_rate(manifest, unknown, 0.0, exposed) > 1e11
+
+
+def test_a_step_is_no_shorter_than_three_delays_if_each_step_starts_an_exchange() -> None:
+    assert predict_rung("", manifest_of("late_signs"), target("10Gbps, 200ms", 0.2)).step == pytest.approx(0.6, rel=0.1)
+
+
+def test_a_large_model_is_predicted_with_few_pieces() -> None:
+    """The prediction is close to the prediction with the real buckets, which takes much longer for a larger model."""
+    parameters = [Parameter(number, str(number), (4096, 4096), "f32") for number in range(48)]
+    large = Target(estimated_profile(parameters, 2.0, "cuda"), parse_network("2Gbps"), 4)
+    exact = Forecast(manifest_of("quickstart"), large.profile, 4).seconds(large.network).step
+    assert predict_rung("", manifest_of("quickstart"), large).step == pytest.approx(exact, rel=0.05)
+
+
+@pytest.mark.parametrize("row", STEPS, ids=lambda row: f"{row['hosts']}x{row['per_host']}-{row['mbit']}")
+def test_predictions_hold_against_measured_steps(row: dict) -> None:
+    """The benchmark divides the model, the buckets and the link by 64. Its output layer reads the first embedding."""
+    parameters = gpt2_parameters(12, 96, 50257 // 8, 1024 // 8)
+    uses = in_order_of_registration({p.name: p.elements for p in (*parameters[1:], parameters[0])})
+    trace = ModelTrace(uses | {parameters[0].name: WeightUse(1.0, 0.0)})
+    profile = estimated_profile(parameters, median(row["no exchange"]), trace=trace)
+    network = network_from_rates(row["mbit"] * 1e6 / 64, parse_network(f"1Gbps, {row['delay']}").link.fixed)
+    scaled = Target(profile, replace(network, per_machine=row["per_host"]), row["hosts"] * row["per_host"])
+    for name in ("DDP", "quickstart", "late_gradients", "late_updates"):
+        manifest = manifest_of(name.replace("DDP", "allreduce"))
+        sizes = {key: size // 64 for key, size in msgspec.structs.asdict(manifest).items() if "_bytes" in key}
+        manifest = msgspec.structs.replace(manifest, **sizes)
+        step = Forecast(manifest, profile, scaled.workers, row["per_host"]).seconds(scaled.network).step
+        assert step == pytest.approx(median(row[name]), rel=0.2), name
+
+
+@pytest.mark.slow
+def test_the_choice_needs_no_torch_and_is_the_same_in_each_process() -> None:
+    program = """
+import sys
+from relaxc.planner import ladder
+from relaxc.planner.cost import memory_text, network_text
+from relaxc.planner.profile.profile import estimated_profile
+profile = estimated_profile(memory_text.gpt2_parameters(), 0.5, "cuda")
+print(ladder.choose(ladder.Target(profile, network_text.parse_network("1Gbps"), 4)))
+assert "torch" not in sys.modules
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout.strip() == str(ladder.choose(target("1Gbps")))
