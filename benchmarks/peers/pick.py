@@ -9,7 +9,7 @@ from relaxc.planner.cost.network_text import parse_network
 from relaxc.planner.ladder import Target, choose
 from relaxc.planner.search.measurements import source_of
 
-WARM_UP, TIMED_STEPS = 20, 200
+FAST_LINK, WARM_UP, TIMED_STEPS = "1Gbps, 200us", 20, 200
 
 
 def pick_and_runner_up(network: str) -> list[Setting]:

@@ -17,7 +17,7 @@ KEYS = (*LIMITS, "bandwidth")
 
 
 def read_cluster(file: tree.File, params: ParamTable, report: Collector) -> tuple[dict[str, int], float | None]:
-    """Return the counts in the file's `cluster` by their keys, and its bandwidth. Wrong values are reported and left out."""
+    """Return the counts in the file's `cluster` by their keys, and its bandwidth. Wrong values are reported."""
     items = [item for item in file.items if isinstance(item, tree.Cluster)]
     for again in items[1:]:
         first = Label(_keyword_span(items[0]), "first described here")
