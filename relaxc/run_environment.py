@@ -8,6 +8,9 @@ from pathlib import Path
 SPEC = "RELAXC_SPEC"
 """The spec of each `relaxc.DistributedDataParallel` that is given none. `relaxc run` sets it to a plan's folder."""
 
+SOURCE = "RELAXC_RUN_SOURCE"
+"""The text of the plan's spec. A worker compiles this text if its machine lacks the plan's folder."""
+
 ATTACH = "RELAXC_RUN_ATTACH"
 """Keyword arguments of `Plan.attach` as JSON. The arguments that a script gives to the wrapper take precedence."""
 
@@ -15,7 +18,13 @@ MARKER = "RELAXC_RUN_MARKER"
 """A file that exists until a process of the command has attached this spec."""
 
 
+def lacks_plan() -> bool:
+    """Whether `relaxc run` has compiled its plan on another machine, into a folder that this machine doesn't share."""
+    folder = Path(os.environ.get(SPEC, ""))
+    return SOURCE in os.environ and folder.is_absolute() and not os.access(folder, os.R_OK)
+
+
 def note_attached(plan: Path | None) -> None:
     """If `plan` is the plan of `relaxc run`, delete the marker, and its variable in this process."""
-    if MARKER in os.environ and str(plan) == os.environ.get(SPEC):
+    if MARKER in os.environ and (str(plan) == os.environ.get(SPEC) or lacks_plan()):
         Path(os.environ.pop(MARKER)).unlink(missing_ok=True)

@@ -133,7 +133,7 @@ def _temporary_folder(parent: Path, key: str) -> Iterator[Path]:
 def _locked(path: Path, what: str, report: Report, status: Status | None) -> Iterator[None]:
     from filelock import FileLock, Timeout  # imported here to keep cache hits fast
 
-    lock, deadline, reported = FileLock(path), time.monotonic() + LOCK_TIMEOUT, ""
+    lock, deadline, reported = FileLock(path := _lockable(path)), time.monotonic() + LOCK_TIMEOUT, ""
     while not lock.is_locked:
         try:
             lock.acquire(timeout=REPORT_WAIT_AFTER)
@@ -144,12 +144,26 @@ def _locked(path: Path, what: str, report: Report, status: Status | None) -> Ite
             if time.monotonic() > deadline:
                 message = f"another process has been building {what} for {LOCK_TIMEOUT / 60:.0f} minutes"
                 raise BuildError("RX0505", message, f"end the process that holds {path}, then try again") from None
-        except NotImplementedError:
-            raise BuildError("RX0504", f"the disk of {path.parent} can't lock files", SET_CACHE) from None
     try:
         yield
     finally:
         lock.release()
+
+
+def _lockable(path: Path) -> Path:
+    """`path`, or a file in the temporary cache if the disk of `path` can't lock, such as NFS without its lock service.
+
+    A lock only has to keep the processes of this machine from building the same entry at once.
+    """
+    import fcntl
+
+    with tempfile.TemporaryFile(dir=path.parent) as probe, suppress(OSError):
+        fcntl.flock(probe, fcntl.LOCK_EX)
+        return path
+    local = fallback_root()
+    if path.is_relative_to(local) or _why_not_writable(local) or _why_untrusted(local):
+        raise BuildError("RX0504", f"the disk of {path.parent} can't lock files", SET_CACHE)
+    return local / path.name
 
 
 # --- the folder of the cache

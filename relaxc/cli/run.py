@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import os
 import signal
+import struct
 import subprocess
 import sys
 import tempfile
 import time
-from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from relaxc import plan_builder
@@ -19,8 +20,8 @@ from relaxc.build.plan_directory import is_plan, read_plan
 from relaxc.build.progress import on_stderr
 from relaxc.cli import spec_commands
 from relaxc.errors import UsageError
-from relaxc.resources import PACKAGE
-from relaxc.run_environment import ATTACH, MARKER, SPEC
+from relaxc.resources import PACKAGE, PLAN_SPEC
+from relaxc.run_environment import ATTACH, MARKER, SOURCE, SPEC
 
 STARTUP = PACKAGE / "ddp" / "startup"
 """The folder with the sitecustomize.py that replaces torch's class."""
@@ -38,7 +39,11 @@ NOTHING_ATTACHED = (
 )
 
 SAME_SIGNAL = 0.5
-"""If this process and the command get a signal within this many seconds, its sender has signalled the whole job."""
+"""If this process and the witness get a signal within this many seconds, its sender has signalled the whole job."""
+
+WITNESS = f"""import os, signal, struct, time
+for n in {list(map(int, SIGNALS))}: signal.signal(n, lambda n, _: os.write(1, struct.pack("id", n, time.monotonic())))
+os.read(0, 1)"""
 
 
 def run(spec: str, settings: dict[str, str], command: list[str], **attach_arguments: object) -> int:
@@ -55,8 +60,9 @@ def run(spec: str, settings: dict[str, str], command: list[str], **attach_argume
         marker.touch()
         search_path = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
         own = {SPEC: str(plan), MARKER: str(marker), ATTACH: json.dumps(attach_arguments)}
-        status = _run(command, {**os.environ, "PYTHONPATH": search_path, **own}, _SignalLog(Path(folder)))
-        if status == 0 and marker.exists():
+        own[SOURCE] = (plan / PLAN_SPEC).read_text()
+        status = _run(command, {**os.environ, "PYTHONPATH": search_path, **own})
+        if status == 0 and marker.exists() and not _only_hands_over(command):
             sys.stderr.write(NOTHING_ATTACHED)
     return status
 
@@ -78,27 +84,35 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
     return (entry / "plan").resolve()
 
 
-class _SignalLog:
-    """The file to which a Python command appends each signal that it handles (startup/sitecustomize.py).
+def _only_hands_over(command: list[str]) -> bool:
+    """Whether the workers start after the command has ended, or on other machines, so that the marker says nothing."""
+    name = Path(command[0]).name
+    return name in ("sbatch", "ray") or (name == "srun" and "SLURMD_NODENAME" not in os.environ)
 
-    Slurm and systemd signal each process of a job. A script may take a second signal as the order to end at once.
+
+class _Witness(subprocess.Popen[bytes]):
+    """A process beside the command that reports its signals, until its input is closed.
+
+    A terminal, Slurm and systemd signal each process of a job. A script may take a second signal as the order to end
+    at once. The witness has the words of the command as its arguments, so `pkill -f` signals both or neither.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._path, self._known = folder / f"signals-{os.getpid()}", Counter[int]()
-        self._path.touch()
+    def __init__(self, command: list[str]) -> None:
+        program = [sys.executable, "-I", "-S", "-c", WITNESS, *command]
+        super().__init__(program, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        self._times: dict[int, float] = {}
 
-    def reaches_command(self, number: int) -> bool:
-        """Whether the sender has also sent this signal to the command. If not, the caller passes the signal on."""
-        came = time.time()
+    def gets(self, number: int) -> bool:
+        """Whether the witness gets this signal at about the same time as this process, which has just got it."""
+        assert self.stdout is not None
+        earliest = time.monotonic() - 2 * SAME_SIGNAL  # the handler of another signal may have delayed this call
         time.sleep(SAME_SIGNAL)
-        count = self._path.read_bytes().count(number)
-        reaches = count > self._known[number] and self._path.stat().st_mtime > came - SAME_SIGNAL
-        self._known[number] = count + (not reaches)
-        return reaches
+        os.set_blocking(self.stdout.fileno(), False)
+        self._times.update(struct.iter_unpack("id", self.stdout.read() or b""))
+        return self._times.pop(number, earliest) > earliest
 
 
-def _run(command: list[str], environment: Mapping[str, str], signals: _SignalLog) -> int:
+def _run(command: list[str], environment: Mapping[str, str]) -> int:
     """Run the command as a child, and pass signals on to it. With exec, nobody would be left to check the marker."""
     process: subprocess.Popen[bytes] | None = None
     early: list[int] = []
@@ -106,33 +120,23 @@ def _run(command: list[str], environment: Mapping[str, str], signals: _SignalLog
     def pass_on(number: int, _frame: object) -> None:
         if process is None:
             early.append(number)
-        elif number == signal.SIGINT and _is_in_foreground():  # The terminal sends Ctrl-C to the command, too.
             return
-        elif not signals.reaches_command(number):
-            process.send_signal(number)
+        with suppress(ProcessLookupError):  # A command in a process group of its own may have missed the signal.
+            if os.getpgid(process.pid) != os.getpgrp() or not witness.gets(number):
+                process.send_signal(number)
 
-    # A signal that is ignored, as under nohup, gets no handler: the command then ignores it, too.
-    handlers = {n: signal.signal(n, pass_on) for n in SIGNALS if signal.getsignal(n) != signal.SIG_IGN}
-    try:
-        process = subprocess.Popen(command, env=environment, close_fds=False)
-        for number in early:
-            process.send_signal(number)
-        status = process.wait()
-    except OSError as error:
-        reason = (error.strerror or str(error)).lower()
-        raise UsageError(f"can't start {command[0]!r}: {reason}. {COMMAND_HELP}") from error
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+    with _Witness(command) as witness:
+        # A signal that is ignored, as under nohup, gets no handler: the command then ignores it, too.
+        handlers = {n: signal.signal(n, pass_on) for n in SIGNALS if signal.getsignal(n) != signal.SIG_IGN}
+        try:
+            process = subprocess.Popen(command, env=environment, close_fds=False)
+            for number in early:
+                process.send_signal(number)
+            status = process.wait()
+        except OSError as error:
+            reason = (error.strerror or str(error)).lower()
+            raise UsageError(f"can't start {command[0]!r}: {reason}. {COMMAND_HELP}") from error
+        finally:
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
     return status if status >= 0 else 128 - status
-
-
-def _is_in_foreground() -> bool:
-    return any(_foreground_group(stream) == os.getpgrp() for stream in (0, 1, 2))
-
-
-def _foreground_group(stream: int) -> int | None:
-    try:
-        return os.tcgetpgrp(stream)
-    except OSError:  # the stream is not this process's terminal
-        return None

@@ -24,7 +24,7 @@ from relaxc import log
 from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
 from relaxc.ddp.arguments import ignored_names, sort_arguments
 from relaxc.errors import ModelError
-from relaxc.run_environment import ATTACH, SPEC
+from relaxc.run_environment import ATTACH, SOURCE, SPEC, lacks_plan
 
 if TYPE_CHECKING:
     from relaxc.ddp.lazy_attachment import LazyAttachment
@@ -331,12 +331,7 @@ def _new_attachment(module: nn.Module, plan: relaxc.Plan, arguments: Mapping[str
 
 def _plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] | None) -> relaxc.Plan:
     if spec is None and SPEC in os.environ:
-        spec = os.environ[SPEC]
-        if spec.startswith("/") and not Path(spec).exists():
-            raise ModelError(
-                "RX0457", f"this machine doesn't have the plan {spec}, which `relaxc run` has compiled on another one",
-                "put `relaxc run` behind the command that starts the machines: srun relaxc run --spec ... -- torchrun",
-            )  # fmt: skip
+        spec = os.environ[SOURCE if lacks_plan() else SPEC]
     if spec is None:
         raise ModelError(
             "RX0457", "the wrapper has no spec", 'pass one, such as spec="quickstart", or use `relaxc run`'

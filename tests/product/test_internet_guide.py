@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from torchrun import output_of, start
 from waiting import HANG
 
 pytestmark = pytest.mark.slow
@@ -147,3 +148,7 @@ def test_containers_without_net_admin_train_over_ssh(count: int, tmp_path: Path)
     results = [re.findall(r"result of .*", outputs[f"machine{n + 1}.log"]) for n in range(count)]
     assert results[0] and results == results[:1] * count, outputs
     assert re.search(rf"attached quickstart\S* on {count} workers", outputs["machine1.log"])
+    if count == 2:
+        launch = [sys.executable, str(Path(__file__).with_name("ddp_scripts") / "launch.py"), str(tmp_path / "train.py")]
+        direct = output_of(start("-m", "relaxc", "run", "--spec", "quickstart", "--", *launch))
+        assert results[0][0] in direct, "the weights have the same bits as without the tunnel"

@@ -97,3 +97,11 @@ def test_the_variable_of_nccl_names_an_interface(monkeypatch: pytest.MonkeyPatch
     with socket.create_server(("127.0.0.1", 0)) as store:
         status(["doctor", "--store", f"127.0.0.1:{store.getsockname()[1]}"])
     assert os.environ["GLOO_SOCKET_IFNAME"] == chosen
+
+
+def test_the_variable_of_gloo_wins(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "named0")
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "lo")
+    with socket.create_server(("127.0.0.1", 0)) as store:
+        status(["doctor", "--store", f"127.0.0.1:{store.getsockname()[1]}"])
+    assert os.environ["GLOO_SOCKET_IFNAME"] == "named0"

@@ -1,4 +1,4 @@
-"""With the command of docs/how-to/failed-worker.md, an unchanged script goes on after one of three hosts has failed."""
+"""An unchanged script goes on after a restart by torchrun, also with one host fewer (docs/how-to/failed-worker.md)."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from ports import free_port
+from torchrun import output_of
+from torchrun import start as start_python
 from waiting import HANG
 
 from relaxc.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
@@ -21,6 +24,7 @@ ROOT = Path(__file__).resolve().parents[2]
 GUIDE = (ROOT / "docs" / "how-to" / "failed-worker.md").read_text()
 COMMAND = re.findall(r"<!-- not run: on three hosts -->\n```sh\n(.*?)```", GUIDE, re.DOTALL)[0]
 RECOMMENDED = re.findall(r"^\| \[`(\w+)`\]\(specs/", (ROOT / "README.md").read_text(), re.MULTILINE)
+assert RECOMMENDED and "--spec late_updates" in COMMAND
 SCRIPT = Path(__file__).with_name("ddp_scripts") / "restarts.py"
 
 
@@ -55,3 +59,40 @@ def test_two_hosts_go_on_from_the_checkpoint_of_the_script(hosts: Hosts, spec: s
     losses = {when: float(loss) for when, loss in reports[0].items()}
     assert losses["0 with 3"] > losses["30 with 3"] == losses["30 with 2"] > losses["60 with 2"]
     assert re.search(rf"attached {spec}\S* on 2 workers", logs[1])
+
+
+FAILS_ONCE = """
+import os, torch, torch.distributed as dist
+from waiting import until
+
+os.environ["TORCH_GLOO_LAZY_INIT"] = "1"  # With the wait below, torch's own group reads no address of the first attempt.
+dist.init_process_group("gloo")
+rank, attempt = dist.get_rank(), int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+open(f"started.{attempt}.{rank}", "w").close()
+until(lambda: os.path.exists(f"started.{attempt}.{1 - rank}"))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
+optimizer = torch.optim.SGD(model.parameters())
+if (attempt, rank) == (1, 1):
+    until(lambda: os.path.exists("rank 0 trains"))
+for step in range(4):
+    if (attempt, rank) == (1, 0):
+        open("rank 0 trains", "w").close()
+    model(torch.randn(4, 8)).sum().backward()
+    optimizer.step()
+    if (attempt, rank, step) == (0, 1, 2):
+        os._exit(1)
+print(f"attempt {attempt} ends with {model.module.weight.sum().item()!r};", flush=True)
+dist.destroy_process_group()
+"""
+
+
+def test_restarted_workers_train_on_the_store_of_their_predecessors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(FAILS_ONCE)
+    launcher = f"-m torch.distributed.run --nproc-per-node 2 --max-restarts 1 --master-port {free_port()} train.py"
+    command = ["-m", "relaxc", "run", "--spec", "quickstart", "--", sys.executable, *launcher.split()]
+    output = output_of(start_python(*command))
+    first, second = re.findall(r"attempt \d ends with \S+;", output)
+    assert first == second and output.count("attached quickstart on 2 workers") == 2, output

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -15,6 +16,7 @@ from unittest.mock import patch
 import pytest
 import torch
 from cases import some_of
+from pool import Pool
 from ports import free_port
 from torchrun import output_of, start, torchrun
 from waiting import HANG
@@ -288,16 +290,45 @@ print("terminated", signals.count(signal.SIGTERM))
 """
 
 
+SHELL_COUNTS_SIGNALS = """
+trap 'count=$((count + 1))' TERM
+trap 'sleep 1; echo terminated $count; exit 0' USR1
+echo started
+while true; do sleep 0.01; done
+"""
+
+
 @pytest.mark.slow
-def test_a_signal_to_the_whole_job_reaches_the_script_once() -> None:
-    process = start("-m", "relaxc", "run", "--spec", "allreduce", "--", sys.executable, "-c", COUNTS_SIGNALS)
+@pytest.mark.parametrize(
+    "command",
+    [
+        (sys.executable, "-c", COUNTS_SIGNALS),
+        ("sh", "-c", SHELL_COUNTS_SIGNALS),
+        ("setsid", sys.executable, "-c", COUNTS_SIGNALS),
+    ],
+    ids=["python", "shell", "own process group"],
+)
+def test_a_signal_to_the_whole_job_reaches_the_command_once(command: tuple[str, ...]) -> None:
+    process = start("-m", "relaxc", "run", "--spec", "allreduce", "--", *command)
     assert "started\n" in iter(process.stdout.readline, "")
     os.killpg(process.pid, signal.SIGTERM)
     process.send_signal(signal.SIGUSR1)
     assert "terminated 1" in output_of(process)
 
 
-def test_a_machine_without_the_plan_is_told_where_relaxc_run_goes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RELAXC_SPEC", "/on/another/machine")
-    with pytest.raises(relaxc.errors.ModelError, match="srun relaxc run"):
-        relaxc.DistributedDataParallel(torch.nn.Linear(1, 1))
+def test_a_machine_without_the_plan_compiles_the_same_plan(
+    capfd: pytest.CaptureFixture[str], pool: Pool
+) -> None:
+    Path("own.relax").write_text("param steps = 3\nrelax with diloco { period = steps }\n")
+    program = "import json, os; print(json.dumps({k: v for k, v in os.environ.items() if 'RELAXC' in k}))"
+    assert status(["run", "--spec", "own.relax", "--set", "steps=2", "--", sys.executable, "-c", program]) == 0
+    Path("own.relax").unlink()
+    pool.run(train_without_the_plan_on_rank_1, 2, json.loads(capfd.readouterr().out))
+
+
+def train_without_the_plan_on_rank_1(rank: int, _workers: int, variables: dict[str, str]) -> None:
+    with patch.dict(os.environ, variables | ({"RELAXC_SPEC": "/on/another/machine"} if rank else {})):
+        model = relaxc.DistributedDataParallel(torch.nn.Linear(2, 2))
+        model.attach(torch.optim.SGD(model.parameters(), 0.1))
+        assert "RELAXC_RUN_MARKER" not in os.environ, "the first step would warn that the spec has no effect"
+        model.detach()

@@ -46,16 +46,6 @@ def _replace_ddp() -> None:
     replace_ddp()
 
 
-def _log_signals() -> None:
-    """If `relaxc run` is the parent of this process, let it see the signals that this process handles (cli/run.py)."""
-    path = os.path.join(os.path.dirname(os.environ.get("RELAXC_RUN_MARKER", "")), f"signals-{os.getppid()}")
-    if os.path.isabs(path) and os.path.exists(path):
-        import signal
-
-        signal.set_wakeup_fd(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK))
-        os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))
-
-
 def _import_hidden_sitecustomize() -> None:
     """Import the sitecustomize that Python would have imported without this file."""
     folder = os.path.dirname(__file__)
@@ -67,5 +57,4 @@ def _import_hidden_sitecustomize() -> None:
 
 
 sys.meta_path.insert(0, TorchFinder())
-_log_signals()
 _import_hidden_sitecustomize()

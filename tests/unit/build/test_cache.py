@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import signal
 import subprocess
@@ -154,6 +155,24 @@ def test_two_machines_whose_locks_are_local_both_get_the_entry(root: Path, monke
 
     monkeypatch.setattr(cache, "_locked", lambda *_: nullcontext())
     assert (get_thing(build=build_while_the_other_builds) / "thing").read_text() == "whole"
+
+
+@pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOSYS])
+def test_a_cache_on_a_disk_without_locks_is_locked_on_the_local_disk(
+    root: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    def flock(file, operation, real=fcntl.flock) -> None:
+        if Path(f"/proc/self/fd/{file if isinstance(file, int) else file.fileno()}").readlink().is_relative_to(root):
+            raise OSError(code, os.strerror(code))
+        real(file, operation)
+
+    def build_under_the_lock(folder: Path) -> None:
+        with pytest.raises(TimeoutError):
+            FileLock(cache.fallback_root() / ".k.lock").acquire(timeout=0)
+        build_thing(folder)
+
+    monkeypatch.setattr(fcntl, "flock", flock)
+    assert get_thing(build=build_under_the_lock) == root / "things" / "k"
 
 
 def test_waiting_for_a_lock_ends_after_the_timeout(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
