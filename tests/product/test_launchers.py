@@ -57,7 +57,7 @@ class Cluster:
         environment = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HEAD": self.hosts.address(1),
             "SLURM_CONF": str(self.folder / "slurm.conf"), "RAY_USAGE_STATS_ENABLED": "0", "RAY_DEDUP_LOGS": "0",
-            "RAY_OVERRIDE_RESOURCES": '{"CPU": 1}',
+            "RAY_OVERRIDE_RESOURCES": '{"CPU": 1}', "RAY_AUTH_TOKEN": "0" * 64,
         }  # fmt: skip
         with log.open("w") as file:
             command = [*NAMESPACES, "bash", "-ec", script, name]
