@@ -75,7 +75,9 @@ class Cluster:
         try:
             yield
         except (AssertionError, subprocess.TimeoutExpired) as error:
-            pytest.fail("\n".join([repr(error), *(f"--- {p.name}\n{p.read_text()}" for p in self.folder.glob("*.log"))]))
+            pytest.fail(
+                "\n".join([repr(error), *(f"--- {p.name}\n{p.read_text()}" for p in self.folder.glob("*.log"))])
+            )
 
 
 @contextmanager

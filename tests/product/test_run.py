@@ -316,9 +316,7 @@ def test_a_signal_to_the_whole_job_reaches_the_command_once(command: tuple[str, 
     assert "terminated 1" in output_of(process)
 
 
-def test_a_machine_without_the_plan_compiles_the_same_plan(
-    capfd: pytest.CaptureFixture[str], pool: Pool
-) -> None:
+def test_a_machine_without_the_plan_compiles_the_same_plan(capfd: pytest.CaptureFixture[str], pool: Pool) -> None:
     Path("own.relax").write_text("param steps = 3\nrelax with diloco { period = steps }\n")
     program = "import json, os; print(json.dumps({k: v for k, v in os.environ.items() if 'RELAXC' in k}))"
     assert status(["run", "--spec", "own.relax", "--set", "steps=2", "--", sys.executable, "-c", program]) == 0
