@@ -24,6 +24,7 @@ from relaxc.run_environment import note_attached
 from relaxc.runtime.comm.averaging import checksum
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import weak_call
+from relaxc.runtime.loop.iteration import Sync
 from relaxc.runtime.loop.step_watchers import watch_steps
 from relaxc.runtime.model.plain_tensors import plain_parts
 from relaxc.runtime.model.registry import KeepAlive
@@ -156,7 +157,7 @@ class LazyAttachment:
     def set_sync(self, exchanges: bool) -> None:
         """Set whether the next backward pass exchanges gradients. As in DDP, a further pass needs a new forward."""
         if (relaxed := self.relaxed) is not None:
-            relaxed._attachment.require_sync(exchanges, once=True)  # noqa: SLF001 - the wrapper has the flag
+            relaxed._attachment.iteration.set_sync(Sync.NEXT if exchanges else Sync.NONE)  # noqa: SLF001
         elif self._plain_average is not None:
             self._plain_average.require_backward_grad_sync = exchanges
 
@@ -170,7 +171,7 @@ class LazyAttachment:
         if iteration is not None:
             evaluates = not (self._module.training or iteration.is_training_pass or iteration.paused)
         is_needed = self._plan.manifest.shows_one_model if evaluates else self._plan.manifest.keeps_replicas_equal
-        if not is_needed or self._has_membership or (iteration is not None and iteration.join.active):
+        if not is_needed or self._has_membership or (iteration is not None and iteration.join):
             return
         if not dist.is_initialized():  # A script may evaluate its model after destroy_process_group().
             return

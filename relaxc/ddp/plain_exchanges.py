@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import torch
 import torch.distributed as dist
@@ -15,6 +14,7 @@ from relaxc.errors import ExchangeError
 from relaxc.log import advise
 from relaxc.runtime.comm.averaging import checksum, checksums, differing
 from relaxc.runtime.comm.user_calls import own_calls
+from relaxc.runtime.loop.hooks import after_backward
 from relaxc.runtime.model.plain_tensors import plain_parts
 
 BROADCAST_BUCKET_BYTES = 250 << 20
@@ -86,24 +86,19 @@ class PlainAverage:
         self.require_backward_grad_sync = True
         self.bytes_sent = 0
         self._group = group
-        self._queued: weakref.ref[Callable[[], None]] | None = None
-        """The callback that waits for the end of backward(). Autograd frees it if an exception ends the pass."""
         self._parameters = [p for p in module.parameters() if p.requires_grad]
-        self._handles = [p.register_post_accumulate_grad_hook(self._queue) for p in self._parameters]  # type: ignore[no-untyped-call]
+        hook = after_backward(self._average)
+        self._handles = [p.register_post_accumulate_grad_hook(hook) for p in self._parameters]  # type: ignore[no-untyped-call]
 
     def detach(self) -> None:
         for handle in self._handles:
             handle.remove()
 
-    def _queue(self, _parameter: torch.Tensor) -> None:
-        if self.require_backward_grad_sync and (self._queued is None or self._queued() is None):
-            callback = self._average
-            self._queued = weakref.ref(callback)
-            torch.autograd.Variable._execution_engine.queue_callback(callback)  # noqa: SLF001 - no public name
-
     @torch.no_grad()
     def _average(self) -> None:
-        self._queued, self.require_backward_grad_sync = None, False  # each forward pass permits one exchange
+        if not self.require_backward_grad_sync:
+            return
+        self.require_backward_grad_sync = False  # each forward pass permits one exchange
         if self._group.rank() == 0:
             advise(
                 "no torch.optim.Optimizer has the model's parameters yet. Until one does, the spec has no effect, and "

@@ -77,7 +77,7 @@ class DistributedDataParallel(TorchDDP):
     mixed_precision = None
     dim, bucket_bytes_cap, broadcast_bucket_size = 0, 25 << 20, 250 << 20
     is_multi_device_module = use_side_stream_for_tensor_copies = False
-    _requires_sync, _in_forward = True, False
+    _require_backward_grad_sync, _in_forward = True, False
 
     def __init__(
         self, module: nn.Module, *args: Any, spec: str | Path | relaxc.Plan | None = None,
@@ -197,10 +197,10 @@ class DistributedDataParallel(TorchDDP):
             self._attachment.before_training_pass(inputs, kwargs)
             if self._join_config.enable:
                 self._enter_join()
-            self._attachment.set_sync(self._requires_sync)
+            self._attachment.set_sync(self._require_backward_grad_sync)
         if self.broadcast_buffers and self.require_forward_param_sync:
             self._attachment.broadcast_buffers()
-        self.require_forward_param_sync = training and self._requires_sync
+        self.require_forward_param_sync = training and self._require_backward_grad_sync
         if not self.device_ids:
             return inputs, kwargs
         moved_inputs, moved_kwargs = _to_kwargs(inputs, kwargs, self.device, use_side_stream_for_tensor_copies=False)
@@ -209,11 +209,11 @@ class DistributedDataParallel(TorchDDP):
     @property
     def require_backward_grad_sync(self) -> bool:
         """Whether the backward pass of the next forward pass exchanges gradients. `no_sync()` sets it to False."""
-        return self._requires_sync
+        return self._require_backward_grad_sync
 
     @require_backward_grad_sync.setter
     def require_backward_grad_sync(self, value: bool) -> None:
-        self._requires_sync = value
+        self._require_backward_grad_sync = value
         if self._in_forward:  # With manual optimization, Lightning runs backward passes within the forward pass.
             self._attachment.set_sync(value)
 

@@ -15,6 +15,7 @@ from relaxc.runtime.comm.failure import FailureMonitor
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
 from relaxc.runtime.loop.hooks import register_module_hooks
 from relaxc.runtime.loop.iteration import Phase
+from relaxc.runtime.loop.join import UnevenInputs
 from relaxc.runtime.loop.monitoring import MonitoredPlan
 from relaxc.runtime.loop.save_and_resume import Resume, Save
 from relaxc.runtime.loop.uneven.paced_loop import PacedLoop
@@ -49,12 +50,8 @@ class AttachedPlan(MonitoredPlan):
             >>> loss_fn(model(x), y).backward()
             >>> optimizer.step()
         """
-        attachment = self._attachment
-        before, attachment.exchanges_in_backward = attachment.exchanges_in_backward, False
-        try:
+        with self._attachment.iteration.no_sync():
             yield
-        finally:
-            attachment.exchanges_in_backward = before
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
@@ -125,22 +122,25 @@ class AttachedPlan(MonitoredPlan):
                 "RX0617", "join() in a run whose workers come and go",
                 "let all loops end by the same condition, such as `while relaxed.iterations < 10_000:`",
             )  # fmt: skip
-        join, handles = self._attachment.iteration.join, []
-        self._attachment.iteration.begin()  # a worker without a batch runs no forward
-        self._attachment.iteration.equal_replicas.finish()
-        join.enter()
-        if not self._programs:  # else the hooks are there
-            handles = register_module_hooks(self._attachment.checked.training.model, self._attachment.iteration)
+        attachment, iteration = self._attachment, self._attachment.iteration
+        training = attachment.checked.training
+        iteration.begin()  # a worker without a batch runs no forward
+        iteration.equal_replicas.finish()
+        join = UnevenInputs(
+            training, attachment.scheduled, attachment.connection, iteration.replicated_gradients, iteration.passes
+        )
+        iteration.join = join if join.is_synchronous else None
+        handles = [] if self._programs else register_module_hooks(training.model, iteration)  # programs have them
         try:
-            with self._attachment.collective():
+            with attachment.collective():
                 yield
-                self._attachment.iteration.finish_skipped_step()
-                with self._attachment.iteration.within(Phase.SHADOWING):
+                iteration.finish_skipped_step()
+                with iteration.within(Phase.SHADOWING):
                     join.leave()
-                self._attachment.iteration.loads.accept()  # the plan itself has replaced weights
-                self._attachment.take_longest_progress()
+                iteration.loads.accept()  # the plan itself has replaced weights
+                attachment.take_longest_progress()
         finally:
-            join.active = False
+            iteration.join = None
             for handle in handles:
                 handle.remove()
 
@@ -233,7 +233,7 @@ class AttachedPlan(MonitoredPlan):
         self._attachment.iteration.finish_skipped_step()
         progress, paced = self._attachment.progress, self._attachment.iteration.paced
         if paced is not None:
-            paced.note_period(period, self._failures.view_ended)
+            paced.note_period(period, is_after_step=progress.iterations != paced.t or self._failures.view_ended)
         if self.iterations // period == progress.asked.get(period, 0) // period:
             return False
         if self._attachment.options.membership is not None:
@@ -343,16 +343,15 @@ class AttachedPlan(MonitoredPlan):
             >>> train_step()
             >>> torch.save(relaxed.state_dict(), f"relaxed{dist.get_rank()}.pt")
         """
-        scheduled, connection = self._attachment.scheduled, self._attachment.connection
+        attachment, iteration = self._attachment, self._attachment.iteration
         if not self._failures.view_ended:
-            with self._attachment.collective():
-                self._attachment.iteration.finish_skipped_step()
-                self._attachment.iteration.complete_deferred()
-                if not self._attachment.iteration.paused:
-                    self._attachment.iteration.settle_loads()
-                return (
-                    Checkpoint(scheduled, connection).state() | self._attachment.iteration.resumed_replica.checksums()
-                )
+            with attachment.collective():
+                iteration.finish_skipped_step()
+                iteration.complete_deferred()
+                if not iteration.paused:
+                    iteration.settle_loads()
+                state = Checkpoint(attachment.scheduled, attachment.connection).state()
+                return state | iteration.resumed_replica.checksums()
         logger.warning("the members of the run are changing, so this state_dict() can't be loaded")
         return {INCOMPLETE: 1}
 

@@ -7,7 +7,7 @@ offsets) before the iteration. Their values choose the path that all parameters 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -224,25 +224,23 @@ def set_finite(scalars: dict[str, float], name: str, value: float) -> None:
         scalars[name] = value
 
 
-class LazyScalars(Mapping[str, float]):
+class LazyScalars(dict[str, float]):
     """The scalars of a path. Each is evaluated when it is first read.
 
     A scalar that depends on the learning rate must not be read before optimizer.step(), since a scheduler may change it
-    until then.
+    until then. `read` gives the inputs that `inputs` lacks.
     """
 
-    def __init__(self, definitions: Sequence[tuple[str, Any]], inputs: Mapping[str, float]) -> None:
-        self._definitions, self._inputs = dict(definitions), inputs
-        self._values: dict[str, float] = {}
+    def __init__(
+        self, definitions: Sequence[tuple[str, Any]], inputs: Mapping[str, float],
+        read: Callable[[str], float] | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__()
+        self._definitions, self._inputs, self._read = dict(definitions), inputs, read
 
-    def __getitem__(self, name: str) -> float:
-        if name not in self._values:
-            defined = name in self._definitions
-            self._values[name] = evaluate(self._definitions[name], self) if defined else self._inputs[name]
-        return self._values[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter({**self._definitions, **self._inputs})
-
-    def __len__(self) -> int:
-        return len({**self._definitions, **self._inputs})
+    def __missing__(self, name: str) -> float:
+        if name in self._definitions:
+            self[name] = evaluate(self._definitions[name], self)
+        else:
+            self[name] = self._inputs[name] if self._read is None or name in self._inputs else self._read(name)
+        return self[name]

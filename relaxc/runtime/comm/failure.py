@@ -188,15 +188,14 @@ class FailureMonitor:
     The C++ runtime calls `on_wait`, `on_failure`, `on_backward_exception` and `raise_error`.
     """
 
-    view_ended = False
-    """Whether training goes on with other members (view_monitor.py). Only `end_view` sets it."""
     _survivable: tuple[type[Exception], ...] = ()
     """The errors that end only the view, and not the run."""
 
     def __init__(self, groups: ProcessGroups) -> None:
         self._rank, self._workers = groups.rank, groups.workers
         self._detector, self._log = groups.detector, FailureLog(groups.store, groups.detector)
-        self._raised: ExchangeError | None = None
+        self._failure: ExchangeError | None = None
+        """Why no more exchanges can succeed. Only `on_failure` and `end_view` set it."""
         self._wait: Wait | None = None
         """The last wait in the C++ runtime."""
         self._wait_seen = 0.0
@@ -205,7 +204,12 @@ class FailureMonitor:
     @property
     def has_failed(self) -> bool:
         """Whether no more exchanges can succeed. The C++ runtime then gives up the exchanges that it waits for."""
-        return self.view_ended or self._raised is not None
+        return self._failure is not None
+
+    @property
+    def view_ended(self) -> bool:
+        """Whether the failure ends only the view, so that training goes on with other members (view_monitor.py)."""
+        return isinstance(self._failure, self._survivable)
 
     def start(self) -> None:
         self._detector.call = ""
@@ -246,9 +250,9 @@ class FailureMonitor:
 
     def end_view(self, reason: str) -> None:
         """Give up all exchanges with the current members. The next iteration begins with a change of the members."""
-        if not self.view_ended:
+        if self._failure is None:
             logger.debug("rank %d ends its view: %s", self._rank, reason)
-        self.view_ended = True
+            self._failure = WorkerLost("RX0603", reason)
 
     def share_end_of_view(self) -> None:
         """With a membership, end the view on all shards of this replica if it has ended on one. All shards call it."""
@@ -282,9 +286,9 @@ class FailureMonitor:
 
         Raises ExchangeError: RX0603, or RX0604 if the store is lost too.
         """
-        if self._raised is None:
-            self._raised = self._diagnose(FailureReport(self._rank, error, iteration, bucket, peer))
-        raise self._raised
+        if self._failure is None:
+            self._failure = self._diagnose(FailureReport(self._rank, error, iteration, bucket, peer))
+        raise self._failure
 
     def on_backward_exception(self, iteration: int) -> None:
         """Called when an exception in the user's code interrupted backward(), so that this exchange can't complete."""

@@ -20,11 +20,10 @@ from relaxc.schedule.copies import early_operands
 
 
 class BackwardOverlap:
-    """The early exchanges of the programs of one optimizer's parameters."""
+    """The early exchanges of the lockstep groups of one optimizer that have such exchanges."""
 
-    def __init__(self, lockstep_groups: Sequence[LockstepGroup], executor: Executor) -> None:
-        self._lockstep_groups, self._executor = lockstep_groups, executor
-        groups = (group for group in lockstep_groups if any(path.overlaps for path in group.program.paths))
+    def __init__(self, groups: Sequence[LockstepGroup], executor: Executor) -> None:
+        self._lockstep_groups, self._executor = groups, executor
         self.buckets = sorted((bucket for group in groups for bucket in group.buckets), key=lambda b: b.number)
         """The buckets that are sent early in some iterations."""
         self._groups: list[LockstepGroup] = []
@@ -37,8 +36,6 @@ class BackwardOverlap:
 
     def begin_iteration(self) -> None:
         """Select the groups that start early. Called when all groups have chosen their paths."""
-        if not self.buckets:
-            return
         self._groups = [group for group in self._lockstep_groups if group.path.overlaps]
         order, self._sends = self._executor.start_early(self._groups)
         self._unread, self._unsent = deque(order), deque()

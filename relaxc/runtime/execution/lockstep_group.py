@@ -6,7 +6,7 @@ body and its host scalars are evaluated once for all of them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import le
 from typing import Any
@@ -40,17 +40,6 @@ class GroupSettings:
 
     def read(self, key: str) -> float:
         return float(self.optimizer.param_groups[self.group][key])
-
-
-class Inputs(dict[str, float]):
-    """The scalars that the expressions of a path may read. `read` gives settings and self weights on demand."""
-
-    def __init__(self, scalars: Mapping[str, float], read: Callable[[str], float]) -> None:
-        super().__init__(scalars)
-        self._read = read
-
-    def __missing__(self, name: str) -> float:
-        return self._read(name)
 
 
 def _applying_kernels(program: ProgramPlan, path: PathPlan) -> set[int]:
@@ -183,7 +172,7 @@ class LockstepGroup:
     def before_first_iteration(self) -> None:
         """Prepare the kernels that initialize the states: they may read fixed scalars only."""
         self.flow = IterationControl(0, (), {0: 0}, {})
-        self.values = LazyScalars((), Inputs(self._fixed_scalars, self._read_input))
+        self.values = LazyScalars((), self._fixed_scalars, self._read_input)
         self.kernel_scalars, self._versions = KernelScalars(self.program, self.values), list[int]()
 
     def choose_path(self) -> None:
@@ -206,8 +195,7 @@ class LockstepGroup:
         self._set_values(self._pop_captured())
 
     def _set_values(self, captured: Mapping[str, float]) -> None:
-        inputs = Inputs({**self._fixed_scalars, **captured}, self._read_input)
-        self.values = LazyScalars(self.path.numbers, inputs)
+        self.values = LazyScalars(self.path.numbers, {**self._fixed_scalars, **captured}, self._read_input)
         constant = self._constant_scalars.get(id(self.path))
         rounds = self.flow.rounds
         self._versions = [rounds.get(block, 0) % copies for block, copies in self._versioned_blocks]

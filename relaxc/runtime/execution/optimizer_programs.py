@@ -36,17 +36,17 @@ class Reached(Enum):
 class OptimizerPrograms:
     """Runs the stages of the lockstep groups that belong to one optimizer.
 
-    `iterations` counts the steps since attach, and `backwards` the backward passes since the last step.
+    `backwards` counts the backward passes since the last step. `overlap` is None if no exchange starts during a pass.
     """
 
     def __init__(
         self, lockstep_groups: Sequence[LockstepGroup], executor: Executor, bodies: Sequence[BodyPlan]
     ) -> None:
         self.lockstep_groups, self.executor = tuple(lockstep_groups), executor
-        self.overlap = BackwardOverlap(self.lockstep_groups, executor)
+        early = [group for group in lockstep_groups if any(path.overlaps for path in group.program.paths)]
+        self.overlap = BackwardOverlap(early, executor) if early else None
         self.reached = Reached.IDLE
         self.backwards = 0
-        self.iterations = 0
         self.snapshots: list[GroupSnapshot] = []
         """Snapshots of the lockstep groups from before the iteration started."""
         buckets = [bucket for group in self.lockstep_groups for bucket in group.buckets]
@@ -60,6 +60,15 @@ class OptimizerPrograms:
         """Set during a forward in which each module completes the buckets that it reads."""
         self.result = Result(self.lockstep_groups, bodies)
         self._initial = [flatten(take_snapshot(group)) for group in self.lockstep_groups]
+
+    @property
+    def t(self) -> int:
+        """The spec's `t`: the number of the current iteration, which ends when the weights are complete."""
+        return self.lockstep_groups[0].t
+
+    @property
+    def completed_steps(self) -> int:
+        return self.t + self.weights_pending
 
     @property
     def weights_pending(self) -> bool:
@@ -107,7 +116,8 @@ class OptimizerPrograms:
             self.snapshots = [take_snapshot(group) for group in self.lockstep_groups]
             for group in self.lockstep_groups:
                 group.choose_path()
-            self.overlap.begin_iteration()
+            if self.overlap is not None:
+                self.overlap.begin_iteration()
             self._run(Stage.START, Reached.STARTED)
             self.record_versions()
 
@@ -134,7 +144,6 @@ class OptimizerPrograms:
     def post_step(self) -> None:
         self._run(Stage.POST_STEP, Reached.POST_STEP_DONE)
         self.backwards = 0
-        self.iterations += 1
         self.result.count_step()
         self.record_versions()
         if self.has_work(Stage.DEFERRED):
@@ -166,7 +175,7 @@ class OptimizerPrograms:
             self.deferred = DeferredWork(self.lockstep_groups, self.executor)
 
     def _run(self, stage: Stage, reached: Reached) -> None:
-        started = self.overlap.finish() if stage == Stage.BACKWARD else []
+        started = self.overlap.finish() if self.overlap and stage == Stage.BACKWARD else []
         self.executor.run_stage(self.lockstep_groups, stage, started)
         self.reached = reached
 
@@ -205,7 +214,8 @@ class OptimizerPrograms:
         if self.reached is not Reached.BACKWARD_DONE or not all(map(_can_repeat_backward, self.lockstep_groups)):
             return False
         self.reached = Reached.STARTED
-        self.overlap.begin_iteration()
+        if self.overlap is not None:
+            self.overlap.begin_iteration()
         return True
 
     def apply_arrived(self) -> None:

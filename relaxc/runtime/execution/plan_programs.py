@@ -6,7 +6,7 @@ optimizers, and handles asynchronous exchanges, the loss scale, and skipped step
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -45,19 +45,15 @@ class PlanPrograms:
         self._shows_each_step = bool(self.result_buckets) and all(r.follows_each_step for r in self.result_buckets)
         self._sees_forwards = False
         """Whether a hook has seen a training forward. Until then no step shows the result: no hook might hide it."""
-        self._stepped: set[OptimizerPrograms] = set()
-        """The programs whose optimizers have stepped. The set is cleared when all optimizers have stepped."""
         self.waits: ModuleWaits | None = None
         """Set if a forward waits for each bucket in the module that reads it, and not for all weights at its start."""
-        self.announce_step: Callable[[int], None] = lambda _optimizer: None
-        """Tells the other workers of a step of this optimizer, within join()."""
         # Which optimizers take part in a backward pass is known only at its end. So only the first optimizer that
         # may exchange there starts early. Otherwise the order of exchanges would depend on the order of gradients.
         first = next((programs for programs in self.per_optimizer if _runs_in_backward(programs)), None)
         self.has_backward_stage = first is not None
         """Whether some path has operations in the backward stage."""
         self._overlapping = self.per_optimizer[: self.per_optimizer.index(first) + 1] if first else []
-        self.early_buckets: Sequence[BoundBucket] = first.overlap.buckets if first else ()
+        self.early_buckets: Sequence[BoundBucket] = first.overlap.buckets if first and first.overlap else ()
         """The buckets that may be sent while the backward pass runs."""
 
     def __bool__(self) -> bool:
@@ -113,7 +109,8 @@ class PlanPrograms:
             if not programs.weights_are_complete:
                 return False
             programs.start()
-        return self._overlapping[-1].overlap.send(self.early_buckets[count - 1].number, scale)
+        overlap = self._overlapping[-1].overlap
+        return overlap is not None and overlap.send(self.early_buckets[count - 1].number, scale)
 
     def backward_done(self, used: Sequence[bool], scale: float = 1.0) -> None:
         """`used[p]` says whether parameter p had a gradient in this backward pass, and `scale` is the loss scale."""
@@ -127,28 +124,19 @@ class PlanPrograms:
                     programs.count_backward()
                     self._exchange_gradients(programs, scale)
 
-    def pre_step(self, optimizer: int) -> None:
-        programs = self.by_optimizer_number[optimizer]
-        if programs is not None:
-            self.announce_step(optimizer)
-            programs.pre_step()
-
-    def post_step(self, optimizer: int) -> None:
-        programs = self.by_optimizer_number[optimizer]
-        if programs is None:
-            return
-        programs.post_step()
+    @torch.no_grad()
+    def skip_step(self, programs: OptimizerPrograms) -> None:
+        """Run the programs of a step that the optimizer doesn't make."""
+        programs.skip()
         self.complete_step(programs)
 
     def complete_step(self, programs: OptimizerPrograms) -> None:
         """Complete the weights at the end of a step: the loop may read them, for example for a running average."""
         if self.waits is None:
             programs.complete()
-        self._stepped.add(programs)
-        for stepped in self._stepped:  # a forward between the steps of two optimizers has hidden the earlier result
-            stepped.result.is_due = self._sees_forwards
-        if len(self._stepped) == len(self.per_optimizer):
-            self._stepped.clear()
+        for other in self.per_optimizer:  # a forward between the steps of two optimizers has hidden the earlier result
+            if other is programs or other.completed_steps >= programs.completed_steps:
+                other.result.is_due = self._sees_forwards
         if self._shows_each_step:
             self.transfers.release_retired(wait_for_applied=True)  # the copy of the own weights takes this memory
             self._show_due_results()
@@ -209,7 +197,8 @@ class PlanPrograms:
 
     def _exchange_gradients(self, programs: OptimizerPrograms, scale: float) -> None:
         """Run the backward stage on unscaled gradients, because program states must not depend on the loss scale."""
-        programs.overlap.send(scale=scale)
+        if programs.overlap is not None:
+            programs.overlap.send(scale=scale)
         if not programs.has_work(Stage.BACKWARD):
             return
         if programs.reached is Reached.BACKWARD_DONE and programs.only_saves_in_backward:
@@ -229,14 +218,6 @@ class PlanPrograms:
 
     # --- steps that the optimizer doesn't make
 
-    def skipped_step(self, optimizer: int) -> None:
-        """Run the programs of a skipped step, because the other workers wait for them."""
-        programs = self.by_optimizer_number[optimizer]
-        if programs is not None and programs.backwards:
-            self.announce_step(optimizer)
-            programs.skip()
-            self.complete_step(programs)
-
     @torch.no_grad()
     def end_interrupted_steps(self) -> None:
         for programs in self.per_optimizer:
@@ -248,6 +229,10 @@ class PlanPrograms:
         """Count the weights as unchanged. Called when consensus() or swap() has put them back."""
         for programs in self.per_optimizer:
             programs.record_versions()
+
+    def allow_changes(self) -> None:
+        for programs in self.per_optimizer:
+            programs.allow_changes()
 
     # --- exchanges in flight
 

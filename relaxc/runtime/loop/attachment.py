@@ -10,8 +10,6 @@ from operator import itemgetter
 from typing import Any
 
 import torch
-from torch import nn
-from torch._compile import _disable_dynamo
 
 from relaxc.build import native
 from relaxc.errors import ExchangeError
@@ -22,9 +20,9 @@ from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.loop.consensus import Tensors
 from relaxc.runtime.loop.elastic_iteration import ElasticIteration, ShardedIteration
-from relaxc.runtime.loop.hooks import ModuleHook, register_hooks, weak_call
+from relaxc.runtime.loop.hooks import register_hooks, weak_call
 from relaxc.runtime.loop.iteration import Iteration, Phase
-from relaxc.runtime.loop.metrics import LOG_INTERVAL, LOG_READER, Intervals, Metrics, log_line, metrics_of
+from relaxc.runtime.loop.metrics import LOG_READER, Intervals, Metrics, log_line, metrics_of
 from relaxc.runtime.loop.stats import carried_over, host_bytes, stats_of
 from relaxc.runtime.membership.end_of_run import announce_detach, finish
 from relaxc.runtime.membership.progress import Progress
@@ -55,8 +53,6 @@ class Attachment:
         """The counters of the views that have ended."""
         self.skipped_iterations = 0
         """The iterations that this worker has skipped in paced loops."""
-        self._exchanges = self._requires_sync = True
-        self._syncs_once = False
         self.iteration: Iteration
         if options.membership is None:
             self.iteration = Iteration(checked, options, progress)
@@ -64,10 +60,9 @@ class Attachment:
             kind = ShardedIteration if options.membership.replica.is_sharded else ElasticIteration
             self.iteration = kind(checked, options, progress, self.change_view)
         self.iteration.connect(scheduled, connection)
-        self.iteration.on_iteration_end = weak_call(self._end_iteration)
+        self.iteration.log_metrics = weak_call(self._log_metrics)
         self._intervals = Intervals(self.stats())
         self._handles = register_hooks(checked, connection.programs, self.iteration)
-        self._handles.append(training.model.register_forward_pre_hook(ModuleHook(self._read_sync_flag), prepend=True))
         self._keep_alive = register(self, training.model, checked.parameters.tensors)
         try:
             self._start()
@@ -97,39 +92,9 @@ class Attachment:
     def is_detached(self) -> bool:
         return not self._finalizer.alive
 
-    @property
-    def exchanges_in_backward(self) -> bool:
-        """Whether backward() exchanges gradients: not within no_sync()."""
-        return self._exchanges
-
-    @exchanges_in_backward.setter
-    def exchanges_in_backward(self, enabled: bool) -> None:
-        self._exchanges = enabled
-        self._reducer.enabled = enabled and self._requires_sync
-
-    @_disable_dynamo
-    def require_sync(self, required: bool, once: bool = False) -> None:
-        """Set whether backward passes exchange, as `require_backward_grad_sync` does. `once` permits only one pass."""
-        self._syncs_once = once
-        if required != self._requires_sync:
-            self._requires_sync = required
-            self._reducer.enabled = self._exchanges and required
-
-    def _backward_done(self) -> None:
-        if self._syncs_once:
-            self.require_sync(False)
-        self.iteration.backward_done()
-
-    def _read_sync_flag(self, model: nn.Module) -> None:
-        """Read the flag before a forward pass, as DDP does. Scripts such as nanoGPT set it in place of no_sync()."""
-        flag = getattr(model, "require_backward_grad_sync", None)
-        if flag is not None and torch.is_grad_enabled():
-            self.require_sync(bool(flag))
-
     def _start(self) -> None:
         """Start the reducer and the programs. Their callbacks hold this object weakly, so a model can be freed."""
         scaler, programs = self.checked.training.scaler, self._programs
-        self._reducer.enabled = self._exchanges and self._requires_sync
         if scaler is not None:
             self._reducer.set_loss_scale(scaler.get_scale)
         self._failures.start()
@@ -138,7 +103,7 @@ class Attachment:
         self._reducer.start(self._failures)
         self._reducer.set_on_program_buckets(weak_call(self.iteration.buckets_ready))
         self._reducer.set_on_accumulate(weak_call(self.iteration.pre_accumulate))
-        self._reducer.set_on_backward(weak_call(self._backward_done))
+        self._reducer.set_on_backward(weak_call(self.iteration.backward_done))
         drift = self.iteration.drift.exchange
         queues = [
             self.connection.host_engine,
@@ -211,7 +176,7 @@ class Attachment:
 
     def _average_replicas(self, call: str) -> Tensors:
         """Return the average of the replicas, after all asynchronous exchanges have completed. Collective."""
-        if self.iteration.join.active:
+        if self.iteration.join:
             raise ExchangeError(
                 "RX0617", "consensus() within join(): workers that have run out of batches can't take part",
                 "evaluate after the loop, or before join()",
@@ -236,16 +201,14 @@ class Attachment:
 
     def take_longest_progress(self) -> None:
         """Count on from the longest loop of join(), so that `every` and `resume` agree on all workers. Collective."""
-        progress = self.progress
-        progress.iterations, progress.asked = max(
-            self.remaining_groups.gather([progress.iterations, progress.asked]), key=itemgetter(0)
-        )
+        by_worker = self.remaining_groups.gather([self.progress.iterations, self.progress.asked])
+        self.iteration.continue_from(*max(by_worker, key=itemgetter(0)))
 
     def stats(self) -> dict[str, float | int]:
         """The counters of all views so far."""
-        stats, control = stats_of(self.scheduled, self.connection), self.connection.groups.traffic
+        stats, control = stats_of(self.scheduled, self.connection, self.iteration.steps), self.connection.groups.traffic
         stats["control_bytes"], stats["control_seconds"] = control.bytes_sent, control.exposed_seconds
-        stats["steps"], stats["skipped"] = self.iteration.steps, self.skipped_iterations
+        stats["skipped"] = self.skipped_iterations
         of_step = ddp_bytes(self.checked.parameters.parameters, self.connection.groups.workers)
         stats["ddp_bytes"] = self.iteration.steps * of_step
         if self.scheduled.hosts.count > 1 or "host_bytes" in self._earlier_stats:
@@ -261,12 +224,10 @@ class Attachment:
         grown, members = self._intervals.advance(reader, totals), int(totals["workers"] - totals.get("lost_workers", 0))
         return metrics_of(grown, members, self.iteration.drift.latest, self.scheduled, self.connection)
 
-    def _end_iteration(self) -> None:
-        iteration = self.progress.iterations + 1  # `Iteration` counts it after this call
-        if iteration % LOG_INTERVAL == 0:
-            metrics = self.metrics(LOG_READER)  # on all workers, since another one may become rank 0
-            if self.connection.groups.rank == 0:
-                logger.info("%s", log_line(iteration, metrics))
+    def _log_metrics(self) -> None:
+        metrics = self.metrics(LOG_READER)  # on all workers, since another one may become rank 0
+        if self.connection.groups.rank == 0:
+            logger.info("%s", log_line(self.progress.iterations, metrics))
 
     def detach(self) -> None:
         """See AttachedPlan.detach."""

@@ -37,7 +37,7 @@ class Consensus:
         """Each host that is a worker counts equally, as it does in the plan's exchanges of weights."""
         self._places = dict(_buffer_places(model))
         self._accept_buffers()
-        self._last: tuple[torch.Tensor, Tensors] | None = None
+        self.last: tuple[torch.Tensor, Tensors] | None = None
         """The result of `_describe` for each worker at the last exchange, and the average of that exchange."""
 
     def _accept_buffers(self) -> None:
@@ -73,25 +73,21 @@ class Consensus:
         tensors = {**self._weights, **self._buffers()}
         names = [*self._weights, *self._places]
         own = _describe([tensors.get(name) for name in names])
-        has_last = torch.full((1, own.shape[1]), self._last is not None, dtype=own.dtype, device="cpu")
+        has_last = torch.full((1, own.shape[1]), self.last is not None, dtype=own.dtype, device="cpu")
         # If only some workers call consensus(), the others may be in `gather_tensors` of their step. Gloo would pair
         # two such calls, and abort the process because the sizes differ.
         answers = torch.stack(groups.gather_in_ring(torch.cat([own, has_last])))
         replicas = answers[:, :-1]
-        if self._last is None or not answers[:, -1].all() or not torch.equal(self._last[0], replicas):
-            self._last = None  # frees the memory first
+        if self.last is None or not answers[:, -1].all() or not torch.equal(self.last[0], replicas):
+            self.last = None  # frees the memory first
             means = {name: _host_copy(tensors[name]) for name in _differing(names, replicas)}
             average([t for t in means.values() if _has_mean(t)], groups, self._shares)
             broadcast([t for t in means.values() if not _has_mean(t)], 0, groups)
-            self._last = replicas, means
+            self.last = replicas, means
         buffers = replicas[:, len(self._weights) :]
         if (buffers == buffers[0]).all():
             self._accept_buffers()
-        return self._last[1]
-
-    def forget(self) -> None:
-        """Free the last average, which a step has made useless."""
-        self._last = None
+        return self.last[1]
 
     @contextmanager
     def replaced(self, values: Tensors) -> Iterator[None]:

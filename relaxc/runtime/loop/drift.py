@@ -21,6 +21,7 @@ from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import in_parts, part_elements
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.detection.poller import Poller
+from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
 from relaxc.runtime.membership.current_view import StaleViewError
 
 ITERATIONS_BETWEEN_SKETCHES = 50
@@ -148,25 +149,22 @@ class Drift:
         """The latest estimate, or None before the first. It is 0 if the plan keeps the weights equal."""
         return self.exchange.drift if self._may_differ else 0.0
 
-    def after_step(self, optimizer: int) -> None:
+    def after_step(self, stepped: OptimizerPrograms) -> None:
         """Called after the optimizer's step and before the program goes on.
 
         A synchronous plan is measured in an iteration with an exchange, since its replicas are farthest apart then.
         """
         programs = self._programs
-        if not self._may_differ or not programs:
-            return
-        first = programs.per_optimizer[0]
-        if first is not programs.by_optimizer_number[optimizer]:
+        if not self._may_differ or stepped is not programs.per_optimizer[0]:
             return
         if programs.async_exchanges is not None:
             moment = interval = int(time.time() / SECONDS_BETWEEN_SKETCHES)
         else:
-            moment = first.lockstep_groups[0].t + 1
+            moment = stepped.t + 1
             interval = moment // ITERATIONS_BETWEEN_SKETCHES
         if self._interval is None:
             self._interval = interval
-        exchanges = (group.starts_exchange for group in first.lockstep_groups)
+        exchanges = (group.starts_exchange for group in stepped.lockstep_groups)
         if interval != self._interval and (not programs.is_synchronous or any(exchanges)):
             self._interval = interval
             self.exchange.compare(self._weights, moment)

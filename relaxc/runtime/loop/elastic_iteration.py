@@ -14,7 +14,8 @@ from torch._compile import _disable_dynamo
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.loop.checks.finite_values import GradientGuard
-from relaxc.runtime.loop.iteration import Closure, Iteration, Phase
+from relaxc.runtime.loop.checks.misuse import Closure
+from relaxc.runtime.loop.iteration import Iteration, Phase
 from relaxc.runtime.membership.lost_weights import wait_for_weights
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
@@ -55,8 +56,7 @@ class ElasticIteration(Iteration):
 
     def connect(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         super().connect(scheduled, connection)
-        self._failures, self._pre_iteration_hook = connection.failures, connection.pre_iteration_hook
-        self._exchanges_gradients = scheduled.manifest.exchanges_gradients
+        self._failures, self._exchanges_gradients = connection.failures, scheduled.manifest.exchanges_gradients
         self.guard.connect(self.finite_values, connection, f"rank {connection.groups.rank} on {gethostname()}")
 
     @property
@@ -76,14 +76,14 @@ class ElasticIteration(Iteration):
     # --- forward
 
     @_disable_dynamo
-    def pre_forward(self, module: nn.Module) -> None:
+    def pre_forward(self, model: nn.Module, *_: Any) -> None:
         self.enter_view()
-        self._run(super().pre_forward, module)
+        self._run(super().pre_forward, model)
 
-    def pre_module_forward(self, module: nn.Module) -> None:
-        if not torch.compiler.is_compiling():
+    def pre_module_forward(self, *_: Any) -> None:
+        if not (torch.compiler.is_compiling() or self.phase is Phase.FORWARD):
             self.enter_view()
-            self._run(super().pre_module_forward, module)
+            self._run(super().pre_module_forward)
 
     def enter_view(self) -> None:
         """Begin an iteration, in the next view if the current one has ended. Does nothing within an iteration."""
@@ -97,8 +97,8 @@ class ElasticIteration(Iteration):
         if self._must_change_view():
             self._change_view()
         wait_for_weights(self._membership, self._change_view)
-        if self._pre_iteration_hook is not None:
-            self._pre_iteration_hook()
+        if self._connection.pre_iteration_hook is not None:
+            self._connection.pre_iteration_hook()
         self.phase, self._stepped, self._earlier_settings = Phase.OPEN, [], None
         self._membership.current.begun = self._progress.iterations + 1
 
@@ -130,14 +130,14 @@ class ElasticIteration(Iteration):
     def buckets_ready(self, count: int) -> bool:
         return bool(self._run(super().buckets_ready, count))
 
-    def pre_step(self, number: int, optimizer: torch.optim.Optimizer, closure: Closure | None) -> Closure | None:
+    def pre_step(self, number: int, closure: Closure | None) -> Closure | None:
         self._end_view_if_not_finite(has_stepped=False)
-        replaced: Closure | None = self._run(super().pre_step, number, optimizer, closure)
+        replaced: Closure | None = self._run(super().pre_step, number, closure)
         if not self.left_out:
             return replaced
         if closure is not None:
-            return self._hide_after(number, optimizer, closure)
-        self._hide_gradients(number, optimizer)
+            return self._hide_after(number, closure)
+        self._hide_gradients(number)
         return None
 
     def _end_view_if_not_finite(self, has_stepped: bool) -> None:
@@ -145,17 +145,11 @@ class ElasticIteration(Iteration):
         if not self.left_out and not self.guard.is_healthy(has_stepped):
             self._failures.end_view("values aren't finite")
 
-    def _hide_gradients(self, number: int, optimizer: torch.optim.Optimizer) -> None:
-        if not self.left_out:
-            super()._hide_gradients(number, optimizer)
-            return
-        self._restore_gradients(number)
-        self._hidden[number] = [(source, source.grad) for source in self._sources]
-        for source in self._sources:
-            source.grad = None
+    def _hide_gradients(self, number: int) -> None:
+        self.passes.hide(number, self._sources if self.left_out else self.passes.not_for_optimizer(number))
 
     def _after_update(self, number: int) -> None:
-        self._restore_gradients(number)
+        self.passes.unhide(number)
         self._end_view_if_not_finite(has_stepped=True)
         if self._exchanges_gradients and not self.left_out:
             self._progress.add_results(self._membership.view.number, 1)
@@ -198,7 +192,7 @@ class ShardedIteration(ElasticIteration):
 
     def connect(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         super().connect(scheduled, connection)
-        self._changes_view = self._is_in_backward = False
+        self._changes_view = False
 
     def _agree(self) -> None:
         """Share the end of the view, and decide whether the next iteration begins with a change of the members."""
@@ -214,23 +208,16 @@ class ShardedIteration(ElasticIteration):
         return self._changes_view
 
     @_disable_dynamo
-    def pre_forward(self, module: nn.Module) -> None:
-        self._is_in_backward = False  # an exception may have ended the last backward pass
+    def pre_forward(self, model: nn.Module, *_: Any) -> None:
         self._agree()
-        super().pre_forward(module)
+        super().pre_forward(model)
 
-    def gradient_ready(self, _parameter: torch.Tensor) -> None:
-        """Schedule `_end_backward`. Unlike the reducer's hooks, this hook also runs in a left-out iteration."""
-        if not self._is_in_backward:
-            self._is_in_backward = True
-            _after_backward(lambda: _after_backward(self._end_backward))  # twice, to come after the reducer
-
-    def _end_backward(self) -> None:
+    def end_backward(self) -> None:
         """Give all shards gradients for the same parameters, over which `clip_grad_norm_` makes collective calls.
 
-        A complete exchange brings gradients for the parameters that only other replicas have used.
+        A complete exchange brings gradients for the parameters that only other replicas have used. Unlike
+        `backward_done`, this event also comes in a left-out iteration.
         """
-        self._is_in_backward = False
         self._agree()
         if not self.left_out:
             return
@@ -238,22 +225,18 @@ class ShardedIteration(ElasticIteration):
             if source.grad is None:
                 source.grad = torch.zeros_like(source.local)
 
-    def pre_step(self, number: int, optimizer: torch.optim.Optimizer, closure: Closure | None) -> Closure | None:
+    def pre_step(self, number: int, closure: Closure | None) -> Closure | None:
         if closure is not None:
             raise ExchangeError(
                 "RX0742", "optimizer.step() has a closure, and the members of the run are sharded replicas",
                 "call backward() first, and then step() without a closure",
             )  # fmt: skip
-        super().pre_step(number, optimizer, None)
+        super().pre_step(number, None)
         self._agree()
         if self.left_out:
-            self._hide_gradients(number, optimizer)
+            self._hide_gradients(number)
         return None
 
     def _finish_step(self, number: int) -> None:
         self._agree()
         super()._finish_step(number)
-
-
-def _after_backward(callback: Callable[[], Any]) -> None:
-    torch.autograd.Variable._execution_engine.queue_callback(callback)  # noqa: SLF001 - as FSDP does

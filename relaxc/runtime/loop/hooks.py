@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -26,41 +27,23 @@ Step = tuple[tuple[Any, ...], dict[str, Any]]
 """The arguments of a step. The first is the optimizer."""
 
 
-class ModuleHook:
-    """Calls `method` with the module. Copies and pickles of the module carry hooks without effect."""
-
-    def __init__(self, method: Callable[[nn.Module], None] | None = None) -> None:
-        self._method = method
+class ModuleHook(partial[None]):
+    """A method of `Iteration` as a hook of a module. Copies and pickles of the module carry hooks without effect."""
 
     def __deepcopy__(self, _memo: Any) -> ModuleHook:
-        return ModuleHook()
+        return ModuleHook(lambda *_: None)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A pickle must load without relaxc. `(0).__init__` is a builtin that takes any arguments and does nothing."""
         return getattr, (0, "__init__")
-
-    def __call__(self, module: nn.Module, *_: Any) -> None:
-        if self._method is not None:
-            self._method(module)
-
-
-class PartHook(ModuleHook):
-    """Runs before the forward of a part of the model, except within a training forward of the whole model."""
-
-    def __init__(self, iteration: Iteration) -> None:
-        self._iteration = iteration
-
-    def __call__(self, module: nn.Module, *_: Any) -> None:
-        if not (torch.compiler.is_compiling() or self._iteration.is_in_training_forward):
-            self._iteration.pre_module_forward(module)
 
 
 class StepHooks:
     """Calls `pre_step` and `post_step` once for each step of an optimizer.
 
     torch wraps `step` of each class. So if the step of a subclass calls the step of its base class, the hooks run
-    twice, one pair within the other. If a step raises an exception, no hook runs after it: the next step undoes
-    `pre_step`.
+    twice, one pair within the other. If a step raises an exception, no hook runs after it: the next step puts back the
+    gradients that `pre_step` has hidden.
     """
 
     def __init__(self, iteration: Iteration, number: int) -> None:
@@ -68,7 +51,7 @@ class StepHooks:
         self._step: FrameType | None = None
         self._inner_steps = 0
 
-    def before(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
+    def before(self, _optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
         iteration = self._iteration()
         if iteration is None:
             return None
@@ -76,10 +59,10 @@ class StepHooks:
             self._inner_steps += 1
             return None
         if self._step is not None:
-            iteration.undo_pre_step(self._number)
+            iteration.passes.unhide(self._number)
         self._step, self._inner_steps = sys._getframe(1), 0  # noqa: SLF001 - torch's wrapper, which calls the hooks
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        replaced = iteration.pre_step(self._number, optimizer, closure)
+        replaced = iteration.pre_step(self._number, closure)
         if replaced is None:
             return None
         return (args[0], replaced, *args[2:]), {k: v for k, v in kwargs.items() if k != "closure"}
@@ -135,7 +118,7 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Ite
         handles += register_module_hooks(model, iteration)
     handles.append(model.register_forward_pre_hook(ModuleHook(iteration.pre_forward), prepend=True))
     if isinstance(iteration, ShardedIteration):
-        ready = weak_call(iteration.gradient_ready)
+        ready = after_backward(weak_call(iteration.end_backward))
         handles += [p.register_post_accumulate_grad_hook(ready) for p in checked.parameters.tensors]  # type: ignore[no-untyped-call]
     step_hooks = [StepHooks(iteration, number) for number in range(len(training.optimizers))]
     for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
@@ -160,12 +143,11 @@ def _refuse_other_optimizers(
     The plan's step hooks would not run for such an optimizer. A plan that needs no step hooks only refuses a step
     during backward() (RX0475).
     """
-    alive = weakref.ref(checked)
-    other_model_steps, unknown_steps = map(weak_call, (iteration.other_model_steps, iteration.unknown_optimizer_steps))
+    references = weakref.ref(checked), weakref.ref(iteration)
 
     def refuse(optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
-        checked = alive()
-        if checked is None:
+        checked, iteration = references[0](), references[1]()
+        if checked is None or iteration is None:
             return
         if optimizer in checked.training.optimizers or any(hooks.running for hooks in step_hooks):
             return  # a wrapper's step calls the step of the optimizer within it
@@ -174,7 +156,7 @@ def _refuse_other_optimizers(
             if inner in checked.training.optimizers:
                 trained -= set(map(id, parameters_of(inner)))
         if trained.isdisjoint(map(id, parameters_of(optimizer))):
-            other_model_steps()
+            iteration.other_model_steps()
             return
         refuse_step_in_backward(optimizer)
         if needs_step_hooks:
@@ -183,7 +165,7 @@ def _refuse_other_optimizers(
                 f"{type(optimizer).__name__} updates parameters for which the plan follows another optimizer",
                 change_the_optimizer(checked.training.model),
             )
-        unknown_steps()
+        iteration.passes.stepped(None)
 
     return watch_steps(refuse)
 
@@ -202,10 +184,27 @@ def weak_call(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+def after_backward(callback: Callable[[], None]) -> Callable[[torch.Tensor], None]:
+    """Return a hook for gradients that calls `callback` once, at the end of each backward pass."""
+    queue = torch.autograd.Variable._execution_engine.queue_callback  # noqa: SLF001 - as FSDP does
+    waiting = weakref.WeakSet[Callable[[], None]]()  # autograd frees its callbacks if an exception ends the pass
+
+    def hook(_parameter: torch.Tensor) -> None:
+        def end() -> None:
+            waiting.clear()
+            callback()
+
+        if not waiting:
+            waiting.add(end)
+            queue(lambda: queue(end))  # twice, to come after the reducer
+
+    return hook
+
+
 def register_module_hooks(model: nn.Module, iteration: Iteration) -> list[Any]:
     """Register a forward pre-hook on each submodule that owns parameters, because a loop may call it directly."""
     modules = [m for m in model.modules() if m is not model and any(True for _ in m.parameters(recurse=False))]
-    return [m.register_forward_pre_hook(PartHook(iteration), prepend=True) for m in modules]
+    return [m.register_forward_pre_hook(ModuleHook(iteration.pre_module_forward), prepend=True) for m in modules]
 
 
 def _refuse_unfrozen(name: str, parameter: nn.Parameter, model: nn.Module) -> Any:

@@ -8,8 +8,6 @@ worker has a batch left. torch.distributed.algorithms.Join calls this shadowing.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import torch
 
 from relaxc.errors import ExchangeError
@@ -18,6 +16,7 @@ from relaxc.runtime.comm.averaging import broadcast
 from relaxc.runtime.loop.passes import LastPass, Passes
 from relaxc.runtime.loop.replicated_gradients import ReplicatedGradients
 from relaxc.runtime.model.optimizer_groups import parameters_of
+from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.remedies import ONE_WORKER_PER_HOST, WORKER_PER_PROCESS
 from relaxc.runtime.state.handover_messages import broadcast_optimizer_states
 from relaxc.runtime.state.replica_values import replicated_values
@@ -27,25 +26,21 @@ DONE, BACKWARD, STEP = 0, 1, 2
 
 
 class UnevenInputs:
-    """The state of AttachedPlan.join(). Outside of it `active` is False, and the events have no effect."""
+    """Serves one block of AttachedPlan.join(). Only if `is_synchronous` does it follow the events of the loop."""
 
     def __init__(
-        self, optimizers: Sequence[torch.optim.Optimizer], scheduled: ScheduledPlan, connection: Connection,
+        self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection,
         replicated_gradients: ReplicatedGradients, passes: Passes,
     ) -> None:  # fmt: skip
-        self._optimizers = optimizers
+        if scheduled.worker_hosts is not None and any(b.program.transfers for b in scheduled.schedule.program_buckets):
+            raise ExchangeError("RX0617", f"join() with this spec, while {ONE_WORKER_PER_HOST}", WORKER_PER_PROCESS)
+        self._optimizers, self._scheduled, self._connection = training.optimizers, scheduled, connection
         self._replicated_gradients, self._passes, self._reducer = replicated_gradients, passes, connection.reducer
         self._groups, self._programs, self._sources = connection.groups, connection.programs, connection.sources
-        self._replicated = list(replicated_values(scheduled, connection).values())
-        bodies = zip(scheduled.parameters.tensors, scheduled.schedule.bodies, strict=True)
-        self._replicated_ids = {
-            id(p) for p, body in bodies if scheduled.manifest.bodies[body].replication == "replicated"
-        }
         self._exchanges_gradients = scheduled.manifest.exchanges_gradients
-        has_transfers = any(bucket.program.transfers for bucket in scheduled.schedule.program_buckets)
-        self._needs_whole_hosts = scheduled.worker_hosts is not None and has_transfers
-        self.active = False
-        self._announced_backward = False
+        waits = self._exchanges_gradients or not self._programs or self._programs.is_synchronous
+        self.is_synchronous = waits and self._groups.workers > 1
+        self.has_announced_backward = False
         self._last_rank = -1
         """A worker that still had a batch when another had none."""
 
@@ -53,38 +48,25 @@ class UnevenInputs:
 
     def pre_forward(self) -> None:
         """Announce the backward pass that follows this forward."""
-        exchanges = self._exchanges_gradients or self._programs.has_backward_stage
-        if self.active and not self._announced_backward and exchanges:
-            self._announced_backward = True
+        if not self.has_announced_backward and (self._exchanges_gradients or self._programs.has_backward_stage):
+            self.has_announced_backward = True
             self._announce(BACKWARD)
 
-    def backward_done(self) -> None:
-        self._announced_backward = False
-
     def pre_step(self, optimizer: int) -> None:
-        if self.active:
-            self._announce(STEP + optimizer)
+        self._announce(STEP + optimizer)
 
-    # --- the block
-
-    def enter(self) -> None:
-        if self._needs_whole_hosts:
-            raise ExchangeError("RX0617", f"join() with this spec, while {ONE_WORKER_PER_HOST}", WORKER_PER_PROCESS)
-        synchronous = self._exchanges_gradients or not self._programs or self._programs.is_synchronous
-        self.active = synchronous and self._groups.workers > 1
-        self._announced_backward, self._last_rank = False, -1
+    # --- the end of the block
 
     def leave(self) -> None:
         """Shadow the other workers until they have run out of batches, too. If nothing is synchronous, only wait."""
-        if not self.active:
+        if not self.is_synchronous:
             self._programs.quiesce()
             self._programs.resume_async()
             return
-        if self._announced_backward:
+        if self.has_announced_backward:
             self._shadow_backward()
         while (event := self._announce(DONE)) != DONE:
             self._shadow_backward() if event == BACKWARD else self._shadow_step(event - STEP)
-        self.active = False
         self._programs.complete()
         if self._last_rank >= 0:
             self._programs.hide_result()
@@ -93,9 +75,12 @@ class UnevenInputs:
 
     def _copy_replicated(self) -> None:
         """With other states of their optimizers, equal weights would drift apart in the next step."""
-        broadcast(self._replicated, self._last_rank, self._groups)
+        scheduled = self._scheduled
+        broadcast(list(replicated_values(scheduled, self._connection).values()), self._last_rank, self._groups)
+        bodies = zip(scheduled.parameters.tensors, scheduled.schedule.bodies, strict=True)
+        replicated = {id(p) for p, body in bodies if scheduled.manifest.bodies[body].replication == "replicated"}
         for optimizer in self._optimizers:
-            if positions := {n for n, p in enumerate(parameters_of(optimizer)) if id(p) in self._replicated_ids}:
+            if positions := {n for n, p in enumerate(parameters_of(optimizer)) if id(p) in replicated}:
                 broadcast_optimizer_states(optimizer, positions, self._last_rank, self._groups)
 
     def _announce(self, event: int) -> int:
@@ -138,17 +123,13 @@ class UnevenInputs:
             self._reducer.enabled &= was_enabled
         else:
             self._programs.backward_done([True] * len(self._sources))
-            self._replicated_gradients.backward_done()
-        self._announced_backward = False
+            self._replicated_gradients.share_overflows()
 
     def _shadow_step(self, optimizer: int) -> None:
-        of_optimizer = self._programs.by_optimizer_number[optimizer]
         self._drop_gradients()
         self._replicated_gradients.pre_step(optimizer, has_batch=False)
-        if of_optimizer is not None:
-            with torch.no_grad():
-                of_optimizer.skip()
-                self._programs.complete_step(of_optimizer)
+        if (programs := self._programs.by_optimizer_number[optimizer]) is not None:
+            self._programs.skip_step(programs)
 
     def _drop_gradients(self) -> None:
         for source in self._sources:

@@ -43,8 +43,8 @@ PERTURBATION = 0.1
 HABIT_CHANGES, HABIT_ROUNDS, HABIT_FACTOR = 2, 20, 10
 """After 2 changes within 20 rounds, as with Lookahead, a further change is an edit unless it is 10 times as large."""
 STEPS_BETWEEN_LOOKS = 11
-"""`PutBack` seldom reads the weights, since the host then waits for a GPU. A prime number avoids the periods of a
-script."""
+"""A step seldom looks for a copy that was put back, since the host then waits for a GPU. A prime number avoids the
+periods of a script."""
 
 
 class Loads:
@@ -75,8 +75,12 @@ class Loads:
         """The checksum of the weights at attach, or just before the first of `calls`."""
         self._was_written = False
         """Whether weights were written in place before the first of `calls`, as torch.distributed.checkpoint does."""
-        self._habit = Habit(counts_steps=manifest.exchanges_gradients or not self._programs.result_buckets)
-        self._put_back = PutBack()
+        self._habit, self._counts_steps = Habit(), manifest.exchanges_gradients or not self._programs.result_buckets
+        self._rounds = self._results = self._put_backs = 0
+        """`Habit` counts time in rounds: in steps that apply a mean, or with `_counts_steps` in all steps."""
+        self._after_step: torch.Tensor | None = None
+        self._last_write: tuple[torch.Tensor, ...] = ()
+        """The samples before and after the plan's last write since the step, such as the one that hides the result."""
 
     # --- the weights as the plan has left them
 
@@ -89,17 +93,25 @@ class Loads:
         self.calls.clear()
 
     def step_ended(self) -> None:
-        self._habit.count_step(self._programs.results)
+        if (results := self._programs.results) != self._results or self._counts_steps:
+            self._rounds, self._results = self._rounds + 1, results
         self.accept()
-        self._put_back.step_ended(self._sample)
+        self._after_step, self._last_write = self._sample, ()
 
-    def before_step(self) -> bool:
-        """Return whether the script has loaded other weights since the backward pass.
+    def before_step(self, t: int) -> bool:
+        """Return whether the script has loaded other weights since the backward pass of the programs' iteration `t`.
 
-        Raises ModelError (RX0474) if the script puts a copy of the result back before its steps.
+        Raises ModelError (RX0474) when it finds a copy of the result for the second time. One copy does little harm.
         """
-        if self._put_back.is_due and self._programs.result_buckets:
-            self._put_back.look(self._take_sample())
+        is_due = (t + 1) % STEPS_BETWEEN_LOOKS == 0 and self._programs.result_buckets
+        if is_due and self._after_step is not None and self._last_write:
+            self._put_backs += _is_put_back(torch.stack([self._after_step, *self._last_write, self._take_sample()]))
+            if self._put_backs > 1:
+                raise ModelError(
+                    "RX0474", "the script copies the weights before the forward pass and puts the copy back before "
+                    "optimizer.step(), which undoes the plan's changes of the weights",
+                    "copy and change the weights in a forward pre-hook of the model, or take a spec such as quickstart",
+                )  # fmt: skip
         if not (self.calls and self._watches) or self._sample is None:
             return False
         return _is_replaced(self._sample.cpu(), self._take_sample().cpu(), PERTURBATION)
@@ -109,7 +121,7 @@ class Loads:
         marks = list(map(_write_mark, self._programs.per_optimizer))
         if self._sample is not None and marks != self._marks:
             before, self._sample = self._sample, self._take_sample()
-            self._put_back.last_write = before, self._sample
+            self._last_write = before, self._sample
         self._marks = marks
 
     def _take_sample(self) -> torch.Tensor:
@@ -179,7 +191,7 @@ class Loads:
             rounding = 2 * max(torch.finfo(weight.dtype).eps for weight, _, _ in self._sampled)
             if not _is_replaced(before, after, PERTURBATION if follows_pass and not has_communicated else rounding):
                 return False
-        if not self._habit.includes(before, after):
+        if not self._habit.includes(self._rounds, before, after):
             return True
         if self._watches or self._restarts_alone:
             return False
@@ -230,71 +242,38 @@ class Loads:
 
 
 class Habit:
-    """Recognizes a script that replaces the weights regularly. If each change were a load, nothing would train.
+    """Recognizes a script that replaces the weights regularly. If each change were a load, nothing would train."""
 
-    Time is counted in rounds: in steps that apply a mean, or with `counts_steps` in all steps.
-    """
-
-    def __init__(self, counts_steps: bool) -> None:
-        self._counts_steps, self._rounds, self._results = counts_steps, 0, 0
+    def __init__(self) -> None:
         self._recent: list[tuple[int, float]] = []
         """The round and the size of each recent change."""
         self._last = (torch.empty(0, device="cpu"),) * 2
         """The samples before and after the last change."""
 
-    def count_step(self, results: int) -> None:
-        """`results` grows whenever the programs apply a mean."""
-        if self._counts_steps or results != self._results:
-            self._rounds, self._results = self._rounds + 1, results
-
-    def includes(self, before: torch.Tensor, after: torch.Tensor) -> bool:
-        """Note a change of the sample, and return whether it is like the recent changes."""
+    def includes(self, now: int, before: torch.Tensor, after: torch.Tensor) -> bool:
+        """Note a change of the sample in round `now`, and return whether it is like the recent changes."""
         size = float((after.double() - before.double()).norm())
         # The script goes back to the same checkpoint again. It only repeats a change if nothing has trained meanwhile.
         returns = size > 0 and torch.equal(after, self._last[1]) and not torch.equal(before, self._last[0])
         self._last = before, after
-        recent = [(round, earlier) for round, earlier in self._recent if self._rounds - round < HABIT_ROUNDS]
-        self._recent = [*recent, (self._rounds, size)] if math.isfinite(size) else recent
+        recent = [(round, earlier) for round, earlier in self._recent if now - round < HABIT_ROUNDS]
+        self._recent = [*recent, (now, size)] if math.isfinite(size) else recent
         return len(recent) >= HABIT_CHANGES and size <= HABIT_FACTOR * max(s for _, s in recent) and not returns
 
 
-class PutBack:
-    """Recognizes a script that copies the result, trains on changed weights, and puts the copy back before the step.
+def _is_put_back(samples: torch.Tensor) -> bool:
+    """Whether the script has copied the result, has trained on changed weights, and has put the copy back.
 
-    The copy replaces the own weights, so each such step would lose the lead or the unsent updates:
+    The copy replaces the own weights, so the step would lose the lead or the unsent updates. The four samples are:
 
         the result   with the script's noise   in the training pass   before the step
         1.2          1.25                      1.35                   1.2, and not 1.3
     """
-
-    def __init__(self) -> None:
-        self._steps = self._finds = 0
-        self._result: torch.Tensor | None = None
-        self.last_write: tuple[torch.Tensor, torch.Tensor] | None = None
-        """The samples before and after the plan has last written the weights, as it does to hide the result."""
-
-    @property
-    def is_due(self) -> bool:
-        return self._steps % STEPS_BETWEEN_LOOKS == STEPS_BETWEEN_LOOKS - 1
-
-    def step_ended(self, result: torch.Tensor | None) -> None:
-        self._steps, self._result, self.last_write = self._steps + 1, result, None
-
-    def look(self, sample: torch.Tensor) -> None:
-        """Raises ModelError (RX0474) when it finds a copy for the second time, since a single copy does little harm."""
-        if self._result is None or self.last_write is None:
-            return
-        result, edited, own, now = torch.stack([self._result, *self.last_write, sample]).cpu()
-        is_hidden = own != edited
-        is_back = is_hidden & (now != own) & ((now == result) | (now == edited))
-        # A clamp or a mask may also give the values of the result, but only moves weights toward zero.
-        self._finds += bool(is_back.sum() > CHANGED_SHARE * is_hidden.sum() and (now.abs() > own.abs())[is_back].any())
-        if self._finds > 1:
-            raise ModelError(
-                "RX0474", "the script copies the weights before the forward pass and puts the copy back before "
-                "optimizer.step(), which undoes the plan's changes of the weights",
-                "copy and change the weights in a forward pre-hook of the model, or take a spec such as quickstart",
-            )  # fmt: skip
+    result, edited, own, now = samples.cpu()
+    is_hidden = own != edited
+    is_back = is_hidden & (now != own) & ((now == result) | (now == edited))
+    # A clamp or a mask may also give the values of the result, but only moves weights toward zero.
+    return bool(is_back.sum() > CHANGED_SHARE * is_hidden.sum() and (now.abs() > own.abs())[is_back].any())
 
 
 def _is_replaced(before: torch.Tensor, after: torch.Tensor, tolerance: float) -> bool:

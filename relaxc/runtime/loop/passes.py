@@ -54,7 +54,7 @@ class Passes:
     """Follows the passes for the parameters of each optimizer, since two optimizers may step after different passes."""
 
     def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
-        self._reducer = connection.reducer
+        self._reducer, self._sources, self._optimizers = connection.reducer, connection.sources, training.optimizers
         self._owners = [group.optimizer for group in scheduled.optimizer_groups]
         gradients = {n: OptimizerGradients(n, training, scheduled, connection) for n in sorted(set(self._owners))}
         self._by_owner = {number: owned for number, owned in gradients.items() if owned.parameters}
@@ -62,7 +62,7 @@ class Passes:
         owner_of = dict(zip(map(id, scheduled.parameters.tensors), self._owners, strict=True))
         stepped = [{NO_OPTIMIZER, *(owner_of.get(id(p)) for p in parameters_of(o))} for o in training.optimizers]
         self._stepped_by = [[owned for n, owned in self._by_owner.items() if n in owners] for owners in stepped]
-        self._programs = connection.programs.per_optimizer
+        self._programs, self._by_number = connection.programs.per_optimizer, connection.programs.by_optimizer_number
         has_exchanges = any(group.program.transfers for group in connection.programs.lockstep_groups)
         self._awaited = [source for each in self._programs for source in each.sources] if has_exchanges else []
         """The parameters for whose steps other workers may wait."""
@@ -72,6 +72,8 @@ class Passes:
         """Whether the loop has skipped a step, and has dropped its gradients after the forward of the running pass."""
         self._task, self._begun = -1, set[int]()
         """The running backward pass, and the optimizers for which it has begun."""
+        self._hidden: dict[int, list[tuple[native.GradientSource, torch.Tensor | None]]] = {}
+        """By optimizer, the gradients that its running step must not see."""
 
     def pre_accumulate(self, parameter: int) -> None:
         """Before autograd adds to a gradient, even within no_sync(). Called only while `_update_watch` asks for it."""
@@ -113,10 +115,29 @@ class Passes:
         if number in self._by_owner:
             self._by_owner[number].pre_step()
 
-    def without_result(self) -> list[int]:
-        """Return the parameters whose `.grad` is zero only because no delayed mean is due yet."""
-        taken_back = {number for number, owned in self._by_owner.items() if owned.last is LastPass.TAKEN_BACK}
-        return [p for p in self._reducer.pending_parameters() if self._owners[p] not in taken_back]
+    def not_for_optimizer(self, number: int) -> list[native.GradientSource]:
+        """Return the parameters that the step must not update, since a program does, or no delayed mean is due yet.
+
+        Until a mean is due, `.grad` is zero, so that code between backward() and the step finds a tensor.
+        """
+        taken_back = {owner for owner, owned in self._by_owner.items() if owned.last is LastPass.TAKEN_BACK}
+        pending = [self._sources[p] for p in self._reducer.pending_parameters() if self._owners[p] not in taken_back]
+        if pending:
+            ids = set(map(id, parameters_of(self._optimizers[number])))
+            pending = [source for source in pending if id(source.parameter) in ids]
+        programs = self._by_number[number]
+        return pending if programs is None else pending + programs.updated_by_programs
+
+    def hide(self, number: int, sources: Sequence[native.GradientSource]) -> None:
+        """Set `.grad` to None for the step of optimizer `number`. Every optimizer of torch skips such a parameter."""
+        self.unhide(number)
+        self._hidden[number] = [(source, source.grad) for source in sources]
+        for source in sources:
+            source.grad = None
+
+    def unhide(self, number: int) -> None:
+        for source, gradient in self._hidden.pop(number, ()):
+            source.grad = gradient
 
     def stepped(self, number: int | None) -> None:
         """After optimizer `number` has stepped, or a GradScaler has skipped it. None means an unattached optimizer."""

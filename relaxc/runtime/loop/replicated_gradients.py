@@ -35,8 +35,8 @@ class ReplicatedGradients:
         self.active = self._groups.workers > 1 and any(self._replicated) and any(self._local)
 
     @torch.no_grad()
-    def backward_done(self, waits_in_step: bool = False) -> None:
-        """If a gradient overflowed on one worker, make a GradScaler skip the step on all workers. Collective.
+    def share_overflows(self, waits_in_step: bool = False) -> None:
+        """After a backward pass with an overflow on one worker, make the GradScalers of all skip the step. Collective.
 
         This also happens if `active` is False but workers wait for each other in the step. A worker that skipped the
         step alone might wait for the others elsewhere, such as in an all-reduce of the loss.

@@ -39,7 +39,7 @@ class FolderAccess:
     def __init__(self, attachment: Attachment, folder: str | Path, extra: Mapping[str, Any], call: str) -> None:
         self._attachment, self._folder, self._call = attachment, files.address_of(folder), call
         self._failures, self._membership = attachment.connection.failures, attachment.options.membership
-        if attachment.is_detached or attachment.iteration.paused or attachment.iteration.join.active:
+        if attachment.is_detached or attachment.iteration.paused or attachment.iteration.join:
             raise ExchangeError(
                 "RX0617", f"{call} after detach(), or within consensus(), swap() or join()",
                 "call it between two iterations, outside of these blocks",
@@ -280,7 +280,7 @@ class Resume(FolderAccess):
         Checkpoint(attachment.scheduled, attachment.connection).load(state["plan"], found.stand_ins)
         self._load(state, place.rank in found.ranks)
         attachment.iteration.state_loaded({})
-        attachment.iteration.equal_replicas.pre_iteration()  # now, since one worker may run the next forward alone
+        attachment.iteration.equal_replicas.compare_after_load()  # now, since one worker may run a forward alone
         own_objects |= self._differing_objects() if is_regrouped else set()
         attachment.connection.programs.show_result()
         if place.rank == place.shard == 0:
@@ -377,10 +377,9 @@ class Resume(FolderAccess):
 
     def _load(self, state: Mapping[str, Any], with_random_state: bool) -> None:
         self._training.load(state, with_random_state)
-        progress = self._attachment.progress
-        progress.iterations, progress.asked = state["progress"]
+        self._attachment.iteration.continue_from(*state["progress"])
         if self._membership is not None:
-            self._membership.iteration = progress.iterations
+            self._membership.iteration = self._attachment.progress.iterations
 
 
 def _weight_in_average(plan: Mapping[str, Any], ranks: Sequence[int]) -> float:

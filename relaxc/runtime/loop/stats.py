@@ -28,7 +28,7 @@ def host_bytes(stats: dict[str, float | int], scheduled: ScheduledPlan) -> int:
     return round(of_worker * scheduled.host_factor + control)
 
 
-def stats_of(scheduled: ScheduledPlan, connection: Connection) -> dict[str, float | int]:
+def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> dict[str, float | int]:
     schedule, programs = scheduled.schedule, connection.programs
     asynchronous = programs.async_exchanges
     exchanges = () if asynchronous is None else asynchronous.exchanges
@@ -37,7 +37,8 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection) -> dict[str, floa
     of_gradients = counters[0]["exchanges"]
     stats = {key: sum(each[key] for each in counters) for key in counters[0]} | {
         "exchanges": of_gradients,
-        "iterations": connection.reducer.iterations,
+        "steps": steps,
+        "iterations": steps if programs else connection.reducer.iterations,
         "staleness": max((body.staleness for body in scheduled.manifest.bodies), default=0),
         "predicted_bytes_per_iteration": schedule.sent_bytes,
         "predicted_bytes": schedule.sent_bytes * of_gradients,
@@ -49,7 +50,6 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection) -> dict[str, floa
         stats |= {key: stats[key] + within_host[key] for key in ("bytes_sent", "exposed_seconds")}
     if programs:
         stats["program_exchanges"] = sum(each["exchanges"] for each in counters[1:])
-        stats["iterations"] = max(of_optimizer.iterations for of_optimizer in programs.per_optimizer)
         stats["predicted_bytes"] += programs.transfers.predicted_bytes
     if asynchronous is not None:
         stats |= asynchronous.stats()

@@ -21,8 +21,8 @@ from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
 from relaxc.runtime.execution.snapshot import flatten, restore, take_snapshot
 from relaxc.runtime.state.checkpoint import Checkpoint
-from relaxc.runtime.state.control_state import control_prefix, restore_scalars, scalars_of
-from relaxc.runtime.state.entries import KINDS, Key, entries, values_of_rank
+from relaxc.runtime.state.control_state import control_prefix
+from relaxc.runtime.state.entries import KINDS, Entry, Key, entries, values_of_rank
 from relaxc.runtime.state.replica_values import replicated_values
 from relaxc.runtime.state.saved_state import another_plan
 
@@ -63,6 +63,16 @@ class CarriedState:
 
     def without(self, kinds: Collection[str]) -> dict[str, Any]:
         return {key: value for key, value in self.values.items() if Key(key).kind not in kinds}
+
+    def values_for(self, connection: Connection) -> dict[str, Any]:
+        """Return the values for `load_values` in a new view. An owner keeps the residuals that it still owns."""
+        owned = (entry for entry in entries(connection) if entry.key in self.owned_from and entry.key in self.values)
+        return self.values | {entry.key: self._still_owned(entry) for entry in owned}
+
+    def _still_owned(self, entry: Entry) -> torch.Tensor:
+        values, first = self.values[entry.key], self.owned_from[entry.key]
+        whole = torch.nn.functional.pad(values, (first, entry.parameter.elements - first - values.numel()))
+        return whole[entry.first : entry.first + entry.elements].clone()
 
 
 def collect(scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
@@ -160,24 +170,6 @@ def _control(per_optimizer: Sequence[OptimizerPrograms]) -> Iterator[tuple[str, 
             yield from ((control_prefix(group) + key, value) for key, value in scalars.items())
 
 
-def restore_state(connection: Connection, state: CarriedState) -> None:
-    """Put a state into the new engines, before they start. An owner keeps the residuals that it still owns."""
-    connection.reducer.restore(state.backwards, [])
-    for entry in entries(connection):
-        if (values := state.values.get(entry.key)) is None:
-            continue
-        if entry.key in state.owned_from:
-            _copy_owned(state.owned_from[entry.key], values, entry.first, entry.view)
-        elif values.numel() == entry.view.numel():
-            entry.view.copy_(values)
-    t = next((value for key, value in state.without(KINDS).items() if key.split("/")[2:] == ["t"]), 0)
-    for group in connection.programs.lockstep_groups:
-        if scalars := scalars_of(group, state.values):
-            restore_scalars(group, scalars)
-        else:  # the group is new, since staggered offsets depend on the number of workers
-            group.t = int(t)
-
-
 def skip_iterations(groups: Sequence[LockstepGroup], count: int) -> bool:
     """Skip `count` iterations. If one of them starts a synchronous exchange, skip none and return False."""
     snapshots = [flatten(take_snapshot(group)) for group in groups]
@@ -186,9 +178,3 @@ def skip_iterations(groups: Sequence[LockstepGroup], count: int) -> bool:
     for group, snapshot in zip(groups, snapshots, strict=True):
         restore(group, snapshot)
     return False
-
-
-def _copy_owned(old_first: int, values: torch.Tensor, first: int, new: torch.Tensor) -> None:
-    start, end = max(first, old_first), min(first + new.numel(), old_first + values.numel())
-    if end > start:
-        new[start - first : end - first].copy_(values[start - old_first : end - old_first])

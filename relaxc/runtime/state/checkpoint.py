@@ -14,7 +14,7 @@ has yet to add it to later results.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -22,7 +22,8 @@ import torch
 from relaxc.errors import ExchangeError
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.execution.result import BucketResult
-from relaxc.runtime.state.control_state import control_prefix, current_scalars, restore_scalars, saved_scalars
+from relaxc.runtime.execution.snapshot import restore
+from relaxc.runtime.state.control_state import control_prefix, current_scalars, saved_scalars
 from relaxc.runtime.state.entries import KINDS, Entry, Key, entries, release_unused
 from relaxc.runtime.state.saved_state import HOSTS, LOCAL_SIZES, STATE_DICT, SavedState, another_plan
 from relaxc.runtime.state.sharded_state import ShardedState
@@ -43,6 +44,29 @@ def renumbered(state: Mapping[str, Any], old_rank: int, rank: int, workers: int)
     keys = ((Key.parse(text), value) for text, value in state.items())
     renamed = {str(key._replace(rank=rank) if key.rank == old_rank else key): value for key, value in keys}
     return renamed | {"workers": workers}
+
+
+def load_values(
+    connection: Connection, values: Mapping[str, Any], passes: int, delayed: Sequence[torch.Tensor] = ()
+) -> None:
+    """Load this worker's `values` of a checkpoint or a handover, by the stems of their keys.
+
+    `passes` counts the backward passes with an exchange, and `delayed` has the scales of the exchanges in flight. An
+    entry without a value of its size stays as it is.
+    """
+    connection.reducer.restore(passes, list(delayed))  # waits until no gradients are in flight
+    for entry in entries(connection):
+        if (value := values.get(entry.key)) is not None and value.numel() == entry.elements:
+            entry.view.copy_(value if entry.scale == 1 else value * entry.scale)
+    control = {key: float(value) for key, value in values.items() if Key(key).kind == "control"}
+    for group in connection.programs.lockstep_groups:
+        start = control_prefix(group)
+        if scalars := {key.removeprefix(start): value for key, value in control.items() if key.startswith(start)}:
+            restore(group, scalars)
+            for block, exchange in group.async_exchanges.items():
+                exchange.next_round = group.control.counts.runs.get(block, 0)
+        else:  # the group is new, since staggered offsets depend on the number of workers
+            group.t = int(next((value for key, value in control.items() if key.split("/")[2:] == ["t"]), 0))
 
 
 class Checkpoint:
@@ -105,17 +129,13 @@ class Checkpoint:
         loaded = [entry for entry in own if entry.elements and entry.key not in saved.other_parts]
         if saved.other_parts:  # with other shards this worker owns other blocks, for which the state may have no key
             loaded = [entry for entry in loaded if entry.buffer.kind != "owner"]
-        tensors = [(entry.view, self._value(saved, entry), entry.scale) for entry in loaded]
-        scalars = [saved_scalars(saved, group) for group in self._groups]
+        values: State = {entry.key: self._value(saved, entry) for entry in loaded}
+        values |= {key: value for group in self._groups for key, value in saved_scalars(saved, group).items()}
         own_weights = [self._own_weights(saved, result) for result in self._programs.result_buckets]
         count = len(self._connection.sources)
         delayed = [saved.of_any_rank(f"delayed/{back}/scales", count) for back in range(state["delayed"])]
-        self._connection.reducer.restore(state["iterations"], delayed)  # waits until no gradients are in flight
         self._programs.discard_iteration()
-        for tensor, value, scale in tensors:
-            tensor.copy_(value if scale == 1 else value * scale)
-        for group, values in zip(self._groups, scalars, strict=True):
-            restore_scalars(group, values)
+        load_values(self._connection, values, state["iterations"], delayed)
         for result, weights in zip(self._programs.result_buckets, own_weights, strict=True):
             if weights is not None:
                 result.load(weights)

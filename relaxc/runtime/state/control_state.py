@@ -5,14 +5,11 @@ An iteration that has started, but not stepped, is not part of the state: it sta
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from relaxc.errors import ExchangeError
 from relaxc.kinds import Stage
 from relaxc.runtime.execution.lockstep_group import LockstepGroup
 from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms, Reached
-from relaxc.runtime.execution.snapshot import flatten, restore, take_snapshot
+from relaxc.runtime.execution.snapshot import flatten, take_snapshot
 from relaxc.runtime.state.entries import values_of_rank
 from relaxc.runtime.state.saved_state import SavedState, another_plan
 
@@ -42,23 +39,11 @@ def current_scalars(programs: OptimizerPrograms) -> list[dict[str, float]]:
     return all_scalars
 
 
-def scalars_of(group: LockstepGroup, values: Mapping[str, Any]) -> dict[str, float]:
-    """Return the host scalars and counters of a lockstep group among the `values` of a worker."""
-    start = control_prefix(group)
-    return {key.removeprefix(start): float(value) for key, value in values.items() if key.startswith(start)}
-
-
 def saved_scalars(saved: SavedState, group: LockstepGroup) -> dict[str, float]:
+    """Return the saved host scalars and counters of a lockstep group, by the stems of their keys."""
     start = control_prefix(group)
     of_group = {key: value for key, value in saved.state.items() if key.startswith(start)}
-    scalars = scalars_of(group, values_of_rank(of_group, saved.find_rank(f"{start}t")))
-    missing = [name for name in group.scalars if f"number/{name}" not in scalars]
-    if missing:
+    scalars = values_of_rank(of_group, saved.find_rank(f"{start}t"))
+    if missing := [name for name in group.scalars if f"{start}number/{name}" not in scalars]:
         raise another_plan(f"no host scalar {missing[0]}")
     return scalars
-
-
-def restore_scalars(group: LockstepGroup, scalars: Mapping[str, float]) -> None:
-    restore(group, scalars)
-    for block, exchange in group.async_exchanges.items():
-        exchange.next_round = group.control.counts.runs.get(block, 0)

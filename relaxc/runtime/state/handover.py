@@ -27,8 +27,8 @@ from relaxc.runtime.execution.plan_programs import PlanPrograms
 from relaxc.runtime.membership.membership import Membership
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.training_objects import TrainingObjects
-from relaxc.runtime.state.carried_state import CarriedState, restore_state, skip_iterations
-from relaxc.runtime.state.checkpoint import Checkpoint
+from relaxc.runtime.state.carried_state import CarriedState, skip_iterations
+from relaxc.runtime.state.checkpoint import Checkpoint, load_values
 from relaxc.runtime.state.donor import DonorChoice, MemberStatus, choose_donor, member_status
 from relaxc.runtime.state.entries import KINDS, Key
 from relaxc.runtime.state.handover_messages import StateSender, copy_state, receive_state
@@ -92,7 +92,8 @@ class Handover:
 
     def restore(self, connection: Connection) -> Connection:
         """Put the state of the run into the new engines of `connection`, and return the connection to train with."""
-        restore_state(connection, self._complete())
+        carried = self._complete()
+        load_values(connection, carried.values_for(connection), carried.backwards)
         if self._saved is not None:
             Checkpoint(self._scheduled, connection).load(self._saved.state)
         if not connection.programs:

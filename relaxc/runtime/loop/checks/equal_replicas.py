@@ -15,7 +15,7 @@ from relaxc.log import logger
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import checksums, combined
 from relaxc.runtime.comm.process_groups import CollectiveError
-from relaxc.runtime.loop.checks.loop_check import LoopCheck
+from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
 from relaxc.runtime.model.optimizer_groups import optimizer_settings
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.state.replica_values import majority, replicated_values
@@ -39,7 +39,7 @@ class PendingComparison:
     """The iterations until the comparison."""
 
 
-class EqualReplicas(LoopCheck):
+class EqualReplicas:
     """Sends a checksum to all other workers every `check_every` iterations, in the next iteration with an exchange.
 
     The checksums are compared when the result of that exchange is due, so the check adds no wait for a slow worker.
@@ -69,22 +69,18 @@ class EqualReplicas(LoopCheck):
         self.was_loaded = False
         self.is_outvoted = False
 
-    def pre_iteration(self) -> None:
-        """Compare after a load. The comparison waits until now, because a loop may load its objects in any order."""
+    def compare_after_load(self) -> None:
+        """Called at the first training forward, and not at the load, since a loop may load its objects in any order."""
         if self.was_loaded:
             self.was_loaded = False
             self.compare_now("after a checkpoint was loaded")
 
-    def post_update(self, optimizer: int) -> None:
-        programs = self._programs
+    def note_exchange(self, programs: OptimizerPrograms | None) -> None:
+        """Called in each step that is made or skipped, with the programs of its optimizer."""
         if self._exchanges_gradients:
             self._exchanged_in = self._reducer.iterations
-        elif (of_optimizer := programs.by_optimizer_number[optimizer]) is not None:
-            groups = of_optimizer.lockstep_groups
-            if any(group.starts_exchange for group in groups):
-                self._exchanged_in = groups[0].t + 1
-
-    skipped_step = post_update
+        elif programs is not None and any(group.starts_exchange for group in programs.lockstep_groups):
+            self._exchanged_in = programs.t + 1
 
     def end_iteration(self, complete: Callable[[], None], is_uneven: bool) -> None:
         """Send or compare the checksums if they are due. `complete` completes the weights.
@@ -144,7 +140,7 @@ class EqualReplicas(LoopCheck):
             return
         with self._failures.collective(iteration=lambda: self._reducer.iterations - 1, reraise=True):
             for message in pending.messages:
-                self._groups.collective(partial(_itself, message), sent=0)
+                self._groups.collective(partial(lambda work: work, message), sent=0)
             totals = pending.totals.flatten().tolist()
             if len(set(totals)) == 1:
                 return
@@ -189,7 +185,3 @@ class EqualReplicas(LoopCheck):
             "look for code that changes weights, gradients or the optimizer on some workers only; use the same "
             "kind of device and the same build of torch on all workers",
         )  # fmt: skip
-
-
-def _itself(message: dist.Work) -> dist.Work:
-    return message

@@ -19,7 +19,7 @@ from relaxc.kinds import OperationKind, Shape, Stage
 from relaxc.log import logger
 from relaxc.manifest import ProgramPlan
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
-from relaxc.runtime.loop.checks.loop_check import LoopCheck
+from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
 from relaxc.runtime.model.plain_tensors import is_plain
 from relaxc.runtime.model.sharded_parameter import local_part
 from relaxc.runtime.model.training_objects import TrainingObjects
@@ -86,6 +86,8 @@ class FiniteValues:
         self._weights = list(compress(weights, _are_finite(weights)))
         buffers = dict(self._buffers())
         self._exempt = buffers.keys() - compress(buffers, _are_finite(others=list(buffers.values())))
+        self._finite_at, self._dropped = -math.inf, 0
+        """The iteration in which `check_round` has last found finite weights, and the dropped rounds since then."""
 
     def weights_are_finite(self) -> bool:
         return all(_are_finite(self._weights))
@@ -94,6 +96,24 @@ class FiniteValues:
         states = [list(optimizer.state.values()) for optimizer in self._training.optimizers]
         buffers = [buffer for name, buffer in self._buffers() if name not in self._exempt]
         return all(_are_finite(self._weights, _summable([states, buffers])))
+
+    def check_round(self, programs: OptimizerPrograms, connection: Connection) -> None:
+        """Without a membership, end a worker whose weights make the states of all workers drop round after round."""
+        if 0 <= (t := programs.t) - self._finite_at < ITERATIONS_BETWEEN_CHECKS:
+            return
+        if not any(group.path.numbers_of(OperationKind.START) for group in programs.lockstep_groups):
+            return
+        if self.weights_are_finite():
+            self._finite_at, self._dropped = t, 0
+            return
+        self._dropped += 1
+        if self._dropped == DROPPED_ROUNDS:
+            connection.failures.report_not_finite(t)
+            raise ExchangeError(
+                "RX0701", f"the weights of rank {connection.groups.rank} were not finite in {DROPPED_ROUNDS} rounds in "
+                "a row, so the workers have dropped the results of these rounds",
+                f"resume from the last checkpoint; {REMEDY}; with a membership it would take over a healthy state",
+            )  # fmt: skip
 
     def _buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
         buffers = ((name, local_part(buffer)) for name, buffer in self._training.model.named_buffers())
@@ -121,40 +141,10 @@ def _summable(state: Any) -> list[torch.Tensor]:
     return list(filter(_is_summable, tensors))
 
 
-class DroppedRounds(LoopCheck):
-    """Without a membership, ends a worker whose weights make the states of all workers drop round after round."""
-
-    def __init__(self, values: FiniteValues, connection: Connection) -> None:
-        self._values, self._programs = values, connection.programs
-        self._failures, self._rank = connection.failures, connection.groups.rank
-        self._pause = self._dropped = 0
-
-    @staticmethod
-    def is_needed(scheduled: ScheduledPlan) -> bool:
-        """Whether the plan has states that can drop a round. With other plans the loss becomes NaN, as with DDP."""
-        programs = (b.program for b in scheduled.manifest.bodies if b.program and b.replication != "replicated")
-        return any(p.transfers and any(state.shape == Shape.TENSOR for state in p.states) for p in programs)
-
-    def post_update(self, optimizer: int) -> None:
-        programs = self._programs.by_optimizer_number[optimizer]
-        self._pause -= 1
-        if self._pause > 0 or programs is None:
-            return
-        if not any(group.path.numbers_of(OperationKind.START) for group in programs.lockstep_groups):
-            return
-        if self._values.weights_are_finite():
-            self._pause, self._dropped = ITERATIONS_BETWEEN_CHECKS, 0
-            return
-        self._dropped += 1
-        if self._dropped == DROPPED_ROUNDS:
-            self._failures.report_not_finite(programs.lockstep_groups[0].t)
-            raise ExchangeError(
-                "RX0701", f"the weights of rank {self._rank} were not finite in {DROPPED_ROUNDS} rounds in a row, so "
-                "the workers have dropped the results of these rounds",
-                f"resume from the last checkpoint; {REMEDY}; with a membership it would take over a healthy state",
-            )  # fmt: skip
-
-    skipped_step = post_update
+def can_drop_rounds(scheduled: ScheduledPlan) -> bool:
+    """Whether the plan has states that can drop a round. With other plans the loss becomes NaN, as with DDP."""
+    programs = (b.program for b in scheduled.manifest.bodies if b.program and b.replication != "replicated")
+    return any(p.transfers and any(state.shape == Shape.TENSOR for state in p.states) for p in programs)
 
 
 class GradientGuard:

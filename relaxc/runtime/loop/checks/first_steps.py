@@ -6,7 +6,7 @@ may wait for all workers in each iteration, and so lose the gain of local steps.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -19,7 +19,6 @@ from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import checksums
 from relaxc.runtime.comm.user_calls import count_user_calls
 from relaxc.runtime.execution.plan_programs import PlanPrograms
-from relaxc.runtime.loop.checks.loop_check import LoopCheck
 from relaxc.runtime.model.sharded_parameter import local_part
 
 WATCHED_ITERATIONS = 20
@@ -37,47 +36,49 @@ CALLS_IN_A_ROW = 5
 def first_checks(
     optimizers: Sequence[torch.optim.Optimizer], workers: dist.ProcessGroup | None, scheduled: ScheduledPlan,
     connection: Connection,
-) -> Iterator[LoopCheck]:  # fmt: skip
-    """Yield the checks for one set of connected workers. `workers` is the user's process group."""
-    programs, has_peers = connection.programs, connection.groups.workers > 1
-    if not programs or not has_peers:
-        return
-    if scheduled.manifest.exchanges_seldom:
-        yield BlockingCalls(workers, programs)
+) -> dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]:  # fmt: skip
+    """Return the checks by the number of their optimizer. `workers` is the user's process group.
+
+    `pre_update` and `post_update` of a check run around the optimizer's own update, between the plan's parts of a step.
+    """
+    programs, checks = connection.programs, dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]()
+    if not programs or connection.groups.workers == 1:
+        return checks
     for number, of_optimizer in enumerate(programs.by_optimizer_number):
         groups = of_optimizer.lockstep_groups if of_optimizer is not None else ()
         buckets = [bucket for group in groups for bucket in group.buckets]
         local = [b for b in buckets if not scheduled.manifest.bodies[b.body].has_replicated_gradient]
+        checks[number] = []
         if local:
             sources = {p.name: bucket.sources[p.number] for bucket in local for p in bucket.members}
-            yield GatheredWeights(number, optimizers[number], sources, workers, connection)
+            checks[number].append(GatheredWeights(optimizers[number], sources, workers, connection))
         if written := [source for b in buckets if b.program.writes_weights for source in b.sources.values()]:
-            yield MasterWeights(number, optimizers[number], written[-1])  # the last layer gets the densest gradients
+            checks[number].append(MasterWeights(optimizers[number], written[-1]))  # it gets the densest gradients
+    if scheduled.manifest.exchanges_seldom:
+        checks[len(optimizers) - 1].append(BlockingCalls(workers, programs))
+    return checks
 
 
-class GatheredWeights(LoopCheck):
+class GatheredWeights:
     """Finds an optimizer that communicates, and turns gradients that differ between workers into equal weights.
 
-    `sources` are the parameters of optimizer `number` whose gradients differ between workers, by name.
+    `sources` are the parameters of the optimizer whose gradients differ between workers, by name.
     """
 
     def __init__(
-        self, number: int, optimizer: torch.optim.Optimizer, sources: Mapping[str, native.GradientSource],
+        self, optimizer: torch.optim.Optimizer, sources: Mapping[str, native.GradientSource],
         workers: dist.ProcessGroup | None, connection: Connection,
     ) -> None:  # fmt: skip
-        self._number, self._name, self._sources = number, type(optimizer).__name__, sources
+        self._name, self._sources = type(optimizer).__name__, sources
         self._workers, self._groups, self._failures = workers, connection.groups, connection.failures
         self._reducer, self._calls, self._communicates = connection.reducer, 0, False
         self._before: list[torch.Tensor] = []
 
-    def pre_update(self, optimizer: int) -> None:
-        if optimizer == self._number:
-            self._calls = count_user_calls(self._workers)
-            self._before = [self._gradient_sums(), self._weight_sums()] if self._communicates else []
+    def pre_update(self) -> None:
+        self._calls = count_user_calls(self._workers)
+        self._before = [self._gradient_sums(), self._weight_sums()] if self._communicates else []
 
-    def post_update(self, optimizer: int) -> None:
-        if optimizer != self._number:
-            return
+    def post_update(self) -> None:
         self._communicates = count_user_calls(self._workers) > self._calls
         if self._communicates and self._before:  # all workers are here, since all have taken part in the calls
             with self._failures.collective(iteration=lambda: self._reducer.iterations - 1, reraise=True):
@@ -104,24 +105,21 @@ class GatheredWeights(LoopCheck):
         return checksums([source.local for source in self._sources.values()])
 
 
-class MasterWeights(LoopCheck):
+class MasterWeights:
     """Finds an optimizer whose state has a copy of the weights, from which each step would undo the plan's changes.
 
-    It watches `source`, a parameter of optimizer `number` whose weights the plan changes.
+    It watches `source`, a parameter of the optimizer whose weights the plan changes.
     """
 
-    def __init__(self, number: int, optimizer: torch.optim.Optimizer, source: native.GradientSource) -> None:
-        self._number, self._optimizer, self._source = number, optimizer, source
+    def __init__(self, optimizer: torch.optim.Optimizer, source: native.GradientSource) -> None:
+        self._optimizer, self._source = optimizer, source
         self._steps_with_copy = dict[str, int]()
         self._before = torch.empty(0, device="cpu")
 
-    def pre_update(self, optimizer: int) -> None:
-        if optimizer == self._number:
-            self._before = self._sample(self._source.local).clone()
+    def pre_update(self) -> None:
+        self._before = self._sample(self._source.local).clone()
 
-    def post_update(self, optimizer: int) -> None:
-        if optimizer != self._number:
-            return
+    def post_update(self) -> None:
         weights = self._sample(self._source.local)
         if torch.equal(weights, self._before):
             return
@@ -150,7 +148,7 @@ class MasterWeights(LoopCheck):
         return local_part(tensor).detach().reshape(-1)[:SAMPLE].to(like.device, like.dtype)
 
 
-class BlockingCalls(LoopCheck):
+class BlockingCalls:
     """Counts the collective calls of the loop in each iteration. `workers` is the user's process group."""
 
     def __init__(self, workers: dist.ProcessGroup | None, programs: PlanPrograms) -> None:
@@ -159,11 +157,11 @@ class BlockingCalls(LoopCheck):
         self._had_local_step = False
         """Whether the plan has started no exchange in some step. With `staggered`, each step may start one."""
 
-    def post_update(self, _optimizer: int) -> None:
+    def pre_update(self) -> None:
         if not any(group.starts_exchange for group in self._groups):
             self._had_local_step = True
 
-    def pre_iteration(self) -> None:
+    def post_update(self) -> None:
         before, self._calls = self._calls, count_user_calls(self._workers)
         self._in_a_row = self._in_a_row + 1 if 0 <= before < self._calls else 0
         if self._in_a_row >= CALLS_IN_A_ROW and self._had_local_step and dist.get_rank(self._workers) == 0:

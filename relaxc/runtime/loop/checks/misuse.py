@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -19,64 +19,54 @@ from relaxc.runtime.model.sharded_parameter import is_sharded
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.remedies import begin_again, name_the_scaler, or_plain_delay
 
+Closure = Callable[[], Any]
+Place = tuple[dict[str, Any], str, object, str]
+"""A dictionary of a module, the key and the value of a parameter or child in it, and its name in the model."""
 
-class ForwardChecks:
-    """The checks that run before each forward of the whole model."""
 
-    def __init__(
-        self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection, has_membership: bool
-    ) -> None:
-        # A member replaces gradients that overflow by zeros, so an unknown GradScaler would never lower its scale.
-        needs_scaler = has_membership or _keeps_scaled_state(scheduled, connection)
-        self._warn_of_autocast = training.scaler is None and needs_scaler
-        self._reducer, self._places = (
-            connection.reducer,
-            list(_places(training.model, scheduled.parameters.tensors)),
-        )
+def check_forward(model: nn.Module, places: Sequence[Place], lacks_scaler: bool) -> None:
+    """Check a forward of the whole model. With `lacks_scaler`, warn of fp16 autocast.
 
-    def pre_forward(self, module: nn.Module) -> None:
-        """Raises ModelError (RX0403) if DistributedDataParallel wraps the model or (RX0413) if a parameter was
-        replaced, ExchangeError (RX0631) if a CUDA graph is captured. Warns once of fp16 autocast without a
-        GradScaler."""
-        wrapper = DistributedDataParallel._active_ddp_module  # noqa: SLF001 - there is no public name
-        if wrapper is not None and not hasattr(type(wrapper), "relaxed"):  # relaxc's wrapper has no second reducer
-            refuse_under_ddp()
-        if torch.is_grad_enabled() and _captures_graph():
+    Raises ModelError (RX0403) if DistributedDataParallel wraps the model or (RX0413) if a parameter in `places` was
+    replaced, ExchangeError (RX0631) if a CUDA graph is captured.
+    """
+    wrapper = DistributedDataParallel._active_ddp_module  # noqa: SLF001 - there is no public name
+    if wrapper is not None and not hasattr(type(wrapper), "relaxed"):  # relaxc's wrapper has no second reducer
+        refuse_under_ddp()
+    if torch.is_grad_enabled():
+        if _captures_graph():
             raise ExchangeError(
                 "RX0631", "a step is captured in a CUDA graph, in whose replay no hook runs and nothing is exchanged",
                 "train without a graph",
             )  # fmt: skip
-        if torch.is_grad_enabled() and self._reducer.enabled:
-            self._refuse_replaced(module)
-        if self._warn_of_autocast and _uses_fp16_autocast(module):
-            self._warn_of_autocast = False
-            advise(
-                f"fp16 autocast with residuals, delays or a membership: {name_the_scaler(module)}, so that the plan "
-                "follows the loss scale and its overflows"
-            )
+        _refuse_replaced(model, places)
+    if lacks_scaler and _uses_fp16_autocast(model):
+        advise(
+            f"fp16 autocast with residuals, delays or a membership: {name_the_scaler(model)}, so that the plan "
+            "follows the loss scale and its overflows"
+        )
 
-    def _refuse_replaced(self, model: nn.Module) -> None:
-        """Raises ModelError if a parameter or module was replaced or sharded after attach.
 
-        Temporary replacements by torch.func.functional_call and FSDP are allowed, because their gradients still reach
-        the original parameters.
-        """
-        for members, name, original, path in self._places:
-            current = members.get(name)
-            if current is original or (current is not None and not isinstance(current, nn.Module | nn.Parameter)):
-                continue
-            if current is None and any(member is original for member in members.values()):
-                continue  # torch.nn.utils.prune keeps the parameter under another name
-            if _mesh_dimensions(current) > _mesh_dimensions(original):
-                raise ModelError(
-                    "RX0409", "the model was sharded after training began, so its gradients are not exchanged",
-                    "call fully_shard first, then create the optimizer, then begin to train",
-                )  # fmt: skip
-            if _mesh_dimensions(original) == 0:
-                raise ModelError(
-                    "RX0413", f"{path} was replaced after training began, so its gradients are not exchanged",
-                    begin_again(model),
-                )  # fmt: skip
+def _refuse_replaced(model: nn.Module, places: Sequence[Place]) -> None:
+    """Raises ModelError if a parameter or module was replaced or sharded after attach.
+
+    Temporary replacements by torch.func.functional_call and FSDP are allowed, because their gradients still reach
+    the original parameters.
+    """
+    for members, name, original, path in places:
+        current = members.get(name)
+        if current is original or (current is not None and not isinstance(current, nn.Module | nn.Parameter)):
+            continue
+        if current is None and any(member is original for member in members.values()):
+            continue  # torch.nn.utils.prune keeps the parameter under another name
+        if _mesh_dimensions(current) > _mesh_dimensions(original):
+            raise ModelError(
+                "RX0409", "the model was sharded after training began, so its gradients are not exchanged",
+                "call fully_shard first, then create the optimizer, then begin to train",
+            )  # fmt: skip
+        if _mesh_dimensions(original) == 0:
+            message = f"{path} was replaced after training began, so its gradients are not exchanged"
+            raise ModelError("RX0413", message, begin_again(model))
 
 
 def _mesh_dimensions(value: Any) -> int:
@@ -84,11 +74,7 @@ def _mesh_dimensions(value: Any) -> int:
     return int(value.device_mesh.ndim) if is_sharded(value) else 0
 
 
-Place = tuple[dict[str, Any], str, object, str]
-"""A dictionary of a module, the key and the value of a parameter or child in it, and its name in the model."""
-
-
-def _places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place]:
+def parameter_places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place]:
     """Where the model refers to its trained parameters and to the modules that have some."""
     ids = {id(p) for p in trained}
     for prefix, module in model.named_modules():
@@ -101,10 +87,13 @@ def _places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place
                 yield module._modules, name, child, f"module {path}{name}"  # noqa: SLF001
 
 
-def _keeps_scaled_state(scheduled: ScheduledPlan, connection: Connection) -> bool:
-    """Whether states made of scaled gradients are used in later iterations."""
+def needs_scaler(scheduled: ScheduledPlan, connection: Connection, has_membership: bool) -> bool:
+    """Whether the plan must know a GradScaler, since it uses states made of scaled gradients in later iterations.
+
+    A member replaces gradients that overflow by zeros, so an unknown GradScaler would never lower its scale.
+    """
     gradients = [body.gradient for body in scheduled.manifest.bodies if body.gradient is not None]
-    return connection.programs.has_backward_stage or any(gradient.is_remembered for gradient in gradients)
+    return has_membership or connection.programs.has_backward_stage or any(g.is_remembered for g in gradients)
 
 
 def _captures_graph() -> bool:
@@ -123,7 +112,7 @@ class StepChecks:
     def __init__(
         self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection, number: int
     ) -> None:
-        optimizer = training.optimizers[number]
+        optimizer = self._optimizer = training.optimizers[number]
         self._reducer, self._model = connection.reducer, training.model
         self._sources = {id(source.parameter): source for source in connection.sources}
         self._known = {
@@ -138,11 +127,12 @@ class StepChecks:
         self._alone = connection.groups.workers == 1
         self._has_program = connection.programs.by_optimizer_number[number] is not None
         self._group_sizes = _group_sizes(optimizer)
-        self._iterations = self._reducer.iterations
+        self._passes = self._reducer.iterations
         """The number of backward passes with an exchange at the end of the last step."""
 
-    def pre_step(self, optimizer: torch.optim.Optimizer, has_closure: bool) -> None:
+    def pre_step(self, has_closure: bool) -> None:
         """Raises ModelError (RX0409, RX0413, RX0418, RX0475) or ExchangeError (RX0613, RX0614)."""
+        optimizer = self._optimizer
         refuse_step_in_backward(optimizer)
         self._refuse_converted()
         if self._group_sizes != _group_sizes(optimizer):
@@ -155,8 +145,24 @@ class StepChecks:
                 or_plain_delay(name_the_scaler(self._model), self._bodies),
             )  # fmt: skip
 
+    def run_once(self, closure: Closure) -> Closure:
+        """Run the closure now, since a program runs between backward() and the update. Return a closure that only
+        returns the loss, and raises ExchangeError (RX0614) at its second call."""
+        with torch.enable_grad():
+            losses = [closure()]
+
+        def return_loss() -> Any:
+            if not losses:
+                raise ExchangeError(
+                    "RX0614", "the optimizer evaluates its closure more than once in a step, as LBFGS does",
+                    or_plain_delay("use an optimizer that needs one gradient a step", self._bodies),
+                )  # fmt: skip
+            return losses.pop()
+
+        return return_loss
+
     def post_step(self) -> None:
-        self._iterations = self._reducer.iterations
+        self._passes = self._reducer.iterations
         self._foreign = [p for p in self._foreign if not is_attached(p)]
         if any(p.grad is not None for p in self._foreign):
             self._foreign = []
@@ -167,7 +173,7 @@ class StepChecks:
 
     def state_loaded(self) -> None:
         """The number of backward passes may have gone back."""
-        self._iterations = min(self._iterations, self._reducer.iterations)
+        self._passes = min(self._passes, self._reducer.iterations)
 
     def _refuse_converted(self) -> None:
         name = self._reducer.first_lost_hook()
@@ -198,7 +204,7 @@ class StepChecks:
 
         All-zero gradients are allowed, because zero_grad(set_to_none=False) leaves such gradients.
         """
-        if self._alone or self._reducer.iterations != self._iterations:
+        if self._alone or self._reducer.iterations != self._passes:
             return
         sources = (self._sources[id(p)] for p in parameters_of(optimizer) if id(p) in self._sources)
         if any(bool(gradient.any()) for source in sources if (gradient := source.grad) is not None):

@@ -82,18 +82,17 @@ class Pace:
 class PacedIteration:
     """Records the calls that the body of a paced loop has made in one iteration."""
 
+    t: int
     periods: set[int]
     """The periods of `AttachedPlan.every` in the loop's first iteration. No worker skips the end of such a period."""
     is_first: bool
     is_common: bool = False
     """Whether `every` has returned True, so that all workers run the rest of this iteration."""
-    steps: int = 0
 
-    def note_period(self, period: int, is_left_out: bool) -> None:
+    def note_period(self, period: int, is_after_step: bool) -> None:
         """Record a call of `every`. Raises ExchangeError (RX0751) if a worker could skip the end of the period."""
         if self.is_first:
             self.periods.add(period)
-        is_after_step = self.steps > 0 or is_left_out
         is_known_to_all = self.is_common or period in self.periods
         if not (is_after_step and is_known_to_all):
             raise ExchangeError(

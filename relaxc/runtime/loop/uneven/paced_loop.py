@@ -47,7 +47,7 @@ class PacedLoop:
                 attachment.iteration.start()  # a change of the members may also change the iteration
                 self._follow_view()
                 if progress.iterations < end:
-                    yield from self._iteration(progress.iterations, PacedIteration(self._periods, is_first))
+                    yield from self._iteration(PacedIteration(progress.iterations, self._periods, is_first))
                     is_first = False
         finally:
             attachment.iteration.paced = None
@@ -61,15 +61,15 @@ class PacedLoop:
             self._times, self._waited = StepTimes(self._connection.groups), _waited(self._connection)
             self._pace.restart()
 
-    def _iteration(self, t: int, paced: PacedIteration) -> Iterator[int]:
+    def _iteration(self, paced: PacedIteration) -> Iterator[int]:
         connection, pace = self._connection, self._pace
-        computes = paced.is_first or self._ends_period(t) or self._should_compute()
+        computes = paced.is_first or self._ends_period(paced.t) or self._should_compute()
         ends_round = not connection.failures.view_ended and _ends_round(connection)
         self._attachment.iteration.paced = paced
         started, waited_before = self._now(), _waited(connection)
         if computes:
             checks = BodyChecks(self._attachment, self._schedulers)
-            yield t
+            yield paced.t
             self._attachment.iteration.finish_skipped_step()
             if not connection.failures.view_ended:
                 checks.check(paced)
@@ -109,8 +109,8 @@ class PacedLoop:
         gradients = [parameter.grad for parameter in parameters]
         for parameter in parameters:
             parameter.grad = None
-        for number, optimizer in enumerate(attachment.checked.training.optimizers):
-            attachment.iteration.pre_step(number, optimizer, None)
+        for number in range(len(attachment.checked.training.optimizers)):
+            attachment.iteration.pre_step(number, None)
             attachment.iteration.post_step(number)
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient

@@ -41,7 +41,7 @@ class BodyChecks:
     def __init__(self, attachment: Attachment, schedulers: Sequence[Any]) -> None:
         self._attachment, self._schedulers = attachment, schedulers
         self._optimizers = attachment.checked.training.optimizers
-        self._calls = count_user_calls(attachment.options.group)
+        self._steps, self._calls = attachment.iteration.steps, count_user_calls(attachment.options.group)
         self._positions = [getattr(scheduler, "last_epoch", None) for scheduler in schedulers]
         self._settings = optimizer_settings(self._optimizers) if self._needs_fixed_settings() else None
 
@@ -58,9 +58,9 @@ class BodyChecks:
 
     def check(self, iteration: PacedIteration) -> None:
         """Raises ExchangeError (RX0751) if a worker that skips the body would differ, or would block the others."""
-        if iteration.steps != 1:
+        if (steps := self._attachment.iteration.steps - self._steps) != 1:
             raise ExchangeError(
-                "RX0751", f"the body of a paced loop has made {iteration.steps} steps",
+                "RX0751", f"the body of a paced loop has made {steps} steps",
                 "call optimizer.step() once in each pass, and accumulate micro-batches in an inner loop",
             )  # fmt: skip
         if iteration.is_common:

@@ -33,7 +33,7 @@ def _check_call(samples: float, attachment: Attachment) -> None:
             "RX0752", "share() weighs a mean of gradients, and with this plan each worker steps with its own gradients",
             "give all workers the same batch size, and let slow workers skip iterations with relaxed.paced()",
         )  # fmt: skip
-    if attachment.iteration.join.active:
+    if attachment.iteration.join:
         raise ExchangeError(
             "RX0752", "share() within join(): workers that have run out of batches can't take part",
             "leave out join(), and let such a worker train on any batch with share(0)",
