@@ -14,6 +14,7 @@ import torch
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.kinds import Stage
+from relaxc.log import logger
 from relaxc.runtime.asynchronous.async_exchanges import AsyncExchanges
 from relaxc.runtime.exchange.kernel_calls import BoundBucket
 from relaxc.runtime.exchange.transfers import TransferCache
@@ -175,6 +176,17 @@ class PlanPrograms:
     def hide_result(self) -> None:
         for programs in self.per_optimizer:
             programs.result.hide()
+
+    def warn_if_result_is_old(self) -> bool:
+        """Return whether there was a warning."""
+        steps = max((p.result.missing_steps for p in self.per_optimizer if p.result.is_due), default=0)
+        if steps:
+            logger.warning(
+                "the model holds the weights of the spec's last exchange, which lack the last %d of %d steps. Save and "
+                "end after an exchange, shorten the spec's period, or save the newest average within consensus()",
+                steps, max(group.t for group in self.lockstep_groups),
+            )  # fmt: skip
+        return steps > 0
 
     @contextmanager
     def own_weights(self, keep_replicated: bool = False) -> Iterator[None]:

@@ -17,7 +17,6 @@ from torch._compile import _disable_dynamo
 
 from relaxc.errors import ExchangeError
 from relaxc.kinds import Stage
-from relaxc.log import logger
 from relaxc.runtime.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.runtime.detection.liveness import own_socket
 from relaxc.runtime.loop.checks.equal_replicas import EqualReplicas
@@ -492,14 +491,8 @@ class Iteration:
 
     def warn_of_old_result(self) -> None:
         """Warn once if the model holds a result that lacks a noticeable part of the run."""
-        results = [programs.result for programs in self._programs.per_optimizer if programs.result.is_due]
-        if self.warns_of_old_result and (steps := max((result.missing_steps for result in results), default=0)):
+        if self.warns_of_old_result and self._programs.warn_if_result_is_old():
             self.warns_of_old_result = False
-            logger.warning(
-                "the model holds the weights of the spec's last exchange, which lack the last %d of %d steps. Save and "
-                "end after an exchange, shorten the spec's period, or save the newest average within consensus()",
-                steps, max(group.t for group in self._programs.lockstep_groups),
-            )  # fmt: skip
 
     @contextmanager
     def own_weights(self, keep_replicated: bool = False) -> Iterator[None]:

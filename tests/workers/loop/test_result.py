@@ -387,10 +387,10 @@ def test_an_evaluation_through_the_wrapper_has_the_same_loss_on_all_workers(pool
     pool.run(evaluated_with_buffers, 2)
 
 
-def two_phases(rank: int, workers: int) -> None:
+def two_phases(rank: int, workers: int, order: int) -> None:
     model = loops.mlp()
     optimizers = [loops.sgd(model[0]), loops.sgd(model[2:])]
-    relaxed = loops.plan(SPECS["updates"]).attach(model, optimizers)
+    relaxed = loops.plan(SPECS["updates"]).attach(model, optimizers[::order])
     for t in range(3):
         for part, optimizer in zip((model[0], model[2:]), optimizers, strict=True):
             model.zero_grad()
@@ -400,8 +400,9 @@ def two_phases(rank: int, workers: int) -> None:
     relaxed.detach()
 
 
-def test_optimizers_that_step_after_different_passes_leave_one_model(pool: Pool) -> None:
-    pool.run(two_phases, 2)
+@pytest.mark.parametrize("order", [1, -1])
+def test_optimizers_that_step_after_different_passes_leave_one_model(pool: Pool, order: int) -> None:
+    pool.run(two_phases, 2, order)
 
 
 def train_on_changed_weights(rank: int, _workers: int, family: str, how: str) -> None:
