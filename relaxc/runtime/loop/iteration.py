@@ -84,8 +84,8 @@ class Iteration:
     4. `post_step`: after optimizer.step().
     5. `complete_deferred`: when something other than a forward reads the weights, such as state_dict().
 
-    Each method calls the misuse checks first, then `join`, then the programs. The arguments `*_` are those that torch
-    passes to the hooks of a module.
+    Each method calls the misuse checks first, then `join`, then the programs. torch passes further arguments to the
+    hooks of a module, which `*_` ignores.
 
     `_step_ended` runs after each step, even a skipped one, and `begin` runs at the next training forward. Between these
     two calls the model holds the spec's result. Code of relaxc that needs the own weights runs within `own_weights`.
