@@ -16,8 +16,10 @@ from pool import Pool
 MALLOC_SETTINGS = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=268435456:glibc.malloc.hugetlb=1"
 """Subprocesses keep freed memory and use huge pages, which saves page faults."""
 
-settings.register_profile("any speed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("any speed")
+settings.register_profile("new", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# A commit must give the same verdict in each run, so the examples are fixed unless `--hypothesis-profile new` is given.
+settings.register_profile("fixed", settings.get_profile("new"), derandomize=True)
+settings.load_profile("fixed")
 
 collect_ignore = [] if "TEST_GPU" in os.environ else ["gpu"]  # tests/gpu/run.py sets the variable
 

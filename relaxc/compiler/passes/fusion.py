@@ -260,7 +260,9 @@ class _Fuser:
             self.await_operands(value)
             self.norm_group(value, target).stores.append((target, value))
         else:
-            self.group_for(value, target).stores.append((target, value))
+            group = self.group_for(value, target)
+            # Nothing can fail between two stores of one kernel, so only the later store counts.
+            group.stores = [*(store for store in group.stores if store[0] != target), (target, value)]
 
     def start(self, event: StartExchange) -> None:
         """Encode or store the value that is sent, and start the exchange after this kernel."""

@@ -227,6 +227,11 @@ def test_further_algorithms(name: str, workers: int, dtype: str) -> None:
     check_agreement(program(algorithm(*ALGORITHMS[name])), workers, 3, dtype)
 
 
+def test_a_kernel_stores_only_the_last_of_the_weights_around_a_delayed_block() -> None:
+    twice = "weight *= 0.5 step weight += 1 after 1 { weight *= 3 }"
+    check_agreement(program(algorithm(twice, "")), 2, 3)
+
+
 def test_a_path_lists_its_captured_host_scalars() -> None:
     path = body(algorithm(*ALGORITHMS["a captured number"])).paths[0]
     assert path.captures == ((1, "late.rate", "rate"),)
