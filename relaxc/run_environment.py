@@ -6,7 +6,8 @@ import os
 from pathlib import Path
 
 SPEC = "RELAXC_SPEC"
-"""The spec of each `relaxc.DistributedDataParallel` that is given none. `relaxc run` sets it to a plan's folder."""
+"""The spec of each `relaxc.DistributedDataParallel` that is given none. `relaxc run` sets it to a plan's folder, or
+removes it so that the run chooses its plan."""
 
 SOURCE = "RELAXC_RUN_SOURCE"
 """The text of the plan's spec. A worker compiles this text if its machine lacks the plan's folder."""
@@ -25,6 +26,9 @@ def lacks_plan() -> bool:
 
 
 def note_attached(plan: Path | None) -> None:
-    """If `plan` is the plan of `relaxc run`, delete the marker, and its variable in this process."""
-    if MARKER in os.environ and (str(plan) == os.environ.get(SPEC) or lacks_plan()):
+    """If `plan` is the plan of `relaxc run`, delete the marker, and its variable in this process.
+
+    None stands for a plan that the run chooses.
+    """
+    if MARKER in os.environ and (str(plan or "") == os.environ.get(SPEC, "") or lacks_plan()):
         Path(os.environ.pop(MARKER)).unlink(missing_ok=True)

@@ -33,7 +33,7 @@ class Command(NamedTuple):
 
 
 def _run(parser: ArgumentParser) -> None:
-    add_spec(parser, "--spec", required=True)
+    add_spec(parser, "--spec", f"{SPEC_HELP} (default: the run chooses its plan)")
     arguments.add_settings(parser)
     parser.add_argument("--transport", choices=("auto", "nccl", "gloo"), default="auto", help="how GPUs exchange")
     parser.add_argument("--offload", action="store_true", help="keep the plan's memory and kernels on the host")
@@ -180,9 +180,11 @@ def _simulate(parser: ArgumentParser) -> None:
 GROUPS = {
     "run": {
         "run": Command(
-            "run:run", _run, "Run an unchanged DistributedDataParallel script with a spec.",
-            "It compiles the spec and starts COMMAND, in whose Python processes relaxc.DistributedDataParallel takes "
-            "the place of torch's class. The exit status comes from the command. Example: relaxc run --spec quickstart "
+            "run:run", _run, "Run an unchanged DistributedDataParallel script with the best plan, or with a spec.",
+            "It starts COMMAND, in whose Python processes relaxc.DistributedDataParallel takes "
+            "the place of torch's class. Without --spec, the workers start as DDP does, measure their steps and their "
+            "link, and switch to the plan that reaches a loss soonest. The exit status comes from the command. "
+            "Example: relaxc run "
             "-- torchrun --nproc-per-node 4 train.py",
         ),
         "compile": Command(

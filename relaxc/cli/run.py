@@ -9,17 +9,22 @@ import struct
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
+
 from relaxc import plan_builder
 from relaxc.build import cache
 from relaxc.build.plan_directory import is_plan, read_plan
 from relaxc.build.progress import on_stderr
+from relaxc.build.targets import Targets
 from relaxc.cli import spec_commands
-from relaxc.errors import UsageError
+from relaxc.errors import RelaxError, UsageError
+from relaxc.planner import inquiry
 from relaxc.resources import PACKAGE, PLAN_SPEC
 from relaxc.run_environment import ATTACH, MARKER, SOURCE, SPEC
 
@@ -46,22 +51,28 @@ for n in {list(map(int, SIGNALS))}: signal.signal(n, lambda n, _: os.write(1, st
 os.read(0, 1)"""
 
 
-def run(spec: str, settings: dict[str, str], command: list[str], **attach_arguments: object) -> int:
+def run(spec: str | None, settings: dict[str, str], command: list[str], **attach_arguments: object) -> int:
     """Compile the spec, run the command, and return its exit status. The other options are for attach.
+
+    Without a spec, the workers choose the plan.
 
     Raises:
         UsageError: The command can't be started.
         SpecError: The spec has a mistake.
         BuildError: (RX05) The plan can't be built or read.
     """
-    plan = _plan_folder(spec, settings)
+    environment = {name: value for name, value in os.environ.items() if name not in (SPEC, SOURCE)}
+    if spec is not None:
+        plan = _plan_folder(spec, settings)
+        environment |= {SPEC: str(plan), SOURCE: (plan / PLAN_SPEC).read_text()}
+    elif settings:
+        raise UsageError("--set changes a param of a spec, so it needs --spec")
     with tempfile.TemporaryDirectory(prefix="relaxc-run-") as folder:
         marker = Path(folder, "nothing-attached")
         marker.touch()
         search_path = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
-        own = {SPEC: str(plan), MARKER: str(marker), ATTACH: json.dumps(attach_arguments)}
-        own[SOURCE] = (plan / PLAN_SPEC).read_text()
-        status = _run(command, {**os.environ, "PYTHONPATH": search_path, **own})
+        own = {"PYTHONPATH": search_path, MARKER: str(marker), ATTACH: json.dumps(attach_arguments)}
+        status = _run(command, environment | own)
         if status == 0 and marker.exists() and not _only_hands_over(command):
             sys.stderr.write(NOTHING_ATTACHED)
     return status
@@ -82,6 +93,30 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
         report=on_stderr,
     )
     return (entry / "plan").resolve()
+
+
+def answer_inquiry(parent: int) -> None:
+    """Answer the question of a worker on standard input, and compile the rung that its run is going to switch to.
+
+    This is the program of an `Inquiry`. It ends with its compilers when the process `parent` has ended.
+    """
+
+    def end_with_parent() -> None:
+        while os.getppid() == parent:
+            time.sleep(0.5)
+        os.killpg(0, signal.SIGKILL)
+
+    threading.Thread(target=end_with_parent, daemon=True).start()
+    question = msgspec.json.decode(sys.stdin.buffer.read(), type=inquiry.Question)
+    answer = inquiry.answer(question)
+    if question.rung not in (None, answer.rung):
+        source, targets = spec_commands.read_spec(answer.spec), Targets(architectures=question.architectures)
+        try:
+            built = plan_builder.compile_plan(source, {}, Path(source.name).name, targets=targets)
+            answer = msgspec.structs.replace(answer, folder=str(built.folder))
+        except RelaxError as error:
+            answer = msgspec.structs.replace(answer, error=f"its kernels can't be built: {error.message}")
+    print(msgspec.json.encode(answer).decode())
 
 
 def _only_hands_over(command: list[str]) -> bool:

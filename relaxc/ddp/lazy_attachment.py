@@ -16,6 +16,7 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from relaxc.ddp import plain_exchanges
+from relaxc.ddp.choice import Chooser
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
@@ -49,12 +50,14 @@ class _PassReached(BaseException):
 class LazyAttachment:
     """Attaches `plan` as late as possible, and again when the script changes its optimizers or its scaler.
 
+    Without a plan, the run chooses its plan while it trains (choice.py).
+
     `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, the search for
     it is skipped. With `advises`, the first attach warns if the workers will evaluate different weights.
     """
 
-    def __init__(self, module: nn.Module, plan: Plan, arguments: Mapping[str, Any], advises: bool) -> None:
-        self._module, self._plan, self._arguments, self._advises = module, plan, dict(arguments), advises
+    def __init__(self, module: nn.Module, plan: Plan | None, arguments: Mapping[str, Any], advises: bool) -> None:
+        self._module, self._chooser, self._arguments, self._advises = module, Chooser(plan), dict(arguments), advises
         self._trainable_at_wrap = {id(p) for p in module.parameters() if p.requires_grad}
         self._relaxed: AttachedPlan | None = None
         self._plain_average: plain_exchanges.PlainAverage | None = None
@@ -65,7 +68,7 @@ class LazyAttachment:
         self._uncounted_broadcasts = 0
         """The bytes of the broadcasts before attach, which the plan counts when it is attached."""
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        self._trace = plan.manifest.trace
+        self._trace = self.plan.manifest.trace
         """The trace of the first batch, which also serves each later attach."""
         self._stops_at_pass = False
         """Set only in the process of a trace, which runs the closure of a step to get its batch."""
@@ -75,7 +78,12 @@ class LazyAttachment:
         """Stop exchanging, as DDP does when its wrapper is dropped. A detach would wait for the other workers."""
         if not is_finalizing():  # At exit, Python may have cleared the globals of this module.
             self._watcher.remove()
+            self._chooser.stop()
             self.set_sync(False)
+
+    @property
+    def plan(self) -> Plan:
+        return self._chooser.plan
 
     @property
     def relaxed(self) -> AttachedPlan | None:
@@ -116,6 +124,7 @@ class LazyAttachment:
         if self._stops_at_pass:
             raise _PassReached(Sample(args, kwargs))
         self._update(lambda: Sample(args, kwargs))
+        self._chooser.before_step()
 
     def _update(self, get_sample: Callable[[], Sample] | None = None) -> None:
         """Attach if the model has an optimizer that the plan doesn't know. The first attach traces the sample."""
@@ -146,6 +155,7 @@ class LazyAttachment:
         return self._relaxed
 
     def detach(self) -> None:
+        self._chooser.stop()
         if (relaxed := self.relaxed) is not None:
             del _trained_ids_by_plan[relaxed]
             self._module.__dict__.pop(WRAPPER_KEY, None)
@@ -170,7 +180,7 @@ class LazyAttachment:
         iteration = None if relaxed is None else relaxed._attachment.iteration  # noqa: SLF001
         if iteration is not None:
             evaluates = not (self._module.training or iteration.is_training_pass or iteration.paused)
-        is_needed = self._plan.manifest.shows_one_model if evaluates else self._plan.manifest.keeps_replicas_equal
+        is_needed = self.plan.manifest.shows_one_model if evaluates else self.plan.manifest.keeps_replicas_equal
         if not is_needed or self._has_membership or (iteration is not None and iteration.join):
             return
         if not dist.is_initialized():  # A script may evaluate its model after destroy_process_group().
@@ -196,6 +206,8 @@ class LazyAttachment:
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is not None and not self._is_current() and self._updates_model(optimizer):
             self._update(lambda: self._batch_of(closure))
+        if closure is not None and optimizer in self._optimizers and self.relaxed is not None:
+            self._chooser.before_step(has_closure=True)
 
     def _batch_of(self, closure: Callable[[], Any]) -> Sample:
         """Run the closure until it calls the wrapper. Only the process of a trace may do this."""
@@ -245,7 +257,9 @@ class LazyAttachment:
         trained = [p for p in self.trainable() if p.requires_grad or id(p) in optimized]
         previous, state = self.relaxed, None
         kept = [] if self._has_membership else [part for b in self._module.buffers() for part in plain_parts(b)]
-        if previous is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
+        if previous is not None and not self._chooser.suits(previous._attachment, optimizers):  # noqa: SLF001
+            self._chooser.take_rung(0)
+        elif previous is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
             previous.complete()
             iteration = previous._attachment.iteration  # noqa: SLF001
             iteration.warns_of_old_result = False  # the run goes on
@@ -253,7 +267,7 @@ class LazyAttachment:
             iteration.leave_result()  # as detach() does, so that the state belongs to the weights in the model
             # The checksums would report the state of the new optimizer as a wrong checkpoint.
             state = {key: value for key, value in previous.state_dict().items() if not key.startswith(CHECKSUM)}
-            kept += [] if self._plan.manifest.keeps_replicas_equal else map(local_part, trained)
+            kept += [] if self.plan.manifest.keeps_replicas_equal else map(local_part, trained)
         elif previous is not None and self.group.rank() == 0:
             advise("other parameters train now, so the plan starts anew from rank 0's weights")
         values = [tensor.detach().to("cpu", copy=True) for tensor in kept]  # attach overwrites them with rank 0's
@@ -263,8 +277,8 @@ class LazyAttachment:
         arguments = {"sample": self._trace or NO_BATCH, **self._arguments, "optimizer": optimizers, "scaler": scaler}
         # An evaluation before the first step may attach. Training can't write to tensors of inference mode.
         with _unfrozen(trained), torch.inference_mode(False):
-            self._relaxed = self._plan.attach(self._module, **arguments)
-        note_attached(self._plan.folder)
+            self._relaxed = self._chooser.attach(self._module, arguments)
+        note_attached(self.plan.folder if self._chooser.rung is None else None)
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
         self.set_sync(False)  # until a forward pass through the wrapper
         self._module.__dict__[WRAPPER_KEY] = KeepAlive(self._relaxed)  # for a later wrapper to detach
@@ -284,6 +298,11 @@ class LazyAttachment:
                 "RX0458", "the plan can't be attached, because no optimizer has the model's parameters",
                 "create the optimizer first",
             )  # fmt: skip
+        if self._chooser.rung is not None and self._has_membership:
+            raise ModelError(
+                "RX0457", "a run with a membership can't choose its plan, and the wrapper has no spec",
+                'give one, such as spec="late_updates"; `relaxc tune` names the best spec for a network',
+            )  # fmt: skip
         if self.relaxed is not None and self._has_membership:
             raise ModelError(
                 "RX0458", "the optimizer or the scaler has changed, and with a membership a plan is attached only once",
@@ -298,7 +317,7 @@ class LazyAttachment:
 
     def _advise(self) -> None:
         is_first_of_several = self.group.rank() == 0 and self.group.size() > 1
-        if self._advises and is_first_of_several and not self._plan.manifest.shows_one_model:
+        if self._advises and is_first_of_several and not self.plan.manifest.shows_one_model:
             advise(
                 "with this spec the workers have different weights, so each evaluates and saves its own, and they may "
                 "decide differently, as in early stopping. Use a spec with a result, such as late_updates or diloco, "

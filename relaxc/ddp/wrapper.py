@@ -49,7 +49,8 @@ class DistributedDataParallel(TorchDDP):
         module: The model.
         *args: The positional arguments of DDP.
         spec: A plan, or an argument for `relaxc.compile`, such as the name of a spec. Default: the spec of `relaxc
-            run`.
+            run`. Without any spec, the run starts as DDP does, measures its steps and its link, and switches to the
+            plan that reaches a loss soonest.
         settings: Values for the params of the spec.
         advise: Warn once if the workers have different weights and the spec has no result.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP's arguments about buckets and unused parameters
@@ -58,7 +59,7 @@ class DistributedDataParallel(TorchDDP):
             and a result, it applies only to the first evaluation after training.
 
     Raises:
-        ModelError: (RX0457) There is no spec, or relaxc doesn't support one of the arguments.
+        ModelError: (RX0457) relaxc doesn't support one of the arguments.
 
     Example:
         >>> model = relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="quickstart")
@@ -87,8 +88,7 @@ class DistributedDataParallel(TorchDDP):
         Joinable.__init__(self)
         arguments = sort_arguments(_TORCH_INIT, module, args, json.loads(os.environ.get(ATTACH, "{}")) | kwargs)
         self.module = module
-        self.plan = _plan_of(spec, settings)
-        """The compiled spec."""
+        self._given_plan = _plan_of(spec, settings)
         self.device = next(module.parameters(), torch.empty(0)).device
         self.device_type = self.device.type
         self.device_ids = self.output_device = None
@@ -99,10 +99,23 @@ class DistributedDataParallel(TorchDDP):
         self.parameters_to_ignore = ignored_names(module)
         self.gradient_as_bucket_view = arguments.attach_arguments.get("gradient_as_bucket_view", False)
         self._join: ExitStack | None = None
-        self._attachment = _new_attachment(module, self.plan, arguments.attach_arguments, advise)
+        self._attachment = _new_attachment(module, self._given_plan, arguments.attach_arguments, advise)
         self._attachment.take_model(arguments.init_sync, arguments.init_sync_buffers)
 
     # --- the plan
+
+    @property
+    def plan(self) -> relaxc.Plan:
+        """The compiled spec.
+
+        Returns:
+            The given plan, or the plan that the run has chosen so far.
+
+        Example:
+            >>> relaxc.DistributedDataParallel(model).plan.manifest.spec
+            'allreduce'
+        """
+        return self._attachment.plan
 
     @property
     def relaxed(self) -> relaxc.AttachedPlan:
@@ -302,7 +315,7 @@ class DistributedDataParallel(TorchDDP):
     def __setstate__(self, state: dict[str, Any]) -> None:
         nn.Module.__setstate__(self, state)  # type: ignore[no-untyped-call]
         self.require_forward_param_sync = False
-        self._attachment = _new_attachment(self.module, self.plan, {}, advise=False)
+        self._attachment = _new_attachment(self.module, self._given_plan, {}, advise=False)
 
 
 class _EndOfJoin(JoinHook):
@@ -322,20 +335,20 @@ def _refuse_join_options(divide_by_initial_world_size: bool, throw_on_early_term
         )  # fmt: skip
 
 
-def _new_attachment(module: nn.Module, plan: relaxc.Plan, arguments: Mapping[str, Any], advise: bool) -> LazyAttachment:
+def _new_attachment(module: nn.Module, plan: relaxc.Plan | None, arguments: Mapping[str, Any], advise: bool) -> LazyAttachment:
     # Under `relaxc run` each process with torch imports this module. Only processes that wrap a model need the runtime.
     from relaxc.ddp.lazy_attachment import LazyAttachment
 
     return LazyAttachment(module, plan, arguments, advise)
 
 
-def _plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] | None) -> relaxc.Plan:
+def _plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] | None) -> relaxc.Plan | None:
     if spec is None and SPEC in os.environ:
         spec = os.environ[SOURCE if lacks_plan() else SPEC]
     if spec is None:
-        raise ModelError(
-            "RX0457", "the wrapper has no spec", 'pass one, such as spec="quickstart", or use `relaxc run`'
-        )
+        if settings:
+            raise ModelError("RX0457", "the wrapper has settings, but no spec", "pass the spec that has these params")
+        return None
     if isinstance(spec, relaxc.Plan):
         if settings:
             raise ModelError("RX0457", "settings can't change a compiled plan", "pass them to relaxc.compile")

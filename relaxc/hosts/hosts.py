@@ -120,6 +120,7 @@ class Hosts:
     """The processes that keep the network namespaces alive, by host. Empty if hosts are plain processes."""
     reason: str = ""
     processes: list["subprocess.Popen[Any]"] = field(default_factory=list)
+    switch: "subprocess.Popen[str] | None" = None
 
     def spawn(
         self,
@@ -164,6 +165,12 @@ class Hosts:
     def traffic(self, index: int) -> Traffic:
         """The traffic of a host's link so far. Hosts on the loopback interface share one counter."""
         return interface_traffic(self.interface, self.holders[index] if self.holders else None)
+
+    def change_rate(self, megabits: float) -> None:
+        """Give all links another rate from now on."""
+        assert self.switch is not None and self.switch.stdin is not None
+        self.switch.stdin.write(f"{megabits * 1e6}\n")
+        self.switch.stdin.flush()
 
     def rendezvous(self, rank: int, port: int) -> dict[str, str]:
         """The environment variables that torch.distributed reads (env://), for one worker on each host."""
@@ -258,8 +265,8 @@ def linked_hosts(count: int, link: Link) -> Iterator[Hosts]:
         if os.geteuid() != 0:
             user_namespace = [f"/proc/{stack.enter_context(_hold_namespaces('Un')).pid}/ns/user"]
         holders = [stack.enter_context(_hold_namespaces("n", user_namespace)).pid for _ in range(count)]
-        stack.enter_context(_switch(link, user_namespace, holders))
         hosts = Hosts(count, link, [[*user_namespace, f"/proc/{holder}/ns/net"] for holder in holders], holders)
+        hosts.switch = stack.enter_context(_switch(link, user_namespace, holders))
         stack.callback(hosts.close)
         yield hosts
 

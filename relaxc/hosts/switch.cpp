@@ -5,7 +5,8 @@
 //
 // Each PID is a process in the namespace of a host. The host gets the interface eth0 (a TUN device) and the address
 // 10.77.0.N, where N counts from 1. A packet passes the sender's link, waits for the delay, and passes the receiver's link. A
-// link is a queue of limited length that is emptied at the rate. The program prints "ready" and runs until it is killed.
+// link is a queue of limited length that is emptied at the rate. The program prints "ready" and runs until it is killed. A line
+// on its standard input is a new rate.
 #include <arpa/inet.h>
 #include <fcntl.h>
 #include <linux/if_tun.h>
@@ -211,7 +212,9 @@ class Switch {
   [[noreturn]] void run() {
     std::vector<pollfd> files;
     for (int device : devices_) files.push_back({device, POLLIN, 0});
+    files.push_back({STDIN_FILENO, POLLIN, 0});
     for (;;) {
+      if (files.back().revents && !read_rate()) files.back() = {-1, 0, 0};
       for (size_t host = 0; host < devices_.size(); ++host) read_packets(host);
       handle_events();
       const double wait = events_.empty() ? 1.0 : std::max(0.0, events_.top().time - now());
@@ -221,6 +224,13 @@ class Switch {
   }
 
  private:
+  bool read_rate() {
+    double rate;
+    if (std::scanf("%lf", &rate) != 1) return false;
+    senders_ = receivers_ = std::vector<Link>(devices_.size(), Link(rate, delay_));
+    return true;
+  }
+
   void read_packets(size_t host) {
     for (int count = 0; count < 64; ++count) {  // then the other hosts have their turn
       const ssize_t size = read(devices_[host], buffer_.data(), buffer_.size());

@@ -17,8 +17,9 @@ SHARDING_TYPES = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedTy
 
 
 def prepare(
-    accelerator: Accelerator, model: nn.Module, optimizer: Optimizer, plan: relaxc.Plan | str | Path, **arguments: Any
-) -> tuple[nn.Module, AcceleratedOptimizer, relaxc.AttachedPlan]:
+    accelerator: Accelerator, model: nn.Module, optimizer: Optimizer, plan: relaxc.Plan | str | Path | None = None,
+    **arguments: Any,
+) -> tuple[nn.Module, AcceleratedOptimizer, relaxc.AttachedPlan]:  # fmt: skip
     """Prepare a model and its optimizer as `accelerator.prepare` does, with a plan instead of DistributedDataParallel.
 
     Mixed precision, `accumulate()`, `save_state()` and `load_state()` of the accelerator work as usual, and `log()`
@@ -28,7 +29,7 @@ def prepare(
         accelerator: The accelerator of the script.
         model: The bare model.
         optimizer: The optimizer of the model.
-        plan: A plan, or a spec in any form that `relaxc.compile` takes.
+        plan: A plan, or a spec in any form that `relaxc.compile` takes. By default the run chooses its plan.
         **arguments: Keyword arguments of `Plan.attach`, such as `timeout`.
 
     Returns:

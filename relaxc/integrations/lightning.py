@@ -24,7 +24,7 @@ class RelaxStrategy(DDPStrategy):
     `fit`. Checkpoints have a folder for each worker, which `fit(ckpt_path=...)` reads. The loggers get the metrics.
 
     Args:
-        plan: A plan, or a spec in any form that `relaxc.compile` takes.
+        plan: A plan, or a spec in any form that `relaxc.compile` takes. By default the run chooses its plan.
         **options: The keyword arguments of DDPStrategy and of `Plan.attach`. `timeout` applies to both.
 
     Raises:
@@ -34,7 +34,7 @@ class RelaxStrategy(DDPStrategy):
         >>> trainer = lightning.Trainer(devices=2, accelerator="cpu", strategy=RelaxStrategy("quickstart"))
     """
 
-    def __init__(self, plan: relaxc.Plan | str | Path, **options: Any) -> None:
+    def __init__(self, plan: relaxc.Plan | str | Path | None = None, **options: Any) -> None:
         arguments = take_attach_arguments(options)
         if (timeout := arguments.get("timeout")) is not None:
             options["timeout"] = timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout)
@@ -54,7 +54,7 @@ class RelaxStrategy(DDPStrategy):
     def setup_optimizers(self, trainer: lightning.Trainer) -> None:
         super().setup_optimizers(trainer)
         self._run.attach(self.optimizers, getattr(self.precision_plugin, "scaler", None))
-        if self._run.plan.manifest.exchanges_seldom:
+        if self._run.exchanges_seldom:
             # In each step, Lightning broadcasts whether rank 0 got SIGTERM. Each worker notices its own signal, too.
             trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = _do_nothing  # noqa: SLF001
 
@@ -76,7 +76,7 @@ class RelaxStrategy(DDPStrategy):
         self._run.finish()
 
     def lightning_module_state_dict(self) -> Any:
-        if not self._run.is_training or self._run.plan.manifest.shows_one_model:
+        if not self._run.is_training or self._run.shows_one_model:
             return super().lightning_module_state_dict()
         with self._run.average():
             return deepcopy(super().lightning_module_state_dict())  # keeps tied weights tied, unlike clones

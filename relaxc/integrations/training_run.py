@@ -54,18 +54,28 @@ def refuse_sharding(library: str) -> None:
 class TrainingRun:
     """The training of one model with `plan`, in the loop of `library`. `arguments` are for `Plan.attach`."""
 
-    def __init__(self, library: str, plan: relaxc.Plan | str | Path, arguments: Mapping[str, Any]) -> None:
+    def __init__(self, library: str, plan: relaxc.Plan | str | Path | None, arguments: Mapping[str, Any]) -> None:
         if arguments.get("membership") is not None:
             raise ModelError(
                 "RX0484", f"{library} can't train with a membership: it divides the data among a fixed set of workers, "
                 "and its own collective calls fail when one of them is lost",
                 f"{USE_OWN_LOOP} with the membership, or let torchrun restart the workers from a checkpoint",
             )  # fmt: skip
-        self.plan = plan if isinstance(plan, relaxc.Plan) else relaxc.compile(plan)
+        self._plan = plan if plan is None or isinstance(plan, relaxc.Plan) else relaxc.compile(plan)
         self._library, self._arguments = library, dict(arguments)
         self.model: relaxc.DistributedDataParallel | None = None
         self._optimizers: list[Any] = []
         self._relaxed: relaxc.AttachedPlan | None = None
+
+    @property
+    def shows_one_model(self) -> bool:
+        """Whether the models of all workers hold the same weights between two iterations."""
+        return self.model is None or self.model.plan.manifest.shows_one_model
+
+    @property
+    def exchanges_seldom(self) -> bool:
+        """Whether the given plan has steps without an exchange."""
+        return self._plan is not None and self._plan.manifest.exchanges_seldom
 
     @property
     def relaxed(self) -> relaxc.AttachedPlan | None:
@@ -85,7 +95,7 @@ class TrainingRun:
     @property
     def _averaged(self) -> relaxc.AttachedPlan | None:
         """The attached plan, if the models of the workers hold different weights between two iterations."""
-        return None if self.plan.manifest.shows_one_model else self._attached
+        return None if self.shows_one_model else self._attached
 
     def wrap(self, module: nn.Module, **ddp_arguments: Any) -> relaxc.DistributedDataParallel:
         """Wrap the module where the library would wrap it in DistributedDataParallel. Collective."""
@@ -93,7 +103,7 @@ class TrainingRun:
         if tensors is not None and any(isinstance(p, tensors.DTensor) for p in module.parameters()):
             refuse_sharding(self._library)
         arguments = {**ddp_arguments, **self._arguments}
-        self.model = relaxc.DistributedDataParallel(module, spec=self.plan, advise=False, **arguments)
+        self.model = relaxc.DistributedDataParallel(module, spec=self._plan, advise=False, **arguments)
         return self.model
 
     def attach(self, optimizers: Sequence[Any], scaler: Any) -> relaxc.AttachedPlan:
@@ -130,7 +140,7 @@ class TrainingRun:
         """Detach the plan, and leave the same weights and buffers in the models of all workers. Collective."""
         if self.model is None or (relaxed := self._attached) is None:
             return
-        tensors = changing_tensors(self.model, with_weights=not self.plan.manifest.shows_one_model)
+        tensors = changing_tensors(self.model, with_weights=not self.shows_one_model)
         with relaxed.consensus():
             average = {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}
         self.model.detach()

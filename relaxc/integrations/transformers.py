@@ -26,7 +26,7 @@ class RelaxTrainer(transformers.Trainer):
 
     Args:
         *args: The positional arguments of Trainer.
-        plan: A plan, or a spec in any form that `relaxc.compile` takes.
+        plan: A plan, or a spec in any form that `relaxc.compile` takes. By default the run chooses its plan.
         **options: The keyword arguments of Trainer and of `Plan.attach`.
 
     Raises:
@@ -37,10 +37,10 @@ class RelaxTrainer(transformers.Trainer):
         >>> trainer = RelaxTrainer(model, arguments, plan="quickstart", timeout=600)
     """
 
-    def __init__(self, *args: Any, plan: relaxc.Plan | str | Path, **options: Any) -> None:
+    def __init__(self, *args: Any, plan: relaxc.Plan | str | Path | None = None, **options: Any) -> None:
         self._run = TrainingRun("Trainer", plan, take_attach_arguments(options))
         super().__init__(*args, **options)
-        if self._run.plan.manifest.exchanges_seldom and self.args.average_tokens_across_devices:
+        if self._run.exchanges_seldom and self.args.average_tokens_across_devices:
             self.args.average_tokens_across_devices = False
             if self.args.process_index == 0:
                 logger.info("average_tokens_across_devices is turned off, since it waits for all workers in each step")

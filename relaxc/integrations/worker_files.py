@@ -52,7 +52,11 @@ def load_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: S
         ExchangeError: (RX0702) A file is damaged. (RX0703) The parts of another number of workers are of different
             steps.
     """
-    relaxed, own, stored = model.relaxed, _place(model), files.stored_checkpoint(files.address_of(path))
+    relaxed, stored = model.relaxed, files.stored_checkpoint(files.address_of(path))
+    rung = torch.tensor([files.saved_rung(stored)], device=model.device)
+    dist.all_reduce(rung, dist.ReduceOp.MAX, model.process_group)
+    relaxed._attachment.take_saved_rung(int(rung))  # noqa: SLF001 - the names of the files depend on the plan
+    own = _place(model)
     others = [place for place in stored.parts if place.run != own.run]
     if missing := _ranks_without_file(own in stored.parts or bool(others), model):
         if model.process_group.rank() == 0:

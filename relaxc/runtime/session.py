@@ -20,7 +20,8 @@ from relaxc.runtime.loop.monitoring import MonitoredPlan
 from relaxc.runtime.loop.save_and_resume import Resume, Save
 from relaxc.runtime.loop.uneven.paced_loop import PacedLoop
 from relaxc.runtime.loop.uneven.share import share_of
-from relaxc.runtime.state.checkpoint import INCOMPLETE, USE_RESUME, Checkpoint
+from relaxc.runtime.state.checkpoint import INCOMPLETE, RUNG, USE_RESUME, Checkpoint
+from relaxc.runtime.state.entries import Key
 
 
 class AttachedPlan(MonitoredPlan):
@@ -124,6 +125,7 @@ class AttachedPlan(MonitoredPlan):
             )  # fmt: skip
         attachment, iteration = self._attachment, self._attachment.iteration
         training = attachment.checked.training
+        attachment.has_uneven_loops = True
         iteration.begin()  # a worker without a batch runs no forward
         iteration.equal_replicas.finish()
         join = UnevenInputs(
@@ -169,6 +171,7 @@ class AttachedPlan(MonitoredPlan):
             >>> relaxed.iterations
             20
         """
+        self._attachment.has_uneven_loops = True
         return PacedLoop(self._attachment, schedulers).iterations(iterations)
 
     def share(self, samples: float | torch.Tensor) -> float:
@@ -351,12 +354,14 @@ class AttachedPlan(MonitoredPlan):
                 if not iteration.paused:
                     iteration.settle_loads()
                 state = Checkpoint(attachment.scheduled, attachment.connection).state()
-                return state | iteration.resumed_replica.checksums()
+                return state | iteration.resumed_replica.checksums() | attachment.choice
         logger.warning("the members of the run are changing, so this state_dict() can't be loaded")
         return {INCOMPLETE: 1}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint. With the same number of workers, training continues with the same bits.
+
+        A run that chooses its plan changes to the plan of `state`, so all workers must call it.
 
         Args:
             state: The result of `state_dict()` on this rank. To continue with another number of workers, pass the union
@@ -374,6 +379,9 @@ class AttachedPlan(MonitoredPlan):
         if self._attachment.options.membership is not None and self.iterations:
             message = "with a membership, load_state_dict() can't be called after the run has begun to train"
             raise ExchangeError("RX0606", message, USE_RESUME)
+        # torch.distributed.checkpoint loads only the keys of the current plan. The saved plan then starts anew.
+        if self._attachment.take_saved_rung(state.get(RUNG, -1)) and all(Key.parse(key).rank is None for key in state):
+            return
         scheduled, connection = self._attachment.scheduled, self._attachment.connection
         of_plan = {key: value for key, value in state.items() if not key.startswith(CHECKSUM)}
         Checkpoint(scheduled, connection).load(of_plan)

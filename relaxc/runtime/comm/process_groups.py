@@ -17,7 +17,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -154,6 +154,28 @@ class ProcessGroups:
         """The `tensor` of every worker, by rank. Shapes and dtypes must be equal."""
         # Gloo's own all-gather goes around a ring, which takes a round trip for each worker.
         return list(self.all_to_all(torch.stack([tensor] * self.workers)))
+
+    def start_gather(self, rows: torch.Tensor, tag: int) -> list[dist.Work]:
+        """Start to send this worker's row of `rows` to all others, and to receive their rows. Return the messages.
+
+        They go to each worker directly, so they take one round trip, block no thread, and have no place in the order of
+        the collective calls.
+        """
+        peers = [rank for rank in range(self.workers) if rank != self.rank]
+        self.traffic.bytes_sent += len(peers) * rows[0].nbytes
+        try:
+            messages = [self.control.recv([rows[peer]], peer, tag) for peer in peers]
+            return messages + [self.control.send([rows[self.rank]], peer, tag) for peer in peers]
+        except RuntimeError as error:
+            raise CollectiveError(str(error)) from error
+
+    def for_next_plan(self) -> ProcessGroups:
+        """Return the same connections for another plan, with new keys and counters. No message may be in flight.
+
+        The next plan must send either gradients or the values of programs, since both use the same connections.
+        """
+        store, traffic = PrefixStore("next", self.store), ControlTraffic()
+        return replace(self, programs=self.gradients, more_programs=self.more_gradients, store=store, traffic=traffic)
 
     def gather_in_ring(self, tensor: torch.Tensor) -> list[torch.Tensor]:
         """Like `gather_tensors`, but with Gloo's all-gather, which Gloo never pairs with another call of this class."""

@@ -194,6 +194,17 @@ class OptimizerPrograms:
         for source, gradient in zip(self.sources, gradients, strict=True):
             source.grad = gradient
 
+    def finish_rounds(self) -> None:
+        """Apply the delayed rounds in flight, in iterations without a step. The programs can't train afterwards."""
+        self.complete()
+        if self.reached is not Reached.IDLE:
+            self.restore()
+        for group in self.lockstep_groups:
+            group.control.starts_rounds = False
+        while any(queue for group in self.lockstep_groups for queue in group.control.counts.queues.values()):
+            self.skip()
+            self.complete()
+
     def end_interrupted_step(self) -> None:
         """After a step that has failed or was left out, run the kernels that follow it, without their exchanges.
 

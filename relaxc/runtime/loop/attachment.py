@@ -1,4 +1,4 @@
-"""The life of an attached plan: its start, each change of the members, and its end."""
+"""The life of an attached plan: its start, each change of the members or of the plan, and its end."""
 
 from __future__ import annotations
 
@@ -27,16 +27,20 @@ from relaxc.runtime.loop.stats import carried_over, host_bytes, stats_of
 from relaxc.runtime.membership.end_of_run import announce_detach, finish
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.registry import register, unregister
+from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 from relaxc.runtime.setup.arguments import AttachOptions
 from relaxc.runtime.setup.next_view import join_next_view
+from relaxc.runtime.setup.steps import connect
 from relaxc.runtime.state.carried_state import CarriedState, collect
+from relaxc.runtime.state.checkpoint import RUNG
 from relaxc.schedule.ddp import ddp_bytes
 
 
 class Attachment:
     """Owns the results of the steps of attach, the hooks on the user's objects, and the threads that exchange.
 
-    `scheduled` and `connection` are replaced when the members of the run change.
+    `scheduled` and `connection` are replaced when the members of the run change. A change of the plan also replaces
+    `checked`.
     """
 
     def __init__(
@@ -53,6 +57,11 @@ class Attachment:
         """The counters of the views that have ended."""
         self.skipped_iterations = 0
         """The iterations that this worker has skipped in paced loops."""
+        self.has_uneven_loops = False
+        """Whether the script has used join() or paced()."""
+        self.choice: dict[str, int] = {}
+        """The entry that names the plan in a saved state, if the run chooses its plan (ddp/choice.py)."""
+        self.on_saved_rung: Callable[[Attachment, int], None] = lambda _attachment, _rung: None
         self.iteration: Iteration
         if options.membership is None:
             self.iteration = Iteration(checked, options, progress)
@@ -65,6 +74,7 @@ class Attachment:
         self._handles = register_hooks(checked, connection.programs, self.iteration)
         self._keep_alive = register(self, training.model, checked.parameters.tensors)
         try:
+            self._failures.start()
             self._start()
         except BaseException:
             self._remove_hooks()
@@ -97,7 +107,6 @@ class Attachment:
         scaler, programs = self.checked.training.scaler, self._programs
         if scaler is not None:
             self._reducer.set_loss_scale(scaler.get_scale)
-        self._failures.start()
         for bucket in programs.early_buckets:
             self._reducer.add_program_bucket(list(bucket.sources))
         self._reducer.start(self._failures)
@@ -146,7 +155,51 @@ class Attachment:
             source.grad = None
         self.scheduled, self.connection = join_next_view(self.checked, self.options, self.progress, carried)
         self.iteration.connect(self.scheduled, self.connection)
+        self._failures.start()
         self._start()
+
+    @torch.inference_mode(False)  # training can't write to tensors of inference mode
+    def change_plan(self, checked: CheckedModel, scheduled: ScheduledPlan, keeps_unsent: bool) -> None:
+        """Go on with another plan over the same connections. All workers call it between the same two iterations.
+
+        The new plan starts from the result. With `keeps_unsent`, it also sends all that the old plan still owes.
+        """
+        iteration, groups, failures = self.iteration, self.connection.groups.for_next_plan(), self._failures
+        iteration.settle_loads()
+        with self.collective():
+            self._drain()
+            if keeps_unsent:
+                iteration.unsent.take(self.scheduled, self.connection)
+            else:
+                self._programs.show_result()
+        counters = self.stats()
+        self._earlier_stats = carried_over(counters, self.connection) | {"iterations": counters["iterations"]}
+        _, _, (reducer, queues, _), _ = self._finalizer.detach()  # type: ignore[misc]
+        _stop(reducer, queues)
+        for handle in self._handles:
+            handle.remove()
+        try:
+            self.connection = connect(checked, scheduled, self.options, groups, running=failures)
+        except BaseException:
+            failures.stop()
+            raise
+        self.checked, self.scheduled = checked, scheduled
+        iteration.unsent.give(self.connection)
+        drop_gathered_weights(checked.training.model)
+        iteration.connect(scheduled, self.connection)
+        iteration.consensus.expect_different_buffers()
+        self._handles = register_hooks(checked, self._programs, iteration)
+        self._start()
+
+    def take_saved_rung(self, rung: int) -> bool:
+        """Change to the plan that a saved state names, and return whether it is another plan. Collective if it is.
+
+        `rung` is -1 if the state names no plan.
+        """
+        if rung < 0 or self.choice.get(RUNG, rung) == rung:
+            return False
+        self.on_saved_rung(self, rung)
+        return True
 
     def _remove_hooks(self) -> None:
         unregister(self._keep_alive, self.checked.training.model, self.checked.parameters.tensors)
@@ -263,11 +316,12 @@ class Attachment:
         self.iteration.equal_replicas.finish()
 
 
-def _stop(reducer: native.GradientReducer, queues: Sequence[Any], failures: FailureMonitor) -> None:
+def _stop(reducer: native.GradientReducer, queues: Sequence[Any], failures: FailureMonitor | None = None) -> None:
     reducer.set_on_backward(None)
     reducer.set_on_program_buckets(None)
     reducer.stop()
     for queue in queues:
         if queue is not None:
             queue.stop()
-    failures.stop()
+    if failures is not None:
+        failures.stop()

@@ -35,6 +35,7 @@ from relaxc.runtime.loop.uneven.pace import PacedIteration
 from relaxc.runtime.membership.progress import Progress
 from relaxc.runtime.model.sharded_parameter import drop_gathered_weights
 from relaxc.runtime.setup.arguments import AttachOptions
+from relaxc.runtime.state.unsent import Unsent
 
 
 class Phase(Enum):
@@ -104,6 +105,8 @@ class Iteration:
         self._trains_in_train_mode = False
         """Whether the model was in train() mode in the last backward pass."""
         self.warns_of_old_result = True
+        self.unsent = Unsent()
+        """The values that an earlier plan has left."""
 
     def connect(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         """Use the engines and the workers of `connection`. Called first, and after each change of the members."""
@@ -271,6 +274,11 @@ class Iteration:
         is_evaluation = self._trains_in_train_mode and not self._model.training and self._programs.result_buckets
         return torch.is_grad_enabled() and not is_evaluation
 
+    @property
+    def is_in_training_mode(self) -> bool:
+        """Whether the model has the mode of its last backward pass, or is in train() mode."""
+        return self._model.training or not self._trains_in_train_mode
+
     def start(self) -> None:
         """Complete the weights and start the next iteration now, since a paced loop may skip its forward."""
         drop_gathered_weights(self._model)
@@ -314,6 +322,8 @@ class Iteration:
             self._skip_all_steps()
         self.begin(whole=False, in_backward=True)  # a loop may compute its loss from the parameters, without a forward
         self._trains_in_train_mode = self._model.training
+        if self.unsent.gradients:
+            self.unsent.add_to_gradients(self._connection)
         if self.join:
             self.join.has_announced_backward = False
         if self._programs:

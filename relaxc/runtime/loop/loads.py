@@ -86,7 +86,7 @@ class Loads:
 
     def accept(self, has_states: bool = False) -> None:
         """Accept the weights as they are. `has_states` says that the plan's state was loaded."""
-        self._sample = self._take_sample() if self._watches else None
+        self._sample = self.take_sample() if self._watches else None
         self._marks = list(map(_write_mark, self._programs.per_optimizer))
         self._user_calls = count_user_calls(self._options.group) if self._watches else 0
         self._before, self._has_states, self._is_first = None, has_states, False
@@ -105,7 +105,7 @@ class Loads:
         """
         is_due = (t + 1) % STEPS_BETWEEN_LOOKS == 0 and self._programs.result_buckets
         if is_due and self._after_step is not None and self._last_write:
-            self._put_backs += _is_put_back(torch.stack([self._after_step, *self._last_write, self._take_sample()]))
+            self._put_backs += _is_put_back(torch.stack([self._after_step, *self._last_write, self.take_sample()]))
             if self._put_backs > 1:
                 raise ModelError(
                     "RX0474", "the script copies the weights before the forward pass and puts the copy back before "
@@ -114,17 +114,17 @@ class Loads:
                 )  # fmt: skip
         if not (self.calls and self._watches) or self._sample is None:
             return False
-        return _is_replaced(self._sample.cpu(), self._take_sample().cpu(), PERTURBATION)
+        return _is_replaced(self._sample.cpu(), self.take_sample().cpu(), PERTURBATION)
 
     def renew_sample(self) -> None:
         """Renew the sample if the plan has completed the weights, or has shown or hidden the result."""
         marks = list(map(_write_mark, self._programs.per_optimizer))
         if self._sample is not None and marks != self._marks:
-            before, self._sample = self._sample, self._take_sample()
+            before, self._sample = self._sample, self.take_sample()
             self._last_write = before, self._sample
         self._marks = marks
 
-    def _take_sample(self) -> torch.Tensor:
+    def take_sample(self) -> torch.Tensor:
         """Return evenly spaced elements of some parameters, without a wait for their device."""
         parts = [weight.data.as_strided(size, stride) for weight, size, stride in self._sampled]
         return torch.cat(parts) if parts else torch.empty(0, device="cpu")
@@ -138,13 +138,13 @@ class Loads:
         self.calls[id(module)] += 1
         if self._before is None and not self._has_states:
             self._before = int(checksum(self._weights))
-            self._sample = self._take_sample() if self._sample is None else self._sample
+            self._sample = self.take_sample() if self._sample is None else self._sample
             self._was_written = any(programs.changed_weight() for programs in self._programs.per_optimizer)
 
     @property
     def are_weights_untouched(self) -> bool:
         self.renew_sample()
-        return self._sample is not None and torch.equal(self._sample, self._take_sample())
+        return self._sample is not None and torch.equal(self._sample, self.take_sample())
 
     @property
     def has_loaded(self) -> bool:
@@ -184,7 +184,7 @@ class Loads:
         # since workers must communicate before they all go back to a checkpoint after a spike of the loss.
         if not (has_loaded or has_communicated or (self._watches and self._sample.is_cpu)):
             return False
-        before, after = self._sample.cpu(), self._take_sample().cpu()
+        before, after = self._sample.cpu(), self.take_sample().cpu()
         if not has_loaded or has_communicated:
             if torch.equal(before, after):
                 return False

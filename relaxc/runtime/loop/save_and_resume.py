@@ -94,7 +94,7 @@ class Save(FolderAccess):
         attachment, plan = self._attachment, None
         if not self._failures.view_ended:
             with attachment.collective(self._call):
-                plan = Checkpoint(attachment.scheduled, attachment.connection).state()
+                plan = Checkpoint(attachment.scheduled, attachment.connection).state() | attachment.choice
                 attachment.iteration.equal_replicas.compare_now("before a save")
         state = self._training.sections() | {"plan": plan or {}}
         if (not_finite := self._not_finite(state)) and self._membership is not None:
@@ -211,6 +211,8 @@ class Resume(FolderAccess):
         listed = [each for of_process in self._gather_readers(own) for each in of_process]
         errors = []
         for name, (workers, grouping) in sorted({name: run for name, run, _ in sorted(listed)}.items(), reverse=True):
+            if self._attachment.choice:
+                self._attachment.take_saved_rung(max(self._gather(files.saved_rung(stored[name]) if name in stored else -1)))
             self._has_other_workers = (workers, grouping) != self._place.run
             if self._membership is not None and files.iteration_of(name) <= self._attachment.progress.iterations:
                 return None

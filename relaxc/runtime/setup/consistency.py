@@ -19,7 +19,7 @@ from relaxc.runtime.comm.transport_choice import TransportChoice, Vote, choose_t
 from relaxc.runtime.detection.interface import interface_speed
 from relaxc.runtime.membership.facts import Facts, difference, hash_of
 from relaxc.runtime.setup.arguments import AttachOptions
-from relaxc.runtime.setup.optimizer_checks import optimizer_facts
+from relaxc.runtime.setup.optimizer_checks import OPTIMIZER_STATE, optimizer_facts
 from relaxc.runtime.setup.sharding import PASS_REPLICAS, part_facts
 from relaxc.runtime.setup.traces import compare_traces, trace_facts
 from relaxc.schedule.actions import Piece
@@ -34,6 +34,10 @@ class LowRankDeviceError(ExchangeError):
     """Only some workers compute a low-rank exchange on a GPU. All workers can go on with offload."""
 
 
+class OptimizerStatesError(ExchangeError):
+    """The optimizers of the workers have different states. A plan with local steps can go on with them."""
+
+
 class Comparison(NamedTuple):
     """The result of `compare_workers`, which is the same on all workers."""
 
@@ -45,18 +49,21 @@ class Comparison(NamedTuple):
 
 
 def compare_workers(
-    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups, vote: Vote
-) -> Comparison:
-    """Raises ExchangeError (RX0601) on every worker if two workers differ. The error names the first difference."""
+    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups, vote: Vote,
+    is_running: bool = False,
+) -> Comparison:  # fmt: skip
+    """Raises ExchangeError (RX0601) on every worker if two workers differ. The error names the first difference.
+
+    If the run `is_running` with another plan, the values of the models and the optimizers are not compared.
+    """
     is_handed_over = options.membership is not None  # the workers then take over the donor's state
-    optimizers = (
-        {} if is_handed_over else optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
-    )
+    is_start = not (is_handed_over or is_running)
+    optimizers = optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers) if is_start else {}
     facts = model_facts(checked, options.check_every) | _schedule_facts(scheduled) | optimizers
     if is_handed_over:  # they were compared in detail before the workers joined
         facts = {"facts": hash_of(facts)}
     messages = _message_sizes(scheduled.schedule.pieces)
-    values = 0 if is_handed_over else int(checksum(tensors_of(checked.training.model)))
+    values = int(checksum(tensors_of(checked.training.model))) if is_start else 0
     answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
     answer["bandwidth"] = options.bandwidth or interface_speed(DEFAULT_BANDWIDTH)
     answer["trace"] = trace_facts(scheduled.manifest)
@@ -196,7 +203,8 @@ def _compare_facts(all_facts: Sequence[Facts], specs: Sequence[str]) -> None:
             if items := difference(first[what], facts.get(what, [])):
                 if what == "plan":
                     items = (f"{specs[0]} ({items[0]})", f"{specs[rank]} ({items[1]})")
-                raise (LowRankDeviceError if what.startswith(LOW_RANK_DEVICE) else ExchangeError)(
+                kind = OptimizerStatesError if what == OPTIMIZER_STATE else ExchangeError
+                raise (LowRankDeviceError if what.startswith(LOW_RANK_DEVICE) else kind)(
                     "RX0601",
                     f"the workers differ in {what}: rank 0 has {items[0]}, rank {rank} has {items[1]}",
                     PASS_REPLICAS if what == PART else "give every worker the same plan, model, optimizer and versions",

@@ -6,6 +6,7 @@ import torch
 
 from relaxc.errors import ModelError
 from relaxc.runtime.attach_results import ScheduledPlan
+from relaxc.runtime.setup.host_memory import available_bytes
 from relaxc.schedule.memory_use import count_memory
 from relaxc.units import format_bytes
 
@@ -26,6 +27,14 @@ def require_free_memory(needed: int, device: torch.device) -> None:
     free += torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     if needed > free:
         raise memory_error(needed, free, device)
+
+
+def spare_memory(device: torch.device, processes: int) -> int | None:
+    """Return the bytes that stay free at the peak of a step, for one of the `processes` of this host."""
+    if device.type != "cuda":
+        return None if (available := available_bytes()) is None else available // processes
+    free, _ = torch.cuda.mem_get_info(device)
+    return free + torch.cuda.memory_reserved(device) - torch.cuda.max_memory_allocated(device)
 
 
 def memory_error(needed: int, free: int, device: torch.device) -> ModelError:

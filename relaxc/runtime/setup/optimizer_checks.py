@@ -17,6 +17,7 @@ from relaxc.runtime.model.parameters import ModelParameters
 from relaxc.runtime.model.plain_tensors import is_plain, plain_parts
 from relaxc.runtime.remedies import or_plain_delay
 
+OPTIMIZER_STATE = "state of an optimizer"
 SAMPLE = 1024
 """Elements of a state that are compared. A worker that has loaded another checkpoint, or none, differs in these."""
 
@@ -89,7 +90,7 @@ def optimizer_facts(
         for parameter, state in optimizer.state.items():
             if id(parameter) in names:
                 states.append(f"{names[id(parameter)]}: {_summary(state)}")
-    return {"setting of an optimizer": optimizer_settings(optimizers), "state of an optimizer": sorted(states)}
+    return {"setting of an optimizer": optimizer_settings(optimizers), OPTIMIZER_STATE: sorted(states)}
 
 
 def _summary(state: dict[str, Any]) -> str:

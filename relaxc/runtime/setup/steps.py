@@ -22,7 +22,7 @@ from relaxc.runtime.comm.process_groups import CollectiveError, ProcessGroups, c
 from relaxc.runtime.exchange.reducer import make_reducer
 from relaxc.runtime.exchange.transfers import TransferCache
 from relaxc.runtime.membership.view_monitor import ViewMonitor
-from relaxc.runtime.model.parameters import read_parameters, refuse_other_model
+from relaxc.runtime.model.parameters import ModelParameters, read_parameters, refuse_other_model
 from relaxc.runtime.model.registry import refuse_attached
 from relaxc.runtime.model.sharded_parameter import ShardedParameter, drop_gathered_weights, fsdp_groups, is_sharded
 from relaxc.runtime.model.training_objects import TrainingObjects
@@ -53,10 +53,17 @@ def check_model(files: KernelFiles, training: TrainingObjects, options: AttachOp
 
     Raises ModelError or BuildError if the plan can't serve the model.
     """
-    compiled = msgspec.structs.replace(files.manifest, trace=options.trace, overlaps_forward=options.overlaps_forward)
     drop_gathered_weights(training.model)  # else an evaluation before attach hides the sharded parameters
     parameters = read_parameters(training.model)
     refuse_attached(parameters.tensors)
+    return check_plan(files, training, parameters, options)
+
+
+def check_plan(
+    files: KernelFiles, training: TrainingObjects, parameters: ModelParameters, options: AttachOptions
+) -> CheckedModel:
+    """Do the part of `check_model` that depends on the plan. Another plan may still be attached to the parameters."""
+    compiled = msgspec.structs.replace(files.manifest, trace=options.trace, overlaps_forward=options.overlaps_forward)
     check_sharding(compiled, training.model, parameters, options)
     if options.membership is not None and options.membership.replica.is_sharded:
         compiled = manifest_with_local_size(compiled, 1)  # the processes of a node are the shards of one worker
@@ -98,15 +105,16 @@ def connect(
     options: AttachOptions,
     groups: ProcessGroups,
     start_handover: Callable[[], Handover] | None = None,
+    running: FailureMonitor | None = None,
 ) -> Connection:
     """Compare the plan with the other workers' plans, and make the engines that exchange gradients and weights.
 
     In a run with a membership, `start_handover` brings all members to the same state. In other runs all workers get
-    the weights of rank 0.
+    the weights of rank 0. In a change of the plan, `running` is the monitor of the run, and the model stays as it is.
     """
     parameters, membership = checked.parameters, options.membership
     vote = transport_vote(checked, scheduled.manifest, options, groups)
-    models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups, vote)
+    models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups, vote, bool(running))
     handover = None if start_handover is None else start_handover()
     if not models_are_equal:
         try:
@@ -117,7 +125,7 @@ def connect(
         channels = nccl_channels(scheduled.schedule, groups, parameters.device)
     else:
         channels = gloo_channels(groups, window)
-    failures = FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership)
+    failures = running or (FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership))
     sources = _sources(checked.training.model, parameters.tensors, options.gradient_as_bucket_view)
     schedule, worker_hosts = scheduled.schedule, scheduled.worker_hosts
     host_engine = None if worker_hosts is None else connect_host(checked, scheduled, options, groups, failures)

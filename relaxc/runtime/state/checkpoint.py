@@ -5,7 +5,7 @@ The state is a flat dictionary. It has the entries of entries.py, whose residual
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
     own/weight/NAME         this worker's own weights, if the model holds the result
     delayed/B/scales        each parameter's loss scale in delayed exchange B (0 is the newest), or 0 without a mean
-    workers, iterations, delayed, machines, hosts, format
+    workers, iterations, delayed, machines, hosts, format, rung
 
 Keys end in `/rankR`, except the keys of the last line. If other workers load the state, each gets
 the replicated values, and the mean of each local value. The mean of the residuals is preserved, since error feedback
@@ -33,6 +33,8 @@ from relaxc.schedule.routes import on_route
 
 FORMAT = 2
 OWN = "own/weight/"
+RUNG = "rung"
+"""The key of the plan's position in the ladder, if the run chooses its plan."""
 State = dict[str, Any]
 INCOMPLETE = "incomplete"
 """The only key of a state that was saved while the members of a run changed."""

@@ -3,6 +3,7 @@
     FOLDER/iteration-000001000-20260101T120000.000/     one checkpoint: the iteration, and the time of the save
         worker-0-of-4/                                  a part: a checkpoint of torch.distributed.checkpoint
             checksums.json                              the SHA-256 of its other files, written last
+            rung                                        the position of the plan in the ladder, if the run has chosen it
         finished                                        all workers have written their parts
 
 The parts of a sharded worker are named `worker-0-of-4-shard-1-of-2`. If the hosts are the workers, the names count
@@ -26,7 +27,7 @@ from typing import Any, NamedTuple
 
 from relaxc.errors import ExchangeError
 
-CHECKSUMS, FINISHED = "checksums.json", "finished"
+CHECKSUMS, FINISHED, RUNG_FILE = "checksums.json", "finished", "rung"
 CHECKPOINT_NAME = re.compile(r"iteration-(\d+)-\d{8}T\d{6}\.\d+")
 PART_NAME = re.compile(r"worker-(\d+)-of-(\d+)(?:-shard-(\d+)-of-(\d+))?(?:-hosts-(\d+))?")
 TIME_FORMAT = "%Y%m%dT%H%M%S.%f"
@@ -126,16 +127,26 @@ def stored_checkpoints(folder: str) -> dict[str, StoredCheckpoint]:
 
 
 @contextmanager
-def new_part(part: str) -> Iterator[None]:
+def new_part(part: str, rung: int | None = None) -> Iterator[None]:
     """Make an empty folder. It gets its checksums if the block succeeds, and is deleted otherwise. Raises OSError."""
     remove(part)
     _file_system(part).makedirs(part, exist_ok=True)
     try:
         yield
+        if rung is not None:
+            _write(f"{part}/{RUNG_FILE}", str(rung))
         _write(f"{part}/{CHECKSUMS}", json.dumps({name: _digest(f"{part}/{name}") for name in _names_in(part)}))
     except BaseException:
         remove(part)
         raise
+
+
+def saved_rung(stored: StoredCheckpoint) -> int:
+    """Return the rung of a checkpoint, or -1. A resume needs it first, since the names of the parts depend on the plan."""
+    for place in stored.parts:
+        with suppress(OSError, ValueError):
+            return int(_file_system(stored.path).cat_file(f"{stored.path}/{place}/{RUNG_FILE}"))
+    return -1
 
 
 def damaged_file(part: str) -> str:

@@ -25,6 +25,7 @@ from torch.utils._pytree import tree_map_with_path
 
 from relaxc.runtime.model.plain_tensors import is_plain
 from relaxc.runtime.model.sharded_parameter import as_dtensor, is_sharded
+from relaxc.runtime.state.checkpoint import RUNG
 from relaxc.runtime.state.checkpoint_folder import new_part
 from relaxc.runtime.state.sharded_handover import is_unwrapped, wrap
 
@@ -66,7 +67,7 @@ def write_part(state: Mapping[str, Any], folder: str) -> None:
 
     torch.save(tree_map_with_path(take_tensor, dict(state)), objects := io.BytesIO())
     tensors[OBJECTS] = torch.frombuffer(objects.getbuffer(), dtype=torch.uint8)
-    with new_part(folder), _one_process():
+    with new_part(folder, state.get("plan", {}).get(RUNG)), _one_process():
         state_dict_saver.save(tensors, checkpoint_id=folder, planner=_PartPlanner(), no_dist=True)
 
 

@@ -404,7 +404,7 @@ def test_torch_compile_around_the_wrapper_compiles_the_module(pool: Pool, spec: 
 def refusals(_rank: int, _workers: int) -> None:
     from torch.nn.parallel.distributed import _MixedPrecision
 
-    loops.refused("RX0457", lambda: relaxc.DistributedDataParallel(loops.mlp()))
+    loops.refused("RX0457", lambda: relaxc.DistributedDataParallel(loops.mlp(), settings={"period": 2}))
     assert "autocast" in loops.refused("RX0457", lambda: wrap(loops.mlp(), "bf16", mixed_precision=_MixedPrecision()))
     with pytest.raises(TypeError, match="speed"):
         wrap(loops.mlp(), "allreduce", speed=1)

@@ -14,7 +14,6 @@ from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
 from relaxc.runtime.comm.averaging import checksums, combined
-from relaxc.runtime.comm.process_groups import CollectiveError
 from relaxc.runtime.execution.optimizer_programs import OptimizerPrograms
 from relaxc.runtime.model.optimizer_groups import optimizer_settings
 from relaxc.runtime.setup.arguments import AttachOptions
@@ -113,7 +112,7 @@ class EqualReplicas:
             self.finish()
 
     def _send(self, moment: str, iteration: int, delay: int) -> None:
-        """Start the messages. They go to each worker directly, so that they take one round trip and block no thread."""
+        """Start to exchange the checksums."""
         groups = self._groups
         if self._failures.view_ended:
             return
@@ -123,14 +122,8 @@ class EqualReplicas:
             "values": list(map(str, checksums(list(self._values().values())).tolist())),
         }
         totals = torch.full((groups.workers, 1), combined([facts]), dtype=torch.int64, device="cpu")
-        peers = [rank for rank in range(groups.workers) if rank != groups.rank]
-        groups.traffic.bytes_sent += len(peers) * totals[0].nbytes
         with self._failures.collective(iteration=lambda: iteration - 1, reraise=True):
-            try:
-                messages = [groups.control.recv([totals[peer]], peer, CHECKSUM_TAG) for peer in peers]
-                messages += [groups.control.send([totals[groups.rank]], peer, CHECKSUM_TAG) for peer in peers]
-            except RuntimeError as error:
-                raise CollectiveError(str(error)) from error
+            messages = groups.start_gather(totals, CHECKSUM_TAG)
         self._pending = PendingComparison(moment, facts, totals, messages, delay)
 
     def finish(self) -> None:

@@ -123,8 +123,7 @@ class MasterWeights:
         weights = self._sample(self._source.local)
         if torch.equal(weights, self._before):
             return
-        state = self._optimizer.state.get(self._source.parameter, {})
-        copies = [key for key, value in state.items() if key not in AVERAGES and self._is_copy(value, weights)]
+        copies = self.copies()
         self._steps_with_copy = {key: self._steps_with_copy.get(key, 0) + 1 for key in copies}
         for key in copies:
             if self._steps_with_copy[key] == STEPS_WITH_COPY:
@@ -134,6 +133,11 @@ class MasterWeights:
                     "keep the parameters in float32 and use torch.autocast with an ordinary optimizer, or take a plan "
                     "of `relax gradients` that has no delay",
                 )  # fmt: skip
+
+    def copies(self) -> list[str]:
+        """Return the keys of the optimizer's states that equal the weights now."""
+        state, weights = self._optimizer.state.get(self._source.parameter, {}), self._sample(self._source.local)
+        return [key for key, value in state.items() if key not in AVERAGES and self._is_copy(value, weights)]
 
     def _is_copy(self, value: Any, weights: torch.Tensor) -> bool:
         is_like_weights = type(value) in {torch.Tensor, type(self._source.parameter)} and value.is_floating_point()

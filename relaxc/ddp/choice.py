@@ -1,0 +1,373 @@
+"""Chooses the plan of a script that names no spec, and names a better spec to a script that waits with its own.
+
+A run begins with the first rung of specs/ladder.toml, and only moves down. From time to time each process sends a
+`StepReport` to all others, and reads their reports one *span* later. A span is one step, or the steps that the plan
+may take to answer a message, so a report causes no wait of its own. All processes read the same reports before the
+same step, and so decide alike:
+
+    before step 1   Ranks 0 and 1 both report 0.5 s of computing. Rank 0 has waited 7 s, and rank 1 has waited 6 s.
+    before step 2   Both read the reports. The network has cost 6 s, and both start an `Inquiry` with these figures.
+    before step 3   Rank 0 reports that it has the kernels of rung 4. Rank 1 still compiles.
+    before step 4   Both report rung 4.
+    before step 5   Both read that, and switch.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from statistics import median_low
+from typing import Any
+
+import msgspec
+import torch
+import torch.distributed as dist
+
+import relaxc
+from relaxc.ddp.observation import SAMPLES, HabitFinder, ScriptHabit, StepTimer
+from relaxc.errors import ExchangeError, ModelError, RelaxError
+from relaxc.log import logger
+from relaxc.manifest import Manifest
+from relaxc.planner.inquiry import Answer, Inquiry, Question
+from relaxc.planner.predict.programs import periods
+from relaxc.protocol.weight_prediction import momentum_warnings
+from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
+from relaxc.runtime.loop.attachment import Attachment
+from relaxc.runtime.loop.replica_calls import gather_over_replica, shard_of
+from relaxc.runtime.model.training_objects import TrainingObjects
+from relaxc.runtime.plan import Plan, open_plan
+from relaxc.runtime.session import AttachedPlan
+from relaxc.runtime.setup.arguments import check_arguments
+from relaxc.runtime.setup.consistency import OptimizerStatesError
+from relaxc.runtime.setup.kernel_choice import KernelFiles
+from relaxc.runtime.setup.memory_check import spare_memory
+from relaxc.runtime.setup.steps import check_plan, prepare
+from relaxc.runtime.state.checkpoint import RUNG
+from relaxc.units import format_rate, format_seconds
+
+FIRST_RUNG = "allreduce"
+TOLERATED_SLOWDOWN = 1.03
+"""No other plan is considered while a step takes at most this many times as long as its computing."""
+NOTABLE = 1.15
+"""A step must slow down by this factor before the ladder is asked again. Advice needs a gain of this factor."""
+FEWEST_SAMPLES = 3
+"""A switch needs this many samples, in which the habits of the script show."""
+PATIENCE_SHARE, LONGEST_PATIENCE = 0.05, 60.0
+"""A link that turns slow must stay slow for this share of the earlier run, or for these seconds, since no switch is
+undone."""
+SECONDS_BEFORE_ADVICE, SECONDS_BETWEEN_REPORTS = 10.0, 1.0
+REPORT_BYTES, REPORT_TAG = 768, 17
+"""The size of a report, and a tag that no other message of the group `control` has."""
+
+
+class StepReport(msgspec.Struct, frozen=True, array_like=True):
+    """The measurements of one process, and the state of its inquiry."""
+
+    samples: list[tuple[float, float]]
+    """See `StepTimer.samples`."""
+    elapsed: float
+    latency: float
+    spare_memory: int | None
+    habit: ScriptHabit | None
+    answered: int | None
+    """The rung of the answer, or None while there is no answer."""
+    refuses: bool
+
+
+def typical_step(reports: list[StepReport]) -> tuple[float, float]:
+    """Return the seconds that the slowest process computes in a step, and the seconds that the network adds.
+
+    The others wait for a slow process, but the slow process waits only for the network. So the least waiting of each
+    sample counts. The medians leave out the samples with an evaluation, a save or a compilation.
+    """
+    samples = list(zip(*(report.samples for report in reports), strict=False))
+    computing = median_low(max(computing for computing, _ in sample) for sample in samples)
+    return max(computing, 1e-6), median_low(min(waiting for _, waiting in sample) for sample in samples)
+
+
+class Chooser:
+    """Holds the current `plan` of a model, which is the given plan if there is one. `rung` is None in that case."""
+
+    def __init__(self, given: Plan | None) -> None:
+        self.plan = given or relaxc.compile(FIRST_RUNG)
+        self.rung, self._spec = None if given else 0, FIRST_RUNG
+        self._attachment: Attachment | None = None
+        """Set while the steps are observed."""
+        self._started, self._has_explained = time.monotonic(), False
+
+    # --- the plan of an attach
+
+    def take_rung(self, rung: int) -> None:
+        """Make a rung the current plan. This waits for its kernels, so it serves only the start or the resume."""
+        from relaxc.planner import ladder
+
+        if not 0 <= rung < len(specs := ladder.shipped().rungs):
+            raise ExchangeError("RX0606", f"the state has the unknown rung {rung}", "resume with its version of relaxc")
+        self.plan, self.rung, self._spec = relaxc.compile(specs[rung]), rung, specs[rung]
+
+    def attach(self, module: torch.nn.Module, arguments: Mapping[str, Any]) -> AttachedPlan:
+        """Attach the current plan. If each worker has resumed with its own optimizer, take a rung with local steps."""
+        try:
+            relaxed = self.plan.attach(module, **arguments)
+        except OptimizerStatesError as error:  # on all workers
+            if self.rung is None:
+                raise
+            from relaxc.planner import ladder
+
+            manifests = map(ladder.manifest_of, ladder.shipped().rungs)
+            self.take_rung(next(rung for rung, manifest in enumerate(manifests) if not manifest.keeps_replicas_equal))
+            if dist.get_rank() == 0:
+                logger.warning("the run takes the local steps of %s, since %s", self._spec, error.message)
+            relaxed = self.plan.attach(module, **arguments)
+        self._follow(relaxed._attachment)  # noqa: SLF001
+        return relaxed
+
+    def suits(self, attachment: Attachment, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
+        """Whether the current plan may go on with other optimizers."""
+        try:
+            if self.rung:
+                training = attachment.checked.training
+                unwrapped = check_arguments(training.model, optimizers, None, 0)
+                _prepare(self.plan, attachment, replace(training, optimizers=unwrapped))
+        except RelaxError as error:
+            return error.code == "RX0425"  # The plan has its memory already.
+        return True
+
+    def _follow(self, attachment: Attachment) -> None:
+        """Observe the steps of the current plan, which has just been attached or switched to."""
+        self.stop()
+        scheduled, chooses = attachment.scheduled, self.rung is not None
+        self._is_first = scheduled.hosts.rank == shard_of(scheduled.parameters)[0] == 0
+        if self.rung is not None:
+            attachment.choice, attachment.on_saved_rung = {RUNG: self.rung}, self._resume
+        if scheduled.hosts.count == 1:
+            self._explain(f"the run stays with {self._spec}, since it has only one machine", chooses)
+        elif attachment.options.membership is None and not scheduled.manifest.has_asynchronous_exchanges:
+            self._attachment, self._span = attachment, _span(scheduled.manifest, scheduled.schedule.workers)
+            self._timer, self._habits = StepTimer(attachment), HabitFinder(attachment)
+            self._step, self._next_span, self._next_report = -1, 0, 1
+            self._messages: list[dist.Work] = []
+            self._refused: tuple[int, ...] = ()
+            self._tolerated, self._calm_until = TOLERATED_SLOWDOWN, 0.0
+            self._habit: ScriptHabit | None = None
+
+    def stop(self) -> None:
+        if self._attachment is not None:
+            self._timer.remove()
+            self._habits.remove()
+            del self._timer, self._habits  # They hold the memory of the plan.
+        self._attachment = None
+        self._forget_inquiry()
+
+    def _forget_inquiry(self) -> None:
+        self._inquiry: Inquiry | None = None
+        self._next: tuple[Plan, CheckedModel, ScheduledPlan] | None = None
+        self._refusal = ""
+
+    def _resume(self, attachment: Attachment, rung: int) -> None:
+        """Change to the rung of a checkpoint that is about to be loaded. Collective."""
+        if self._attachment is not None:
+            self._wait_for_reports(attachment)
+        self.take_rung(rung)
+        self._change_plan(attachment, *_prepare(self.plan, attachment), keeps_unsent=False)
+        self._explain(f"the run goes on with {self._spec}, as its checkpoint has chosen", again=True)
+
+    def _change_plan(
+        self, attachment: Attachment, checked: CheckedModel, scheduled: ScheduledPlan, keeps_unsent: bool
+    ) -> None:
+        self.stop()
+        attachment.change_plan(checked, scheduled, keeps_unsent)
+        gc.collect()  # The buffers of the old plan are in cycles.
+        self._follow(attachment)
+
+    # --- the reports
+
+    def before_step(self, has_closure: bool = False) -> None:
+        """Called before each forward pass that records gradients, and before each step with a closure."""
+        if (attachment := self._attachment) is None or attachment.is_detached:
+            return
+        iteration = attachment.iteration
+        if attachment.has_uneven_loops:  # A worker without batches would send no reports.
+            self._explain("the plan no longer changes, since the script uses join() or paced()", self.rung is not None)
+            self.stop()
+            return
+        if iteration.paused or not (has_closure or iteration.is_in_training_mode):
+            return  # One worker may evaluate alone.
+        iteration.finish_skipped_step()
+        if (step := iteration.steps) == self._step:
+            return
+        self._step = step
+        self._habits.begin_step()
+        if step < self._next_span:
+            return
+        self._next_span = (step // self._span + 1) * self._span
+        self._timer.end_sample(step)
+        if self._messages:
+            self._read(attachment, self._wait_for_reports(attachment))
+        if self._step < 0:  # The plan has changed.
+            self.before_step(has_closure)
+        elif self._attachment is not None and step >= self._next_report and (samples := self._timer.samples()):
+            self._send(attachment, samples)
+
+    def _send(self, attachment: Attachment, samples: list[tuple[float, float]]) -> None:
+        groups, answer = attachment.connection.groups, self._inquiry and self._inquiry.answer
+        if answer and answer.rung != self.rung and self.rung is not None and not (self._next or self._refusal):
+            self._examine(attachment, answer)
+        report = StepReport(
+            samples, time.monotonic() - self._started, groups.latency,
+            spare_memory(attachment.checked.device, len(attachment.scheduled.hosts.local)), self._habits.habit,
+            answer.rung if answer else None, bool(self._refusal),
+        )  # fmt: skip
+        of_shards = gather_over_replica(report, attachment.checked.parameters)  # All shards must decide alike.
+        own = bytearray(msgspec.json.encode(of_shards).ljust(REPORT_BYTES * len(of_shards)))
+        self._reports = torch.frombuffer(own, dtype=torch.uint8).repeat(groups.workers, 1)
+        with attachment.collective():
+            self._messages = groups.start_gather(self._reports, REPORT_TAG)
+
+    def _examine(self, attachment: Attachment, answer: Answer) -> None:
+        """Load the plan of an answer, and run the checks of attach."""
+        try:
+            if not answer.error:
+                plan = open_plan(Path(answer.folder))
+                self._next = plan, *_prepare(plan, attachment)
+            self._refusal = answer.error
+        except RelaxError as error:
+            self._refusal = error.message
+
+    def _wait_for_reports(self, attachment: Attachment) -> list[StepReport]:
+        if not self._messages:
+            return []
+        with attachment.collective():
+            while self._messages:
+                attachment.connection.groups.collective(self._messages.pop, sent=0)
+        rows = (msgspec.json.decode(row.tobytes(), type=list[StepReport]) for row in self._reports.numpy())
+        return [report for row in rows for report in row]
+
+    # --- the decision
+
+    def _read(self, attachment: Attachment, reports: list[StepReport]) -> None:
+        (computing, waiting), count, elapsed = typical_step(reports), len(reports[0].samples), reports[0].elapsed
+        if (habit := next((report.habit for report in reports if report.habit), None)) != self._habit:
+            self._habit, self._tolerated = habit, TOLERATED_SLOWDOWN
+            self._forget_inquiry()
+        slowdown = 1 + waiting / computing
+        self._measured = f"a step computes for {format_seconds(computing)} and waits for {format_seconds(waiting)}"
+        if count < SAMPLES and waiting < computing:
+            return
+        if slowdown <= self._tolerated:
+            self._calm_until = elapsed
+            self._forget_inquiry()
+            self._explain(f"{self._measured}, so the run stays with {FIRST_RUNG}, which is DDP", self.rung == 0)
+        elif self.rung is None:
+            self._advise(attachment, reports, slowdown)
+        elif self._inquiry is None:
+            self._ask(attachment, reports)
+        elif all(report.answered is not None for report in reports):
+            self._decide(attachment, reports, slowdown)
+        if self._step >= 0 and (self._inquiry is None or self.rung is None) and count == SAMPLES:
+            # With more processes a report costs more messages.
+            self._next_report = self._step + max(SAMPLES, len(reports), int(SECONDS_BETWEEN_REPORTS / (computing + waiting)))
+
+    def _ask(self, attachment: Attachment, reports: list[StepReport]) -> None:
+        checked, hosts, (computing, waiting) = attachment.checked, attachment.scheduled.hosts, typical_step(reports)
+        groups = [(optimizer, group) for optimizer in checked.training.optimizers for group in optimizer.param_groups]
+        gpus = [torch.cuda.get_device_capability(checked.device)] if checked.device.type == "cuda" else []
+        question = Question(
+            manifest=checked.compiled, rung=self.rung, parameters=tuple(checked.parameters.parameters),
+            device=checked.parameters.device.type, offloads=attachment.options.offload, hosts=hosts.count,
+            per_host=math.ceil(len(hosts.by_rank) / hosts.count), computing=computing, waiting=waiting,
+            latency=max(report.latency for report in reports),
+            spare_memory=min((r.spare_memory for r in reports if r.spare_memory is not None), default=None),
+            allows_programs=self._habit is None, has_momentum=not momentum_warnings(groups), refused=self._refused,
+            architectures=tuple(f"sm_{major}{minor}" for major, minor in gpus),
+        )  # fmt: skip
+        self._forget_inquiry()
+        self._inquiry = Inquiry(question)
+
+    def _decide(self, attachment: Attachment, reports: list[StepReport], slowdown: float) -> None:
+        """Act on the answer, which all processes have."""
+        assert self._inquiry is not None and (answer := self._inquiry.answer) is not None
+        patience = min(PATIENCE_SHARE * self._calm_until, LONGEST_PATIENCE)
+        if any(report.answered != answer.rung for report in reports) or answer.rung < 0:
+            reason = answer.error or "another worker has failed to predict the plans, or has another version of relaxc"
+            if answer.error or self._is_first:
+                logger.warning("the run stays with %s, since no plan could be chosen: %s", self._spec, reason)
+            self.stop()
+        elif any(report.refuses for report in reports):
+            shard, shards = shard_of(attachment.checked.parameters)
+            if [report.refuses for report in reports].index(True) == attachment.scheduled.hosts.rank * shards + shard:
+                logger.warning("%s is ruled out: %s", answer.spec, self._refusal)
+            self._refused += (answer.rung,)
+            self._ask(attachment, reports)
+        elif answer.rung == self.rung:
+            self._tolerated = NOTABLE * self._inquiry.question.slowdown
+            self._explain_choice(answer, "stays with")
+            self._forget_inquiry()
+        elif NOTABLE * slowdown < self._inquiry.question.slowdown:  # The first steps were slower than the later ones.
+            self._ask(attachment, reports)
+        elif len(reports[0].samples) >= FEWEST_SAMPLES and reports[0].elapsed >= self._calm_until + patience:
+            assert self._next is not None
+            self._explain_choice(answer, "switches to")
+            (self.plan, checked, scheduled), self.rung, self._spec = self._next, answer.rung, answer.spec
+            self._change_plan(attachment, checked, scheduled, keeps_unsent=True)
+
+    def _advise(self, attachment: Attachment, reports: list[StepReport], slowdown: float) -> None:
+        """Name a better spec than the given one. Only the first process asks."""
+        if not self._is_first or self._has_explained or reports[0].elapsed < SECONDS_BEFORE_ADVICE or slowdown < NOTABLE:
+            return
+        if self._inquiry is None:
+            self._ask(attachment, reports)
+        elif (answer := self._inquiry.answer) is not None:
+            self._explain(
+                f"{self._link(answer)}. `{answer.option}` should reach a loss {answer.gain:.1f} times as fast: it "
+                f"{answer.description}{_alone(answer)}", answer.gain > NOTABLE,
+            )  # fmt: skip
+            self._tolerated = NOTABLE * slowdown
+            self._forget_inquiry()
+
+    # --- the log
+
+    def _explain(self, line: str, applies: bool = True, again: bool = False) -> None:
+        if applies and (again or not self._has_explained):
+            self._has_explained = True
+            if self._is_first:
+                logger.info("%s", line)
+
+    def _link(self, answer: Answer) -> str:
+        assert self._inquiry is not None and self._attachment is not None
+        delay = format_seconds(self._inquiry.question.latency)
+        link = f"a link of about {format_rate(answer.rate)} with a delay of {delay}"
+        return f"iteration {self._attachment.progress.iterations}: {self._measured} on {link}"
+
+    def _explain_choice(self, answer: Answer, verb: str) -> None:
+        habit = f". Plans with a delay or local steps are ruled out, since {self._habit}" if self._habit else ""
+        self._explain(self._link(answer) + habit, again=True)
+        choice = f"the run {verb} {answer.spec}, which {answer.description}"
+        self._explain(f"{choice}. `{answer.option}` repeats this choice{_alone(answer)}", again=True)
+
+
+def _alone(answer: Answer) -> str:
+    return ". One machine alone would probably reach a loss sooner" if answer.alone_is_faster else ""
+
+
+def _span(manifest: Manifest, workers: int) -> int:
+    """Return a multiple of the plan's period, after which a worker has waited for an exchange with all others."""
+    period = max((p for body in manifest.bodies if body.program for p in periods(body.program, workers)), default=1)
+    return period * (1 + math.ceil(max(body.staleness for body in manifest.bodies) / period))
+
+
+def _prepare(
+    plan: Plan, attachment: Attachment, training: TrainingObjects | None = None
+) -> tuple[CheckedModel, ScheduledPlan]:
+    """Run the steps of attach that need no other worker. Raises RelaxError also where attach would only warn."""
+    running = attachment.checked
+    options = replace(attachment.options, trace=running.compiled.trace, offload=running.offloads)
+    files = KernelFiles(plan.manifest, plan.folder, plan.library)
+    checked = check_plan(files, training or running.training, running.parameters, options)
+    for warning in filter(None, (*checked.warnings[len(plan.manifest.cautions) :], checked.kernels.warning)):
+        raise ModelError("RX0457", warning, "give the run a spec")
+    return checked, prepare(checked, options, attachment.scheduled.hosts)

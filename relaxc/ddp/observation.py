@@ -1,0 +1,169 @@
+"""Observes a training loop for choice.py: how long its steps wait for the network, and which plans it can bear."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from enum import StrEnum
+from typing import Any
+
+import torch
+from torch._compile import _disable_dynamo
+from torch.optim import Optimizer
+
+from relaxc.runtime.comm.user_calls import count_user_calls
+from relaxc.runtime.loop.attachment import Attachment
+from relaxc.runtime.loop.checks.first_steps import WATCHED_ITERATIONS, MasterWeights
+from relaxc.runtime.loop.hooks import Step, weak_call
+
+SAMPLES = 8
+"""The number of recent samples that a decision is based on."""
+
+
+class StepTimer:
+    """Splits the time of the steps of one plan into computing and waiting for the plan's exchanges.
+
+    The host runs ahead of an accelerator, so a wait of the host may be a wait for the accelerator's own computation.
+    Events therefore measure how long the accelerator pauses at the end of backward() and after an optimizer's step.
+    """
+
+    def __init__(self, attachment: Attachment) -> None:
+        connection, checked = attachment.connection, attachment.checked
+        self._engines, self._device = (connection.gradient_engine, connection.programs.engine), checked.parameters.device
+        self._last: tuple[int, float, float] | None = None
+        self._samples: deque[tuple[int, float, float, list[Any]]] = deque(maxlen=SAMPLES)
+        """The steps, the seconds, the seconds that the host has waited, and the events."""
+        self._events: list[Any] = []
+        """The beginning and the end of each pause of the accelerator, in turn."""
+        self._gradient_hooks: dict[int, Any] = {}
+        self._step_hooks: list[Any] = []
+        if self._device.type == "cpu":
+            return
+        on_gradient, record = weak_call(self._on_first_gradient), weak_call(self._record_event)
+        for parameter in (p for p in checked.parameters.tensors if p.requires_grad):
+            self._gradient_hooks[id(parameter)] = parameter.register_post_accumulate_grad_hook(on_gradient)  # type: ignore[no-untyped-call]
+        for optimizer in checked.training.optimizers if connection.programs else ():
+            self._step_hooks += [optimizer.register_step_post_hook(record) for _ in range(2)]
+            # The plan's hook then runs between the two.
+            optimizer._optimizer_step_post_hooks.move_to_end(self._step_hooks[-1].id, last=False)  # noqa: SLF001
+
+    def remove(self) -> None:
+        for handle in (*self._gradient_hooks.values(), *self._step_hooks):
+            handle.remove()
+
+    def end_sample(self, steps: int) -> None:
+        """End a sample and begin the next one. The plan has made `steps` steps."""
+        clock, waited = time.perf_counter(), sum(engine.counters()["exposed_seconds"] for engine in self._engines)
+        if self._last is not None:
+            self._samples.append((steps - self._last[0], clock - self._last[1], waited - self._last[2], self._events))
+        self._last, self._events = (steps, clock, waited), []
+
+    def samples(self) -> list[tuple[float, float]]:
+        """Return the seconds of computing and of waiting in an average step of each recent sample."""
+        found = []
+        for steps, seconds, host_waited, events in self._samples:
+            waited = host_waited if self._device.type == "cpu" else min(host_waited, _seconds_of_pauses(events))
+            found.append(((seconds - waited) / steps, waited / steps))
+        return found
+
+    def _on_first_gradient(self, parameter: torch.Tensor) -> None:
+        """Put events around the reducer's callback, which waits. Only the first gradient of a pass keeps this hook."""
+        for other in self._gradient_hooks.keys() - {id(parameter)}:
+            self._gradient_hooks.pop(other).remove()
+        queue = torch.autograd.Variable._execution_engine.queue_callback  # noqa: SLF001 - there is no public name
+        queue(self._record_event)
+        queue(lambda: queue(self._record_event))
+
+    @_disable_dynamo
+    def _record_event(self, *_: Any) -> None:
+        module = torch.get_device_module(self._device)
+        self._events.append(module.Event(enable_timing=True))
+        self._events[-1].record(module.current_stream(self._device))
+
+
+def _seconds_of_pauses(events: list[Any]) -> float:
+    if events:
+        events[-1].synchronize()
+    return float(sum(start.elapsed_time(end) for start, end in zip(events[::2], events[1::2], strict=False))) / 1000
+
+
+class ScriptHabit(StrEnum):
+    """A habit of a script that works with DDP, and that a plan with a program would refuse."""
+
+    COMMUNICATES = "the optimizer makes collective calls"
+    MASTER_WEIGHTS = "the optimizer keeps a copy of the weights"
+    SEVERAL_CLOSURES = "the optimizer calls its closure several times in a step"
+    CHANGES_WEIGHTS = "the script changes the weights between a forward pass and its step"
+    HALF_WEIGHTS = "the weights are in float16 under a GradScaler"
+    COMPILED = "module.compile() has compiled the model with its hooks"
+
+
+class HabitFinder:
+    """Watches the first steps of a plan without a program. A plan with a program has its own checks."""
+
+    def __init__(self, attachment: Attachment) -> None:
+        self._attachment, self._seen = attachment, set[ScriptHabit]()
+        self._marks: tuple[list[int], torch.Tensor] | None = None
+        self._calls = self._closures = 0
+        optimizers = () if attachment.connection.programs else attachment.checked.training.optimizers
+        self._handles = [o.register_step_pre_hook(weak_call(self._pre_step)) for o in optimizers]
+        self._handles += [o.register_step_post_hook(weak_call(self._post_step)) for o in optimizers]
+
+    def remove(self) -> None:
+        while self._handles:
+            self._handles.pop().remove()
+
+    def begin_step(self) -> None:
+        if self._attachment.iteration.steps >= WATCHED_ITERATIONS:
+            self.remove()
+        elif self._handles:
+            self._marks = self._mark_weights()
+
+    @property
+    def habit(self) -> ScriptHabit | None:
+        attachment, training = self._attachment, self._attachment.checked.training
+        if attachment.connection.programs:
+            return None
+        if training.scaler is not None and any(p.dtype == torch.float16 for p in attachment.checked.parameters.tensors):
+            return ScriptHabit.HALF_WEIGHTS
+        if getattr(training.model, "_compiled_call_impl", None) is not None:
+            return ScriptHabit.COMPILED
+        for optimizer in training.optimizers:
+            sources = [source for source in attachment.connection.sources if source.parameter in optimizer.state]
+            if sources and MasterWeights(optimizer, max(sources, key=lambda source: source.local.numel())).copies():
+                return ScriptHabit.MASTER_WEIGHTS
+        return next((habit for habit in ScriptHabit if habit in self._seen), None)
+
+    def _mark_weights(self) -> tuple[list[int], torch.Tensor]:
+        """Return torch's counters of in-place changes, and some elements, which also show changes through `.data`."""
+        versions = [weight._version for weight in self._attachment.checked.parameters.local]  # noqa: SLF001
+        return versions, self._attachment.iteration.loads.take_sample()
+
+    def _count_calls(self) -> int:
+        return count_user_calls(self._attachment.options.group)
+
+    @_disable_dynamo
+    def _pre_step(self, _optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
+        versions, sample = self._mark_weights()
+        if self._marks is not None and (versions != self._marks[0] or not torch.equal(sample, self._marks[1])):
+            self._seen.add(ScriptHabit.CHANGES_WEIGHTS)
+        self._calls, self._closures = self._count_calls(), 0
+        closure: Callable[[], Any] | None = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is None:
+            return None
+
+        def counted() -> Any:
+            loss = closure()
+            self._calls, self._closures = self._count_calls(), self._closures + 1  # these calls are the script's
+            return loss
+
+        return (args[0], counted, *args[2:]), {key: value for key, value in kwargs.items() if key != "closure"}
+
+    @_disable_dynamo
+    def _post_step(self, *_: Any) -> None:
+        self._marks = None
+        if self._count_calls() > self._calls:
+            self._seen.add(ScriptHabit.COMMUNICATES)
+        if self._closures > 1:
+            self._seen.add(ScriptHabit.SEVERAL_CLOSURES)

@@ -1,0 +1,157 @@
+"""Finds the best rung of the ladder for a running script, in a process of its own.
+
+Predicting the rungs takes seconds of Python, and compiling the kernels of one takes longer. A thread would take the GIL
+from the training loop. `relaxc.cli.run.answer_inquiry` is the program of the process.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import weakref
+from contextlib import suppress
+from dataclasses import replace
+from tempfile import TemporaryFile
+from typing import IO
+
+import msgspec
+
+from relaxc.manifest import Manifest
+from relaxc.protocol.parameters import Parameter
+
+PROGRAM = "from relaxc.cli.run import answer_inquiry; answer_inquiry({parent})"
+NICENESS = 10
+COPY_RATE = 100e9
+"""The bits per second between a GPU and its host, for workers that offload."""
+
+
+class Question(msgspec.Struct, frozen=True, kw_only=True):
+    """The running plan and its measurements. Times are the seconds of a step."""
+
+    manifest: Manifest
+    rung: int | None
+    """The position of the running plan in the ladder, or None if the user has given the spec."""
+    parameters: tuple[Parameter, ...]
+    device: str
+    offloads: bool
+    hosts: int
+    per_host: int
+    computing: float
+    waiting: float
+    latency: float
+    spare_memory: int | None
+    """The bytes that each process can take in addition to the memory of the running plan."""
+    allows_programs: bool
+    has_momentum: bool
+    refused: tuple[int, ...]
+    """The rungs that a worker could not build or attach."""
+    architectures: tuple[str, ...]
+    """The GPU to compile for. Only this field may differ between the workers."""
+
+    @property
+    def slowdown(self) -> float:
+        return 1 + self.waiting / self.computing
+
+
+class Answer(msgspec.Struct, frozen=True, kw_only=True):
+    """The best rung. `rung` is -1 if the process has failed."""
+
+    rung: int
+    spec: str = ""
+    description: str = ""
+    """A clause about the bytes, the efficiency and the step."""
+    option: str = ""
+    rate: float = 0.0
+    """The bits per second of the link that explain the measurement."""
+    gain: float = 1.0
+    """How many times as fast as the running plan the rung reaches a loss."""
+    alone_is_faster: bool = False
+    folder: str = ""
+    """The compiled plan, if the run is going to switch to it."""
+    error: str = ""
+
+
+def answer(question: Question) -> Answer:
+    """Choose a rung. Workers that ask the same question get the same answer."""
+    # The training process imports this module too, and may lack the dependencies of the compiler.
+    from relaxc.planner import ladder
+    from relaxc.planner.cost.network import network_from_rates
+    from relaxc.planner.profile.profile import estimated_profile
+    from relaxc.units import format_seconds
+
+    q, specs = question, ladder.shipped().rungs
+    profile = estimated_profile(q.parameters, q.computing, q.device, q.manifest.trace)
+    network = network_from_rates(1.0, q.latency, q.per_host, offload=COPY_RATE if q.offloads else None)
+    target = ladder.Target(profile, network, q.hosts * q.per_host)
+    rate = ladder.link_rate(q.manifest, target, q.waiting, exposed=True)
+    target = replace(target, network=network.with_rate(rate))
+    name = q.manifest.spec.removesuffix(".relax") if q.rung is None else specs[q.rung]
+    running = ladder.predict_rung(name, q.manifest, target)
+    if q.spare_memory is not None:
+        target = replace(target, free_memory=running.memory + max(q.spare_memory, 0))
+    closed = [spec for rung, spec in enumerate(specs) if not _is_open(q, rung, ladder.manifest_of(spec))]
+    choice = ladder.choose(target, dict.fromkeys(closed, "the run can't switch to it"))
+    best = choice.rungs[q.rung] if choice.best.ruled_out and q.rung is not None else choice.best
+    description = (
+        f"sends {100 * best.share:.3g} % of DDP's bytes, has an efficiency of {best.efficiency}, and should take "
+        f"{format_seconds(best.step)} for a step"
+    )
+    gain = (q.computing + q.waiting) / (running.efficiency.low if running.efficiency else 1.0) / best.time_to_loss
+    return Answer(
+        rung=specs.index(best.spec), spec=best.spec, description=description, option=best.option, rate=rate,
+        gain=1.0 if best.spec == name else gain, alone_is_faster=choice.alone_is_faster,
+    )  # fmt: skip
+
+
+def _is_open(question: Question, rung: int, manifest: Manifest) -> bool:
+    """Whether the run may stay on a rung or switch to it. It never moves up the ladder."""
+    if question.rung is not None and rung <= question.rung:
+        return rung == question.rung
+    if not question.has_momentum and any(body.compensates_delay for body in manifest.bodies):
+        return False
+    has_programs = any(body.program is not None for body in manifest.bodies)
+    return rung not in question.refused and (question.allows_programs or not has_programs)
+
+
+class Inquiry:
+    """A question that a process of low priority answers. The process ends with this object, or with its parent."""
+
+    def __init__(self, question: Question) -> None:
+        self.question, self._output = question, TemporaryFile()  # noqa: SIM115 - `_end` closes it
+        self._answer: Answer | None = None
+        program = [sys.executable, "-c", PROGRAM.format(parent=os.getpid())]
+        environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))}
+        with TemporaryFile() as file:  # A full pipe would make the training loop wait.
+            file.write(msgspec.json.encode(question))
+            file.seek(0)
+            try:
+                self._process = subprocess.Popen(
+                    program, stdin=file, stdout=self._output, stderr=self._output, env=environment, process_group=0
+                )
+            except OSError as error:
+                self._answer = Answer(rung=-1, error=str(error))
+                return
+        with suppress(OSError):
+            os.setpriority(os.PRIO_PROCESS, self._process.pid, os.nice(0) + NICENESS)
+        weakref.finalize(self, _end, self._process, self._output, os.getpid())
+
+    @property
+    def answer(self) -> Answer | None:
+        """The answer, or None while the process works."""
+        if self._answer is None and self._process.poll() is not None:
+            self._output.seek(0)
+            last = (self._output.read().splitlines() or [b"the process was killed"])[-1]
+            try:
+                self._answer = msgspec.json.decode(last, type=Answer)
+            except msgspec.DecodeError:
+                self._answer = Answer(rung=-1, error=last.decode(errors="replace"))
+        return self._answer
+
+
+def _end(process: subprocess.Popen[bytes], output: IO[bytes], parent: int) -> None:
+    output.close()
+    if os.getpid() == parent and process.poll() is None:  # A fork, such as a data loader, has a copy of the object.
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()

@@ -1,0 +1,94 @@
+"""Moves the progress that has not reached the result from one plan to the next, without a message between hosts.
+
+The old plan applies its rounds in flight, and the new plan starts from the result. Each worker then owes the others
+some values, whose mean over the workers must still reach the result. For example, two workers leave `late_updates`:
+
+                            rank 0    rank 1
+    the result              1.0       1.0       The states of the new plan start from this value.
+    the own weights         1.3       0.9       They stay, so the new plan sends 0.3 and -0.1.
+    the worker's residual   0.02      -0.01
+    the owner's residual    0.03      none      It belongs to the mean, so it counts once for each of the 2 workers.
+    the new residual        0.08      -0.01
+
+Gradients are owed in the same way: the residuals, and the delayed means that no step has applied. If the new plan
+sends updates, these gradients are added to the worker's next gradient.
+"""
+
+from __future__ import annotations
+
+import torch
+
+from relaxc.protocol.parameters import Parameter
+from relaxc.runtime.attach_results import Connection, ScheduledPlan
+from relaxc.runtime.comm.averaging import broadcast
+from relaxc.runtime.exchange.buffers import real_type
+from relaxc.runtime.state.entries import entries
+
+Owed = dict[int, torch.Tensor]
+"""By the number of a parameter, a flat tensor in host memory, in the memory order of the parameter."""
+
+
+class Unsent:
+    """The values that this worker owes. A plan that sends updates must send `weight` minus its earlier value."""
+
+    def __init__(self) -> None:
+        self._own_weights: Owed = {}
+        self._updates: Owed = {}
+        self.gradients: Owed = {}
+
+    @torch.no_grad()
+    def take(self, scheduled: ScheduledPlan, connection: Connection) -> None:
+        """Take the values from a plan that ends, and leave its result in the model. Collective."""
+        programs, parameters = connection.programs, scheduled.parameters
+        for of_optimizer in programs.per_optimizer:
+            of_optimizer.finish_rounds()
+        programs.drain()
+        programs.hide_result()
+        for number, body in enumerate(scheduled.schedule.bodies):
+            if scheduled.manifest.bodies[body].replication != "replicated":
+                self._own_weights[number] = _flat(parameters.local[number]).to("cpu", copy=True)
+        programs.show_result()
+        for entry in entries(connection):
+            if entry.is_residual:
+                owed = _of(self.gradients if entry.bucket.holds_gradients else self._updates, entry.parameter)
+                factor = entry.bucket.workers if entry.buffer.kind == "owner" else 1
+                owed[entry.first : entry.first + entry.elements].add_(entry.host_copy(), alpha=factor)
+        for age, scales in enumerate(connection.reducer.in_flight(), start=1):
+            for bucket in scheduled.schedule.gradient_buckets:
+                means = connection.reducer.results(bucket.number, age) if age <= bucket.program.transfers[0].delay else {}
+                for number, mean in means.items():
+                    if mean.isfinite().all():  # A GradScaler would have skipped the step.
+                        owed = _of(self.gradients, parameters.parameters[number])
+                        owed.add_(_flat(mean).cpu(), alpha=1 / float(scales[number]))
+        if connection.host is not None:  # Only the leader has the owner's residuals, and its host must stay one worker.
+            broadcast([*self.gradients.values(), *self._updates.values()], 0, connection.host.groups)
+
+    @torch.no_grad()
+    def give(self, connection: Connection) -> None:
+        """Put the values into a plan that has not started yet. Gradients without a place stay in `gradients`."""
+        for entry in entries(connection):
+            owed = self.gradients if entry.bucket.holds_gradients else self._updates
+            if entry.buffer.kind == "residual" and entry.elements and entry.parameter.number in owed:
+                entry.view.copy_(owed.pop(entry.parameter.number))
+        for number, weights in self._own_weights.items():
+            _flat(connection.sources[number].local).copy_(weights + self._updates.get(number, 0))
+        self._own_weights, self._updates = {}, {}
+
+    @torch.no_grad()
+    def add_to_gradients(self, connection: Connection) -> None:
+        """Add the owed gradients at the end of a backward pass, so that the script's clipping applies to them."""
+        for number in list(self.gradients):
+            source = connection.sources[number]
+            if (gradient := source.grad) is not None:
+                owed = self.gradients.pop(number).as_strided(source.local.shape, source.local.stride())
+                gradient.add_(owed.to(gradient), alpha=connection.reducer.scale)
+
+
+def _of(owed: Owed, parameter: Parameter) -> torch.Tensor:
+    if parameter.number not in owed:
+        owed[parameter.number] = torch.zeros(parameter.elements, dtype=real_type(parameter.dtype), device="cpu")
+    return owed[parameter.number]
+
+
+def _flat(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.data.as_strided((tensor.numel(),), (1,))

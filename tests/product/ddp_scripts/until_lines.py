@@ -1,0 +1,54 @@
+"""Trains a regression with DDP until rank 0 has logged each of the given texts in turn, and then to its loss.
+
+    until_lines.py TEXT...
+"""
+
+import logging
+import sys
+import time
+
+import torch
+import torch.distributed as dist
+
+import relaxc.planner.inquiry
+
+SIZE, TARGET = 256, 0.05
+
+relaxc.planner.inquiry.NICENESS = 0  # other tests may take all cores
+awaited = sys.argv[1:]
+
+
+class Lines(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        print(record.getMessage(), flush=True)
+        if awaited and awaited[0] in record.getMessage():
+            awaited.pop(0)
+
+
+logging.basicConfig(level=logging.INFO, handlers=[Lines()])
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+teacher = torch.randn(SIZE, SIZE) / SIZE**0.5
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(SIZE, SIZE))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.001)
+torch.manual_seed(1 + dist.get_rank())
+
+
+def loss_of_a_batch() -> torch.Tensor:
+    inputs = torch.randn(64, SIZE)
+    return (model(inputs) - inputs @ teacher).square().mean()
+
+
+goes_on = torch.ones(1)
+while goes_on:
+    for _ in range(10):
+        time.sleep(0.03)
+        loss_of_a_batch().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    with torch.no_grad():
+        loss = float(loss_of_a_batch())
+    goes_on.fill_(bool(awaited) or not loss < TARGET)
+    dist.broadcast(goes_on, 0)
+print(f"reached the loss {loss:.3f}")
+dist.destroy_process_group()

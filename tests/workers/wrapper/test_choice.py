@@ -1,0 +1,356 @@
+"""Without a spec, the wrapper chooses its plan while it trains.
+
+The workers are on pretended hosts, and the measured times are replaced. tests/product/test_run_without_spec.py has real
+links. Tests that need a certain order of plans also replace the process that predicts them.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from log_lines import logged
+from pool import Pool
+from pretended_hosts import on_host
+from torch import nn
+from waiting import until
+
+import relaxc
+from relaxc.ddp.observation import SAMPLES, StepTimer
+from relaxc.integrations.worker_files import load_worker, save_worker
+from relaxc.planner import ladder
+from relaxc.planner.inquiry import Answer, Question, answer
+
+SIZE, MOMENTUM = 96, 0.75
+UPDATES = "relax with late_updates { boost = 1 }"
+SIGNS = "relax with late_updates { period = 4, compress = 1bit, boost = 1 }"
+EXACT_UPDATES = "relax with late_updates { compress = none, boost = 1 }"
+SLOW_LINK = (0.01, 5.0)
+"""The seconds of computing and of waiting in a step."""
+
+Times = Callable[[int], tuple[float, float]]
+
+
+def measuring(times: Times) -> AbstractContextManager[Any]:
+    """Replace the times of each sample by `times(number of the sample)`."""
+    samples = StepTimer.samples
+    return patch.object(StepTimer, "samples", lambda timer: [times(n) for n in range(len(samples(timer)))])
+
+
+@contextmanager
+def answering(choose: Callable[[Question], Answer], delay: int = 0) -> Iterator[list[Question]]:
+    """Answer each question in this process, after it has been looked at `delay` times."""
+    questions = []
+
+    class Inquiry:
+        def __init__(self, question: Question) -> None:
+            self.question, self._looks, self._answer = question, itertools.count(), choose(question)
+            questions.append(question)
+
+        @property
+        def answer(self) -> Answer | None:
+            return self._answer if next(self._looks) >= delay else None
+
+    with patch("relaxc.ddp.choice.Inquiry", Inquiry):
+        yield questions
+
+
+def built(rung: int, spec: str) -> Answer:
+    return Answer(rung=rung, spec=spec, folder=str(loops.plan(spec).folder))
+
+
+def in_turn(specs: Sequence[str]) -> Callable[[Question], Answer]:
+    """Return answers that go through the specs, and stay with the last one."""
+    return lambda question: built(rung := min(question.rung + 1, len(specs)), specs[rung - 1])
+
+
+def rung_of_ladder(spec: str) -> Callable[[Question], Answer]:
+    return lambda _question: built(ladder.shipped().rungs.index(spec), spec)
+
+
+def gradient(rank: int, step: int) -> torch.Tensor:
+    return torch.randn(SIZE, SIZE, generator=torch.Generator().manual_seed(1000 * step + rank))
+
+
+def linear_model() -> nn.Linear:
+    model = nn.Linear(SIZE, SIZE, bias=False)
+    nn.init.zeros_(model.weight)
+    return model
+
+
+def linear_step(model: nn.Module, optimizer: torch.optim.Optimizer, of_weight: torch.Tensor) -> None:
+    """Make a step in which the weight has the given gradient."""
+    (model(torch.eye(SIZE)) * of_weight.T).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def go_down(rank: int, workers: int, hosts: str, specs: list[str], shards: int) -> tuple[list[int], float]:
+    """Return the steps of the switches, and the error of the final weights, relative to one step."""
+    module, options = linear_model(), {}
+    if shards > 1:
+        from torch.distributed.fsdp import fully_shard
+
+        mesh = dist.init_device_mesh("cpu", (workers // shards, shards), mesh_dim_names=("replicate", "shard"))
+        module = fully_shard(nn.Sequential(module), mesh=mesh["shard"])
+        options = {"group": mesh["replicate"]}
+    with on_host(hosts, rank), measuring(lambda _: SLOW_LINK), answering(in_turn(specs), delay=rank):
+        model = relaxc.DistributedDataParallel(module, check_every=5, **options)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1 - MOMENTUM, momentum=MOMENTUM)
+        relaxed, plans, switches, wanted = model.relaxed, [model.plan], [], torch.zeros(SIZE, SIZE)
+        for step in itertools.count():
+            linear_step(model, optimizer, gradient(rank, step))
+            wanted -= sum(gradient(other, step) for other in range(workers)) / workers
+            if model.plan is not plans[-1]:
+                plans.append(model.plan)
+                switches.append(step)
+            if len(switches) == len(specs):
+                break
+        for _ in range(50):  # the momentum and the rounds run out
+            linear_step(model, optimizer, torch.zeros(SIZE, SIZE))
+    assert model.relaxed is relaxed
+    assert relaxed.iterations == relaxed.stats()["iterations"] == relaxed.metrics()["iterations"] == step + 51
+    model.detach()
+    (weight,) = module.parameters()
+    weight = weight.full_tensor() if shards > 1 else weight
+    return switches, float((weight.detach() - wanted).square().mean().sqrt() * workers**0.5)
+
+
+SLOW = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("hosts", "specs", "shards"),
+    [
+        ("abc", ["late_gradients", EXACT_UPDATES], 1),
+        pytest.param("abc", ["bf16", "quickstart", "late_gradients", UPDATES, SIGNS, EXACT_UPDATES], 1, marks=SLOW),
+        pytest.param("ab", ["quickstart", SIGNS, EXACT_UPDATES], 1, marks=SLOW),
+        pytest.param("aabbcc", ["late_gradients", UPDATES, EXACT_UPDATES], 1, marks=SLOW),
+        pytest.param("aabb", ["late_gradients", UPDATES, EXACT_UPDATES], 2, marks=SLOW),
+    ],
+)
+def test_all_ranks_switch_at_the_same_steps_and_lose_no_gradient(
+    pool: Pool, hosts: str, specs: list[str], shards: int
+) -> None:
+    results = pool.run(go_down, len(hosts), hosts, specs, shards)
+    assert all(result == results[0] for result in results)
+    assert results[0][1] < 0.02  # residuals are rounded to bf16
+
+
+def with_slow_workers(rank: int, workers: int, hosts: str, case: str) -> None:
+    times: dict[str, Times] = {
+        "always the same": lambda _: (1.0, 0.01) if rank == 1 else (0.1, 0.91),
+        "in turns": lambda n: (1.0, 0.01) if rank == n % workers else (0.1, 0.91),
+        "evaluations": lambda n: (9.0, 3.0) if n % 4 == 3 else (1.0, 0.01),
+        "slow link": lambda _: SLOW_LINK,
+    }
+    with on_host(hosts, rank), measuring(times[case]), answering(in_turn(["bf16"])) as questions, logged() as lines:
+        plain, wrapped = loops.mlp(), loops.mlp()
+        for model in (nn.parallel.DistributedDataParallel(plain), relaxc.DistributedDataParallel(wrapped)):
+            optimizer = loops.sgd(model)
+            for step in range(3 * SAMPLES):
+                loops.step(model, optimizer, rank, step)
+    assert not questions
+    assert sum("the run stays with allreduce" in line for line in lines) == (rank == 0)
+    loops.same(loops.weights(wrapped), loops.weights(plain))
+
+
+@pytest.mark.parametrize(
+    ("hosts", "case"), [("ab", "always the same"), ("ab", "in turns"), ("ab", "evaluations"), ("aa", "slow link")]
+)
+def test_slow_workers_pauses_and_a_single_machine_keep_the_bits_of_ddp(pool: Pool, hosts: str, case: str) -> None:
+    pool.run(with_slow_workers, 2, hosts, case)
+
+
+class KeepsCopy(torch.optim.SGD):
+    def step(self, closure: Any = None) -> None:
+        super().step()
+        for parameter, state in self.state.items():
+            state["master"] = parameter.detach().clone()
+
+
+def with_habit(rank: int, workers: int, habit: str) -> Question:
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(in_turn(["allreduce"]), delay=99) as questions:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        optimizer = {
+            "zero": lambda: ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW),
+            "lbfgs": lambda: torch.optim.LBFGS(model.parameters(), max_iter=3),
+            "copy": lambda: KeepsCopy(model.parameters(), momentum=0.9),
+            "no momentum": lambda: torch.optim.SGD(model.parameters()),
+        }.get(habit, lambda: loops.sgd(model))()
+
+        def closure() -> float:
+            optimizer.zero_grad()
+            loops.backward(model, rank, 0)
+            dist.barrier()  # a script may reduce its loss here
+            return 1.0
+
+        for _ in range(5):
+            if habit in ("lbfgs", "closure"):
+                optimizer.step(closure)
+                continue
+            closure()
+            for parameter in model.parameters() if habit == "noise" else ():
+                parameter.data.add_(0.01)
+            optimizer.step()
+    return questions[-1]
+
+
+@pytest.mark.parametrize("habit", ["zero", "lbfgs", "copy", "noise", "closure", "no momentum"])
+def test_a_script_gets_only_plans_that_it_can_bear(pool: Pool, habit: str) -> None:
+    question, other = pool.run(with_habit, 2, habit)
+    assert question == other
+    assert question.allows_programs == (habit in ("closure", "no momentum"))
+    assert question.has_momentum == (habit not in ("lbfgs", "no momentum"))
+    if habit == "zero":
+        assert answer(question).spec == "quickstart"
+
+
+def with_memory(rank: int, workers: int, available: int) -> Question:
+    free = patch("relaxc.runtime.setup.memory_check.available_bytes", lambda: available if rank else 1 << 40)
+    with on_host("ab", rank), free, measuring(lambda _: SLOW_LINK), answering(in_turn(["allreduce"]), 99) as questions:
+        model = relaxc.DistributedDataParallel(linear_model())
+        optimizer = loops.sgd(model)
+        for step in range(3):
+            linear_step(model, optimizer, gradient(rank, step))
+    return questions[0]
+
+
+@pytest.mark.slow
+def test_a_plan_must_fit_into_the_memory_of_each_worker(pool: Pool) -> None:
+    tight, ample = (answer(pool.run(with_memory, 2, available)[0]) for available in (0, 1 << 30))
+    assert tight.rung < ladder.shipped().rungs.index("late_gradients") < ample.rung
+
+
+def with_real_inquiries(rank: int, workers: int) -> tuple[str, list[str]]:
+    """Train until the log names a choice."""
+    with on_host("ab", rank), measuring(lambda _: (0.1, 1.0)), logged() as lines:
+        model = relaxc.DistributedDataParallel(linear_model())
+        model.module.register_parameter("without_optimizer", nn.Parameter(torch.ones(2)))
+        optimizer, first = torch.optim.AdamW([model.module.weight]), model.plan
+        model.attach()
+
+        def is_settled() -> bool:
+            linear_step(model, optimizer, gradient(rank, 0))
+            found = torch.tensor(sum("repeats this choice" in line for line in lines))
+            dist.all_reduce(found)
+            return bool(found)
+
+        with patch("relaxc.planner.inquiry.NICENESS", 0):
+            until(is_settled)
+    return "allreduce" if model.plan is first else model.plan.manifest.spec, lines
+
+
+@pytest.mark.slow
+def test_a_rung_that_attach_would_refuse_is_ruled_out(pool: Pool) -> None:
+    (spec, lines), _ = pool.run(with_real_inquiries, 2)
+    assert any("is ruled out: parameter without_optimizer is in no optimizer" in line for line in lines), lines
+    assert spec.startswith("quickstart") and any("`--spec quickstart` repeats" in line for line in lines)
+
+
+def with_failed_build(rank: int, workers: int) -> list[str]:
+    def choose(question: Question) -> Answer:
+        if question.refused:
+            return built(2, "late_gradients")
+        return Answer(rung=1, spec="bf16", error="its kernels can't be built") if rank else built(1, "allreduce")
+
+    with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(choose), logged() as lines:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        train_until_switch(model, loops.sgd(model), rank)
+    assert model.plan.manifest.spec.startswith("late_gradients")
+    return lines
+
+
+def test_a_build_that_fails_on_one_worker_rules_its_rung_out_on_all(pool: Pool) -> None:
+    assert "bf16 is ruled out: its kernels can't be built" in pool.run(with_failed_build, 2)[1]
+
+
+def train_until_switch(model: relaxc.DistributedDataParallel, optimizer: torch.optim.Optimizer, rank: int) -> None:
+    first, steps = model.plan, itertools.count()
+    until(lambda: loops.step(model, optimizer, rank, next(steps)) or model.plan is not first)
+
+
+def resumed(rank: int, workers: int, hosts: str, way: str, folder: Path) -> None:
+    def start() -> tuple[relaxc.DistributedDataParallel, torch.optim.Optimizer]:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        return model, torch.optim.AdamW(model.parameters(), lr=0.01)
+
+    def train_on() -> list[torch.Tensor]:
+        for step in range(5):
+            loops.step(model, optimizer, rank, step)
+        return loops.weights(model)
+
+    with on_host(hosts, rank), measuring(lambda _: SLOW_LINK), answering(rung_of_ladder("late_updates")):
+        model, optimizer = start()
+        train_until_switch(model, optimizer, rank)
+        train_on()
+        torch.save([model.state_dict(), optimizer.state_dict(), model.relaxed.state_dict()], folder / f"{rank}.pt")
+        save_worker(folder / "library", model, [optimizer])
+        model.relaxed.save(folder / "own")
+        wanted, saved = train_on(), torch.load(folder / f"{rank}.pt")
+        model.detach()
+
+        model, optimizer = start()
+        if way == "resume":
+            model.relaxed.resume(folder / "own")
+        elif way == "integration":
+            model.attach()
+            model.load_state_dict(saved[0])
+            load_worker(folder / "library", model, [optimizer])
+        else:
+            relaxed = model.attach() if way == "state_dict" else None
+            model.load_state_dict(saved[0])
+            optimizer.load_state_dict(saved[1])
+            if relaxed is not None:
+                relaxed.load_state_dict(saved[2])
+        model.attach()
+        assert model.plan.manifest.spec.startswith("late_updates")
+        found = train_on()
+    if way != "own optimizers":
+        loops.same(found, wanted)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("hosts", "way"), [("aabb", "resume"), ("aabb", "integration"), ("ab", "state_dict"), ("ab", "own optimizers")]
+)
+def test_a_resumed_run_goes_on_with_its_choice(pool: Pool, hosts: str, way: str, tmp_path: Path) -> None:
+    pool.run(resumed, len(hosts), hosts, way, tmp_path)
+
+
+def with_later_changes(rank: int, workers: int) -> None:
+    with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(rung_of_ladder("late_gradients")):
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        train_until_switch(model, loops.sgd(model), rank)
+        for optimizer, spec in ((torch.optim.AdamW, "late_gradients"), (torch.optim.SGD, "allreduce")):
+            loops.step(model, optimizer(model.parameters()), rank, 0)
+            assert model.plan.manifest.spec.startswith(spec)
+        optimizer = loops.sgd(model)
+        for _ in range(2):
+            with model.join():
+                for step in range(SAMPLES * (1 + rank)):
+                    loops.step(model, optimizer, rank, step)
+        assert model.plan.manifest.spec.startswith("allreduce")
+
+
+def test_an_optimizer_without_momentum_ends_the_delay_and_join_ends_the_choice(pool: Pool) -> None:
+    pool.run(with_later_changes, 2)
+
+
+def with_membership(rank: int, workers: int) -> str:
+    model = relaxc.DistributedDataParallel(loops.mlp(), membership=object())
+    return loops.refused("RX0457", lambda: model.attach(loops.sgd(model)))
+
+
+def test_a_membership_needs_a_spec(pool: Pool) -> None:
+    assert "can't choose its plan" in pool.run(with_membership, 1)[0]
