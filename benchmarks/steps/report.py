@@ -7,7 +7,8 @@ from benchmarks.support.results import Results, Row
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
-LINKS, TRACING, PROCESSOR = Results.of_scripts(__file__, "links", "tracing", "processor_time")
+LINKS, TRACING, PROCESSOR, CHOICE = Results.of_scripts(__file__, "links", "tracing", "processor_time", "choice")
+CHOSEN = "relaxc run"
 ALONE, SPECS = "no exchange", ("quickstart", "late_gradients", "late_updates")
 
 
@@ -44,6 +45,47 @@ def processor_time() -> str:
     return table(["exchange", "added processor time", "relative to DDP"], [ddp, *rows])
 
 
+def _choices() -> Iterator[tuple[Row, dict[str, Row]]]:
+    """Yield each run without a spec, with the other methods on its cluster by name."""
+    for row in CHOICE.rows(method=CHOSEN):
+        same = CHOICE.rows(**{key: row[key] for key in ("hosts", "mbit", "delay", "seconds", "per_host")})
+        others = {other["method"]: other for other in same if other["method"] != CHOSEN}
+        if "DDP" in others:
+            yield row, others
+
+
+def _to_loss(row: Row) -> float:
+    return row["step"] / row["efficiency"]
+
+
+def _best(others: dict[str, Row]) -> Row:
+    return min((row for name, row in others.items() if name != ALONE), key=_to_loss)
+
+
+def choice() -> str:
+    header = ["cluster", "chosen", "from step", "step", "computing alone", "time to a loss, of DDP's", "best other run"]
+    rows = (
+        [
+            _cluster(row), f"`{row['chosen']}`", str(row["since"]), f"{row['step']:.3f} s",
+            f"{others[ALONE]['step']:.3f} s", f"{_to_loss(row) / others['DDP']['step']:.3f}",
+            f"`{_best(others)['method']}`, {_to_loss(_best(others)) / others['DDP']['step']:.3f}",
+        ]
+        for row, others in _choices()
+    )  # fmt: skip
+    return table(header, rows)
+
+
+def _bounds_of_choice() -> Iterator[tuple[str, tuple[float, float]]]:
+    for row, others in _choices():
+        name, alone, best = f"without a spec on {_cluster(row)}", others[ALONE]["step"], _best(others)
+        yield f"{name}: time to a loss relative to the best rung", (1.1, _to_loss(row) / _to_loss(best))
+        yield f"{name}: time to a loss relative to DDP", (1.03, _to_loss(row) / others["DDP"]["step"])
+        if best["step"] <= 1.1 * alone:
+            yield f"{name}: step relative to computing alone", (1.1, row["step"] / alone)
+        if others["DDP"]["step"] < 1.03 * alone:
+            yield f"{name}: switches although DDP hardly waits", (0, row["chosen"] != "allreduce")
+
+
 def targets() -> Iterator[Target]:
     (in_order, untraced), (reversed_order, untraced_reversed) = map(_traced_and_untraced, (False, True))
     bounds = {
@@ -51,9 +93,10 @@ def targets() -> Iterator[Target]:
         "GPT-2: traced step relative to an untraced step": (1.02, in_order / untraced),
         "layers out of order: traced step relative to an untraced step": (0.9, reversed_order / untraced_reversed),
         "`quickstart`: added processor time relative to DDP": (0.8, _added("quickstart") / _added("DDP")),
+        **dict(_bounds_of_choice()),
     }
     return (Target(name, bound, measured, at_most=True) for name, (bound, measured) in bounds.items())
 
 
-TEXTS = {"links": links, "tracing": tracing, "processor_time": processor_time}
+TEXTS = {"links": links, "tracing": tracing, "processor_time": processor_time, "choice": choice}
 PLOTS = {}

@@ -21,6 +21,7 @@ from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
 from benchmarks.support.training import DDP, NO_EXCHANGE
 from benchmarks.support.workers import on_workers
+from relaxc.manifest import Manifest
 from relaxc.schedule.pieces import DEFAULT_BANDWIDTH
 
 SCALE = 64
@@ -48,13 +49,17 @@ class Method:
     reverse: bool = False
 
 
+def scaled(manifest: Manifest, scale: float) -> Manifest:
+    """Divide the sizes of buckets and messages, for which a spec has no setting."""
+    sizes = {name: int(size // scale) for name, size in msgspec.structs.asdict(manifest).items() if "_bytes" in name}
+    sizes["bandwidth"] = (manifest.bandwidth or DEFAULT_BANDWIDTH) / scale  # the window shrinks with the model
+    return msgspec.structs.replace(manifest, **sizes)
+
+
 @cache
 def scaled_plan(spec: str, scale: int) -> relaxc.Plan:
-    """Compile a spec. A spec has no setting for the sizes of buckets and messages, so the manifest is changed."""
     plan = relaxc.compile(spec)
-    sizes = {name: size // scale for name, size in msgspec.structs.asdict(plan.manifest).items() if "_bytes" in name}
-    sizes["bandwidth"] = DEFAULT_BANDWIDTH / scale  # the window shrinks with the model
-    return replace(plan, manifest=msgspec.structs.replace(plan.manifest, **sizes))
+    return replace(plan, manifest=scaled(plan.manifest, scale))
 
 
 def make_step(method: Method, model: nn.Module, scale: int) -> Step:

@@ -147,7 +147,7 @@ class Chooser:
         if scheduled.hosts.count == 1:
             self._explain(f"the run stays with {self._spec}, since it has only one machine", chooses)
         elif attachment.options.membership is None and not scheduled.manifest.has_asynchronous_exchanges:
-            self._attachment, self._span = attachment, _span(scheduled.manifest, scheduled.schedule.workers)
+            self._attachment, self._span = attachment, span_of(scheduled.manifest, scheduled.schedule.workers)
             self._timer, self._habits = StepTimer(attachment), HabitFinder(attachment)
             self._step, self._next_span, self._next_report = -1, 0, 1
             self._messages: list[dist.Work] = []
@@ -354,7 +354,7 @@ def _alone(answer: Answer) -> str:
     return ". One machine alone would probably reach a loss sooner" if answer.alone_is_faster else ""
 
 
-def _span(manifest: Manifest, workers: int) -> int:
+def span_of(manifest: Manifest, workers: int) -> int:
     """Return a multiple of the plan's period, after which a worker has waited for an exchange with all others."""
     period = max((p for body in manifest.bodies if body.program for p in periods(body.program, workers)), default=1)
     return period * (1 + math.ceil(max(body.staleness for body in manifest.bodies) / period))
