@@ -91,9 +91,11 @@ def time_choice(cluster: Cluster) -> Row:
         model(torch.zeros(())).backward()
         optimizer.step()
         optimizer.zero_grad()
-        rungs.append(model.relaxed._attachment.choice["rung"])
+        rungs.append(model.relaxed._attachment.choice["rung"])  # noqa: SLF001 - plans of a text have no name
 
-    seconds = mean_seconds(step, FIRST_TIMED_STEP, 16 if cluster.seconds > 0.1 else 96)
+    mean_seconds(step, 0, FIRST_TIMED_STEP)
+    span = choice.span_of(model.plan.manifest, cluster.hosts)
+    seconds = mean_seconds(step, 0, span * max(1, round(8 / cluster.seconds / span)))
     return {"step": seconds, "chosen": ladder.shipped().rungs[rungs[-1]], "since": rungs.index(rungs[-1])}
 
 
@@ -119,7 +121,7 @@ def measure_cluster(cluster: Cluster) -> None:
 
 def measure() -> None:
     prepare({spec: Method(spec) for spec in ladder.shipped().rungs}, SCALE)
-    # On the first cluster a step of DDP takes a minute, and the workers nearly always wait. So it runs beside the others.
+    # On the first cluster a step of DDP takes a minute, and the workers mostly wait. So it runs beside the others.
     slowest = FORK.Process(target=measure_cluster, args=CLUSTERS[:1])
     slowest.start()
     try:

@@ -270,7 +270,9 @@ class Chooser:
             self._decide(attachment, reports, slowdown)
         if self._step >= 0 and (self._inquiry is None or self.rung is None) and count == SAMPLES:
             # With more processes a report costs more messages.
-            self._next_report = self._step + max(SAMPLES, len(reports), int(SECONDS_BETWEEN_REPORTS / (computing + waiting)))
+            self._next_report = self._step + max(
+                SAMPLES, len(reports), int(SECONDS_BETWEEN_REPORTS / (computing + waiting))
+            )
 
     def _ask(self, attachment: Attachment, reports: list[StepReport]) -> None:
         checked, hosts, (computing, waiting) = attachment.checked, attachment.scheduled.hosts, typical_step(reports)
@@ -290,7 +292,8 @@ class Chooser:
 
     def _decide(self, attachment: Attachment, reports: list[StepReport], slowdown: float) -> None:
         """Act on the answer, which all processes have."""
-        assert self._inquiry is not None and (answer := self._inquiry.answer) is not None
+        answer = None if self._inquiry is None else self._inquiry.answer
+        assert self._inquiry is not None and answer is not None
         patience = min(PATIENCE_SHARE * self._calm_until, LONGEST_PATIENCE)
         if any(report.answered != answer.rung for report in reports) or answer.rung < 0:
             reason = answer.error or "another worker has failed to predict the plans, or has another version of relaxc"
@@ -317,7 +320,12 @@ class Chooser:
 
     def _advise(self, attachment: Attachment, reports: list[StepReport], slowdown: float) -> None:
         """Name a better spec than the given one. Only the first process asks."""
-        if not self._is_first or self._has_explained or reports[0].elapsed < SECONDS_BEFORE_ADVICE or slowdown < NOTABLE:
+        if (
+            not self._is_first
+            or self._has_explained
+            or reports[0].elapsed < SECONDS_BEFORE_ADVICE
+            or slowdown < NOTABLE
+        ):
             return
         if self._inquiry is None:
             self._ask(attachment, reports)

@@ -30,7 +30,10 @@ class StepTimer:
 
     def __init__(self, attachment: Attachment) -> None:
         connection, checked = attachment.connection, attachment.checked
-        self._engines, self._device = (connection.gradient_engine, connection.programs.engine), checked.parameters.device
+        self._engines, self._device = (
+            (connection.gradient_engine, connection.programs.engine),
+            checked.parameters.device,
+        )
         self._last: tuple[int, float, float] | None = None
         self._samples: deque[tuple[int, float, float, list[Any]]] = deque(maxlen=SAMPLES)
         """The steps, the seconds, the seconds that the host has waited, and the events."""
@@ -46,7 +49,7 @@ class StepTimer:
         for optimizer in checked.training.optimizers if connection.programs else ():
             self._step_hooks += [optimizer.register_step_post_hook(record) for _ in range(2)]
             # The plan's hook then runs between the two.
-            optimizer._optimizer_step_post_hooks.move_to_end(self._step_hooks[-1].id, last=False)  # noqa: SLF001
+            optimizer._optimizer_step_post_hooks.move_to_end(self._step_hooks[-1].id, last=False)  # type: ignore[attr-defined]  # noqa: SLF001
 
     def remove(self) -> None:
         for handle in (*self._gradient_hooks.values(), *self._step_hooks):

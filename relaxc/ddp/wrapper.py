@@ -335,7 +335,9 @@ def _refuse_join_options(divide_by_initial_world_size: bool, throw_on_early_term
         )  # fmt: skip
 
 
-def _new_attachment(module: nn.Module, plan: relaxc.Plan | None, arguments: Mapping[str, Any], advise: bool) -> LazyAttachment:
+def _new_attachment(
+    module: nn.Module, plan: relaxc.Plan | None, arguments: Mapping[str, Any], advise: bool
+) -> LazyAttachment:
     # Under `relaxc run` each process with torch imports this module. Only processes that wrap a model need the runtime.
     from relaxc.ddp.lazy_attachment import LazyAttachment
 

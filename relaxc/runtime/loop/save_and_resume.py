@@ -212,7 +212,9 @@ class Resume(FolderAccess):
         errors = []
         for name, (workers, grouping) in sorted({name: run for name, run, _ in sorted(listed)}.items(), reverse=True):
             if self._attachment.choice:
-                self._attachment.take_saved_rung(max(self._gather(files.saved_rung(stored[name]) if name in stored else -1)))
+                self._attachment.take_saved_rung(
+                    max(self._gather(files.saved_rung(stored[name]) if name in stored else -1))
+                )
             self._has_other_workers = (workers, grouping) != self._place.run
             if self._membership is not None and files.iteration_of(name) <= self._attachment.progress.iterations:
                 return None

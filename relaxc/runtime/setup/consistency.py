@@ -58,7 +58,9 @@ def compare_workers(
     """
     is_handed_over = options.membership is not None  # the workers then take over the donor's state
     is_start = not (is_handed_over or is_running)
-    optimizers = optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers) if is_start else {}
+    optimizers = (
+        optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers) if is_start else {}
+    )
     facts = model_facts(checked, options.check_every) | _schedule_facts(scheduled) | optimizers
     if is_handed_over:  # they were compared in detail before the workers joined
         facts = {"facts": hash_of(facts)}

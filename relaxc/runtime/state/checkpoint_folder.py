@@ -142,7 +142,7 @@ def new_part(part: str, rung: int | None = None) -> Iterator[None]:
 
 
 def saved_rung(stored: StoredCheckpoint) -> int:
-    """Return the rung of a checkpoint, or -1. A resume needs it first, since the names of the parts depend on the plan."""
+    """Return the rung of a checkpoint, or -1. A resume needs it first, since the parts' names depend on the plan."""
     for place in stored.parts:
         with suppress(OSError, ValueError):
             return int(_file_system(stored.path).cat_file(f"{stored.path}/{place}/{RUNG_FILE}"))

@@ -11,7 +11,8 @@ some values, whose mean over the workers must still reach the result. For exampl
     the new residual        0.08      -0.01
 
 Gradients are owed in the same way: the residuals, and the delayed means that no step has applied. If the new plan
-sends updates, these gradients are added to the worker's next gradient.
+sends updates, these gradients are added to the worker's next gradient. Other states that both plans have, such as an
+outer momentum, keep their values.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ class Unsent:
         self._own_weights: Owed = {}
         self._updates: Owed = {}
         self.gradients: Owed = {}
+        self._states: dict[str, torch.Tensor] = {}
+        self._scalars: dict[str, float] = {}
 
     @torch.no_grad()
     def take(self, scheduled: ScheduledPlan, connection: Connection) -> None:
@@ -48,20 +51,28 @@ class Unsent:
             if scheduled.manifest.bodies[body].replication != "replicated":
                 self._own_weights[number] = _flat(parameters.local[number]).to("cpu", copy=True)
         programs.show_result()
+        self._scalars = {name: value for group in programs.lockstep_groups for name, value in group.scalars.items()}
+        of_result = {name for result in programs.result_buckets for name in (result.plan.state, *result.plan.copies)}
         for entry in entries(connection):
-            if entry.is_residual:
+            if entry.buffer.kind == "state" and entry.buffer.name not in of_result:
+                self._states[entry.key] = entry.host_copy()
+            elif entry.is_residual:
                 owed = _of(self.gradients if entry.bucket.holds_gradients else self._updates, entry.parameter)
                 factor = entry.bucket.workers if entry.buffer.kind == "owner" else 1
                 owed[entry.first : entry.first + entry.elements].add_(entry.host_copy(), alpha=factor)
         for age, scales in enumerate(connection.reducer.in_flight(), start=1):
             for bucket in scheduled.schedule.gradient_buckets:
-                means = connection.reducer.results(bucket.number, age) if age <= bucket.program.transfers[0].delay else {}
+                means = (
+                    connection.reducer.results(bucket.number, age) if age <= bucket.program.transfers[0].delay else {}
+                )
                 for number, mean in means.items():
                     if mean.isfinite().all():  # A GradScaler would have skipped the step.
                         owed = _of(self.gradients, parameters.parameters[number])
                         owed.add_(_flat(mean).cpu(), alpha=1 / float(scales[number]))
-        if getattr(connection, "host", None) is not None:  # Only the leader has the owner's residuals, and its host must stay one worker.
-            broadcast([*self.gradients.values(), *self._updates.values()], 0, connection.host.groups)
+        if (
+            connection.host is not None
+        ):  # Only the leader has the owner's residuals, and its host must stay one worker.
+            broadcast([*self.gradients.values()], 0, connection.host.groups)
 
     @torch.no_grad()
     def give(self, connection: Connection) -> None:
@@ -70,9 +81,13 @@ class Unsent:
             owed = self.gradients if entry.bucket.holds_gradients else self._updates
             if entry.buffer.kind == "residual" and entry.elements and entry.parameter.number in owed:
                 entry.view.copy_(owed.pop(entry.parameter.number))
+            elif entry.key in self._states:
+                entry.view.copy_(self._states[entry.key])
+        for group in connection.programs.lockstep_groups:
+            group.scalars |= {name: value for name, value in self._scalars.items() if name in group.scalars}
         for number, weights in self._own_weights.items():
             _flat(connection.sources[number].local).copy_(weights + self._updates.get(number, 0))
-        self._own_weights, self._updates = {}, {}
+        self._own_weights, self._updates, self._states, self._scalars = {}, {}, {}, {}
 
     @torch.no_grad()
     def add_to_gradients(self, connection: Connection) -> None:

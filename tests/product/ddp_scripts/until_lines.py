@@ -1,6 +1,6 @@
 """Trains a regression with DDP until rank 0 has logged each of the given texts in turn, and then to its loss.
 
-    until_lines.py TEXT...
+until_lines.py TEXT...
 """
 
 import logging
