@@ -69,9 +69,7 @@ class Unsent:
                     if mean.isfinite().all():  # A GradScaler would have skipped the step.
                         owed = _of(self.gradients, parameters.parameters[number])
                         owed.add_(_flat(mean).cpu(), alpha=1 / float(scales[number]))
-        if (
-            connection.host is not None
-        ):  # Only the leader has the owner's residuals, and its host must stay one worker.
+        if connection.host is not None:  # Only the leader has the owner's residuals, and its host must stay one worker.
             broadcast([*self.gradients.values()], 0, connection.host.groups)
 
     @torch.no_grad()
