@@ -32,7 +32,7 @@ from relaxc.ddp.observation import SAMPLES, HabitFinder, ScriptHabit, StepTimer
 from relaxc.errors import ExchangeError, ModelError, RelaxError
 from relaxc.log import logger
 from relaxc.manifest import Manifest
-from relaxc.planner.inquiry import Answer, Inquiry, Question
+from relaxc.planner.inquiry import BestRung, Inquiry, Question
 from relaxc.planner.predict.programs import periods
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
@@ -228,7 +228,7 @@ class Chooser:
         with attachment.collective():
             self._messages = groups.start_gather(self._reports, REPORT_TAG)
 
-    def _examine(self, attachment: Attachment, answer: Answer) -> None:
+    def _examine(self, attachment: Attachment, answer: BestRung) -> None:
         """Load the plan of an answer, and run the checks of attach."""
         try:
             if not answer.error:
@@ -345,20 +345,20 @@ class Chooser:
             if self._is_first:
                 logger.info("%s", line)
 
-    def _link(self, answer: Answer) -> str:
+    def _link(self, answer: BestRung) -> str:
         assert self._inquiry is not None and self._attachment is not None
         delay = format_seconds(self._inquiry.question.latency)
         link = f"a link of about {format_rate(answer.rate)} with a delay of {delay}"
         return f"iteration {self._attachment.progress.iterations}: {self._measured} on {link}"
 
-    def _explain_choice(self, answer: Answer, verb: str) -> None:
+    def _explain_choice(self, answer: BestRung, verb: str) -> None:
         habit = f". Plans with a delay or local steps are ruled out, since {self._habit}" if self._habit else ""
         self._explain(self._link(answer) + habit, again=True)
         choice = f"the run {verb} {answer.spec}, which {answer.description}"
         self._explain(f"{choice}. `{answer.option}` repeats this choice{_alone(answer)}", again=True)
 
 
-def _alone(answer: Answer) -> str:
+def _alone(answer: BestRung) -> str:
     return ". One machine alone would probably reach a loss sooner" if answer.alone_is_faster else ""
 
 

@@ -55,7 +55,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         return 1 + self.waiting / self.computing
 
 
-class Answer(msgspec.Struct, frozen=True, kw_only=True):
+class BestRung(msgspec.Struct, frozen=True, kw_only=True):
     """The best rung. `rung` is -1 if the process has failed."""
 
     rung: int
@@ -73,7 +73,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
-def answer(question: Question) -> Answer:
+def answer(question: Question) -> BestRung:
     """Choose a rung. Workers that ask the same question get the same answer."""
     # The training process imports this module too, and may lack the dependencies of the compiler.
     from relaxc.planner import ladder
@@ -99,7 +99,7 @@ def answer(question: Question) -> Answer:
         f"{format_seconds(best.step)} for a step"
     )
     gain = (q.computing + q.waiting) / (running.efficiency.low if running.efficiency else 1.0) / best.time_to_loss
-    return Answer(
+    return BestRung(
         rung=specs.index(best.spec), spec=best.spec, description=description, option=best.option, rate=rate,
         gain=1.0 if best.spec == name else gain, alone_is_faster=choice.alone_is_faster,
     )  # fmt: skip
@@ -120,7 +120,7 @@ class Inquiry:
 
     def __init__(self, question: Question) -> None:
         self.question, self._output = question, TemporaryFile()  # noqa: SIM115 - `_end` closes it
-        self._answer: Answer | None = None
+        self._answer: BestRung | None = None
         program = [sys.executable, "-c", PROGRAM.format(parent=os.getpid())]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))}
         with TemporaryFile() as file:  # A full pipe would make the training loop wait.
@@ -131,22 +131,22 @@ class Inquiry:
                     program, stdin=file, stdout=self._output, stderr=self._output, env=environment, process_group=0
                 )
             except OSError as error:
-                self._answer = Answer(rung=-1, error=str(error))
+                self._answer = BestRung(rung=-1, error=str(error))
                 return
         with suppress(OSError):
             os.setpriority(os.PRIO_PROCESS, self._process.pid, os.nice(0) + NICENESS)
         weakref.finalize(self, _end, self._process, self._output, os.getpid())
 
     @property
-    def answer(self) -> Answer | None:
+    def answer(self) -> BestRung | None:
         """The answer, or None while the process works."""
         if self._answer is None and self._process.poll() is not None:
             self._output.seek(0)
             last = (self._output.read().splitlines() or [b"the process was killed"])[-1]
             try:
-                self._answer = msgspec.json.decode(last, type=Answer)
+                self._answer = msgspec.json.decode(last, type=BestRung)
             except msgspec.DecodeError:
-                self._answer = Answer(rung=-1, error=last.decode(errors="replace"))
+                self._answer = BestRung(rung=-1, error=last.decode(errors="replace"))
         return self._answer
 
 

@@ -17,14 +17,18 @@ outer momentum, keep their values.
 
 from __future__ import annotations
 
+from itertools import product
+
 import torch
 
 from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.attach_results import Connection, ScheduledPlan
-from relaxc.runtime.comm.averaging import broadcast
+from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.exchange.buffers import real_type
 from relaxc.runtime.state.entries import entries
 
+LEADER_TAG = 18
+"""No other message of the group `control` has this tag."""
 Owed = dict[int, torch.Tensor]
 """By the number of a parameter, a flat tensor in host memory, in the memory order of the parameter."""
 
@@ -69,8 +73,14 @@ class Unsent:
                     if mean.isfinite().all():  # A GradScaler would have skipped the step.
                         owed = _of(self.gradients, parameters.parameters[number])
                         owed.add_(_flat(mean).cpu(), alpha=1 / float(scales[number]))
-        if connection.host is not None:  # Only the leader has the owner's residuals, and its host must stay one worker.
-            broadcast([*self.gradients.values()], 0, connection.host.groups)
+        if scheduled.worker_hosts is not None:
+            self._take_from_leader(scheduled.worker_hosts.local, connection.groups)
+
+    def _take_from_leader(self, host: list[int], groups: ProcessGroups) -> None:
+        """Give all processes of a host the same gradients. Only the leader has the owner's residuals."""
+        call, peers = (groups.control.send, host[1:]) if groups.rank == host[0] else (groups.control.recv, host[:1])
+        for number, peer in product(sorted(self.gradients), peers):
+            groups.collective(call, [self.gradients[number]], peer, LEADER_TAG, sent=0, peer=peer)
 
     @torch.no_grad()
     def give(self, connection: Connection) -> None:

@@ -27,7 +27,7 @@ import relaxc
 from relaxc.ddp.observation import SAMPLES, StepTimer
 from relaxc.integrations.worker_files import load_worker, save_worker
 from relaxc.planner import ladder
-from relaxc.planner.inquiry import Answer, Question, answer
+from relaxc.planner.inquiry import BestRung, Question, answer
 
 SIZE, MOMENTUM = 96, 0.75
 UPDATES = "relax with late_updates { boost = 1 }"
@@ -46,7 +46,7 @@ def measuring(times: Times) -> AbstractContextManager[Any]:
 
 
 @contextmanager
-def answering(choose: Callable[[Question], Answer], delay: int = 0) -> Iterator[list[Question]]:
+def answering(choose: Callable[[Question], BestRung], delay: int = 0) -> Iterator[list[Question]]:
     """Answer each question in this process, after it has been looked at `delay` times."""
     questions = []
 
@@ -56,23 +56,23 @@ def answering(choose: Callable[[Question], Answer], delay: int = 0) -> Iterator[
             questions.append(question)
 
         @property
-        def answer(self) -> Answer | None:
+        def answer(self) -> BestRung | None:
             return self._answer if next(self._looks) >= delay else None
 
     with patch("relaxc.ddp.choice.Inquiry", Inquiry):
         yield questions
 
 
-def built(rung: int, spec: str) -> Answer:
-    return Answer(rung=rung, spec=spec, folder=str(loops.plan(spec).folder))
+def built(rung: int, spec: str) -> BestRung:
+    return BestRung(rung=rung, spec=spec, folder=str(loops.plan(spec).folder))
 
 
-def in_turn(specs: Sequence[str]) -> Callable[[Question], Answer]:
+def in_turn(specs: Sequence[str]) -> Callable[[Question], BestRung]:
     """Return answers that go through the specs, and stay with the last one."""
     return lambda question: built(rung := min(question.rung + 1, len(specs)), specs[rung - 1])
 
 
-def rung_of_ladder(spec: str) -> Callable[[Question], Answer]:
+def rung_of_ladder(spec: str) -> Callable[[Question], BestRung]:
     return lambda _question: built(ladder.shipped().rungs.index(spec), spec)
 
 
@@ -259,10 +259,10 @@ def test_a_rung_that_attach_would_refuse_is_ruled_out(pool: Pool) -> None:
 
 
 def with_failed_build(rank: int, workers: int) -> list[str]:
-    def choose(question: Question) -> Answer:
+    def choose(question: Question) -> BestRung:
         if question.refused:
             return built(2, "late_gradients")
-        return Answer(rung=1, spec="bf16", error="its kernels can't be built") if rank else built(1, "allreduce")
+        return BestRung(rung=1, spec="bf16", error="its kernels can't be built") if rank else built(1, "allreduce")
 
     with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(choose), logged() as lines:
         model = relaxc.DistributedDataParallel(loops.mlp())
