@@ -15,6 +15,9 @@ SOURCE = "RELAXC_RUN_SOURCE"
 ATTACH = "RELAXC_RUN_ATTACH"
 """Keyword arguments of `Plan.attach` as JSON. The arguments that a script gives to the wrapper take precedence."""
 
+SHARDS = "RELAXC_RUN_SHARDS"
+"""The value of `--shards`: the ranks of each replica into which a flat mesh is cut, or `host`. It may be empty."""
+
 MARKER = "RELAXC_RUN_MARKER"
 """A file that exists until a process of the command has attached this spec."""
 

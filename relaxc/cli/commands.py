@@ -44,7 +44,15 @@ def _run(parser: ArgumentParser) -> None:
         "--worker-per", choices=("auto", "host", "process"), default="auto",
         help="what a worker of the spec is, on several hosts; auto: a host, except with allreduce",
     )  # fmt: skip
+    parser.add_argument(
+        "--shards", type=_shards, default="", metavar="N|host",
+        help="cut the flat mesh of fully_shard into replicas of N ranks, or of one host",
+    )  # fmt: skip
     arguments.add_command(parser, "the command that starts the workers, such as torchrun or accelerate launch")
+
+
+def _shards(text: str) -> str:
+    return text if text in ("", "host") else str(arguments.integer(1)(text))
 
 
 def _compile(parser: ArgumentParser) -> None:
@@ -180,7 +188,7 @@ def _simulate(parser: ArgumentParser) -> None:
 GROUPS = {
     "run": {
         "run": Command(
-            "run:run", _run, "Run an unchanged DistributedDataParallel script with the best plan, or with a spec.",
+            "run:run", _run, "Run an unchanged DDP or FSDP2 script with the best plan, or with a spec.",
             "It starts COMMAND, in whose Python processes relaxc.DistributedDataParallel takes "
             "the place of torch's class. Without --spec, the workers start as DDP does, measure their steps and their "
             "link, and switch to the plan that reaches a loss soonest. The exit status comes from the command. "

@@ -26,7 +26,7 @@ from relaxc.cli import spec_commands
 from relaxc.errors import RelaxError, UsageError
 from relaxc.planner import inquiry
 from relaxc.resources import PACKAGE, PLAN_SPEC
-from relaxc.run_environment import ATTACH, MARKER, SOURCE, SPEC
+from relaxc.run_environment import ATTACH, MARKER, SHARDS, SOURCE, SPEC
 
 STARTUP = PACKAGE / "ddp" / "startup"
 """The folder with the sitecustomize.py that replaces torch's class."""
@@ -40,7 +40,8 @@ NOTHING_ATTACHED = (
     "relaxc: no process on this machine has trained with the spec\n"
     "  = help: unless the workers ran on other machines, the spec had no effect. Start several workers, for example "
     "with torchrun, and let the command keep PYTHONPATH. `relaxc run` reaches only forward passes through "
-    "DistributedDataParallel, in a script that names no spec itself.\n"
+    "DistributedDataParallel, or through a model of fully_shard that has replicas, in a script that names "
+    "no spec itself.\n"
 )
 
 SAME_SIGNAL = 0.5
@@ -51,7 +52,7 @@ for n in {list(map(int, SIGNALS))}: signal.signal(n, lambda n, _: os.write(1, st
 os.read(0, 1)"""
 
 
-def run(spec: str | None, settings: dict[str, str], command: list[str], **attach_arguments: object) -> int:
+def run(spec: str | None, settings: dict[str, str], command: list[str], shards: str, **attach_arguments: object) -> int:
     """Compile the spec, run the command, and return its exit status. The other options are for attach.
 
     Without a spec, the workers choose the plan.
@@ -71,7 +72,7 @@ def run(spec: str | None, settings: dict[str, str], command: list[str], **attach
         marker = Path(folder, "nothing-attached")
         marker.touch()
         search_path = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
-        own = {"PYTHONPATH": search_path, MARKER: str(marker), ATTACH: json.dumps(attach_arguments)}
+        own = {"PYTHONPATH": search_path, MARKER: str(marker), ATTACH: json.dumps(attach_arguments), SHARDS: shards}
         status = _run(command, environment | own)
         if status == 0 and marker.exists() and not _only_hands_over(command):
             sys.stderr.write(NOTHING_ATTACHED)

@@ -81,11 +81,6 @@ def ignored_names(module: nn.Module) -> set[str]:
 
 
 def _refuse_module(module: nn.Module) -> None:
-    if isinstance(module, nn.ParameterList):  # replicate() wraps such a list, and then calls private methods of DDP
-        raise ModelError(
-            "RX0457", "the script uses replicate(), which `relaxc run` doesn't reach",
-            "wrap the model in DistributedDataParallel instead",
-        )  # fmt: skip
     for name in sorted(ignored_names(module) & dict(module.named_parameters()).keys()):
         raise ModelError(
             "RX0457", f"DDP is told to ignore parameter {name}, but a plan serves all parameters of its model",

@@ -164,10 +164,11 @@ class LazyAttachment:
             self._plain_average.detach()
         self._relaxed, self._plain_average, self._optimizers, self._scaler = None, None, (), None
 
-    def set_sync(self, exchanges: bool) -> None:
-        """Set whether the next backward pass exchanges gradients. As in DDP, a further pass needs a new forward."""
+    def set_sync(self, exchanges: bool, once: bool = True) -> None:
+        """Set whether the next backward pass exchanges gradients. With `once`, a further pass needs a new call."""
         if (relaxed := self.relaxed) is not None:
-            relaxed._attachment.iteration.set_sync(Sync.NEXT if exchanges else Sync.NONE)  # noqa: SLF001
+            permitted = Sync.NEXT if once else Sync.ALL
+            relaxed._attachment.iteration.set_sync(permitted if exchanges else Sync.NONE)  # noqa: SLF001
         elif self._plain_average is not None:
             self._plain_average.require_backward_grad_sync = exchanges
 

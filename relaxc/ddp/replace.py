@@ -15,12 +15,12 @@ from torch._C._distributed_c10d import PrefixStore  # not exported to type check
 from torch.distributed.rendezvous import rendezvous
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
+from relaxc.ddp import flat_mesh
 from relaxc.ddp.optimizers import skip_search_for_older_objects
 from relaxc.ddp.wrapper import DistributedDataParallel
 from relaxc.errors import ExchangeError
 from relaxc.log import advise
 from relaxc.run_environment import MARKER
-from relaxc.runtime.model.sharded_parameter import is_sharded
 
 LIBRARIES = {"deepspeed": "DeepSpeed", "megatron": "Megatron"}
 """The packages that exchange gradients themselves and call the optimizer's step, with their names."""
@@ -28,7 +28,7 @@ START_WAIT = timedelta(minutes=1)
 """How long init_process_group waits for the addresses of the other workers, which send none without `relaxc run`."""
 
 
-def replace_ddp() -> None:
+def replace_ddp(_torch: object) -> None:
     """Overwrite the methods of torch's class. Called as soon as torch is imported."""
     # Binding the name to a subclass instead would change the meaning of `super(DistributedDataParallel, self)`.
     for name, value in vars(DistributedDataParallel).items():
@@ -51,7 +51,7 @@ def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
 
 def _check_effect(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
     """Warn of a step without the plan. `relaxc run` itself can warn only when the command ends, perhaps after days."""
-    if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0:
+    if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0 or flat_mesh.has_advised:
         return
     # torch makes a step with a learning rate of 0 to create the optimizer's state for a checkpoint.
     if any(group.get("lr", 1) for group in optimizer.param_groups):
@@ -69,9 +69,7 @@ def _other_exchange(optimizer: Optimizer) -> str:
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     if any(hasattr(p, "_is_flat_param") or hasattr(p, "_fsdp_flattened") for p in parameters):
         return "the script trains with the old FullyShardedDataParallel"
-    if any(map(is_sharded, parameters)):
-        return "the script trains with fully_shard"
     return (
-        "no forward pass has gone through DistributedDataParallel with this spec, so the script probably exchanges "
-        "its gradients by hand"
+        "no forward pass has gone through DistributedDataParallel or the outermost module of fully_shard with this "
+        "spec, so the script probably exchanges its gradients by hand"
     )

@@ -45,9 +45,8 @@ def take_attach_arguments(options: dict[str, Any]) -> dict[str, Any]:
 
 def refuse_sharding(library: str) -> None:
     raise ModelError(
-        "RX0484", f"relaxc's integration for {library} can't train a sharded model: the library would average over all "
-        "replicas itself, and its checkpoints have no place for the state of each replica",
-        f'{USE_OWN_LOOP} with group=mesh["replicate"]',
+        "RX0484", f"relaxc's integration for {library} can't train a sharded model: the library's checkpoints have no "
+        "place for the state of each replica", "use the library's own classes with FSDP2, under `relaxc run`",
     )  # fmt: skip
 
 

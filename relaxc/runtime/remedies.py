@@ -10,10 +10,14 @@ ONE_WORKER_PER_HOST = "the processes of a host act as one worker and must all ma
 WORKER_PER_PROCESS = 'keep each process a worker (worker_per="process", `relaxc run --worker-per process`)'
 WRAPPER_KEY = "_relaxc_wrapper_plan"
 """The attribute in which a module holds its plan, if relaxc.DistributedDataParallel has attached the plan."""
+COMPOSED_KEY = "_relaxc_composed"
+"""The attribute by which `relaxc run` follows a module that was given to `fully_shard` or `replicate`."""
 
 
 def begin_again(model: object) -> str:
     """Return how to train on after a change of the model or its optimizer."""
+    if hasattr(model, COMPOSED_KEY):
+        return "create a new optimizer after the change"
     if hasattr(model, WRAPPER_KEY):
         return "wrap the model in DistributedDataParallel again after the change, and create a new optimizer"
     return "detach the plan before the change, and attach it again afterwards"

@@ -84,7 +84,7 @@ class OnCpu(TorchFunctionMode):
 
 def _on_cpu(value: Any) -> Any:
     if isinstance(value, torch.Tensor):
-        if not value.is_cpu:
+        if not value.is_cpu or hasattr(value, "device_mesh"):  # a DTensor would need other workers
             return _placeholder(value)
         # A fork doesn't copy shared memory, which has the batches of a DataLoader's processes.
         is_shared = type(value) is torch.Tensor and value.layout is torch.strided and value.is_shared()  # type: ignore[no-untyped-call]

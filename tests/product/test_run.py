@@ -181,20 +181,14 @@ def test_signals_reach_the_command_and_its_status_is_returned() -> None:
 NOT_REACHED = """
 import relaxc.ddp.wrapper
 import torch, torch.distributed as dist
-from torch.distributed._composable.replicate import replicate
-from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.fsdp import FullyShardedDataParallel
 
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-try:
-    replicate(torch.nn.Linear(2, 2))(torch.ones(2))
-except relaxc.errors.ModelError as error:
-    print(error)
 
 def step(model, caller="__main__"):
     print("next script", flush=True)
     exec("optimizer.step()", {"__name__": caller, "optimizer": torch.optim.SGD(model.parameters(), 0.1)})
 
-step(fully_shard(torch.nn.Linear(2, 2)))
 step(FullyShardedDataParallel(torch.nn.Linear(2, 2), device_id=torch.device("cpu"), use_orig_params=True))
 step(torch.nn.Linear(2, 2), "deepspeed.runtime.zero.stage_1_and_2")  # the tests have neither of these libraries
 step(torch.nn.Linear(2, 2), "megatron.core.optimizer.optimizer")
@@ -205,8 +199,7 @@ step(torch.nn.Linear(2, 2))
 @pytest.mark.slow
 def test_what_is_not_reached_is_named_at_its_first_step() -> None:
     output = relaxc_run("allreduce", "-c", NOT_REACHED)
-    assert "RX0457: the script uses replicate()" in output
-    names = ["fully_shard", "the old FullyShardedDataParallel", "DeepSpeed", "Megatron", "by hand"]
+    names = ["the old FullyShardedDataParallel", "DeepSpeed", "Megatron", "by hand"]
     for name, text in zip(names, output.split("next script")[1:], strict=True):
         assert "has no effect so far" in text and [other for other in names if other in text] == [name], output
     assert NO_EFFECT in output

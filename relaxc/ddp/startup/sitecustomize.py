@@ -1,4 +1,4 @@
-"""Replaces DistributedDataParallel as soon as a process imports torch. Other processes import nothing of relaxc.
+"""Changes DDP and FSDP as soon as a process imports them. Other processes import nothing of relaxc.
 
 `relaxc run` puts this folder first in PYTHONPATH, so each Python process of its command imports this file at its start.
 Such a process may have any version of Python.
@@ -11,15 +11,23 @@ import importlib.util
 import os
 import sys
 
+CHANGES = {
+    "torch": ("replace", "replace_ddp"),
+    "torch.distributed.fsdp._fully_shard._fully_shard": ("composable", "reach_fully_shard"),
+    "torch.distributed._composable.replicate": ("composable", "reach_replicate"),
+    "torch.distributed.checkpoint._dedup_save_plans": ("composable", "save_first_replica"),
+}
+"""By module of torch, the module and the function of relaxc.ddp that change it at the end of its import."""
+
 
 class TorchFinder:
-    """Finds torch as the other finders do, and adds a step to the end of its import."""
+    """Finds the modules of CHANGES as the other finders do, and adds a step to the end of their imports."""
 
     def __init__(self) -> None:
         self._is_searching = False
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> importlib.machinery.ModuleSpec | None:
-        if name != "torch" or self._is_searching:
+        if name not in CHANGES or self._is_searching:
             return None
         # The finder stays in sys.meta_path, because libraries also call find_spec("torch") without importing torch.
         self._is_searching = True
@@ -32,18 +40,17 @@ class TorchFinder:
 
             def execute_and_replace(module: object) -> None:
                 execute(module)  # type: ignore[arg-type]
-                _replace_ddp()
+                _change(name, module)
 
             spec.loader.exec_module = execute_and_replace  # type: ignore[method-assign]
         return spec
 
 
-def _replace_ddp() -> None:
+def _change(name: str, module: object) -> None:
     if importlib.util.find_spec("relaxc") is None:  # An ImportError would be taken for a missing torch.
         raise RuntimeError(f"`relaxc run` has started {sys.executable}, which has no relaxc: install relaxc there")
-    from relaxc.ddp.replace import replace_ddp
-
-    replace_ddp()
+    source, function = CHANGES[name]
+    getattr(importlib.import_module(f"relaxc.ddp.{source}"), function)(module)
 
 
 def _import_hidden_sitecustomize() -> None:

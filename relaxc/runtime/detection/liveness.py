@@ -76,7 +76,7 @@ class LivenessSocket:
 
     @property
     def process(self) -> Process:
-        return self._process._replace(machine=os.environ.get(HOST) or _machine())
+        return self._process._replace(machine=machine())
 
     def start(self) -> None:
         """Let the C++ runtime answer. Further calls do nothing."""
@@ -91,11 +91,13 @@ class LivenessSocket:
             self._server.record_wait()
 
 
-def _machine() -> str:
+def machine() -> str:
     """Return a name that is equal only for processes with the same Linux kernel and network namespace.
 
     Machines of one image may have equal host names, and emulated hosts differ only in their network namespaces.
     """
+    if os.environ.get(HOST):
+        return os.environ[HOST]
     try:
         return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}/{Path('/proc/self/ns/net').readlink()}"
     except OSError:

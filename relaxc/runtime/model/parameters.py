@@ -15,6 +15,7 @@ from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter, plain_name
 from relaxc.runtime.model.plain_tensors import is_plain
 from relaxc.runtime.model.sharded_parameter import is_sharded, local_part
+from relaxc.runtime.remedies import COMPOSED_KEY
 
 DTYPES = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16", torch.float64: "f64"}
 
@@ -30,6 +31,8 @@ class ModelParameters:
     tensors: tuple[nn.Parameter, ...]
     """The parameters as the model and the optimizers have them: DTensors if they are sharded."""
     frozen: tuple[tuple[str, nn.Parameter], ...]
+    worker_ranks: frozenset[int] = frozenset()
+    """The ranks of the plan's group. The mesh of a sharded model may include them, as the mesh of HSDP does."""
 
     @property
     def local(self) -> tuple[torch.Tensor, ...]:
@@ -108,10 +111,9 @@ def refuse_under_ddp() -> NoReturn:
 
 
 def _wrapper(module: nn.Module) -> str | None:
-    """The class that wraps a module. A module that fully_shard has sharded is not refused."""
+    """The class that wraps a module. FSDP2 is not refused, nor is `replicate` under `relaxc run`."""
     classes = [c.__name__ for c in type(module).__mro__ if c.__module__.startswith(WRAPPERS)]
-    sharded = "FSDPModule" in classes and "ReplicateModule" not in classes
-    return classes[0] if classes and not sharded else None
+    return classes[0] if classes and "FSDPModule" not in classes and COMPOSED_KEY not in vars(module) else None
 
 
 WRAPPERS = ("torch.nn.parallel.", "torch.distributed.fsdp", "torch.distributed._composable")

@@ -9,11 +9,13 @@ from __future__ import annotations
 import sys
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from math import prod
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
@@ -71,8 +73,9 @@ class ShardedParameter:
     `.grad` of the DTensor is the only gradient: the loop, the optimizer and FSDP read and replace it.
     """
 
-    def __init__(self, parameter: nn.Parameter, fsdp_group: Any = None) -> None:
+    def __init__(self, parameter: nn.Parameter, fsdp_group: Any, worker_ranks: Collection[int]) -> None:
         """`fsdp_group` is FSDP's object for the parameters that it gathers together. None without FSDP."""
+        self._replaces_all_reduce = has_replicas(fsdp_group, worker_ranks)
         self._fsdp_group = None if fsdp_group is None else weakref.ref(fsdp_group)  # it holds the modules
         self.parameter, self.local = parameter, local_part(parameter)
         self.offset = first_element(parameter)
@@ -112,7 +115,7 @@ class ShardedParameter:
             self.parameter.register_post_accumulate_grad_hook(ready),  # type: ignore[no-untyped-call]
         ]
         if self._fsdp_group is not None and (group := self._fsdp_group()) is not None:
-            self._handles.append(_before_reduction(group, before))
+            self._handles.append(_before_reduction(group, before, self._replaces_all_reduce))
 
     def disconnect(self) -> None:
         for handle in self._handles:
@@ -141,18 +144,53 @@ class _HookedReduction:
     """Replaces the method in which an FSDP group adds to the sharded gradients. FSDP runs no hook before it adds."""
 
     def __init__(self, group: Any) -> None:
-        self._post_backward = group.post_backward
+        self._group, self._post_backward = group, group.post_backward
         self.hooks: OrderedDict[int, Callable[[], None]] = OrderedDict()
+        self.replaces_all_reduce = False
+        """Whether the plan that has set the hooks exchanges between the replicas of FSDP's own mesh."""
 
     def __call__(self, *arguments: Any) -> None:
         for hook in self.hooks.values():
             hook()
-        self._post_backward(*arguments)
+        with _without_all_reduce(self._group) if self.hooks and self.replaces_all_reduce else nullcontext():
+            self._post_backward(*arguments)
 
 
-def _before_reduction(group: Any, hook: Callable[[], None]) -> RemovableHandle:
+@contextmanager
+def _without_all_reduce(group: Any) -> Iterator[None]:
+    """Let an FSDP group reduce only within its replica during the block."""
+    replicas, own_hook = replicas_of(group), group._all_reduce_hook  # noqa: SLF001 - it has no public getter
+
+    def multiply(gradients: torch.Tensor) -> None:
+        gradients.mul_(replicas.size())
+        if own_hook is not None:
+            own_hook(gradients)
+
+    # The script's factor divides the sum of the replicas, and a plan takes their mean.
+    if getattr(group, "gradient_divide_factor", None) is not None:
+        group._all_reduce_hook = multiply  # noqa: SLF001
+    group.mesh_info.replicate_process_group = None
+    try:
+        yield
+    finally:
+        group.mesh_info.replicate_process_group, group._all_reduce_hook = replicas, own_hook  # noqa: SLF001
+
+
+def replicas_of(fsdp_group: Any) -> Any:
+    """Return the process group in which FSDP all-reduces, or None if its mesh has no dimension of replicas."""
+    return getattr(getattr(fsdp_group, "mesh_info", None), "replicate_process_group", None)
+
+
+def has_replicas(fsdp_group: Any, worker_ranks: Collection[int]) -> bool:
+    """Whether FSDP all-reduces over exactly the workers of a plan. The plan then takes the place of this all-reduce."""
+    replicas = replicas_of(fsdp_group)
+    return replicas is not None and set(dist.get_process_group_ranks(replicas)) == set(worker_ranks)
+
+
+def _before_reduction(group: Any, hook: Callable[[], None], replaces_all_reduce: bool) -> RemovableHandle:
     if not isinstance(group.post_backward, _HookedReduction):
         group.post_backward = _HookedReduction(group)
+    group.post_backward.replaces_all_reduce = replaces_all_reduce
     handle = RemovableHandle(group.post_backward.hooks)
     group.post_backward.hooks[handle.id] = hook
     return handle
@@ -163,12 +201,16 @@ def _fsdp_modules(model: nn.Module) -> list[Any]:
     return [m for m in model.modules() if isinstance(m, module.FSDPModule)] if module is not None else []
 
 
+def _groups_of(module: Any) -> list[Any]:
+    state = module._get_fsdp_state()  # noqa: SLF001 - there is no public name
+    # Older versions of torch have one group for each module.
+    return list(filter(None, getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]))  # noqa: SLF001
+
+
 def fsdp_groups(model: nn.Module) -> dict[int, Any]:
     """Return FSDP's group of each sharded parameter, by the id of the parameter."""
-    states = [module._get_fsdp_state() for module in _fsdp_modules(model)]  # noqa: SLF001 - there is no public name
-    # Older versions of torch have one group for each module.
-    groups = [group for s in states for group in getattr(s, "_fsdp_param_groups", None) or [s._fsdp_param_group]]  # noqa: SLF001
-    return {id(p.sharded_param): group for group in groups if group is not None for p in group.fsdp_params}
+    groups = [group for module in _fsdp_modules(model) for group in _groups_of(module)]
+    return {id(p.sharded_param): group for group in groups for p in group.fsdp_params}
 
 
 def uses_fsdp(model: nn.Module) -> bool:
@@ -182,4 +224,6 @@ def drop_gathered_weights(model: nn.Module) -> None:
     After a forward pass without a backward pass, FSDP keeps the gathered weights of the outermost module.
     """
     for module in _fsdp_modules(model):
+        for group in _groups_of(module):
+            group.wait_for_unshard()  # The script may have begun to gather, with unshard(async_op=True).
         module.reshard()

@@ -15,10 +15,10 @@ from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.runtime.membership.replica import Replica
 from relaxc.runtime.model.parameters import ModelParameters
-from relaxc.runtime.model.sharded_parameter import is_sharded, part_of, uses_fsdp
+from relaxc.runtime.model.sharded_parameter import fsdp_groups, has_replicas, is_sharded, part_of, uses_fsdp
 from relaxc.runtime.setup.arguments import AttachOptions
 
-PASS_REPLICAS = 'shard the model over mesh["shard"], and pass group=mesh["replicate"]'
+PASS_REPLICAS = 'give all calls of fully_shard the same replicas, and with attach pass group=mesh["replicate"]'
 
 
 def process_group(group: Any) -> dist.ProcessGroup | None:
@@ -48,15 +48,16 @@ def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParame
         _check_member(options.membership.replica, model, [tensor for _, tensor in sharded])
     if not sharded:
         return
-    other_workers = set(dist.get_process_group_ranks(options.group)) - {dist.get_rank()}
+    groups, other_workers = fsdp_groups(model), parameters.worker_ranks - {dist.get_rank()}
     for name, tensor in sharded:
-        _check_ranks(name, tensor, other_workers)
+        if not has_replicas(groups.get(id(tensor)), parameters.worker_ranks):
+            _check_ranks(name, tensor, other_workers)
     if len(sharded) < len(named) and uses_fsdp(model):
         name = next(name for name, tensor in named if not is_sharded(tensor))
         raise ModelError(
             "RX0403", f"parameter {name} is not sharded and others are, so its gradient would not be averaged over the "
             "ranks of a replica",
-            'call fully_shard(model, mesh=mesh["shard"]) on the whole model, after its layers',
+            "call fully_shard(model) on the whole model, after its layers, and don't let it ignore a trained parameter",
         )  # fmt: skip
     for program in (body.program for body in manifest.bodies if body.program is not None):
         _check_program(program, sharded[0][0])
@@ -92,22 +93,13 @@ def _check_program(program: ProgramPlan, name: str) -> None:
         )  # fmt: skip
 
 
-def _check_ranks(name: str, tensor: Any, other_workers: set[int]) -> None:
+def _check_ranks(name: str, tensor: Any, other_workers: frozenset[int]) -> None:
     """Raises ModelError (RX0403) if another worker of the plan has a part or copy of the same replica's tensor."""
     rank, mesh = dist.get_rank(), tensor.device_mesh
     shared = other_workers.intersection(mesh.mesh.flatten().tolist())
     if not shared:
         return
-    other = min(shared)
-    position = (mesh.mesh == other).nonzero()[0].tolist()
-    differs = [d for d, (a, b) in enumerate(zip(position, mesh.get_coordinate(), strict=True)) if a != b]
-    ranks = f"ranks {min(rank, other)} and {max(rank, other)}"
-    if all(tensor.placements[d].is_replicate() for d in differs):
-        raise ModelError(
-            "RX0403", f"the model averages the gradient of {name} over {ranks} itself, which are two workers of this "
-            "group",
-            'give fully_shard the mesh of one dimension, mesh["shard"]',
-        )  # fmt: skip
+    ranks = f"ranks {min(rank, *shared)} and {max(rank, min(shared))}"
     raise ModelError(
         "RX0403", f"parameter {name} is spread over {ranks}, which are two workers of this group", PASS_REPLICAS
     )

@@ -6,10 +6,11 @@ belongs to one set of connected workers: both are repeated when the members of t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 
 import msgspec
+import torch.distributed as dist
 from torch import nn
 
 from relaxc.build import native
@@ -54,7 +55,8 @@ def check_model(files: KernelFiles, training: TrainingObjects, options: AttachOp
     Raises ModelError or BuildError if the plan can't serve the model.
     """
     drop_gathered_weights(training.model)  # else an evaluation before attach hides the sharded parameters
-    parameters = read_parameters(training.model)
+    ranks = dist.get_process_group_ranks(options.group) if any(map(is_sharded, training.model.parameters())) else ()
+    parameters = replace(read_parameters(training.model), worker_ranks=frozenset(ranks))
     refuse_attached(parameters.tensors)
     return check_plan(files, training, parameters, options)
 
@@ -113,6 +115,7 @@ def connect(
     the weights of rank 0. In a change of the plan, `running` is the monitor of the run, and the model stays as it is.
     """
     parameters, membership = checked.parameters, options.membership
+    drop_gathered_weights(checked.training.model)  # A change of the plan may follow an evaluation.
     vote = transport_vote(checked, scheduled.manifest, options, groups)
     models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups, vote, bool(running))
     handover = None if start_handover is None else start_handover()
@@ -126,7 +129,7 @@ def connect(
     else:
         channels = gloo_channels(groups, window)
     failures = running or (FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership))
-    sources = _sources(checked.training.model, parameters.tensors, options.gradient_as_bucket_view)
+    sources = _sources(checked.training.model, parameters, options.gradient_as_bucket_view)
     schedule, worker_hosts = scheduled.schedule, scheduled.worker_hosts
     host_engine = None if worker_hosts is None else connect_host(checked, scheduled, options, groups, failures)
     engine = make_engine(checked, groups, failures, channels.gradients, hosts=worker_hosts)
@@ -143,14 +146,12 @@ def connect(
     return connection if handover is None else handover.restore(connection)
 
 
-def _sources(
-    model: nn.Module, parameters: Sequence[nn.Parameter], as_bucket_view: bool
-) -> tuple[native.GradientSource, ...]:
+def _sources(model: nn.Module, parameters: ModelParameters, as_bucket_view: bool) -> tuple[native.GradientSource, ...]:
     """The C++ runtime's access to each parameter."""
     groups = fsdp_groups(model)
     return tuple(
-        native.ShardedSource(ShardedParameter(p, groups.get(id(p))))
+        native.ShardedSource(ShardedParameter(p, groups.get(id(p)), parameters.worker_ranks))
         if is_sharded(p)
         else native.AutogradSource(p, as_bucket_view)
-        for p in parameters
+        for p in parameters.tensors
     )

@@ -78,9 +78,7 @@ CASES: dict[str, tuple[str, Callable[[DeviceMesh], None], str]] = {
     "no group": ("RX0403", lambda m: attach(sharded_net(m), None), 'pass group=mesh["replicate"]'),
     "the group of the shards": ("RX0403", lambda m: attach(sharded_net(m), m["shard"]), "is spread over ranks"),
     "the whole mesh": ("RX0607", lambda m: attach(sharded_net(m), m), "a mesh with 2 dimensions, replicate, shard"),
-    "a model of HSDP": (
-        "RX0403", lambda m: attach(sharded.make(Setting(), m)[0], m["replicate"]), "give fully_shard the mesh of one"
-    ),
+    "all ranks of HSDP": ("RX0403", lambda m: attach(sharded.make(Setting(), m)[0], None), 'group=mesh["replicate"]'),
     "different parts": ("RX0601", lambda m: attach(sharded_net(m), crossed(m)), "part 1 of 2 of first.weight"),
     "layers alone": ("RX0403", lambda m: attach(only_the_layers(m), m["replicate"]), "fully_shard(model"),
     "sharded after attach": ("RX0409", shard_after_attach, "call fully_shard first"),

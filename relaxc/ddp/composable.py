@@ -1,0 +1,251 @@
+"""Lets `relaxc run` reach `fully_shard` and `replicate`, which change a model in place and have no wrapper.
+
+The script keeps its mesh, its DTensors and its settings. The call of the outermost module attaches the plan, which
+takes the place of FSDP's all-reduce between the replicas. Until then FSDP averages the gradients itself.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import weakref
+from collections.abc import Callable
+from functools import cache, wraps
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+from torch._compile import _disable_dynamo
+from torch.optim import Optimizer
+
+from relaxc.ddp import flat_mesh
+from relaxc.ddp.optimizers import find_optimizers
+from relaxc.ddp.wrapper import DistributedDataParallel, _new_attachment, _plan_of
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.run_environment import ATTACH
+from relaxc.runtime.loop.step_watchers import watch_steps
+from relaxc.runtime.model.registry import is_attached
+from relaxc.runtime.model.sharded_parameter import (
+    drop_gathered_weights,
+    fsdp_groups,
+    is_sharded,
+    replicas_of,
+    uses_fsdp,
+)
+from relaxc.runtime.remedies import COMPOSED_KEY
+from relaxc.trace.batch import tensors_in
+
+if TYPE_CHECKING:
+    from relaxc.ddp.lazy_attachment import LazyAttachment
+
+_outermost: weakref.WeakKeyDictionary[nn.Module, Callable[[nn.Module], None]] = weakref.WeakKeyDictionary()
+"""The outermost modules that have not trained yet, each with the function that prepares its training."""
+
+
+def _note(module: nn.Module, prepare: Callable[[nn.Module], None], call: Callable[..., Any]) -> None:
+    """Note a module that may be the outermost one. `call` is its new `__call__`."""
+    from torch._dynamo.eval_frame import skip_code
+
+    skip_code(call.__code__)  # `disable(recursive=False)` does the same, but torch.export refuses it.
+    for inner in module.modules():
+        _outermost.pop(inner, None)
+    _outermost[module] = prepare
+    _watch_closures()
+
+
+@cache
+def _watch_closures() -> None:
+    watch_steps(_before_step)
+
+
+@_disable_dynamo
+def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Prepare before a step whose closure runs the first pass, as in Lightning. The plan must see a whole step."""
+    if (args[1] if len(args) > 1 else kwargs.get("closure")) is not None:
+        for module, prepare in list(_outermost.items()):
+            prepare(module)
+            if (prepared := vars(module).get(COMPOSED_KEY)) is not None:
+                prepared._attachment._before_step(optimizer, args, kwargs)  # noqa: SLF001 - its own watcher is too new
+
+
+def _name_plan(module: nn.Module, attachment: LazyAttachment) -> None:
+    """Give the model the attribute `relaxed` of the wrapper, unless the model has its own attribute of this name."""
+    if attachment.relaxed and isinstance(getattr(module, "relaxed", attachment.relaxed), type(attachment.relaxed)):
+        vars(module)["relaxed"] = attachment.relaxed
+
+
+# --- fully_shard, and the replicate that is built on FSDP
+
+
+def reach_fully_shard(source: Any) -> None:
+    """Change `source`, the module of torch that defines `fully_shard`, before other code reads its names."""
+    init_state = source.FSDPState.init
+
+    @wraps(init_state)
+    def init_and_note(state: Any, modules: tuple[nn.Module, ...], *args: Any, **kwargs: Any) -> None:
+        init_state(state, modules, *args, **kwargs)
+        for module in modules:
+            _note(module, _prepare_sharded, call)
+
+    def call(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        forward = super(source.FSDPModule, module).__call__
+        if (model := _begin_call(module, args, kwargs)) is None:
+            return forward(*args, **kwargs)
+        try:
+            return model.watch_backward(module, forward(*args, **kwargs))
+        finally:
+            model.is_in_forward = False
+
+    source.FSDPState.init, source.FSDPModule.__call__ = init_and_note, call
+    source.fully_shard = flat_mesh.with_replicas(source.fully_shard)
+
+
+@_disable_dynamo
+def _begin_call(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ShardedModel | None:
+    """Return the model of `module` if this call begins a training pass, and is not a part of another call."""
+    if not torch.is_grad_enabled() or torch.compiler.is_exporting() or torch._C._current_graph_task_id() != -1:  # noqa: SLF001
+        return None
+    if module in _outermost:
+        _prepare_sharded(module)
+    model: ShardedModel | None = vars(module).get(COMPOSED_KEY)
+    if model is None or model.is_in_forward:
+        return None
+    model.before_forward(module, args, kwargs)
+    return model
+
+
+def _prepare_sharded(module: Any) -> None:
+    """Follow the training of an outermost module as soon as it has an optimizer."""
+    drop_gathered_weights(module)  # After an evaluation they are in the place of the sharded parameters.
+    trained = [p for p in module.parameters() if p.requires_grad]
+    if not find_optimizers(trained):
+        return
+    del _outermost[module]
+    groups = fsdp_groups(module)
+    if any(map(is_attached, trained)) or groups.keys().isdisjoint(map(id, trained)):
+        return  # The script has attached a plan itself, or FSDP exchanges none of the gradients.
+    replicas = {id(p): replicas_of(groups[id(p)]) for p in trained if id(p) in groups}
+    group = max(replicas.values(), key=lambda group: 0 if group is None else group.size())
+    if group is None or group.size() == 1:
+        flat_mesh.advise_replicas(module)
+        return
+    module._get_fsdp_state()._lazy_init()  # noqa: SLF001 - it may move the shards to new memory
+    model = ShardedModel(module, group)
+    for part in (part for part in module.modules() if hasattr(part, "_get_fsdp_state")):
+        vars(part)[COMPOSED_KEY] = model
+
+
+class ShardedModel:
+    """Attaches the plan to a model of FSDP, and decides which backward passes exchange.
+
+    Each pass exchanges unless FSDP's own flags forbid it, with one exception. A chunked loss calls the last layer apart
+    from the model, and runs the backward pass of this layer first. That gradient travels with the model's next pass.
+    """
+
+    def __init__(self, module: nn.Module, replicas: Any) -> None:
+        from relaxc.runtime.loop.hooks import weak_call  # Only processes that train need the runtime.
+
+        arguments = {**json.loads(os.environ.get(ATTACH, "{}")), "group": replicas}
+        self._module = module
+        self._attachment = _new_attachment(module, _plan_of(None, None), arguments, advise=True)
+        self.is_in_forward = self._awaits_backward = self._holds_back = False
+        weakref.finalize(self, watch_steps(weak_call(self._before_step)).remove)
+
+    def before_forward(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if module is self._module:
+            if not self._attachment._is_current():  # noqa: SLF001
+                drop_gathered_weights(module)
+            self._attachment.before_training_pass(args, kwargs)
+            self._attachment.set_sync(True, once=False)
+            _name_plan(module, self._attachment)
+        self.is_in_forward = True
+
+    @_disable_dynamo
+    def watch_backward(self, module: nn.Module, output: Any) -> Any:
+        """Return the `output` of a call, whose hooks show whether a backward pass goes through the whole model."""
+        tensors = [tensor for tensor in tensors_in(output) if tensor.grad_fn is not None]
+        if module is self._module:
+            self._awaits_backward = bool(tensors)
+        for tensor in tensors:
+            tensor.register_hook(self._model_backward if module is self._module else self._part_backward)  # type: ignore[no-untyped-call]
+        return output
+
+    def _part_backward(self, _gradient: torch.Tensor) -> None:
+        if self._awaits_backward:
+            self._holds_back = True
+            self._attachment.set_sync(False)
+
+    def _model_backward(self, _gradient: torch.Tensor) -> None:
+        self._awaits_backward = self._holds_back = False
+        self._attachment.set_sync(True, once=False)
+
+    def _before_step(self, optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
+        if self._attachment._updates_model(optimizer):  # noqa: SLF001
+            self._awaits_backward = False
+            if self._holds_back:
+                raise ExchangeError(
+                    "RX0613", "optimizer.step() on gradients that were not exchanged: a backward pass has gone through "
+                    "a part of the model, and none has gone through the last output of the whole model",
+                    "call the whole model within torch.no_grad() if its output gets no gradient",
+                )  # fmt: skip
+
+
+# --- the replicate that is built on DistributedDataParallel
+
+
+def reach_replicate(source: Any) -> None:
+    """Change `source`, the module of torch that defines `replicate`, so that a call goes through relaxc's wrapper."""
+
+    def record(state: Any, module: nn.Module, ignored_modules: set[nn.Module], **arguments: Any) -> None:
+        _note(module, lambda module: _wrap(module, state, ignored_modules, arguments), call)
+
+    def call(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        wrapper = _wrapper_of(module, source.replicate.state(module))
+        if wrapper is None:
+            return super(source.DDP, module).__call__(*args, **kwargs)
+        output = wrapper(*args, **kwargs)
+        _disable_dynamo(_name_plan)(module, wrapper._attachment)  # noqa: SLF001
+        return output
+
+    source.DDP.__call__, source._ReplicateState.record_init_args = call, record  # noqa: SLF001
+    source._ReplicateState.forward_pre_hook = source._ReplicateState.forward_post_hook = lambda *_: None  # noqa: SLF001
+
+
+@_disable_dynamo
+def _wrapper_of(module: nn.Module, state: Any) -> DistributedDataParallel | None:
+    """Return the wrapper that must make this call, or None if the call comes from the wrapper or its trace."""
+    if module in _outermost:
+        _outermost[module](module)
+    wrapper: DistributedDataParallel | None = vars(module).get(COMPOSED_KEY)
+    if wrapper is None or wrapper._in_forward or torch.compiler.is_exporting():  # noqa: SLF001
+        return None
+    wrapper.require_backward_grad_sync = not state._no_sync  # noqa: SLF001
+    return wrapper
+
+
+def _wrap(module: nn.Module, state: Any, ignored_modules: set[nn.Module], arguments: dict[str, Any]) -> None:
+    ignores = any(p.requires_grad for ignored in ignored_modules for p in ignored.parameters())
+    if ignores or uses_fsdp(module) or any(map(is_sharded, module.parameters())):
+        raise ModelError(
+            "RX0457", "replicate() leaves out or shards some parameters, but a plan serves all parameters of its model",
+            "replicate only the modules whose parameters all workers share, or call fully_shard on the whole model",
+        )  # fmt: skip
+    del _outermost[module]
+    device = arguments.pop("device_id", None)
+    arguments.update(device_ids=None if device is None else [device], broadcast_buffers=False)  # as replicate() does
+    wrapper = vars(module)[COMPOSED_KEY] = DistributedDataParallel(module, **arguments)
+    for hook_args, hook_kwargs in state._comm_hook_args:  # noqa: SLF001
+        wrapper.register_comm_hook(*hook_args, **hook_kwargs)
+
+
+# --- torch.distributed.checkpoint
+
+
+def save_first_replica(source: Any) -> None:
+    """Change `source`, the module of torch that decides which rank saves a tensor that several ranks have.
+
+    torch spreads such tensors over the ranks. With local steps, Adam's two moments could then come from different
+    replicas, and a weight whose second moment is 0 would get a huge update after the resume.
+    """
+    deduplicate = source.dedup_save_plans
+    source.dedup_save_plans = lambda all_plans, *_, **__: deduplicate(all_plans, save_to_lowest_rank=True)

@@ -1,0 +1,142 @@
+"""Cuts a mesh without replicas as `relaxc run --shards` says, or tells the user what this option would do.
+
+It is an option because each rank then holds a larger part of the model.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache, wraps
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import relaxc
+from relaxc.errors import ModelError, RelaxError
+from relaxc.log import advise
+from relaxc.run_environment import SHARDS
+from relaxc.runtime.model.sharded_parameter import fsdp_groups
+from relaxc.units import format_bytes
+
+NAMES = ("relaxc_replicate", "relaxc_shard")
+OWN_MESH = "give the script a mesh with replicas, such as data_parallel_replicate_degree in torchtitan"
+
+has_advised = False
+"""Whether the log has said why the spec has no effect on a sharded model."""
+
+
+def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a `fully_shard` that follows `--shards`. A mesh that has replicas stays as it is."""
+
+    @wraps(fully_shard)
+    def replaced(module: Any, *, mesh: Any = None, **arguments: Any) -> Any:
+        if (option := os.environ.get(SHARDS)) and (flat := _flat(mesh, arguments.get("dp_mesh_dims"))) is not None:
+            mesh = _cut(flat, option)
+            if type(ranks := arguments.get("reshard_after_forward")) is int and ranks >= mesh.size(-1):
+                arguments["reshard_after_forward"] = True
+        return fully_shard(module, mesh=mesh, **arguments)
+
+    return replaced
+
+
+def _flat(mesh: Any, dimensions: Any) -> Any:
+    """Return the mesh of one dimension that has the ranks of the only replica, or None if there are several."""
+    if dimensions is not None:
+        if any(mesh[name].size() > 1 for name in dimensions.replicate_names):
+            return None
+        raise ModelError("RX0490", "--shards can't cut a mesh with dp_mesh_dims, on which the parameters lie", OWN_MESH)
+    if mesh is None:
+        from torch.distributed.fsdp._fully_shard._fsdp_init import _init_default_fully_shard_mesh
+
+        return _init_default_fully_shard_mesh()  # type: ignore[no-untyped-call]
+    if mesh.ndim == 1:
+        return mesh
+    return mesh[mesh.mesh_dim_names[1]] if mesh.ndim == 2 and mesh.mesh_dim_names and mesh.size(0) == 1 else None
+
+
+@cache
+def _cut(mesh: Any, option: str) -> Any:
+    """Return a mesh of replicas and shards with the ranks of `mesh`. Collective."""
+    ranks = mesh.size()
+    shards = _ranks_of_a_host(mesh.get_group()) if option == "host" else int(option)
+    if shards is None:
+        raise ModelError(
+            "RX0490", "--shards host needs equally many ranks on each host, numbered host by host",
+            "give --shards a number that divides the ranks of each host",
+        )  # fmt: skip
+    if ranks % shards:
+        raise ModelError(
+            "RX0490", f"--shards {shards} doesn't divide the {ranks} ranks over which the script shards its model",
+            "give it a divisor, or `host`. The ranks of tensor parallelism don't count",
+        )  # fmt: skip
+    if mesh.mesh_dim_names and hasattr(
+        mesh, "_unflatten"
+    ):  # the result can be joined with a mesh of tensor parallelism
+        return mesh._unflatten(0, (ranks // shards, shards), NAMES)  # noqa: SLF001
+    if ranks < dist.get_world_size():
+        raise ModelError("RX0490", "--shards can't cut this mesh, which has only some of the ranks", OWN_MESH)
+    return type(mesh)(mesh.device_type, mesh.mesh.view(-1, shards), mesh_dim_names=NAMES)
+
+
+def _ranks_of_a_host(group: dist.ProcessGroup) -> int | None:
+    """Return how many ranks of the group each host has. None if they differ or are not consecutive. Collective."""
+    from relaxc.runtime.detection.liveness import machine
+
+    machines: list[Any] = [None] * group.size()
+    dist.all_gather_object(machines, machine(), group)
+    count = machines.count(machines[0])
+    return count if machines == [name for name in dict.fromkeys(machines) for _ in range(count)] else None
+
+
+def advise_replicas(model: nn.Module) -> None:
+    """Say that the spec has no effect on a model with one replica, and what `--shards` would change. Collective."""
+    global has_advised
+    has_advised, groups = True, fsdp_groups(model)
+    ranks = getattr(next(iter(groups.values())).mesh_info, "shard_process_group", None)
+    count = 1 if ranks is None else ranks.size()
+    shards = 1 if ranks is None else _ranks_of_a_host(ranks)
+    if dist.get_rank() != 0:
+        return
+    remedy = "`--shards N` makes replicas of N ranks, each of which must have room for the model"
+    if shards is not None and shards < count:
+        remedy = _gain_and_memory(model, count, shards)
+    advise(f"`relaxc run` has no effect, since the model has one replica of {count} shards. {remedy}")
+
+
+def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
+    """Compare a replica of `shards` ranks on each host with one replica of all `ranks`."""
+    from relaxc.ddp.wrapper import _plan_of
+    from relaxc.runtime.model.parameters import read_parameters
+    from relaxc.schedule.mean_bytes import own_mean_bytes
+    from relaxc.schedule.memory_use import count_memory
+    from relaxc.schedule.nodes import manifest_with_local_size
+    from relaxc.schedule.plan_schedule import schedule_plan
+
+    hosts, groups = ranks // shards, fsdp_groups(model)
+    parts = [(p, p.to_local().numel(), groups[id(p)]) for p in model.parameters() if id(p) in groups]  # type: ignore[attr-defined]
+    sent = (ranks - 1) * sum(elements * _bytes_of_fsdp(p, group) for p, elements, group in parts)
+    memory = sum(elements * p.element_size() * (4 if p.requires_grad else 1) for p, elements, _ in parts)
+    plan = _plan_of(None, None)  # A run that chooses its plan begins with allreduce.
+    try:
+        manifest = manifest_with_local_size((plan or relaxc.compile("allreduce")).manifest, 1)
+        larger = [replace(p, shape=(hosts * p.shape[0], *p.shape[1:])) for p in read_parameters(model).parameters]
+        relaxed = shards * own_mean_bytes(schedule_plan(manifest, larger, hosts, 0)).size
+        of_plan = count_memory(manifest, larger, hosts).total
+    except (RelaxError, ValueError, IndexError) as error:
+        return f"`--shards host` makes a replica on each host, but the spec can't serve these replicas: {error}"
+    return (
+        f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {'' if plan else 'at most '}"
+        f"{format_bytes(relaxed)} per iteration instead of at least {format_bytes(sent)}. A rank then needs "
+        f"{format_bytes(hosts * memory)} instead of {format_bytes(memory)} for its weights, gradients and Adam's "
+        f"states, and {format_bytes(of_plan)} for {'the' if plan else 'its first'} plan"
+    )
+
+
+def _bytes_of_fsdp(parameter: torch.Tensor, group: Any) -> int:
+    """Return the bytes for one element in FSDP's messages: one all-gather, and one reduce-scatter if it trains."""
+    gathered = group.mp_policy.param_dtype or parameter.dtype
+    return int(gathered.itemsize + parameter.requires_grad * (group.mp_policy.reduce_dtype or gathered).itemsize)

@@ -1,0 +1,258 @@
+"""Loops that were written for `fully_shard` and `replicate`, and know nothing of relaxc: plain.py CASE...
+
+Rank 0 prints one line of JSON for each case.
+"""
+
+import hashlib
+import json
+import sys
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.distributed._composable import replicate, replicate_with_fsdp
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import DataParallelMeshDims, FSDPModule, MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import DTensor, Shard, distribute_module
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+dist.init_process_group("gloo")
+RANK = dist.get_rank()
+HSDP = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+
+
+class Net(nn.Module):
+    def __init__(self, width=17):
+        super().__init__()
+        self.first, self.hidden, self.head = nn.Linear(6, width), nn.Linear(width, width), nn.Linear(width, 3)
+        self.norm = nn.LayerNorm(width)
+
+    def forward(self, x, with_head=True):
+        y = self.norm(self.hidden(self.first(x).tanh()).tanh())
+        return self.head(y) if with_head else y
+
+
+def make(mesh=HSDP, before=None, width=17, shard=fully_shard, **options):
+    torch.manual_seed(0)
+    model = Net(width)
+    if before:
+        before(model)
+    for module in (model.first, model.hidden, model.head, model):
+        shard(module, mesh=mesh, **options)
+    return model
+
+
+def batch(step, rank=RANK):
+    return torch.randn(8, 6, generator=torch.Generator().manual_seed(4 * step + rank))
+
+
+def loss_of(model, x):
+    return (model(x).float() - x[:, :3].sin()).square().mean()
+
+
+def ordinary(model, step):
+    loss_of(model, batch(step)).backward()
+
+
+def train(model, passes=ordinary, steps=range(3), optimizer=None):
+    optimizer = optimizer or torch.optim.AdamW(model.parameters(), lr=0.01)
+    for step in steps:
+        optimizer.zero_grad()
+        passes(model, step)
+        optimizer.step()
+    return model
+
+
+def weights(model):
+    return torch.cat(
+        [(p.full_tensor() if isinstance(p, DTensor) else p).flatten() for p in model.state_dict().values()]
+    )
+
+
+def of_all_ranks(value):
+    values = [None] * 4
+    dist.all_gather_object(values, value)
+    return values
+
+
+def report(model):
+    values = weights(model)
+    return {
+        "bits": of_all_ranks(hashlib.sha256(values.numpy().tobytes()).hexdigest()),
+        "weights": values[::7].tolist(),
+        "exchanges": model.relaxed.stats()["iterations"] if hasattr(model, "relaxed") else None,
+    }
+
+
+def accumulating(flag):
+    def passes(model, step):
+        for part in range(2):
+            if flag:
+                getattr(model, flag)(part == 1)
+            ordinary(model, 2 * step + part)
+
+    return passes
+
+
+def divide():
+    model = make()
+    for module in (module for module in model.modules() if isinstance(module, FSDPModule)):
+        module.set_gradient_divide_factor(1.0)
+        module.set_force_sum_reduction_for_comms(True)  # Gloo can't multiply
+    return train(model, optimizer=torch.optim.SGD(model.parameters(), lr=0.01))
+
+
+def clipped(model, step):
+    ordinary(model, step)
+    nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+
+
+def meta():
+    with torch.device("meta"):
+        model = make()
+    model.to_empty(device="cpu")
+    for number, parameter in enumerate(model.parameters()):
+        part = parameter.detach().to_local()
+        part.copy_(torch.linspace(-0.3, 0.3 + number / 20, part.numel()).view_as(part))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    with torch.no_grad():
+        model(batch(9))  # leaves the gathered weights of the outermost module
+    return train(model, optimizer=optimizer)
+
+
+def chunked(model, step):
+    """Run the backward passes of the last layer first, as the loss of torchtitan does."""
+    hidden = model(batch(step), with_head=False)
+    detached = hidden.detach().requires_grad_()
+    for number, chunk in enumerate(detached.chunk(2)):
+        model.head.set_requires_gradient_sync(number == 1)
+        model.head(chunk).square().mean().backward()
+    hidden.backward(detached.grad)
+
+
+def closure():
+    model = make()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    for step in range(3):
+        optimizer.step(lambda step=step: (optimizer.zero_grad(), ordinary(model, step)))
+    return model
+
+
+def compiled():
+    model = make()
+    train(torch.compile(model, backend="eager"))
+    return model
+
+
+def tensor_parallel(names=("replicate", "shard", "tp")):
+    mesh = init_device_mesh("cpu", (2, 1, 2) if len(names) == 3 else (2, 2), mesh_dim_names=names)
+    styles = {"first": ColwiseParallel(), "hidden": RowwiseParallel()}
+    model = make(mesh[names[:-1]], lambda model: parallelize_module(model, mesh["tp"], styles), width=16)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, foreach=False)
+    return train(model, lambda model, step: loss_of(model, batch(step, RANK // 2)).backward(), optimizer=optimizer)
+
+
+def named_dimensions(replicas="replicate"):
+    def passes(model, step):
+        x = DTensor.from_local(batch(step), HSDP, [Shard(0), Shard(0)])
+        model(x).to_local().square().mean().backward()
+
+    dimensions = DataParallelMeshDims(shard="shard", replicate=replicas)
+    return train(make(before=lambda model: distribute_module(model, HSDP), dp_mesh_dims=dimensions), passes)
+
+
+def replicated():
+    torch.manual_seed(0)
+    return train(replicate(Net(), device_mesh=HSDP["replicate"]), accumulating("set_requires_gradient_sync"))
+
+
+def evaluations():
+    """Train with evaluations and checkpoints, and without them."""
+    losses = []
+
+    def passes(model, step):
+        with torch.no_grad():
+            losses.append(loss_of(model.eval(), batch(99, rank=0)).item())
+        model.train().unshard(async_op=True)  # as scripts do that prefetch
+        ordinary(model, step)
+
+    model = train(make(), passes, range(6))
+    return {"with": report(model), "without": report(train(make(), steps=range(6))), "losses": of_all_ranks(losses)}
+
+
+def checkpoint():
+    """Save, and load into the same model and into a new one. Return the losses on a batch at these points."""
+
+    def evaluate(model):
+        with torch.no_grad():
+            return loss_of(model, batch(99, rank=0)).item()
+
+    def state_of(model, optimizer):
+        return dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
+
+    def moments(state):
+        tensors = [s[key].to_local() for s in state["optimizer"]["state"].values() for key in ("exp_avg", "exp_avg_sq")]
+        return of_all_ranks(torch.cat([tensor.flatten() for tensor in tensors]).tolist())
+
+    models = [make(), make()]
+    optimizers = [torch.optim.AdamW(model.parameters(), lr=0.01) for model in models]
+    train(models[0], steps=range(10), optimizer=optimizers[0])
+    dcp.save(state := state_of(models[0], optimizers[0]), checkpoint_id="checkpoint")
+    found = {"saved": evaluate(models[0]), "loaded": [], "next": [], "moments": []}
+    saved = moments(state)
+    train(models[0], lambda model, step: (-loss_of(model, batch(step))).backward(), range(8), optimizers[0])
+    for model, optimizer in zip(models, optimizers, strict=True):
+        dcp.load(state := state_of(model, optimizer), checkpoint_id="checkpoint")
+        set_state_dict(model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
+        found["moments"].append(moments(state) == 2 * saved[:2])
+        found["loaded"].append(evaluate(model))
+        found["next"].append(evaluate(train(model, steps=range(10, 14), optimizer=optimizer)))
+    return found
+
+
+def unfinished():
+    model = make()
+    return train(model, lambda model, step: model.head(model(batch(step), with_head=False).detach()).sum().backward())
+
+
+BF16 = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)
+CASES = {
+    "hsdp": lambda: train(make()),
+    "gradient_sync": lambda: train(make(), accumulating("set_requires_gradient_sync")),
+    "all_reduce": lambda: train(make(), accumulating("set_requires_all_reduce")),
+    "each_pass": lambda: train(make(), accumulating(None)),
+    "divide": divide,
+    "bf16": lambda: train(make(mp_policy=BF16)),
+    "clipped": lambda: train(make(), clipped),
+    "meta": meta,
+    "chunked": lambda: train(make(), chunked),
+    "closure": closure,
+    "compiled": compiled,
+    "tensor_parallel": tensor_parallel,
+    "named_dimensions": named_dimensions,
+    "replicate": replicated,
+    "replicate_with_fsdp": lambda: train(make(HSDP["replicate"], shard=replicate_with_fsdp.replicate)),
+    "flat": lambda: train(make(None)),
+    "flat_and_wide": lambda: train(make(None, width=512), steps=range(1)),
+    "flat_tensor_parallel": lambda: tensor_parallel(("dp", "tp")),
+    "flat_named_dimensions": lambda: named_dimensions(None),
+    "ignored": lambda: train(replicate(model := Net(), ignored_modules=[model.head])),
+    "unfinished": unfinished,
+    "evaluations": evaluations,
+    "checkpoint": checkpoint,
+}
+
+for name in sys.argv[1:]:
+    try:
+        result = CASES[name]()
+    except Exception as error:
+        if not type(error).__module__.startswith("relaxc"):
+            raise
+        result = {"error": str(error)}
+    result = result if isinstance(result, dict) else report(result)
+    if RANK == 0:
+        print(f"case {name} {json.dumps(result)}", flush=True)
+dist.barrier()
+dist.destroy_process_group()

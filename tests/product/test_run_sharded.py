@@ -1,0 +1,100 @@
+"""`relaxc run` trains scripts that were written for FSDP2, without a change. PyTorch's own HSDP is the reference."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from contextlib import chdir
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+from torchrun import output_of, start
+
+pytestmark = pytest.mark.slow
+
+SCRIPTS = Path(__file__).with_name("fsdp_scripts")
+IMPORTS = {"plain": "torch._dynamo,torch.distributed.fsdp,torch.export._trace"}
+FROM_FX = "the buckets follow the FX graph of the model"
+WITH_BITS_OF_HSDP = (
+    "hsdp", "gradient_sync", "all_reduce", "divide", "bf16", "clipped", "meta", "chunked", "closure", "compiled",
+    "tensor_parallel", "named_dimensions", "replicate", "replicate_with_fsdp",
+)  # fmt: skip
+AGAINST_HSDP = (*WITH_BITS_OF_HSDP, "each_pass")
+
+
+@cache
+def run(options: str | None, script: str, *cases: str, hosts: bool = False) -> dict[str, Any]:
+    """Return the result of each case, with the `log` before it. Without `options`, relaxc has no part in the run."""
+    command = [str(SCRIPTS / "launch.py"), IMPORTS[script], str(SCRIPTS / f"{script}.py"), *cases]
+    if options is not None:
+        command = ["-m", "relaxc", "run", *options.split(), "--", sys.executable, *command]
+    if hosts:
+        command = ["-m", "relaxc", "hosts", "--hosts", "2", "--network", "1Gbps", "--", sys.executable, *command]
+    with TemporaryDirectory() as folder, chdir(folder):
+        output = output_of(start(*command))
+    found = re.findall(r"(.*?)^case (\w+) ([^\n]*)$", output, re.MULTILINE | re.DOTALL)
+    assert found, output
+    return {name: {**json.loads(result), "log": log} for log, name, result in found}
+
+
+def with_allreduce(case: str) -> dict[str, Any]:
+    return run("--spec allreduce", "plain", *AGAINST_HSDP, "ignored", "unfinished")[case]
+
+
+def without_relaxc(case: str) -> dict[str, Any]:
+    return run(None, "plain", *AGAINST_HSDP)[case]
+
+
+@pytest.mark.parametrize("case", WITH_BITS_OF_HSDP)
+def test_allreduce_gives_the_bits_of_hsdp_with_one_exchange_in_a_step(case: str) -> None:
+    found = with_allreduce(case)
+    assert found["exchanges"] == 3 and found["bits"] == without_relaxc(case)["bits"], found["log"]
+    assert FROM_FX in found["log"] and "no effect" not in found["log"], found["log"]
+
+
+def test_passes_that_all_exchange_differ_from_hsdp_only_by_rounding() -> None:
+    found = with_allreduce("each_pass")
+    assert found["exchanges"] == 6
+    assert found["weights"] == pytest.approx(without_relaxc("each_pass")["weights"], abs=1e-5)
+
+
+def test_scripts_that_would_train_wrongly_are_refused() -> None:
+    assert "RX0457: replicate() leaves out" in with_allreduce("ignored")["error"]
+    assert "RX0613" in with_allreduce("unfinished")["error"]
+
+
+@pytest.mark.parametrize("shards", ["host", "2"])
+def test_the_option_cuts_a_flat_mesh_into_replicas(shards: str) -> None:
+    found = run(f"--spec allreduce --shards {shards}", "plain", "flat", "flat_tensor_parallel", "flat_named_dimensions")
+    assert found["flat"]["exchanges"] == 3 and found["flat"]["bits"] == without_relaxc("hsdp")["bits"]
+    assert "RX0490: --shards can't cut a mesh with dp_mesh_dims" in found["flat_named_dimensions"]["error"]
+    parallel = found["flat_tensor_parallel"]
+    if shards == "host":  # The ranks of a host are the ranks of tensor parallelism, so a replica has one shard.
+        assert parallel["exchanges"] == 3 and parallel["bits"] == without_relaxc("tensor_parallel")["bits"]
+    else:
+        assert parallel["exchanges"] is None and "has one replica of 2 shards" in parallel["log"]
+
+
+def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
+    """The model has 268,803 parameters. 4 ranks send 3/4 of their 4 bytes twice, and Adam needs 16 bytes."""
+    log = run("--spec quickstart", "plain", "flat_and_wide")["flat_and_wide"]["log"]
+    assert log.count("has no effect") == 1 and "With `--shards host`, each of the 2 hosts" in log, log
+    assert re.search(r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB", log), log
+    assert re.search(r"needs 2\.[12]\d* MB instead of 1\.[01]\d* MB", log), log
+
+
+@pytest.mark.parametrize("spec", ["late_updates", "late_gradients"])
+def test_evaluations_and_checkpoints_see_one_model_and_a_load_is_the_truth(spec: str) -> None:
+    found = run(f"--spec {spec}", "plain", "evaluations", "checkpoint", "chunked", "closure")
+    evaluations, checkpoint = found["evaluations"], found["checkpoint"]
+    assert len({*evaluations["with"]["bits"], *evaluations["without"]["bits"]}) == 1
+    assert all(losses == evaluations["losses"][0] for losses in evaluations["losses"])
+    assert checkpoint["loaded"] == [checkpoint["saved"]] * 2
+    assert checkpoint["moments"] == [True, True], "the optimizer's state comes from several replicas"
+    assert checkpoint["next"][0] == pytest.approx(checkpoint["next"][1], rel=0.05)
+    assert max(checkpoint["next"]) < checkpoint["saved"]
+    assert all(found[case]["exchanges"] == 3 and len(set(found[case]["bits"])) == 1 for case in ("chunked", "closure"))
