@@ -7,6 +7,7 @@ import re
 import sys
 from contextlib import chdir
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -14,10 +15,16 @@ from typing import Any
 import pytest
 from torchrun import output_of, start
 
+from relaxc.hosts.hosts import Link, Unavailable, linked_hosts
+
 pytestmark = pytest.mark.slow
 
 SCRIPTS = Path(__file__).with_name("fsdp_scripts")
-IMPORTS = {"plain": "torch._dynamo,torch.distributed.fsdp,torch.export._trace"}
+IMPORTS = {
+    "plain": "torch._dynamo,torch.distributed.fsdp,torch.export._trace",
+    "libraries": "transformers.trainer,transformers.models.llama.modeling_llama,lightning,torch.export._trace",
+    "titan": "titan_on_cpu",
+}
 FROM_FX = "the buckets follow the FX graph of the model"
 WITH_BITS_OF_HSDP = (
     "hsdp", "gradient_sync", "all_reduce", "divide", "bf16", "clipped", "meta", "chunked", "closure", "compiled",
@@ -27,13 +34,18 @@ AGAINST_HSDP = (*WITH_BITS_OF_HSDP, "each_pass")
 
 
 @cache
-def run(options: str | None, script: str, *cases: str, hosts: bool = False) -> dict[str, Any]:
+def run(options: str | None, script: str, *cases: str, network: str = "") -> dict[str, Any]:
     """Return the result of each case, with the `log` before it. Without `options`, relaxc has no part in the run."""
     command = [str(SCRIPTS / "launch.py"), IMPORTS[script], str(SCRIPTS / f"{script}.py"), *cases]
     if options is not None:
         command = ["-m", "relaxc", "run", *options.split(), "--", sys.executable, *command]
-    if hosts:
-        command = ["-m", "relaxc", "hosts", "--hosts", "2", "--network", "1Gbps", "--", sys.executable, *command]
+    if network:
+        try:
+            with linked_hosts(2, Link(1000)):
+                pass
+        except Unavailable as error:
+            pytest.skip(f"hosts cannot be made here: {error}")
+        command = ["-m", "relaxc", "hosts", "--hosts", "2", "--network", network, "--", sys.executable, *command]
     with TemporaryDirectory() as folder, chdir(folder):
         output = output_of(start(*command))
     found = re.findall(r"(.*?)^case (\w+) ([^\n]*)$", output, re.MULTILINE | re.DOTALL)
@@ -98,3 +110,57 @@ def test_evaluations_and_checkpoints_see_one_model_and_a_load_is_the_truth(spec:
     assert checkpoint["next"][0] == pytest.approx(checkpoint["next"][1], rel=0.05)
     assert max(checkpoint["next"]) < checkpoint["saved"]
     assert all(found[case]["exchanges"] == 3 and len(set(found[case]["bits"])) == 1 for case in ("chunked", "closure"))
+
+
+def test_without_a_spec_all_shards_switch_to_one_plan_on_a_slow_link() -> None:
+    found = run("", "plain", "until_switch", network="10Mbps")["until_switch"]
+    assert "the run switches to" in found["log"] and "no effect" not in found["log"], found["log"]
+    assert all(specs == found["specs"][0] for specs in found["specs"]) and len(set(found["bits"])) == 1
+    assert found["losses"][-1] < found["losses"][0]
+
+
+# --- code bases, on 2 emulated hosts with 2 processes each
+
+FIRST_CASES = {"libraries": "trainer", "titan": "trained"}
+SAVED = 12
+"""The step of the checkpoint from which the case `resumed` goes on."""
+
+
+def code_base(script: str, spec: str | None) -> dict[str, Any]:
+    if script == "titan" and find_spec("torchtitan") is None:
+        pytest.skip("torchtitan is not installed")
+    cases = [FIRST_CASES[script], *(["resumed"] if spec else [])]
+    cases += ["accelerate", "lightning"] if script == "libraries" and spec in (None, "allreduce") else []
+    return run(spec and f"--spec {spec} --shards host", script, *cases, network="1Gbps")
+
+
+@pytest.mark.parametrize(
+    ("script", "case", "steps"),
+    [
+        ("libraries", "trainer", 16),
+        ("libraries", "accelerate", 3),
+        ("libraries", "lightning", 3),
+        ("titan", "trained", 16),
+    ],
+)
+def test_a_code_base_has_the_bits_of_hsdp_with_allreduce(script: str, case: str, steps: int) -> None:
+    found = code_base(script, "allreduce")[case]
+    assert found["exchanges"] == steps and found["bits"] == code_base(script, None)[case]["bits"], found["log"]
+    assert FROM_FX in found["log"] or script == "titan", found["log"]
+
+
+@pytest.mark.parametrize(("spec", "share"), [("allreduce", 1.02), ("quickstart", 0.16), ("late_updates", 0.05)])
+@pytest.mark.parametrize("script", FIRST_CASES)
+def test_a_code_base_sends_its_share_and_resumes_at_the_same_loss(script: str, spec: str, share: float) -> None:
+    found, hsdp = code_base(script, spec), code_base(script, None)[FIRST_CASES[script]]
+    whole, resumed = found[FIRST_CASES[script]], found["resumed"]
+    sent, of_hsdp = (each["sent"][SAVED - 1] - each["sent"][0] for each in (whole, hsdp))
+    print(
+        f"{script}, {spec}: {sent / of_hsdp:.1%} of {of_hsdp} bytes; {whole['losses'][-5:]}, {resumed['losses'][-4:]}"
+    )
+    print(*{line for line in whole["log"].splitlines() if "relaxc: " in line}, sep="\n")
+    assert sent <= share * of_hsdp and whole["losses"][-1] < whole["losses"][0]
+    if spec == "allreduce":
+        assert resumed["bits"] == whole["bits"]
+    # With local steps the first resumed loss comes from the result, and not from each replica's own weights.
+    assert resumed["losses"][-4:] == pytest.approx(whole["losses"][-4:], rel=0.1 if spec == "late_updates" else 0.01)

@@ -23,6 +23,7 @@ def work(index):
 if HOST is None:
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free_port()))
 os.environ.update(WORLD_SIZE="4", LOCAL_WORLD_SIZE="2", TORCHELASTIC_RUN_ID="test", OMP_NUM_THREADS="1")
+os.environ["HF_HOME"] = os.path.abspath("cache")  # noqa: PTH100
 for module in sys.argv[1].split(","):
     importlib.import_module(module)
 importlib.import_module("torch.multiprocessing").start_processes(

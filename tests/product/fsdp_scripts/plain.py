@@ -212,6 +212,18 @@ def checkpoint():
     return found
 
 
+def until_switch():
+    """Train until a run without a spec has left its first plan, and then for 8 more steps. Evaluate all the time."""
+    model = make(width=512)
+    optimizer, losses, specs = torch.optim.AdamW(model.parameters(), lr=1e-4), [], []
+    while len(specs) < 8 or specs[-8] == "allreduce":
+        train(model, steps=[len(specs)], optimizer=optimizer)
+        specs.append(model.relaxed._attachment.scheduled.manifest.spec)
+        with torch.no_grad():
+            losses.append(loss_of(model, batch(99, rank=0)).item())
+    return {"bits": report(model)["bits"], "losses": losses, "specs": of_all_ranks(specs)}
+
+
 def unfinished():
     model = make()
     return train(model, lambda model, step: model.head(model(batch(step), with_head=False).detach()).sum().backward())
@@ -239,6 +251,7 @@ CASES = {
     "flat_tensor_parallel": lambda: tensor_parallel(("dp", "tp")),
     "flat_named_dimensions": lambda: named_dimensions(None),
     "ignored": lambda: train(replicate(model := Net(), ignored_modules=[model.head])),
+    "until_switch": until_switch,
     "unfinished": unfinished,
     "evaluations": evaluations,
     "checkpoint": checkpoint,

@@ -1,37 +1,20 @@
 """Runs the trainer of torchtitan 0.3 with HSDP and `dp_mesh_dims`: titan.py CASE...
 
-torchtitan expects a GPU. The first part of this file lets it train on a CPU, and the second is its configuration.
+This file is a configuration of torchtitan. Import titan_on_cpu.py first.
 """
 
 import hashlib
 import json
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import torch
 import torch.distributed as dist
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.distributed.fsdp import FSDPModule
-from torchtitan.components import metrics
-from torchtitan.distributed import utils as distributed
-from torchtitan.models import llama3
-from torchtitan.models.common.attention import ScaledDotProductAttention
 from torchtitan.models.llama3.config_registry import llama3_debugmodel
-from torchtitan.tools import utils
 
 STEPS, SAVED = 16, 12
-
-CPU = SimpleNamespace(
-    set_device=lambda _: None, device_count=lambda: 1, current_device=lambda: 0, get_device_name=lambda _: "cpu",
-    get_device_properties=lambda _: SimpleNamespace(total_memory=1 << 30), memory_stats=lambda _: {},
-    reset_peak_memory_stats=lambda: None, empty_cache=lambda: None,
-)  # fmt: skip
-for module in (utils, metrics, distributed):
-    module.device_type, module.device_module = "cpu", CPU
-utils.get_local_device = lambda: torch.device("cpu")
-distributed.set_pg_timeouts = lambda **_: None
-llama3.get_attention_config = lambda _: ScaledDotProductAttention.Config()  # FlexAttention has no backward on a CPU
 
 
 def write_assets():

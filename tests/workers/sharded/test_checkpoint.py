@@ -30,7 +30,7 @@ STEPS = 4
 
 
 def attach(mesh: DeviceMesh, shards: int) -> tuple[nn.Module, torch.optim.Optimizer, AttachedPlan]:
-    model, optimizer = sharded.make(sharded.Setting(), mesh["shard"])
+    model, optimizer = sharded.make(sharded.Setting(), mesh if shards == 2 else mesh["shard"])  # both are allowed
     return model, optimizer, loops.plan(PLAN).attach(model, optimizer, group=mesh["replicate"])
 
 
