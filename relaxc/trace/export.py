@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -26,8 +27,11 @@ def export_model(model: nn.Module, sample: Sample) -> torch.export.ExportedProgr
     replace = cache(lambda tensor: _placeholder(tensor, isinstance(tensor, nn.Parameter)))  # keeps tied weights tied
     for name in HOOKS:
         getattr(nn.modules.module, f"_global{name}").clear()
+    is_sharded = any(hasattr(parameter, "device_mesh") for parameter in model.parameters())
     for module in model.modules():
         _remove_hooks(module)
+        if is_sharded and isinstance(vars(module).get("forward"), FunctionType):
+            del module.forward  # torchtitan redistributes DTensors in such a wrapper, where torch uses hooks
         for tensors in (module._parameters, module._buffers):  # noqa: SLF001 - setattr would run the script's code
             for name, tensor in list(tensors.items()):
                 tensors[name] = None if tensor is None else replace(tensor)

@@ -216,7 +216,7 @@ def until_switch():
     """Train until a run without a spec has left its first plan, and then for 8 more steps. Evaluate all the time."""
     model = make(width=512)
     optimizer, losses, specs = torch.optim.AdamW(model.parameters(), lr=1e-4), [], []
-    while len(specs) < 8 or specs[-8] == "allreduce":
+    while len(specs) < 8 or specs[-8] == specs[0]:
         train(model, steps=[len(specs)], optimizer=optimizer)
         specs.append(model.relaxed._attachment.scheduled.manifest.spec)
         with torch.no_grad():
