@@ -41,6 +41,7 @@ def efficiency(model: str, algorithm: str, period: int | None = None) -> float:
 def _efficiency_in_library(algorithm: str) -> float:
     measurements = json.loads((folder("specs") / "efficiency.json").read_text())["measurements"]
     wanted = {"task": "gpt", "steps": 1000, "workers": settings.WORKERS, "data": "equal"}
+    wanted |= {"seed": 0, "rate_factor": 1, "optimizer": "", "batch_factor": 1}
     spec = "relax with qadam { warmup = 200, eps = 1e-4 }" if algorithm == "qadam" else algorithm
     (row,) = (row for row in measurements if row.items() >= (wanted | {"spec": spec}).items())
     return row["efficiency"]

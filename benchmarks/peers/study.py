@@ -10,8 +10,10 @@ from functools import cache
 
 from benchmarks.peers.launch import launch
 from benchmarks.peers.settings import RESULTS, TASK, Setting
-from benchmarks.quality.efficiency import scale_of, steps_for
+from benchmarks.quality.efficiency import steps_for
+from benchmarks.quality.report import measured
 from benchmarks.quality.results import saved
+from benchmarks.quality.suite import scale_of
 from benchmarks.quality.training import DDP as ALLREDUCE
 from benchmarks.quality.training import STEPS, Run
 from benchmarks.support.results import Row
@@ -51,9 +53,7 @@ def first_estimate(peer: str, setting: Setting) -> float:
     if setting.like_ddp:
         return STEPS
     if setting.library in ("relaxc", "alone"):  # the quality benchmark has made this training
-        measurements = shipped().of(setting.name if setting.library == "relaxc" else "alone")
-        (found,) = (m for m in measurements if (m.task, m.steps, m.workers, m.data) == (TASK, STEPS, 4, "equal"))
-        return STEPS / found.efficiency
+        return STEPS / measured(setting.name if setting.library == "relaxc" else "alone", task=TASK).efficiency
     row = RESULTS.measure(lambda: train(setting, "", STEPS), kind="loopback", peer=peer, setting=setting.name)
     return steps_needed(row)
 

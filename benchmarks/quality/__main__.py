@@ -4,7 +4,9 @@ It can be stopped at any time, and continues where it stopped. The exit status i
 """
 
 import argparse
+import math
 import sys
+import time
 
 from benchmarks.quality import hosts
 from benchmarks.quality.export import export
@@ -15,16 +17,20 @@ from relaxc.hosts.hosts import Unavailable
 
 
 def main() -> None:
-    argparse.ArgumentParser(description=__doc__).parse_args()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--minutes", type=float, default=math.inf, help="start no run after this time")
+    end = time.monotonic() + 60 * parser.parse_args().minutes
     wanted = all_runs()
     known = saved(wanted)
     missing = [run for run in wanted if run not in known]
     for number, run in enumerate(missing, 1):
         try:
-            print(f"{number} of {len(missing)}: {run}: {measure(run)}", flush=True)
+            if time.monotonic() < end and not saved([run]):
+                print(f"{number} of {len(missing)}: {run}: {measure(run)}", flush=True)
         except Unavailable as error:
             sys.exit(f"{run.spec} needs emulated hosts, which this machine can't create: {error}")
-    hosts.measure()
+    if time.monotonic() < end:
+        hosts.measure()
     outcomes = saved(wanted)
     keep_only(outcomes)
     export(outcomes)

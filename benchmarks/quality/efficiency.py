@@ -2,12 +2,13 @@
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from itertools import pairwise
 
 from benchmarks.quality.results import spec_of
-from benchmarks.quality.suite import SUGGESTED, comparisons, scales
+from benchmarks.quality.suite import comparisons, scale_of
 from benchmarks.quality.tasks import TASKS, profile_of
-from benchmarks.quality.training import ALONE, Outcome, Run
+from benchmarks.quality.training import ACCUMULATION, ALONE, Outcome, Run
 from relaxc.pipeline import manifest_of, read_spec
 from relaxc.planner.predict.forecast import Forecast, parameters_of
 from relaxc.schedule.ddp import ddp_bytes
@@ -27,16 +28,23 @@ def steps_for(loss: float, scale: Sequence[tuple[int, float]]) -> float:
     return short * math.exp(math.log(long / short) * (high - loss) / (high - low))
 
 
-def scale_of(run: Run) -> list[Run]:
-    """Return the runs of DDP that a run is compared with: the same task and workers, and up to twice the steps."""
-    return [r for r in scales() if (r.task, r.workers) == (run.task, run.workers) and r.steps <= 2 * run.steps]
-
-
 def efficiency(run: Run, outcomes: Outcomes) -> float:
-    """Return the efficiency of a run, or 0 if it diverged. DDP with equal data is the scale for divided data, too."""
+    """Return the efficiency of a run, which is at most 1, or 0 if it diverged.
+
+    DDP with equal data and its best learning rate is the scale for divided data and for other rates, too.
+    """
     loss = outcomes[run].loss
     scale = sorted((each.steps, outcomes[each].loss) for each in scale_of(run))
-    return 0.0 if loss is None else round(steps_for(loss, scale) / run.steps, 2)
+    return 0.0 if loss is None else round(min(steps_for(loss, scale) / (run.steps * _passes(run)), 1.0), 2)
+
+
+def _passes(run: Run) -> int:
+    """Return the number of DDP's steps that a step of the run stands for."""
+    return run.batch_factor if run.spec == ACCUMULATION else 1
+
+
+def measured_comparisons(outcomes: Outcomes) -> list[Run]:
+    return [run for run in comparisons() if all(each in outcomes for each in (run, *scale_of(run)))]
 
 
 def share_of_bytes(run: Run, outcomes: Outcomes) -> float:
@@ -50,20 +58,19 @@ def share_of_bytes(run: Run, outcomes: Outcomes) -> float:
     plan = manifest_of(read_spec(spec_of(run)), {}, "plan")
     counted = mean_bytes(Forecast(plan, profile, run.workers).schedule).size
     sent = outcomes[run].bytes_per_step if plan.has_asynchronous_exchanges else counted
-    return float(f"{sent / ddp_bytes(parameters_of(profile), run.workers):.3g}")
+    return float(f"{sent / _passes(run) / ddp_bytes(parameters_of(profile), run.workers):.3g}")
 
 
 def table(outcomes: Outcomes) -> dict[str, object]:
     """Return the content of specs/efficiency.json."""
     measurements = [
         {
-            **{name: getattr(run, name) for name in ("spec", "task", "steps", "workers", "data", "network")},
+            **{name: value for name, value in asdict(run).items() if name != "rate"},
             "loss": outcomes[run].loss,
             "efficiency": efficiency(run, outcomes),
             "bytes": share_of_bytes(run, outcomes),
         }
-        for run in comparisons()
-        if run in outcomes and all(each in outcomes for each in scale_of(run))
+        for run in measured_comparisons(outcomes)
     ]
     descriptions = {name: task.description for name, task in TASKS.items()}
-    return {"tasks": descriptions, "suggested": list(SUGGESTED), "measurements": measurements}
+    return {"tasks": descriptions, "measurements": measurements}

@@ -1,19 +1,15 @@
-"""Measures the efficiency of `late_updates` on 2 hosts with 8 processes each, against DDP with 16 workers."""
+"""Trains `late_updates` on 2 hosts with 8 processes each. The scale is DDP with 16 workers."""
 
 from dataclasses import asdict
-from functools import partial
 
-from benchmarks.quality.training import DDP, STEPS, Run, train
-from benchmarks.support.results import Results, Row
+from benchmarks.quality.results import hash_of
+from benchmarks.quality.suite import MANY_WORKERS
+from benchmarks.quality.training import Run, train
+from benchmarks.support.results import Results
 
 RESULTS = Results.beside(__file__)
-PROCESSES, PER_HOST = 16, 8
-
-
-def _outcome(spec: str, steps: int, per_host: int) -> Row:
-    return asdict(train(Run(spec, steps=steps, workers=PROCESSES), spec, per_host))
+RUN, PER_HOST = Run("late_updates", **MANY_WORKERS), 8
 
 
 def measure() -> None:
-    for spec, steps, per_host in ((DDP, STEPS // 2, 1), (DDP, STEPS, 1), ("late_updates", STEPS, PER_HOST)):
-        RESULTS.measure(partial(_outcome, spec, steps, per_host), spec=spec, steps=steps, per_host=per_host)
+    RESULTS.measure(lambda: asdict(train(RUN, RUN.spec, PER_HOST)), hash=hash_of(RUN))

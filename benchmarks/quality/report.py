@@ -15,35 +15,42 @@ from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 from relaxc import pipeline
+from relaxc.planner import ladder
 from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
-from relaxc.planner.search.measurements import ALONE, DDP, Measurement, shipped
+from relaxc.planner.search.measurements import ALONE, DDP, Measurement, Table, shipped
 
 RESULTS = Results(Path(__file__).with_name("results.jsonl"))
 HOSTS = Results(Path(__file__).with_name("hosts.jsonl"))
 USUAL = {"task": "gpt", "steps": 1000, "workers": 4, "data": "equal"}
+USUAL |= {"seed": 0, "rate_factor": 1, "optimizer": "", "batch_factor": 1}
+TASK_COLUMNS = {"GPT": {}, "GPT-2": {"task": "gpt2"}, "CNN": {"task": "cnn"}}
 CONDITIONS = {
-    "GPT": {},
-    "GPT-2": {"task": "gpt2"},
-    "CNN": {"task": "cnn"},
-    "GPT, 4,000 steps": {"steps": 4000},
-    "GPT, 8 workers": {"workers": 8},
-    "GPT, divided data": {"data": "divided"},
+    "seed 1": {"seed": 1},
+    "seed 2": {"seed": 2},
+    "twice the rate": {"rate_factor": 2},
+    "Muon": {"optimizer": "muon"},
+    "SGD": {"optimizer": "sgd"},
+    "8 times the batch": {"batch_factor": 8, "steps": 250, "rate_factor": 2},
+    "divided data": {"data": "divided"},
+    "16 workers": {"workers": 16},
 }
+"""The changes to the task `gpt`."""
 RECOMMENDED = {
     "bf16": "gradients in 16 bits",
     "quickstart": "gradients in 4 bits",
     "late_gradients": "gradients in 4 bits, during the next step",
     "late_updates": "half of its updates in 2 bits, during the next step",
     "late_signs": "a quarter of its updates in 1 bit, during the next step",
+    "late_rounds": "the updates of 16 steps in 4 bits, during the next 8 steps",
 }
 """The specs of the README, with the values that a worker sends."""
 UPDATES = "relax updates"
 
 
-def measured(spec: str, **condition: object) -> Measurement | None:
-    """Return the measurement of a spec under the USUAL condition with these changes."""
-    wanted = (USUAL | condition).items()
-    return next((m for m in shipped().of(spec) if all(getattr(m, name) == value for name, value in wanted)), None)
+def measured(spec: str, of: Table | None = None, **condition: object) -> Measurement | None:
+    """Return the measurement of a spec under the USUAL condition with these changes, by default of the shipped table."""
+    wanted, rows = (USUAL | condition).items(), (of or shipped()).of(spec)
+    return next((m for m in rows if all(getattr(m, name) == value for name, value in wanted)), None)
 
 
 def efficiency(spec: str, **condition: object) -> str:
@@ -51,10 +58,11 @@ def efficiency(spec: str, **condition: object) -> str:
     return f"{measurement.efficiency:.2f}" if measurement else ""
 
 
-def efficiency_range(spec: str) -> str:
-    """Return the lowest and the highest efficiency on the three tasks."""
-    values = sorted(efficiency(spec, task=task) for task in shipped().tasks)
-    return " to ".join(dict.fromkeys([values[0], values[-1]]))
+def efficiency_range(spec: str, workers: int = 4) -> str:
+    """Return the lowest and the highest efficiency of all measurements. `late_rounds` is measured as its rung."""
+    name = "relax with late_rounds { late = 8 }" if spec == "late_rounds" else spec
+    values = [m.efficiency for m in shipped().of(name) if m.workers == workers]
+    return str(ladder.Efficiency(min(values), max(values))) if values else "not measured"
 
 
 def percent(spec: str, digits: int = 3) -> str:
@@ -74,34 +82,52 @@ def recommended() -> str:
         (f"[`{spec}`](specs/{spec}.relax)", sends, percent(spec, 2), efficiency_range(spec), f"{memory(spec):.1f}")
         for spec, sends in RECOMMENDED.items()
     ]
+    many = ", ".join(f"`{spec}` has {value}" for spec in RECOMMENDED if (value := efficiency(spec, workers=16)))
     return f"""{table(header, rows)}
 
-¹ The range over three small tasks (two transformers with AdamW, a convolutional network with SGD), in one run each of
-1,000 steps with 4 workers. One worker alone has {efficiency_range(ALONE)}.
+¹ The whole range of [our runs](benchmarks/quality/RESULTS.md) with 4 workers and small models, against DDP at its best
+learning rate. One worker alone has {efficiency_range(ALONE)}.{accumulation()}
+More workers lower the efficiency of the `late_*` specs{f": with 16 workers, {many}" if many else ""}.
 
 ² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16."""
 
 
-def under_all_conditions(specs: Sequence[str]) -> str:
+def accumulation() -> str:
+    return "".join(
+        f" DDP that accumulates {m.batch_factor} batches sends {100 * m.bytes:.0f} % of the bytes and has {m.efficiency:.2f}."
+        for m in shipped().of("accumulation")
+    )
+
+
+def under(columns: dict[str, dict[str, object]], specs: Sequence[str]) -> str:
+    """Return a table of efficiencies. A column without a measurement is left out."""
+    shown = {name: each for name, each in columns.items() if any(efficiency(spec, **each) for spec in specs)}
     rows = [
         [
             "one worker alone" if spec == ALONE else f"`{spec}`",
             percent(spec),
-            *(efficiency(spec, **condition) for condition in CONDITIONS.values()),
+            *(efficiency(spec, **condition) for condition in shown.values()),
         ]
         for spec in specs
     ]
-    return table(["spec", "bytes", *CONDITIONS], rows)
+    return table(["spec", "bytes", *shown], rows)
 
 
 def suggested() -> str:
-    return under_all_conditions([*shipped().suggested, ALONE])
+    specs = [*ladder.shipped().rungs, ALONE]
+    return f"{under(TASK_COLUMNS, specs)}\n\nThe GPT under other conditions:\n\n{under(CONDITIONS, specs)}"
 
 
 def statements() -> str:
     from benchmarks.quality.suite import STATEMENTS
 
-    return under_all_conditions(STATEMENTS)
+    return under(TASK_COLUMNS, STATEMENTS)
+
+
+def progress() -> str:
+    from benchmarks.quality.suite import comparisons
+
+    return f"{len(shipped().measurements)} of the {len(comparisons())} comparisons have been measured."
 
 
 def library_measurements() -> dict[str, Measurement]:
@@ -127,31 +153,23 @@ def library() -> str:
 
 
 def scale() -> str:
-    header = ["task", "workers", "steps", "seed", "loss"]
+    header = ["task", "workers", "optimizer", "batch_factor", "rate_factor", "seed", "steps", "loss"]
     return table(header, sorted([row[name] for name in header] for row in RESULTS.rows(spec=DDP, data="equal")))
 
 
-def noise() -> str:
-    def losses(task: str) -> str:
-        first, second = (RESULTS.one(spec=DDP, **USUAL | {"task": task}, seed=seed)["loss"] for seed in (0, 1))
-        return f"from {first:.3f} to {second:.3f} on `{task}`"
-
-    return f"With another seed, the loss of DDP changes {', '.join(map(losses, shipped().tasks))}."
-
-
-def efficiency_on_hosts() -> float:
+def efficiency_on_hosts() -> float | None:
     from benchmarks.quality.efficiency import steps_for
+    from benchmarks.quality.hosts import RUN
+    from benchmarks.quality.results import hash_of
 
-    run = HOSTS.one(spec="late_updates")
-    return steps_for(run["loss"], [(row["steps"], row["loss"]) for row in HOSTS.rows(spec=DDP)]) / run["steps"]
+    ddp = sorted((row["steps"], row["loss"]) for row in RESULTS.rows(spec=DDP, workers=RUN.workers))
+    return next((min(steps_for(row["loss"], ddp) / RUN.steps, 1) for row in HOSTS.rows(hash=hash_of(RUN))), None)
 
 
 def hosts() -> str:
-    ours, ddp = (HOSTS.one(spec=spec, steps=USUAL["steps"])["loss"] for spec in ("late_updates", DDP))
-    return (
-        f"On 2 hosts with 8 processes each, `late_updates` ends at a loss of {ours:.3f} on `gpt`, and DDP with 16 "
-        f"workers at {ddp:.3f}. That is an efficiency of {min(efficiency_on_hosts(), 1):.2f}."
-    )
+    value = efficiency_on_hosts()
+    found = "has not been measured" if value is None else f"is {value:.2f}"
+    return f"On 2 hosts with 8 processes each, the efficiency of `late_updates` on `gpt` {found}."
 
 
 def examples(methods: dict[str, str]) -> str:
@@ -161,13 +179,11 @@ def examples(methods: dict[str, str]) -> str:
 
 
 def outer_momentum() -> str:
-    short, long = (
-        {spec: efficiency(spec, steps=steps) for spec in ("diloco", UPDATES, ALONE)} for steps in (1000, 4000)
-    )
     return (
-        f"With the outer momentum of its paper, `diloco` has {short['diloco']} in 1,000 steps, where one worker alone "
-        f"has {short[ALONE]}, and {long['diloco']} in 4,000 steps.\nThe momentum of `{UPDATES}` rises with the rounds, "
-        f"and gives {short[UPDATES]} and {long[UPDATES]}."
+        f"With the period and the outer momentum of its paper, `diloco` has {efficiency('diloco')} in 1,000 steps, where "
+        f"one worker alone has {efficiency(ALONE)}, and {efficiency('diloco', steps=4000)} in 4,000 steps.\n"
+        f"`{UPDATES}` has shorter rounds and a lower momentum that rises with the rounds. It has {efficiency(UPDATES)} in "
+        "1,000 steps."
     )
 
 
@@ -186,7 +202,8 @@ FAMILIES = {
         "late_updates": "a parameter is sent in every 2nd iteration",
         "late_signs": "in every 4th iteration",
         "local_sgd": "in every 8th iteration",
-        UPDATES: "in every 50th iteration",
+        UPDATES: "in every 16th iteration",
+        "late_rounds": "in every 16th iteration, and applied 8 iterations later",
     },
     "fewer_peers": {
         "dpsgd": "weights are mixed on a ring",
@@ -203,7 +220,7 @@ LABELS = {
     "late_gradients": ("late_gradients", 0, 9),
     "late_updates": ("late_updates", -28, 8),
     "late_signs": ("late_signs", -10, 10),
-    "relax updates { compress = 4bit }": ("relax updates, 4bit", -25, 10),
+    "late_rounds": ("late_rounds", -34, 0),
 }
 """The label of each suggested spec in the plot, and its distance from the marker in points."""
 NAMED = ("powersgd", "local_sgd", "diloco", "streaming_diloco", "sparseloco", "dpsgd", "qsgd", "delayed_sgd")
@@ -222,8 +239,8 @@ def efficiency_against_bytes(figure: Figure) -> None:
         axes.annotate(text, place, offset, textcoords="offset points", ha="center", va="center", **style)
 
     draw([m for m in others.values() if m.spec not in LABELS], color=plots.PEER, ms=4.5, label="other library specs")
-    draw([measured(spec) for spec in shipped().suggested], color=plots.RELAXC, label="specs that relaxc tune compares")
-    for spec in shipped().suggested:
+    draw([measured(spec) for spec in LABELS], color=plots.RELAXC, label="specs that relaxc tune compares")
+    for spec in LABELS:
         label(spec, *LABELS[spec], color=plots.RELAXC)
     for spec in NAMED:
         label(spec, spec, -8, -8, color=plots.BASELINE, fontsize=8)
@@ -241,7 +258,8 @@ def targets() -> Iterator[Target]:
     from benchmarks.quality.targets import targets as targets_in
 
     yield from targets_in(shipped())
-    yield Target("`late_updates`: efficiency on 2 hosts x 8", 0.95, efficiency_on_hosts())
+    if (value := efficiency_on_hosts()) is not None:
+        yield Target("`late_updates`: efficiency on 2 hosts x 8", 0.95, value)
 
 
 TEXTS = {
@@ -250,7 +268,7 @@ TEXTS = {
     "statements": statements,
     "library": library,
     "scale": scale,
-    "noise": noise,
+    "progress": progress,
     "hosts": hosts,
     "outer_momentum": outer_momentum,
     **{family: partial(examples, methods) for family, methods in FAMILIES.items()},

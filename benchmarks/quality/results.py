@@ -9,8 +9,8 @@ from dataclasses import asdict, fields, is_dataclass, replace
 from functools import cache
 from pathlib import Path
 
-from benchmarks.quality.tasks import TASKS
-from benchmarks.quality.training import ALONE, DDP, Outcome, Run, train
+from benchmarks.quality.tasks import OTHER_RATES, TASKS
+from benchmarks.quality.training import ACCUMULATION, ALONE, DDP, Outcome, Run, train
 from relaxc import pipeline
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import (
@@ -36,7 +36,7 @@ ROUNDS = 4
 
 def spec_of(run: Run) -> str:
     """The spec of a run as `relaxc.compile` takes it."""
-    return DDP if run.spec == ALONE else run.spec
+    return DDP if run.spec in (ALONE, ACCUMULATION) else run.spec
 
 
 @cache
@@ -88,7 +88,7 @@ def values_of(value: object) -> object:
 def hash_of(run: Run) -> str:
     """A hash of the program and of the task's settings. After a change to a model or its data, delete the results."""
     task = TASKS[run.task]
-    inputs = f"{identity(spec_of(run), run.workers)}{task.rate, task.batch, task.clips}"
+    inputs = f"{identity(spec_of(run), run.workers)}{task.rate, task.batch, task.clips}{OTHER_RATES.get(run.optimizer, '')}"
     return hashlib.sha256(inputs.encode()).hexdigest()[:12]
 
 
@@ -100,12 +100,17 @@ def saved(wanted: list[Run]) -> dict[Run, Outcome]:
     """The outcomes of the wanted runs that have a current result."""
     lines = [json.loads(line) for line in RESULTS.read_text().splitlines()] if RESULTS.exists() else []
     known = {
-        (Run(**{f.name: line[f.name] for f in fields(Run)}), line["hash"]): Outcome(
+        _key(Run(**{f.name: line[f.name] for f in fields(Run)}), line["hash"]): Outcome(
             line["loss"], line["bytes_per_step"]
         )
         for line in lines
     }
-    return {run: known[key] for run in wanted if (key := (run, hash_of(run))) in known}
+    return {run: known[key] for run in wanted if (key := _key(run, hash_of(run))) in known}
+
+
+def _key(run: Run, hash_: str) -> tuple[Run, str]:
+    """Specs with the same program share their results."""
+    return run if run.spec == ALONE else replace(run, spec=""), hash_
 
 
 def measure(run: Run) -> Outcome:

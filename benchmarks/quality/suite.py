@@ -1,21 +1,19 @@
 """The runs of the quality benchmark."""
 
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from operator import attrgetter
+from typing import Any
 
 from benchmarks.quality.tasks import TASKS
-from benchmarks.quality.training import ALONE, DDP, STEPS, Run
+from benchmarks.quality.training import ACCUMULATION, ALONE, DDP, STEPS, Run
+from relaxc.planner import ladder
 from relaxc.resources import folder
 
-SUGGESTED = (
-    DDP,
-    "bf16",
-    "quickstart",
-    "late_gradients",
-    "late_updates",
-    "late_signs",
-    "relax updates { compress = 4bit }",
-)
-"""The plans that `relaxc tune` compares, from the most exact to the most relaxed."""
+RUNGS = ladder.shipped().rungs
+LATE = RUNGS[RUNGS.index("late_gradients") :]
+"""The rungs that change how the optimizer works. The rungs before them only round the gradients."""
+ROUNDS = {late: f"relax with late_rounds {{ late = {late} }}" for late in (4, 8, 16)}
 
 DELAY = "relax gradients { delay = 1 }"
 FOUR_BITS = "relax gradients { compress = 4bit }"
@@ -26,6 +24,13 @@ SHORT_FORMS = ("relax weights", UPDATES)
 """With their defaults, `relax gradients` is DDP, and so is `relax momentum` during its warm-up of 1000 steps."""
 
 LONG = 4 * STEPS
+SEEDS = (1, 2)
+"""The seeds beside 0. A seed chooses the first weights and the batches."""
+OTHER_OPTIMIZERS = ({"optimizer": "muon"}, {"optimizer": "sgd"})
+TWICE_THE_RATE = {"rate_factor": 2.0}
+LARGE_BATCH = {"batch_factor": 8, "steps": STEPS // 4, "rate_factor": 2.0}
+MANY_WORKERS = {"workers": 16}
+ACCUMULATED = Run(ACCUMULATION, steps=STEPS // 4, batch_factor=4, rate_factor=2.0)
 SLOW_LINK = "20Mbps, 25ms"
 ASYNCHRONOUS = ("adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bit")
 
@@ -51,30 +56,50 @@ def library() -> dict[str, Run]:
 
 
 def scales() -> list[Run]:
-    """DDP at several lengths. These runs are the scale on which a loss is read as a number of steps."""
+    """DDP with its best learning rate at several lengths. On this scale a loss is read as a number of steps."""
     runs = [Run(DDP, task, steps) for task in TASKS for steps in (STEPS // 4, STEPS // 2, STEPS)]
     runs += [Run(DDP, steps=steps) for steps in (2 * STEPS, LONG)]
-    return runs + [Run(DDP, steps=steps, workers=8) for steps in (STEPS // 4, STEPS // 2, STEPS)]
+    conditions = (*OTHER_OPTIMIZERS, *({"seed": seed} for seed in SEEDS), LARGE_BATCH, MANY_WORKERS)
+    whole = [Run(DDP, **condition) for condition in conditions]
+    return runs + [replace(run, steps=run.steps // part) for run in whole for part in (2, 1)]
 
 
-def other_seeds() -> list[Run]:
-    """DDP with other first weights and batches, which shows the noise of a single run."""
-    return [Run(DDP, task, seed=1) for task in TASKS]
+def scale_of(run: Run) -> list[Run]:
+    """Return the runs of DDP that a run is compared with. They have up to twice its steps."""
+    if run.spec == ACCUMULATION:
+        run = replace(run, steps=run.steps * run.batch_factor, batch_factor=1)
+    setting = attrgetter("task", "workers", "seed", "optimizer", "batch_factor")
+    return [each for each in scales() if setting(each) == setting(run) and each.steps <= 2 * run.steps]
 
 
-def under_all_conditions(spec: str) -> list[Run]:
-    first = Run(spec)
-    others = [replace(first, steps=LONG), replace(first, workers=8), replace(first, data="divided")]
-    return [*(Run(spec, task) for task in TASKS), *others]
+def required() -> list[Run]:
+    """The runs without which a spec may not be shipped: one for each spec, rung and short form."""
+    return list(dict.fromkeys([*library().values(), *map(Run, (ALONE, *RUNGS, *SHORT_FORMS, *STATEMENTS))]))
 
 
 def comparisons() -> list[Run]:
-    """The runs whose efficiencies go into specs/efficiency.json."""
-    runs = [run for spec in (ALONE, *SUGGESTED) for run in under_all_conditions(spec)]
-    runs += [Run(spec, task) for spec in STATEMENTS for task in TASKS]
-    runs += [Run(UPDATES, steps=LONG), Run("diloco", steps=LONG), *map(Run, SHORT_FORMS)]
-    return list(dict.fromkeys([*runs, *library().values()]))
+    """The runs whose efficiencies go into specs/efficiency.json, the most important run first."""
+
+    def under(specs: Sequence[str], *conditions: Mapping[str, Any]) -> list[Run]:
+        return [Run(spec, **condition) for condition in conditions for spec in specs]
+
+    tasks = [{"task": task} for task in TASKS]
+    runs = [
+        *required(),
+        *under(("late_updates", ROUNDS[8]), *OTHER_OPTIMIZERS),
+        *under((DDP, "late_updates"), TWICE_THE_RATE, *({"task": task} | TWICE_THE_RATE for task in TASKS)),
+        ACCUMULATED,
+        *under((ALONE, *RUNGS, *STATEMENTS), *tasks),
+        *under(LATE, TWICE_THE_RATE, *OTHER_OPTIMIZERS),
+        *under(RUNGS[1:], *({"seed": seed} for seed in SEEDS)),
+        *under(LATE, LARGE_BATCH),
+        *under((ALONE, *RUNGS), {"data": "divided"}),
+        *under((ALONE, "diloco", UPDATES), {"steps": LONG}),
+        *under((ALONE, "quickstart", *LATE), MANY_WORKERS),
+    ]
+    return list(dict.fromkeys(runs))
 
 
 def all_runs() -> list[Run]:
-    return list(dict.fromkeys([*scales(), *other_seeds(), *comparisons()]))
+    """All runs in the order in which they are trained. Each comparison follows its scale."""
+    return list(dict.fromkeys(each for run in comparisons() for each in (*scale_of(run), run)))

@@ -2,44 +2,53 @@
 
 from collections.abc import Iterator
 
-from benchmarks.quality.suite import DELAY, FOUR_BITS, LONG, SHORT_FORMS, UPDATES
+from benchmarks.quality.report import measured
+from benchmarks.quality.suite import DELAY, FOUR_BITS, LONG, ROUNDS, SHORT_FORMS, UPDATES
 from benchmarks.quality.tasks import TASKS
-from benchmarks.quality.training import ALONE, STEPS
+from benchmarks.quality.training import ALONE, DDP
 from benchmarks.support.targets import Target
-from relaxc.planner.search.measurements import Measurement, Table
+from relaxc.planner.search.measurements import Table
 
 CLOSE_TO_DDP = ("bf16", "quickstart", "late_gradients")
 """The specs that the documents describe as close to DDP."""
-FRONTIER = {"late_gradients": (0.15, 0.95), "late_updates": (0.045, 0.90), "late_signs": (0.01, 0.75)}
+FRONTIER = {
+    "late_gradients": (0.15, 0.95),
+    "late_updates": (0.045, 0.90),
+    "late_signs": (0.01, 0.75),
+    ROUNDS[4]: (0.01, 0.80),
+    ROUNDS[8]: (0.01, 0.75),
+    ROUNDS[16]: (0.01, 0.60),
+}
 """The best spec of each class, with its largest share of DDP's bytes and its goal for the efficiency."""
 CLEARLY_BETTER = 1.25
 """A plan is clearly better than one worker if its efficiency is this multiple."""
 
 
-def measured(table: Table, spec: str, task: str = "gpt", steps: int = STEPS) -> Measurement:
-    """Return the measurement with four workers and equal data."""
-    (found,) = (m for m in table.of(spec) if (m.task, m.steps, m.workers, m.data) == (task, steps, 4, "equal"))
-    return found
-
-
 def targets(table: Table) -> Iterator[Target]:
-    """Yield each target with its measured figure."""
+    """Yield each target whose runs have been measured."""
 
-    def at_least(goal: float, spec: str, task: str = "gpt", steps: int = STEPS, reason: str = "") -> Target:
-        name = f"`{spec}`: efficiency on `{task}` in {steps:,} steps{reason}"
-        return Target(name, goal, measured(table, spec, task, steps).efficiency)
+    def at_least(goal: float, spec: str, of: str = "", **condition: object) -> Iterator[Target]:
+        """With `of`, the goal is a multiple of the efficiency of that spec."""
+        ours, other = measured(spec, table, **condition), measured(of, table, **condition)
+        if ours and (other or not of):
+            settings = "".join(f", {name} = {value}" for name, value in condition.items() if name != "task")
+            name = f"`{spec}`: efficiency on `{ours.task}`{settings}" + (f", against `{of}`" if of else "")
+            yield Target(name, goal * other.efficiency if other else goal, ours.efficiency)
 
     for spec in SHORT_FORMS:
-        yield at_least(measured(table, ALONE).efficiency, spec, reason=", against one worker")
-    yield at_least(0.85, DELAY)
-    yield at_least(measured(table, "diloco", steps=LONG).efficiency, UPDATES, steps=LONG, reason=", against diloco")
+        yield from at_least(1, spec, ALONE)
+    yield from at_least(0.85, DELAY)
+    yield from at_least(1, UPDATES, "diloco", steps=LONG)
     for task in TASKS:
-        yield from (at_least(0.95, spec, task) for spec in CLOSE_TO_DDP)
-        yield at_least(0.97, FOUR_BITS, task)
-        yield at_least(0.75, DELAY, task)
-        yield at_least(
-            CLEARLY_BETTER * measured(table, ALONE, task).efficiency, UPDATES, task, reason=", against one worker"
-        )
+        for spec, goal in (dict.fromkeys(CLOSE_TO_DDP, 0.95) | {FOUR_BITS: 0.97, DELAY: 0.75}).items():
+            yield from at_least(goal, spec, task=task)
+        yield from at_least(CLEARLY_BETTER, UPDATES, ALONE, task=task)
+        if (ddp := measured(DDP, table, task=task, rate_factor=2)) and ddp.efficiency >= 0.95:
+            yield from at_least(0.80, "late_updates", task=task, rate_factor=2)
     for spec, (share, goal) in FRONTIER.items():
-        yield Target(f"`{spec}`: percent of DDP's bytes", 100 * share, 100 * measured(table, spec).bytes, at_most=True)
-        yield at_least(goal, spec)
+        yield Target(f"`{spec}`: percent of DDP's bytes", 100 * share, 100 * measured(spec, table).bytes, at_most=True)
+        yield from at_least(goal, spec)
+    for optimizer in ("muon", "sgd"):
+        yield from at_least(0.80, "late_updates", optimizer=optimizer)
+        yield from at_least(0.60, ROUNDS[8], optimizer=optimizer)
+    yield from at_least(0.75, "late_updates", workers=16)

@@ -27,6 +27,17 @@ def sgd(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(model.parameters(), momentum=0.9, weight_decay=5e-4, foreach=True)
 
 
+def muon(model: nn.Module) -> list[torch.optim.Optimizer]:
+    """Muon for the matrices of the GPT's blocks, and AdamW for the other parameters."""
+    hidden = {name: p for name, p in model.named_parameters() if name.startswith("blocks") and p.ndim > 1}
+    others = nn.ParameterList(p for name, p in model.named_parameters() if name not in hidden)
+    return [adamw(others), torch.optim.Muon(hidden.values(), weight_decay=0.1)]
+
+
+OTHER_RATES = {"muon": 0.02, "sgd": 0.6}
+"""The best learning rates of DDP on `gpt` with other optimizers. The AdamW beside Muon keeps the task's rate."""
+
+
 @dataclass(frozen=True)
 class Task:
     """A training problem. `rate` is the highest learning rate, and `batch` the samples of one worker in a step."""

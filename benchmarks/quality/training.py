@@ -12,9 +12,11 @@ import relaxc
 from benchmarks.quality.trainer import STEPS, Run, Trainer
 from benchmarks.support.workers import on_workers
 
-__all__ = ["ALONE", "DDP", "STEPS", "Outcome", "Run", "Trainer", "train"]
+__all__ = ["ACCUMULATION", "ALONE", "DDP", "STEPS", "Outcome", "Run", "Trainer", "train"]
 
 DDP, ALONE = "allreduce", "alone"
+ACCUMULATION = "accumulation"
+"""Stands for DDP that accumulates `batch_factor` batches for each step."""
 
 
 @dataclass(frozen=True)
@@ -34,7 +36,7 @@ def train(run: Run, spec: str, per_host: int = 1) -> Outcome:
 
 def _train(trainer: Trainer, plan: "relaxc.Plan", per_host: int) -> Outcome:
     os.environ["RELAXC_HOST"] = f"host{dist.get_rank() // per_host}"
-    relaxed = plan.attach(trainer.model, trainer.optimizer)
+    relaxed = plan.attach(trainer.model, trainer.optimizers)
     for step in range(trainer.run.steps):
         trainer.step(step)
     sent = torch.tensor(float(relaxed.stats()["bytes_sent"] - relaxed.stats()["control_bytes"]))

@@ -9,6 +9,7 @@ from benchmarks.support.tables import table
 from docs.generate.families import Family, exchanges_of, family_of
 from docs.generate.spec_text import described, first_sentence
 from relaxc import pipeline
+from relaxc.planner import ladder
 from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
 from relaxc.planner.search.measurements import ALONE, Measurement, shipped
 from relaxc.resources import folder
@@ -111,7 +112,7 @@ def _section(family: Family) -> str:
 def _row(entry: Entry) -> tuple[str, ...]:
     link, measured = f"[`{entry.name}`](#{entry.name})", entry.measured
     return (
-        link + "&nbsp;★" * (entry.name in shipped().suggested) + "¹" * entry.has_other_settings,
+        link + "&nbsp;★" * any(entry.name in rung.split() for rung in ladder.shipped().rungs) + "¹" * entry.has_other_settings,
         "≤" * entry.has_unknown_period + f"{100 * measured.bytes:.3g}&nbsp;%" if measured else "",
         f"{entry.memory:.1f}",
         f"{measured.efficiency:.2f}" if measured else "",

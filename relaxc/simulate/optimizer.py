@@ -83,7 +83,7 @@ class TorchOptimizer:
     def number(self, worker: int, parameter: Parameter, name: str) -> float:
         if name == "lr":
             return self.factor * self._shared.rates[parameter.number]
-        value = self._shared.groups[parameter.number].get(name)
+        value = self._shared.groups[parameter.number].get(name, 0 if name == "weight_decay" else None)
         if not isinstance(value, int | float | torch.Tensor):
             raise self._missing(name)
         return float(value)

@@ -3,7 +3,6 @@ rounded to 8 bits, and replace it by the mean of all such sums one iteration lat
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from functools import partial
 
@@ -12,20 +11,34 @@ from references.harness.codes import Code, two_means
 from references.harness.means import Squeeze
 from references.harness.team import Given, Team, place
 
+DECAY = 0.01
 TWO_BITS = partial(two_means, block=64)
+
+
+def in_8_bits(values: torch.Tensor) -> torch.Tensor:
+    return (256 * values.clamp(-224, 224)).to(torch.float8_e5m2).to(values.dtype) / 256
+
+
+def take_back_decay(team: Team, unsent: list[torch.Tensor], steps: float) -> list[torch.Tensor]:
+    """Undo the weight decay of so many steps, but at most by the size of the unsent updates. Return their new values."""
+    parts = [(steps * w.rate * w.decay * w.weight).clamp(-own.abs(), own.abs()) for w, own in zip(team, unsent, strict=True)]
+    place(team, [w.weight + part for w, part in zip(team, parts, strict=True)])
+    return [own + part for own, part in zip(unsent, parts, strict=True)]
 
 
 def rule(team: Team, given: Given, period: int = 2, code: Code = TWO_BITS, boost: float = 2) -> Iterator[None]:
     squeeze, corrections = Squeeze(code, route="auto"), {}
+    factor = min(boost, len(team) ** 0.25)
     unsent = [torch.zeros_like(w.weight) for w in team]
     for t in range(1, 10**6):
         for rank, worker in enumerate(team):
             before = worker.weight
             worker.step(worker.gradient)
-            update = min(boost, math.sqrt(len(team))) * (worker.weight - before)
+            update = factor * (worker.weight - before)
             worker.weight, unsent[rank] = before + update, unsent[rank] + update
         if (t + given.stagger_offset(period)) % period == 0:
-            sent = [(256 * own.clamp(-224, 224)).to(torch.float8_e5m2).to(own.dtype) / 256 for own in unsent]
+            unsent = take_back_decay(team, unsent, (factor - 1) * period)
+            sent = list(map(in_8_bits, unsent))
             mean = squeeze.mean(sent)
             corrections[t + 1] = [mean - own for own in sent]
             unsent = [own - part for own, part in zip(unsent, sent, strict=True)]

@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from benchmarks.quality import results, suite
-from benchmarks.quality.efficiency import efficiency, steps_for
+from benchmarks.quality.efficiency import efficiency, measured_comparisons, steps_for
 from benchmarks.quality.export import comment
-from benchmarks.quality.targets import measured, targets
+from benchmarks.quality.report import measured
+from benchmarks.quality.targets import targets
 from benchmarks.quality.training import ALONE, Outcome, Run
 from relaxc import pipeline
 from relaxc.compiler.check.cautions import cautions_of
@@ -25,13 +26,14 @@ def outcomes() -> dict[Run, Outcome]:
     return results.saved(suite.all_runs())
 
 
-def test_each_run_has_a_result_for_the_current_spec(outcomes: dict[Run, Outcome]) -> None:
-    assert [run for run in suite.all_runs() if run not in outcomes] == [], RUN
+def test_each_spec_and_rung_has_a_result_for_its_current_program(outcomes: dict[Run, Outcome]) -> None:
+    assert [run for run in suite.required() if run not in outcomes] == [], RUN
 
 
 def test_the_shipped_table_has_these_results(outcomes: dict[Run, Outcome]) -> None:
-    expected = [(run.spec, efficiency(run, outcomes)) for run in suite.comparisons()]
+    expected = [(run.spec, efficiency(run, outcomes)) for run in measured_comparisons(outcomes)]
     assert [(m.spec, m.efficiency) for m in shipped().measurements] == expected, RUN
+    assert max(m.efficiency for m in shipped().measurements) == 1
 
 
 @pytest.mark.parametrize("name", suite.library())
@@ -60,7 +62,7 @@ def missed(table: Table) -> set[str]:
 @pytest.mark.parametrize(("spec", "value"), [("relax weights", 0.2), ("relax updates", 0.2), ("quickstart", 0.94)])
 def test_the_benchmark_fails_for_a_harmful_default_or_a_false_claim(spec: str, value: float) -> None:
     table = shipped()
-    worse = [replace(m, efficiency=value) if m == measured(table, spec) else m for m in table.measurements]
+    worse = [replace(m, efficiency=value) if m == measured(spec) else m for m in table.measurements]
     new = missed(replace(table, measurements=tuple(worse))) - missed(table)
     assert new and all(name.startswith(f"`{spec}`") for name in new)
 

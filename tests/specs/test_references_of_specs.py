@@ -35,6 +35,7 @@ COMMON = (
     "late_gradients",
     "late_updates",
     "late_signs",
+    "late_rounds",
     "local_sgd",
     "diloco",
     "choco",

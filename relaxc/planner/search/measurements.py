@@ -39,6 +39,12 @@ class Measurement:
     efficiency: float
     bytes: float
     """The bytes that were sent, as a share of DistributedDataParallel's."""
+    seed: int = 0
+    rate_factor: float = 1.0
+    """The learning rate, as a multiple of the task's rate."""
+    optimizer: str = ""
+    """Empty for the task's optimizer."""
+    batch_factor: int = 1
 
 
 @dataclass(frozen=True)
@@ -47,8 +53,6 @@ class Table:
 
     tasks: dict[str, str]
     """The description of each task."""
-    suggested: tuple[str, ...]
-    """The specs that `relaxc tune` compares, from the most exact to the most relaxed."""
     measurements: tuple[Measurement, ...]
 
     def of(self, name: str) -> list[Measurement]:

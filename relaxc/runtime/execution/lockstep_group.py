@@ -33,13 +33,13 @@ class Worker:
 
 @dataclass(frozen=True)
 class GroupSettings:
-    """Reads `lr` and `optimizer.NAME` from one parameter group of the user's optimizer."""
+    """Reads `lr` and `optimizer.NAME` from one parameter group of the user's optimizer. A missing setting is 0."""
 
     optimizer: Any
     group: int
 
     def read(self, key: str) -> float:
-        return float(self.optimizer.param_groups[self.group][key])
+        return float(self.optimizer.param_groups[self.group].get(key) or 0)
 
 
 def _applying_kernels(program: ProgramPlan, path: PathPlan) -> set[int]:

@@ -101,7 +101,7 @@ def _refuse_unused(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any
 
 def _refuse_missing(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any]) -> None:
     for name in program.settings.values():
-        if name != "lr" and not isinstance(settings.get(name), NUMBER):
+        if name not in ("lr", "weight_decay") and not isinstance(settings.get(name), NUMBER):
             numbers = ", ".join(key for key, value in settings.items() if isinstance(value, NUMBER))
             raise ModelError(
                 "RX0417", f"the optimizer has no number {name}, which the program of `{body.statement}` reads as "

@@ -334,7 +334,7 @@ def disturbed_step(rank: int, workers: int, disturbance: str) -> tuple[list[floa
     model.forward = lambda: sum(weight.sum() for weight in model)  # type: ignore[method-assign]
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     with same_members(workers) as membership:
-        spec = "relax with late_updates { compress = none, boost = 1.25 }"
+        spec = "relax with late_updates { compress = none, boost = 1.125 }"
         relaxed = plan(spec).attach(model, optimizer, membership=membership)
         for n in range(28):
             (torch.nn.Module.__call__(model) * (rank + 1.0) * (n < 8)).backward()
@@ -352,10 +352,10 @@ def disturbed_step(rank: int, workers: int, disturbance: str) -> tuple[list[floa
 
 
 def test_an_edit_between_the_training_pass_and_the_step_stays(pool: Pool) -> None:
-    assert pool.run(disturbed_step, 2, "edit") == [(pytest.approx([-8 * 1.5 * 1.25 - 2] * 2, abs=1e-4), 0)] * 2
+    assert pool.run(disturbed_step, 2, "edit") == [(pytest.approx([-8 * 1.5 * 1.125 - 2] * 2, abs=1e-4), 0)] * 2
 
 
 @pytest.mark.parametrize("failing", ["start", "wait", "start wait"])
 def test_a_failure_in_the_step_in_which_a_round_is_due_loses_no_update(pool: Pool, failing: str) -> None:
     """`failing` names the method that notices the lost worker, on all ranks or on each rank."""
-    assert pool.run(disturbed_step, 2, failing) == [(pytest.approx([-8 * 1.5 * 1.25] * 2, abs=1e-4), 2)] * 2
+    assert pool.run(disturbed_step, 2, failing) == [(pytest.approx([-8 * 1.5 * 1.125] * 2, abs=1e-4), 2)] * 2

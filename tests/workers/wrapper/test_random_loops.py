@@ -212,7 +212,9 @@ def applied_once(rank: int, workers: int, spec: str, seeds: range) -> None:
         assert all(map(torch.equal, *loops.everywhere(found.seen, workers))), (seed, loop)
 
 
-RECOMMENDED = ["quickstart", "late_gradients", "late_updates"]
+ROUNDS = "relax with late_rounds { period = 2, late = 1, momentum = 0, rate = 1 }"
+"""A rising momentum would give each round another length."""
+RECOMMENDED = ["quickstart", "late_gradients", "late_updates", ROUNDS]
 
 
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))

@@ -1,0 +1,36 @@
+"""Workers step alone. Once in a period they send their progress, and keep 70 % of it until the mean arrives. An outer
+step with a rising momentum then replaces the part that they have kept."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import torch
+from references.harness.codes import quadratic
+from references.harness.means import Squeeze
+from references.harness.team import Given, Team, place, step_alone
+from references.late_updates import in_8_bits, take_back_decay
+
+SETTINGS = {"period": 4, "late": 2}
+DECAY = 0.01
+
+
+def rule(team: Team, given: Given, period: int, late: int) -> Iterator[None]:
+    squeeze, arrivals = Squeeze(quadratic, route="auto"), {}
+    common, velocity = team[0].weight, torch.zeros_like(team[0].weight)
+    for t in range(1, 10**6):
+        step_alone(team)
+        if t % period == 0:
+            momentum = min(0.8, t / (t + 10 * period))
+            gain = 0.8 + 0.48 * momentum / (1 - momentum)
+            progress = take_back_decay(team, [w.weight - common for w in team], (1 - 1 / gain) * period)
+            sent = list(map(in_8_bits, progress))
+            mean = squeeze.mean(sent)
+            velocity = momentum * velocity + mean
+            arrivals[t + late] = 0.8 * mean + 0.48 * momentum * velocity, sent
+            place(team, [w.weight - 0.3 * own for w, own in zip(team, sent, strict=True)])
+        if t in arrivals:
+            outer, sent = arrivals.pop(t)
+            common = common + outer
+            place(team, [w.weight + outer - 0.7 * own for w, own in zip(team, sent, strict=True)])
+        yield
