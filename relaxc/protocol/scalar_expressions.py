@@ -15,7 +15,9 @@ return 1.0 or 0.0, and every value except 0 counts as true. No value raises an e
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Callable, Mapping
+from itertools import repeat
 from typing import Any
 
 MAX_PRODUCT_EXPONENT = 64
@@ -32,7 +34,14 @@ def evaluate(expression: Any, names: Mapping[str, float]) -> float:
     if not isinstance(expression, list | tuple) or not expression or expression[0] not in FUNCTIONS:
         raise ValueError(f"not a scalar expression: {expression!r}")
     function, *arguments = expression
-    return FUNCTIONS[function](*(evaluate(argument, names) for argument in arguments))
+    return FUNCTIONS[function](*map(evaluate, arguments, repeat(names)))
+
+
+def folded(expression: Any, known: Mapping[str, float]) -> Any:
+    """Return an expression in which each part that reads only `known` names is replaced by its value."""
+    if names(expression) <= known.keys():
+        return evaluate(expression, known)
+    return expression if isinstance(expression, str) else (expression[0], *(folded(e, known) for e in expression[1:]))
 
 
 def names(expression: Any) -> set[str]:
@@ -118,9 +127,9 @@ def _round8(x: float) -> float:
 
 
 FUNCTIONS: dict[str, Callable[..., float]] = {
-    "+": lambda x, y: x + y,
-    "-": lambda x, y: x - y,
-    "*": lambda x, y: x * y,
+    "+": operator.add,
+    "-": operator.sub,
+    "*": operator.mul,
     "/": _quotient,
     "^": _power,
     "neg": lambda x: -x,

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import repeat
 from operator import le
 from typing import Any
 
 from relaxc.kinds import OperandKind, OperationKind, Shape, Stage
 from relaxc.manifest import WEIGHT, Operand, OperationPlan, PathPlan, ProgramPlan, predicates_of
-from relaxc.protocol.scalar_expressions import evaluate, names
+from relaxc.protocol.scalar_expressions import evaluate, folded, names
 from relaxc.protocol.topology.mixing_weights import self_weight
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.runtime.asynchronous.async_exchange import AsyncExchange
@@ -84,20 +85,31 @@ class BoundOperation:
 class KernelScalars(dict[int, list[float]]):
     """The host scalars of each fused kernel, which are evaluated when they are first read."""
 
-    def __init__(self, program: ProgramPlan, values: Mapping[str, float]) -> None:
-        super().__init__()
-        self._kernels, self._values = program.fused_kernels, values
+    def __init__(self, expressions: Sequence[Any], constants: Mapping[int, list[float]], values: LazyScalars) -> None:
+        super().__init__(constants)
+        self._expressions, self._values = expressions, values
 
     def __missing__(self, number: int) -> list[float]:
-        self[number] = [evaluate(expression, self._values) for expression in self._kernels[number].numbers]
+        self[number] = list(map(evaluate, self._expressions[number], repeat(self._values)))
         return self[number]
 
 
-def _has_constant_scalars(program: ProgramPlan, path: PathPlan) -> bool:
-    """Whether the kernels of a path get the same host scalars in each iteration."""
-    kernels = (program.fused_kernels[number] for number in path.numbers_of(OperationKind.COMPUTE))
-    expressions = [*(value for _, value in path.numbers), *(value for kernel in kernels for value in kernel.numbers)]
-    return set().union(*map(names, expressions)) <= {"workers", "rank", *dict(path.numbers)}
+class PathScalars:
+    """The expressions of the host scalars of a path, in which all constant parts are already evaluated."""
+
+    def __init__(self, program: ProgramPlan, path: PathPlan, worker: Worker) -> None:
+        known = {"workers": float(worker.workers), "rank": float(worker.rank)}
+        self.numbers = []
+        for name, value in path.numbers:
+            self.numbers.append((name, value := folded(value, known)))
+            known |= {name: value} if isinstance(value, float) else {}
+        self.of_kernels = [[folded(value, known) for value in kernel.numbers] for kernel in program.fused_kernels]
+        self.constants = {n: values for n, values in enumerate(self.of_kernels) if not any(map(names, values))}
+        """The scalars of each kernel that gets the same scalars in each iteration."""
+        expressions = [value for *_, value in (*path.numbers, *path.captures)]
+        expressions += [value for number in path.numbers_of(OperationKind.COMPUTE) for value in self.of_kernels[number]]
+        self.inputs = set[str]().union(*map(names, expressions)) & {*program.settings, *program.self_weights}
+        """The settings of the optimizer and the self weights that the path reads."""
 
 
 class LockstepGroup:
@@ -126,11 +138,8 @@ class LockstepGroup:
         self._paths = {path.predicate_values: path for path in program.paths}
         self._applying = {path.predicate_values: _applying_kernels(program, path) for path in program.paths}
         self._exchanging_paths = {path.predicate_values for path in program.paths if program.starts_exchange(path)}
-        self._constant_scalars = {
-            id(path): KernelScalars(program, LazyScalars(path.numbers, self._fixed_scalars))
-            for path in program.paths
-            if _has_constant_scalars(program, path)
-        }
+        paths = (*program.paths, *program.async_applies)
+        self._path_scalars = {id(path): PathScalars(program, path, worker) for path in paths}
         temporaries = temporaries_of(program).values()
         self._versioned_blocks = sorted({(block, t.copies) for t in temporaries for block in (t.block, t.after)})
         """The blocks whose rounds select the version of a temporary, each with the number of versions."""
@@ -173,7 +182,8 @@ class LockstepGroup:
         """Prepare the kernels that initialize the states: they may read fixed scalars only."""
         self.flow = IterationControl(0, (), {0: 0}, {})
         self.values = LazyScalars((), self._fixed_scalars, self._read_input)
-        self.kernel_scalars, self._versions = KernelScalars(self.program, self.values), list[int]()
+        expressions = [kernel.numbers for kernel in self.program.fused_kernels]
+        self.kernel_scalars, self._versions = KernelScalars(expressions, {}, self.values), list[int]()
 
     def choose_path(self) -> None:
         """Evaluate the predicates of iteration `t`.
@@ -195,11 +205,11 @@ class LockstepGroup:
         self._set_values(self._pop_captured())
 
     def _set_values(self, captured: Mapping[str, float]) -> None:
-        self.values = LazyScalars(self.path.numbers, {**self._fixed_scalars, **captured}, self._read_input)
-        constant = self._constant_scalars.get(id(self.path))
+        scalars = self._path_scalars[id(self.path)]
+        self.values = LazyScalars(scalars.numbers, {**self._fixed_scalars, **captured}, self._read_input)
         rounds = self.flow.rounds
         self._versions = [rounds.get(block, 0) % copies for block, copies in self._versioned_blocks]
-        self.kernel_scalars = KernelScalars(self.program, self.values) if constant is None else constant
+        self.kernel_scalars = KernelScalars(scalars.of_kernels, scalars.constants, self.values)
 
     def _pop_captured(self) -> dict[str, float]:
         """Return the scalars that were captured at the start of the exchanges that this iteration applies."""
@@ -213,13 +223,8 @@ class LockstepGroup:
 
     def freeze_hyperparameters(self) -> None:
         """Read all settings that the path needs: a scheduler may change the learning rate before the iteration ends."""
-        if not (self.program.settings or self.program.self_weights):
-            return
-        expressions = [value for _, value in self.path.numbers] + [value for _, _, value in self.path.captures]
-        for number in self.path.numbers_of(OperationKind.COMPUTE):
-            expressions += self.program.fused_kernels[number].numbers
-        for expression in expressions:
-            evaluate(expression, self.values)
+        for name in self._path_scalars[id(self.path)].inputs:
+            _ = self.values[name]
 
     def commit(self) -> None:
         """End the iteration: store the scalars that later iterations read."""
