@@ -17,7 +17,6 @@ from benchmarks.quality.suite import scale_of
 from benchmarks.quality.training import DDP as ALLREDUCE
 from benchmarks.quality.training import STEPS, Run
 from benchmarks.support.results import Row
-from relaxc.planner.search.measurements import shipped
 
 MARGIN = 1.04
 """A schedule is longer than its estimate by this factor, because losses vary a little from run to run."""

@@ -48,7 +48,7 @@ UPDATES = "relax updates"
 
 
 def measured(spec: str, of: Table | None = None, **condition: object) -> Measurement | None:
-    """Return the measurement of a spec under the USUAL condition with these changes, by default of the shipped table."""
+    """Return the measurement of a spec under the USUAL condition with these changes. `of` is another table."""
     wanted, rows = (USUAL | condition).items(), (of or shipped()).of(spec)
     return next((m for m in rows if all(getattr(m, name) == value for name, value in wanted)), None)
 
@@ -94,7 +94,8 @@ More workers lower the efficiency of the `late_*` specs{f": with 16 workers, {ma
 
 def accumulation() -> str:
     return "".join(
-        f" DDP that accumulates {m.batch_factor} batches sends {100 * m.bytes:.0f} % of the bytes and has {m.efficiency:.2f}."
+        f" DDP that accumulates {m.batch_factor} batches sends {100 * m.bytes:.0f} % of the bytes and has "
+        f"{m.efficiency:.2f}."
         for m in shipped().of("accumulation")
     )
 
@@ -180,10 +181,10 @@ def examples(methods: dict[str, str]) -> str:
 
 def outer_momentum() -> str:
     return (
-        f"With the period and the outer momentum of its paper, `diloco` has {efficiency('diloco')} in 1,000 steps, where "
-        f"one worker alone has {efficiency(ALONE)}, and {efficiency('diloco', steps=4000)} in 4,000 steps.\n"
-        f"`{UPDATES}` has shorter rounds and a lower momentum that rises with the rounds. It has {efficiency(UPDATES)} in "
-        "1,000 steps."
+        f"With the period and the outer momentum of its paper, `diloco` has {efficiency('diloco')} in 1,000 steps, "
+        f"where one worker alone has {efficiency(ALONE)}, and {efficiency('diloco', steps=4000)} in 4,000 steps.\n"
+        f"`{UPDATES}` has shorter rounds and a lower momentum that rises with the rounds. It has "
+        f"{efficiency(UPDATES)} in 1,000 steps."
     )
 
 
@@ -240,8 +241,8 @@ def efficiency_against_bytes(figure: Figure) -> None:
 
     draw([m for m in others.values() if m.spec not in LABELS], color=plots.PEER, ms=4.5, label="other library specs")
     draw([measured(spec) for spec in LABELS], color=plots.RELAXC, label="specs that relaxc tune compares")
-    for spec in LABELS:
-        label(spec, *LABELS[spec], color=plots.RELAXC)
+    for spec, place in LABELS.items():
+        label(spec, *place, color=plots.RELAXC)
     for spec in NAMED:
         label(spec, spec, -8, -8, color=plots.BASELINE, fontsize=8)
     axes.axhline(

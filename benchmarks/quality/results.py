@@ -88,7 +88,9 @@ def values_of(value: object) -> object:
 def hash_of(run: Run) -> str:
     """A hash of the program and of the task's settings. After a change to a model or its data, delete the results."""
     task = TASKS[run.task]
-    inputs = f"{identity(spec_of(run), run.workers)}{task.rate, task.batch, task.clips}{OTHER_RATES.get(run.optimizer, '')}"
+    inputs = (
+        f"{identity(spec_of(run), run.workers)}{task.rate, task.batch, task.clips}{OTHER_RATES.get(run.optimizer, '')}"
+    )
     return hashlib.sha256(inputs.encode()).hexdigest()[:12]
 
 

@@ -57,7 +57,7 @@ class Task:
 
 TASKS = {
     "gpt": Task("a GPT with AdamW", models.GPT, data.text, adamw, 0.008, 4, True),
-    "gpt2": Task("a model in the layout of GPT-2, with AdamW", models.GPT2, data.text, adamw, 0.003, 4, True),
+    "gpt2": Task("a model in the layout of GPT-2, with AdamW", models.GPT2, data.text, adamw, 0.006, 4, True),
     "cnn": Task("a convolutional network with SGD and momentum", models.ConvNet, data.images, sgd, 0.05, 16, False),
 }
 

@@ -112,7 +112,9 @@ def _section(family: Family) -> str:
 def _row(entry: Entry) -> tuple[str, ...]:
     link, measured = f"[`{entry.name}`](#{entry.name})", entry.measured
     return (
-        link + "&nbsp;★" * any(entry.name in rung.split() for rung in ladder.shipped().rungs) + "¹" * entry.has_other_settings,
+        link
+        + "&nbsp;★" * any(entry.name in rung.split() for rung in ladder.shipped().rungs)
+        + "¹" * entry.has_other_settings,
         "≤" * entry.has_unknown_period + f"{100 * measured.bytes:.3g}&nbsp;%" if measured else "",
         f"{entry.memory:.1f}",
         f"{measured.efficiency:.2f}" if measured else "",

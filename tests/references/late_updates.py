@@ -21,7 +21,9 @@ def in_8_bits(values: torch.Tensor) -> torch.Tensor:
 
 def take_back_decay(team: Team, unsent: list[torch.Tensor], steps: float) -> list[torch.Tensor]:
     """Undo the weight decay of so many steps, but at most by the size of the unsent updates. Return their new values."""
-    parts = [(steps * w.rate * w.decay * w.weight).clamp(-own.abs(), own.abs()) for w, own in zip(team, unsent, strict=True)]
+    parts = [
+        (steps * w.rate * w.decay * w.weight).clamp(-own.abs(), own.abs()) for w, own in zip(team, unsent, strict=True)
+    ]
     place(team, [w.weight + part for w, part in zip(team, parts, strict=True)])
     return [own + part for own, part in zip(unsent, parts, strict=True)]
 

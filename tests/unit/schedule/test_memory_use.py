@@ -31,7 +31,9 @@ def count(spec: str, workers: int) -> tuple[float, ...]:
     return bytes_per_parameter(manifest, GPT2, workers)
 
 
-@pytest.mark.parametrize(("spec", "most"), [("quickstart", 3), ("late_gradients", 9), ("late_updates", 9), ("late_rounds", 14)])
+@pytest.mark.parametrize(
+    ("spec", "most"), [("quickstart", 3), ("late_gradients", 9), ("late_updates", 9), ("late_rounds", 14)]
+)
 def test_the_recommended_specs_add_few_bytes_with_4_workers(spec: str, most: float) -> None:
     assert count(spec, 4)[-1] <= most
 
