@@ -30,13 +30,14 @@ def take_back_decay(team: Team, unsent: list[torch.Tensor], steps: float) -> lis
 
 def rule(team: Team, given: Given, period: int = 2, code: Code = TWO_BITS, boost: float = 2) -> Iterator[None]:
     squeeze, corrections = Squeeze(code, route="auto"), {}
-    factor = min(boost, len(team) ** 0.25)
+    factor, common = min(boost, len(team) ** 0.25), team[0].weight
     unsent = [torch.zeros_like(w.weight) for w in team]
     for t in range(1, 10**6):
         for rank, worker in enumerate(team):
-            before = worker.weight
-            worker.step(worker.gradient)
-            update = factor * (worker.weight - before)
+            before, gradient = worker.weight, worker.gradient
+            worker.weight = decayed = common + (before - common) / factor  # the weights that the decay acts on
+            worker.step(gradient)
+            update = factor * (worker.weight - decayed)
             worker.weight, unsent[rank] = before + update, unsent[rank] + update
         if (t + given.stagger_offset(period)) % period == 0:
             unsent = take_back_decay(team, unsent, (factor - 1) * period)
@@ -45,5 +46,6 @@ def rule(team: Team, given: Given, period: int = 2, code: Code = TWO_BITS, boost
             corrections[t + 1] = [mean - own for own in sent]
             unsent = [own - part for own, part in zip(unsent, sent, strict=True)]
         if t in corrections:
+            common = common + mean
             place(team, [w.weight + correction for w, correction in zip(team, corrections.pop(t), strict=True)])
         yield
