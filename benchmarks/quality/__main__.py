@@ -8,7 +8,6 @@ import math
 import sys
 import time
 
-from benchmarks.quality import hosts
 from benchmarks.quality.export import export
 from benchmarks.quality.results import keep_only, measure, saved
 from benchmarks.quality.suite import all_runs
@@ -29,8 +28,6 @@ def main() -> None:
                 print(f"{number} of {len(missing)}: {run}: {measure(run)}", flush=True)
         except Unavailable as error:
             sys.exit(f"{run.spec} needs emulated hosts, which this machine can't create: {error}")
-    if time.monotonic() < end:
-        hosts.measure()
     outcomes = saved(wanted)
     keep_only(outcomes)
     export(outcomes)

@@ -65,7 +65,7 @@ def table(outcomes: Outcomes) -> dict[str, object]:
     """Return the content of specs/efficiency.json."""
     measurements = [
         {
-            **{name: value for name, value in asdict(run).items() if name != "rate"},
+            **{name: value for name, value in asdict(run).items() if name not in ("rate", "per_host")},
             "loss": outcomes[run].loss,
             "efficiency": efficiency(run, outcomes),
             "bytes": share_of_bytes(run, outcomes),

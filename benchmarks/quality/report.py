@@ -20,7 +20,6 @@ from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
 from relaxc.planner.search.measurements import ALONE, DDP, Measurement, Table, shipped
 
 RESULTS = Results(Path(__file__).with_name("results.jsonl"))
-HOSTS = Results(Path(__file__).with_name("hosts.jsonl"))
 USUAL = {"task": "gpt", "steps": 1000, "workers": 4, "data": "equal"}
 USUAL |= {"seed": 0, "rate_factor": 1, "optimizer": "", "batch_factor": 1}
 TASK_COLUMNS = {"GPT": {}, "GPT-2": {"task": "gpt2"}, "CNN": {"task": "cnn"}}
@@ -159,12 +158,11 @@ def scale() -> str:
 
 
 def efficiency_on_hosts() -> float | None:
-    from benchmarks.quality.efficiency import steps_for
-    from benchmarks.quality.hosts import RUN
-    from benchmarks.quality.results import hash_of
+    from benchmarks.quality import efficiency, results
+    from benchmarks.quality.suite import ON_HOSTS, scale_of
 
-    ddp = sorted((row["steps"], row["loss"]) for row in RESULTS.rows(spec=DDP, workers=RUN.workers))
-    return next((min(steps_for(row["loss"], ddp) / RUN.steps, 1) for row in HOSTS.rows(hash=hash_of(RUN))), None)
+    outcomes = results.saved([*scale_of(ON_HOSTS), ON_HOSTS])
+    return efficiency.efficiency(ON_HOSTS, outcomes) if ON_HOSTS in outcomes else None
 
 
 def hosts() -> str:

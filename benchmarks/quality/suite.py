@@ -30,6 +30,8 @@ OTHER_OPTIMIZERS = ({"optimizer": "muon"}, {"optimizer": "sgd"})
 TWICE_THE_RATE = {"rate_factor": 2.0}
 LARGE_BATCH = {"batch_factor": 8, "steps": STEPS // 4, "rate_factor": 2.0}
 MANY_WORKERS = {"workers": 16}
+ON_HOSTS = Run("late_updates", workers=16, per_host=8)
+"""Each host acts as one worker, so specs/efficiency.json doesn't list this run under 16 workers."""
 ACCUMULATED = Run(ACCUMULATION, steps=STEPS // 4, batch_factor=4, rate_factor=2.0)
 SLOW_LINK = "20Mbps, 25ms"
 ASYNCHRONOUS = ("adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bit")
@@ -102,4 +104,4 @@ def comparisons() -> list[Run]:
 
 def all_runs() -> list[Run]:
     """All runs in the order in which they are trained. Each comparison follows its scale."""
-    return list(dict.fromkeys(each for run in comparisons() for each in (*scale_of(run), run)))
+    return list(dict.fromkeys(each for run in (*comparisons(), ON_HOSTS) for each in (*scale_of(run), run)))

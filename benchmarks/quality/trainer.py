@@ -28,6 +28,7 @@ class Run:
         rate_factor: Multiplies all learning rates.
         optimizer: "muon" or "sgd" in place of the task's optimizer, or empty.
         batch_factor: Multiplies the batch of a worker.
+        per_host: So many processes count as one host.
     """
 
     spec: str
@@ -41,6 +42,7 @@ class Run:
     rate_factor: float = 1.0
     optimizer: str = ""
     batch_factor: int = 1
+    per_host: int = 1
 
 
 class Trainer:

@@ -27,15 +27,15 @@ class Outcome:
     bytes_per_step: int
 
 
-def train(run: Run, spec: str, per_host: int = 1) -> Outcome:
-    """Train on new processes, of which `per_host` count as one host. `spec` is as `relaxc.compile` takes it."""
+def train(run: Run, spec: str) -> Outcome:
+    """Train on new processes. `spec` is as `relaxc.compile` takes it."""
     torch.set_num_threads(1)
-    worker = partial(_train, Trainer(run), relaxc.compile(spec), per_host)
+    worker = partial(_train, Trainer(run), relaxc.compile(spec))
     return on_workers(worker, 1 if run.spec == ALONE else run.workers, run.network)
 
 
-def _train(trainer: Trainer, plan: "relaxc.Plan", per_host: int) -> Outcome:
-    os.environ["RELAXC_HOST"] = f"host{dist.get_rank() // per_host}"
+def _train(trainer: Trainer, plan: "relaxc.Plan") -> Outcome:
+    os.environ["RELAXC_HOST"] = f"host{dist.get_rank() // trainer.run.per_host}"
     relaxed = plan.attach(trainer.model, trainer.optimizers)
     for step in range(trainer.run.steps):
         trainer.step(step)
