@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 SPEC = "RELAXC_SPEC"
-"""The spec of each `relaxc.DistributedDataParallel` that is given none. `relaxc run` sets it to a plan's folder, or
+"""The default spec of `relaxc.DistributedDataParallel`. `relaxc run` sets it to a plan's folder, or
 removes it so that the run chooses its plan."""
 
 SOURCE = "RELAXC_RUN_SOURCE"

@@ -151,7 +151,7 @@ def _locked(path: Path, what: str, report: Report, status: Status | None) -> Ite
 
 
 def _lockable(path: Path) -> Path:
-    """`path`, or a file in the temporary cache if the disk of `path` can't lock, such as NFS without its lock service.
+    """Return `path`, or a file in the temporary cache if the disk of `path` has no locks, as some NFS mounts do.
 
     A lock only has to keep the processes of this machine from building the same entry at once.
     """

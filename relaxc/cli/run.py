@@ -45,7 +45,7 @@ NOTHING_ATTACHED = (
 )
 
 SAME_SIGNAL = 0.5
-"""If this process and the witness get a signal within this many seconds, its sender has signalled the whole job."""
+"""If this process and `_Witness` get a signal within this many seconds, the sender has signalled the whole job."""
 
 WITNESS = f"""import os, signal, struct, time
 for n in {list(map(int, SIGNALS))}: signal.signal(n, lambda n, _: os.write(1, struct.pack("id", n, time.monotonic())))
@@ -99,7 +99,7 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
 def answer_inquiry(parent: int) -> None:
     """Answer the question of a worker on standard input, and compile the rung that its run is going to switch to.
 
-    This is the program of an `Inquiry`. It ends with its compilers when the process `parent` has ended.
+    The process of an `Inquiry` runs this function. When `parent` has ended, the process kills itself and its compilers.
     """
 
     def end_with_parent() -> None:
@@ -127,10 +127,10 @@ def _only_hands_over(command: list[str]) -> bool:
 
 
 class _Witness(subprocess.Popen[bytes]):
-    """A process beside the command that reports its signals, until its input is closed.
+    """A process that reports the signals that it gets. If it gets a signal, the command has got this signal too.
 
-    A terminal, Slurm and systemd signal each process of a job. A script may take a second signal as the order to end
-    at once. The witness has the words of the command as its arguments, so `pkill -f` signals both or neither.
+    A terminal, Slurm and systemd signal each process of a job. Such a signal must not be passed on, since a second
+    signal may end a script at once. The witness has the command as its arguments, so `pkill -f` finds both or neither.
     """
 
     def __init__(self, command: list[str]) -> None:

@@ -1,9 +1,9 @@
-"""Chooses the plan of a script that names no spec, and names a better spec to a script that waits with its own.
+"""Chooses the plan of a run without a spec. If a run with a spec waits for the network, it logs a better spec.
 
 A run begins with the first rung of specs/ladder.toml, and only moves down. From time to time each process sends a
-`StepReport` to all others, and reads their reports one *span* later. A span is one step, or the steps that the plan
-may take to answer a message, so a report causes no wait of its own. All processes read the same reports before the
-same step, and so decide alike:
+`StepReport` to all others, and reads their reports one *span* later. Within a span, the plan itself waits for an
+exchange with all workers, so the reports add no wait. For `allreduce` a span is one step. All processes read the same
+reports before the same step, and so make the same decision:
 
     before step 1   Ranks 0 and 1 both report 0.5 s of computing. Rank 0 has waited 7 s, and rank 1 has waited 6 s.
     before step 2   Both read the reports. The network has cost 6 s, and both start an `Inquiry` with these figures.
@@ -53,12 +53,12 @@ FIRST_RUNG = "allreduce"
 TOLERATED_SLOWDOWN = 1.03
 """No other plan is considered while a step takes at most this many times as long as its computing."""
 NOTABLE = 1.15
-"""A step must slow down by this factor before the ladder is asked again. Advice needs a gain of this factor."""
+"""A step must slow down by this factor before a new inquiry starts. Advice needs a gain of this factor, too."""
 FEWEST_SAMPLES = 3
-"""A switch needs this many samples, in which the habits of the script show."""
+"""A switch waits for this many samples, so that `HabitFinder` has seen some steps."""
 PATIENCE_SHARE, LONGEST_PATIENCE = 0.05, 60.0
-"""A link that turns slow must stay slow for this share of the earlier run, or for these seconds, since no switch is
-undone."""
+"""A switch is never undone. So a link that becomes slow must stay slow for this share of the time that the run has
+trained before, but for no more than this many seconds."""
 SECONDS_BEFORE_ADVICE, SECONDS_BETWEEN_REPORTS = 10.0, 1.0
 REPORT_BYTES, REPORT_TAG = 768, 17
 """The size of a report, and a tag that no other message of the group `control` has."""
@@ -81,7 +81,7 @@ class StepReport(msgspec.Struct, frozen=True, array_like=True):
 def typical_step(reports: list[StepReport]) -> tuple[float, float]:
     """Return the seconds that the slowest process computes in a step, and the seconds that the network adds.
 
-    The others wait for a slow process, but the slow process waits only for the network. So the least waiting of each
+    The others wait for a slow process, but the slow process waits only for the network. So the shortest wait of each
     sample counts. The medians leave out the samples with an evaluation, a save or a compilation.
     """
     samples = list(zip(*(report.samples for report in reports), strict=False))
@@ -90,7 +90,7 @@ def typical_step(reports: list[StepReport]) -> tuple[float, float]:
 
 
 class Chooser:
-    """Holds the current `plan` of a model, which is the given plan if there is one. `rung` is None in that case."""
+    """Holds a model's current `plan`. `rung` is its position in the ladder, or None if the user has given the plan."""
 
     def __init__(self, given: Plan | None) -> None:
         self.plan = given or relaxc.compile(FIRST_RUNG)
@@ -102,7 +102,7 @@ class Chooser:
     # --- the plan of an attach
 
     def take_rung(self, rung: int) -> None:
-        """Make a rung the current plan. This waits for its kernels, so it serves only the start or the resume."""
+        """Make a rung the current plan. This blocks while it compiles, so only an attach or a resume calls it."""
         from relaxc.planner import ladder
 
         if not 0 <= rung < len(specs := ladder.shipped().rungs):
@@ -110,7 +110,7 @@ class Chooser:
         self.plan, self.rung, self._spec = relaxc.compile(specs[rung]), rung, specs[rung]
 
     def attach(self, module: torch.nn.Module, arguments: Mapping[str, Any]) -> AttachedPlan:
-        """Attach the current plan. If each worker has resumed with its own optimizer, take a rung with local steps."""
+        """Attach the current plan. If the workers' optimizers have different states, take a rung with local steps."""
         try:
             relaxed = self.plan.attach(module, **arguments)
         except OptimizerStatesError as error:  # on all workers
@@ -181,7 +181,7 @@ class Chooser:
     ) -> None:
         self.stop()
         attachment.change_plan(checked, scheduled, keeps_unsent)
-        gc.collect()  # The buffers of the old plan are in cycles.
+        gc.collect()  # Reference cycles hold the buffers of the old plan.
         self._follow(attachment)
 
     # --- the reports
@@ -291,7 +291,7 @@ class Chooser:
         self._inquiry = Inquiry(question)
 
     def _decide(self, attachment: Attachment, reports: list[StepReport], slowdown: float) -> None:
-        """Act on the answer, which all processes have."""
+        """Switch, stay or start another inquiry. Called when the inquiries of all processes have an answer."""
         answer = None if self._inquiry is None else self._inquiry.answer
         assert self._inquiry is not None and answer is not None
         patience = min(PATIENCE_SHARE * self._calm_until, LONGEST_PATIENCE)
@@ -319,7 +319,7 @@ class Chooser:
             self._change_plan(attachment, checked, scheduled, keeps_unsent=True)
 
     def _advise(self, attachment: Attachment, reports: list[StepReport], slowdown: float) -> None:
-        """Name a better spec than the given one. Only the first process asks."""
+        """Log a better spec than the given spec. Only the first process starts an inquiry for this."""
         if (
             not self._is_first
             or self._has_explained
@@ -332,7 +332,7 @@ class Chooser:
         elif (answer := self._inquiry.answer) is not None:
             self._explain(
                 f"{self._link(answer)}. `{answer.option}` should reach a loss {answer.gain:.1f} times as fast: it "
-                f"{answer.description}{_alone(answer)}", answer.gain > NOTABLE,
+                f"{answer.description}{_alone_note(answer)}", answer.gain > NOTABLE,
             )  # fmt: skip
             self._tolerated = NOTABLE * slowdown
             self._forget_inquiry()
@@ -355,15 +355,15 @@ class Chooser:
         habit = f". Plans with a delay or local steps are ruled out, since {self._habit}" if self._habit else ""
         self._explain(self._link(answer) + habit, again=True)
         choice = f"the run {verb} {answer.spec}, which {answer.description}"
-        self._explain(f"{choice}. `{answer.option}` repeats this choice{_alone(answer)}", again=True)
+        self._explain(f"{choice}. `{answer.option}` repeats this choice{_alone_note(answer)}", again=True)
 
 
-def _alone(answer: BestRung) -> str:
+def _alone_note(answer: BestRung) -> str:
     return ". One machine alone would probably reach a loss sooner" if answer.alone_is_faster else ""
 
 
 def span_of(manifest: Manifest, workers: int) -> int:
-    """Return a multiple of the plan's period, after which a worker has waited for an exchange with all others."""
+    """Return the steps of a span: whole periods of the plan, in which an exchange with all workers starts and ends."""
     period = max((p for body in manifest.bodies if body.program for p in periods(body.program, workers)), default=1)
     return period * (1 + math.ceil(max(body.staleness for body in manifest.bodies) / period))
 

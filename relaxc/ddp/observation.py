@@ -1,4 +1,4 @@
-"""Observes a training loop for choice.py: how long its steps wait for the network, and which plans it can bear."""
+"""Observes a training loop for choice.py: how long its steps wait for the network, and which plans can train it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from relaxc.runtime.loop.checks.first_steps import WATCHED_ITERATIONS, MasterWei
 from relaxc.runtime.loop.hooks import Step, weak_call
 
 SAMPLES = 8
-"""The number of recent samples that a decision is based on."""
+"""The number of recent samples that a decision is based on. A sample has the times of one span (choice.py)."""
 
 
 class StepTimer:
@@ -48,7 +48,7 @@ class StepTimer:
             self._gradient_hooks[id(parameter)] = parameter.register_post_accumulate_grad_hook(on_gradient)  # type: ignore[no-untyped-call]
         for optimizer in checked.training.optimizers if connection.programs else ():
             self._step_hooks += [optimizer.register_step_post_hook(record) for _ in range(2)]
-            # The plan's hook then runs between the two.
+            # One hook moves to the front, so that the plan's hook runs between the two events.
             optimizer._optimizer_step_post_hooks.move_to_end(self._step_hooks[-1].id, last=False)  # type: ignore[attr-defined]  # noqa: SLF001
 
     def remove(self) -> None:
@@ -71,7 +71,7 @@ class StepTimer:
         return found
 
     def _on_first_gradient(self, parameter: torch.Tensor) -> None:
-        """Put events around the reducer's callback, which waits. Only the first gradient of a pass keeps this hook."""
+        """Record events before and after the reducer waits. Only the parameter with the first gradient keeps a hook."""
         for other in self._gradient_hooks.keys() - {id(parameter)}:
             self._gradient_hooks.pop(other).remove()
         queue = torch.autograd.Variable._execution_engine.queue_callback  # noqa: SLF001 - there is no public name
@@ -92,7 +92,7 @@ def _seconds_of_pauses(events: list[Any]) -> float:
 
 
 class ScriptHabit(StrEnum):
-    """A habit of a script that works with DDP, and that a plan with a program would refuse."""
+    """A behaviour of a script that works with DDP, but not with a plan that has a delay or local steps."""
 
     COMMUNICATES = "the optimizer makes collective calls"
     MASTER_WEIGHTS = "the optimizer keeps a copy of the weights"
@@ -103,7 +103,7 @@ class ScriptHabit(StrEnum):
 
 
 class HabitFinder:
-    """Watches the first steps of a plan without a program. A plan with a program has its own checks."""
+    """Looks for a `ScriptHabit` in the first steps of a plan without a program. Other plans have their own checks."""
 
     def __init__(self, attachment: Attachment) -> None:
         self._attachment, self._seen = attachment, set[ScriptHabit]()
@@ -158,7 +158,7 @@ class HabitFinder:
 
         def counted() -> Any:
             loss = closure()
-            self._calls, self._closures = self._count_calls(), self._closures + 1  # these calls are the script's
+            self._calls, self._closures = self._count_calls(), self._closures + 1  # not the optimizer's calls
             return loss
 
         return (args[0], counted, *args[2:]), {key: value for key, value in kwargs.items() if key != "closure"}

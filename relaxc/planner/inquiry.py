@@ -1,7 +1,7 @@
 """Finds the best rung of the ladder for a running script, in a process of its own.
 
-Predicting the rungs takes seconds of Python, and compiling the kernels of one takes longer. A thread would take the GIL
-from the training loop. `relaxc.cli.run.answer_inquiry` is the program of the process.
+Predicting the rungs takes seconds, and compiling a rung's kernels takes longer. A thread would take the GIL from the
+training loop. The process runs `relaxc.cli.run.answer_inquiry`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ COPY_RATE = 100e9
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True):
-    """The running plan and its measurements. Times are the seconds of a step."""
+    """The running plan and its measurements. `computing` and `waiting` are in seconds per step."""
 
     manifest: Manifest
     rung: int | None
@@ -61,12 +61,12 @@ class BestRung(msgspec.Struct, frozen=True, kw_only=True):
     rung: int
     spec: str = ""
     description: str = ""
-    """A clause about the bytes, the efficiency and the step."""
+    """The words for the log about the rung's bytes, efficiency and step time."""
     option: str = ""
     rate: float = 0.0
-    """The bits per second of the link that explain the measurement."""
+    """The rate of the link in bits per second, as inferred from the measured wait."""
     gain: float = 1.0
-    """How many times as fast as the running plan the rung reaches a loss."""
+    """The running plan's time to a loss, divided by the rung's time."""
     alone_is_faster: bool = False
     folder: str = ""
     """The compiled plan, if the run is going to switch to it."""
@@ -91,8 +91,8 @@ def answer(question: Question) -> BestRung:
     running = ladder.predict_rung(name, q.manifest, target)
     if q.spare_memory is not None:
         target = replace(target, free_memory=running.memory + max(q.spare_memory, 0))
-    closed = [spec for rung, spec in enumerate(specs) if not _is_open(q, rung, ladder.manifest_of(spec))]
-    choice = ladder.choose(target, dict.fromkeys(closed, "the run can't switch to it"))
+    barred = [spec for rung, spec in enumerate(specs) if not _is_allowed(q, rung, ladder.manifest_of(spec))]
+    choice = ladder.choose(target, dict.fromkeys(barred, "the run can't switch to it"))
     best = choice.rungs[q.rung] if choice.best.ruled_out and q.rung is not None else choice.best
     description = (
         f"sends {100 * best.share:.3g} % of DDP's bytes, has an efficiency of {best.efficiency}, and should take "
@@ -105,7 +105,7 @@ def answer(question: Question) -> BestRung:
     )  # fmt: skip
 
 
-def _is_open(question: Question, rung: int, manifest: Manifest) -> bool:
+def _is_allowed(question: Question, rung: int, manifest: Manifest) -> bool:
     """Whether the run may stay on a rung or switch to it. It never moves up the ladder."""
     if question.rung is not None and rung <= question.rung:
         return rung == question.rung
@@ -116,7 +116,7 @@ def _is_open(question: Question, rung: int, manifest: Manifest) -> bool:
 
 
 class Inquiry:
-    """A question that a process of low priority answers. The process ends with this object, or with its parent."""
+    """Starts a process of low priority that answers a `Question`. It ends with this object, or with its parent."""
 
     def __init__(self, question: Question) -> None:
         self.question, self._output = question, TemporaryFile()  # noqa: SIM115 - `_end` closes it

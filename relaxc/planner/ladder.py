@@ -35,7 +35,7 @@ from relaxc.schedule.pieces import full_bytes
 from relaxc.units import format_bytes
 
 RATE_RANGE, BISECTIONS = 4096, 10
-"""`link_rate` searches rates that differ by up to this factor. So many bisections leave an error below 1 %."""
+"""`link_rate` searches rates that differ by up to this factor. The bisections leave an error below 1 %."""
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Target:
 
 
 class Efficiency(NamedTuple):
-    """The steps that DDP needs for a loss, divided by the steps of a plan: the range over the measurements."""
+    """The range of a plan's efficiency: the steps that DDP needs for a loss, divided by the steps of the plan."""
 
     low: float
     high: float
@@ -98,7 +98,7 @@ class Rung:
 
     @property
     def time_to_loss(self) -> float:
-        """The seconds for the progress that DDP makes in one step, at the lowest efficiency."""
+        """The seconds in which the plan learns as much as DDP does in one step, at the plan's lowest efficiency."""
         return self.step / self.efficiency.low if self.efficiency and self.efficiency.low else math.inf
 
     @property
@@ -182,7 +182,7 @@ def predict_rung(spec: str, manifest: Manifest, target: Target) -> Rung:
 
 
 def link_rate(manifest: Manifest, target: Target, seconds: float, exposed: bool = False) -> float:
-    """Return the bits per second of the link with which the prediction for a running plan matches a measurement.
+    """Infer the link's rate in bits per second: the rate at which a running plan's prediction equals a measurement.
 
     The rate in `target.network` is ignored. If the link is too fast to affect the measurement, the result is thousands
     of times the rate that the plan needs.
@@ -206,7 +206,7 @@ def link_rate(manifest: Manifest, target: Target, seconds: float, exposed: bool 
 
 
 def _forecast(manifest: Manifest, target: Target) -> Forecast:
-    """Return the forecast of a plan. Encoded buckets grow without a limit here, so large models take no longer."""
+    """Return the forecast of a plan. Its encoded buckets grow with the model, so a large model is predicted quickly."""
     largest = BUCKETS_IN_A_MODEL * GROWTH_WITH_THE_MODEL * manifest.coded_bucket_bytes
     growth = max(full_bytes(parameters_of(target.profile)) / largest, 1)
     bucket, piece = int(growth * manifest.coded_bucket_bytes), int(growth * manifest.piece_bytes)
@@ -245,7 +245,7 @@ def efficiency_of(spec: str, workers: int) -> Efficiency | None:
     if above > below:
         part = math.log(workers / below) / math.log(above / below)
         return Efficiency(*(a + part * (b - a) for a, b in zip(by_count[below], by_count[above], strict=True)))
-    # A plan loses steps by its delay also with few workers. One host alone loses only the batches of the others.
+    # Fewer workers than were measured don't help a plan, since its delay remains. They do help one host alone.
     growth = (workers - 1) / (below - 1) if workers > below or spec == ALONE else 1.0
     return Efficiency(*(value / (value + growth * (1 - value)) for value in by_count[below]))
 

@@ -361,7 +361,7 @@ class AttachedPlan(MonitoredPlan):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint. With the same number of workers, training continues with the same bits.
 
-        A run that chooses its plan changes to the plan of `state`, so all workers must call it.
+        A run that chooses its plan changes to the plan of `state`. In such a run, all workers must call this method.
 
         Args:
             state: The result of `state_dict()` on this rank. To continue with another number of workers, pass the union

@@ -232,7 +232,7 @@ class LazyScalars(dict[str, float]):
     """The scalars of a path. Each is evaluated when it is first read.
 
     A scalar that depends on the learning rate must not be read before optimizer.step(), since a scheduler may change it
-    until then. `read` gives the inputs that `inputs` lacks.
+    until then. `read` is called for a name that is in neither `definitions` nor `inputs`.
     """
 
     def __init__(

@@ -36,8 +36,8 @@ from relaxc.protocol.message_layout import Field
 BLOCK = 512
 """Elements of a block in a kernel without a codec. The results don't depend on it."""
 OPEN_AVERAGE = Apply("where", (Apply("==", (Read("workers"), Constant(2.0))), Constant(0.5), Constant(1.0)))
-"""The factor of a mean with an open route, whose kernel adds the messages that it gets. On the route `gather` it gets
-the messages of two workers. On the route `all` it gets one message, which already holds the mean."""
+"""The factor that turns a kernel's sum of messages into the mean, if the route is open. Two workers take `gather`, so
+the kernel adds two messages. More workers take `all`, where the only message already holds the mean."""
 
 
 @dataclass

@@ -29,7 +29,7 @@ class LinearCost:
 
 @dataclass(frozen=True)
 class Network:
-    """All nodes have the same link."""
+    """The links of a cluster. All nodes have the same link."""
 
     link: LinearCost
     """A message between workers on different nodes. `fixed` is the delay in one direction."""
@@ -54,7 +54,7 @@ class Network:
         return self.inner if within_node and self.inner is not None else self.link
 
     def of_one_rank(self, shards: int, connections: int) -> Network:
-        """Return the network of a rank that shares the link with the other shards, over so many TCP connections."""
+        """Return the network as one rank sees it: `shards` ranks share the link, each with `connections` of TCP."""
         each = max(self.link.each * shards, tcp_seconds_per_byte(self.loss, self.link.fixed) / connections)
         return replace(self, link=LinearCost(self.link.fixed, each))
 

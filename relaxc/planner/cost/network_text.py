@@ -1,4 +1,4 @@
-"""Networks from the text of the option `--network`, such as "1Gbps, 200us", and networks as text."""
+"""Parses the text of the option `--network`, such as "1Gbps, 200us", and formats a network as text."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ MIN_ITERATIONS = 2
 
 
 class StepSeconds(NamedTuple):
-    """The mean seconds of a step, and the mean seconds of a step in which an exchange is in flight."""
+    """The seconds of an average step, and the part of these seconds during which an exchange is in flight."""
 
     step: float
     exchange: float
@@ -56,7 +56,7 @@ class Simulation(NamedTuple):
 class Forecast:
     """Predictions of one plan on one model, for networks with `per_machine` workers on a node.
 
-    For a plan with `phase` blocks, they are for the last `phase` block. Without a `processor`, the profile's device
+    Of a plan with `phase` blocks, only the last block is predicted. Without a `processor`, the profile's device
     runs the kernels. Raises ModelError (RX0401) where no statement governs a parameter.
     """
 

@@ -23,7 +23,7 @@ class Processor:
     kernel: LinearCost
     """A call of a kernel, by the bytes that it reads and writes."""
     message: LinearCost
-    """The time of a core at each end of a message, for copies and the system's work."""
+    """The processor time that the sender and the receiver each spend on a message, for copies and system calls."""
     cores: int = CORES
     """With one core, computation, kernels and messages take turns."""
 
@@ -31,7 +31,7 @@ class Processor:
 CPU = Processor(LinearCost(2e-6, 1 / 8e9), LinearCost(30e-6, 0.5e-9))
 """The rates are fitted to the results of benchmarks/steps/processor_time.py."""
 GPU = Processor(LinearCost(7e-6, 1 / 600e9), LinearCost(0.0, 0.0))
-"""The rates are estimates for a recent card. Messages take no time from it."""
+"""The rates are estimates for a recent card. Messages cost the card no time."""
 
 
 def processor_of(profile: Profile, network: Network, cores: int = CORES) -> Processor:
@@ -51,7 +51,7 @@ class KernelCost:
 
 @dataclass(frozen=True)
 class KernelCosts:
-    """All kernels are assumed to be bound by the memory."""
+    """Estimates the seconds of kernels from their bytes. It assumes that the memory's bandwidth limits each kernel."""
 
     processor: Processor
     offload: LinearCost | None

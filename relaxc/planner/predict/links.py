@@ -2,7 +2,7 @@
 
 All workers are assumed to do the same at the same time. So messages from peers are sent when this worker sends its own
 messages with the same tag. A message keeps the link busy for the time of its bytes, and arrives after the latency.
-Messages that follow one another on a link are simulated together, so many workers take hardly longer than two.
+Messages that follow one another on a link are simulated together, which keeps the simulation of many workers fast.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class MessageRun(NamedTuple):
 
 
 class Links:
-    """`exchanges` records when each exchange starts and ends. `message` is the time of a core for a message."""
+    """Simulates messages. `exchanges` has the start and end of each exchange. `message` is `Processor.message`."""
 
     def __init__(self, simulator: Simulator, network: Network, workers: int, message: LinearCost) -> None:
         self._simulator, self.network, self._workers, self._message = simulator, network, workers, message
@@ -61,8 +61,8 @@ class Links:
     def send(self, run: MessageRun, sharing: float, exchange_start: float) -> None:
         """Send as soon as the link is free.
 
-        Gloo sends no bytes before the receiver's notice has arrived, which leaves when the exchange starts. So an
-        exchange on the route `all` waits for the latency three times.
+        When an exchange starts, the receiver tells the sender that it is ready. Gloo sends no bytes before this notice
+        has arrived. So an exchange on the route `all` waits for the latency three times.
         """
         latency, seconds = self._cost(run, sharing)
         free = max(self._simulator.now, self._out_free[run.within_node])
@@ -74,7 +74,7 @@ class Links:
         self._copy(start, run.sizes)
 
     def receive(self, run: MessageRun, sharing: float) -> SimulatedEvent:
-        """The event happens when all messages have arrived."""
+        """Return an event that happens when all messages have arrived."""
         latency, seconds = self._cost(run, sharing)
         own = self._sent[run.tag]
         sent = own.get(run.within_node, max(own.values(), default=self._simulator.now))

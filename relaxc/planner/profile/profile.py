@@ -16,7 +16,7 @@ from relaxc.units import format_seconds
 BACKWARD_SHARE = 2 / 3
 """The share of the backward pass in the computing. It has about twice the operations of the forward pass."""
 DIGITS = 9
-"""The digits of the shares in a trace. Profiles that differ only in their speed then have equal traces."""
+"""The shares in a trace are rounded to these digits, so that profiles that differ only in speed have equal traces."""
 
 
 @dataclass(frozen=True, slots=True)

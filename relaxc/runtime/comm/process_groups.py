@@ -158,8 +158,8 @@ class ProcessGroups:
     def start_gather(self, rows: torch.Tensor, tag: int) -> list[dist.Work]:
         """Start to send this worker's row of `rows` to all others, and to receive their rows. Return the messages.
 
-        They go to each worker directly, so they take one round trip, block no thread, and have no place in the order of
-        the collective calls.
+        The messages go directly to each worker, so they take one round trip and block no thread. They are no
+        collective call, so their order among the collective calls doesn't matter.
         """
         peers = [rank for rank in range(self.workers) if rank != self.rank]
         self.traffic.bytes_sent += len(peers) * rows[0].nbytes
@@ -172,7 +172,7 @@ class ProcessGroups:
     def for_next_plan(self) -> ProcessGroups:
         """Return the same connections for another plan, with new keys and counters. No message may be in flight.
 
-        The next plan must send either gradients or the values of programs, since both use the same connections.
+        The next plan may send gradients or the values of programs, but not both, since they would share connections.
         """
         store, traffic = PrefixStore("next", self.store), ControlTraffic()
         return replace(self, programs=self.gradients, more_programs=self.more_gradients, store=store, traffic=traffic)

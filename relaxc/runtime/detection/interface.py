@@ -51,8 +51,8 @@ def _gloo_interface() -> str:
 def interface_speed(default: float) -> float:
     """Return the speed of Gloo's network interface in bits per second, or `default` if Linux reports none.
 
-    A tunnel or the interface of a container may report a speed far below its link's. So only an interface with a
-    device can lower the default.
+    A tunnel or the interface of a container may report a speed far below its link's. So a speed below `default`
+    counts only if the interface belongs to a hardware device.
     """
     folder = INTERFACES / _gloo_interface()
     try:

@@ -20,7 +20,7 @@ from relaxc.schedule.copies import early_operands
 
 
 class BackwardOverlap:
-    """The early exchanges of the lockstep groups of one optimizer that have such exchanges."""
+    """Starts exchanges during the backward pass, for the lockstep groups of one optimizer that allow this."""
 
     def __init__(self, groups: Sequence[LockstepGroup], executor: Executor) -> None:
         self._lockstep_groups, self._executor = groups, executor

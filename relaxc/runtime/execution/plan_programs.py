@@ -178,7 +178,7 @@ class PlanPrograms:
             programs.result.hide()
 
     def warn_if_result_is_old(self) -> bool:
-        """Return whether there was a warning."""
+        """Warn if the result in the model lacks many of the last steps. Return whether a warning was logged."""
         steps = max((p.result.missing_steps for p in self.per_optimizer if p.result.is_due), default=0)
         if steps:
             logger.warning(

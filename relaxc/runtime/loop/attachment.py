@@ -162,7 +162,7 @@ class Attachment:
     def change_plan(self, checked: CheckedModel, scheduled: ScheduledPlan, keeps_unsent: bool) -> None:
         """Go on with another plan over the same connections. All workers call it between the same two iterations.
 
-        The new plan starts from the result. With `keeps_unsent`, it also sends all that the old plan still owes.
+        The new plan starts from the result. With `keeps_unsent`, it also sends the old plan's unsent values.
         """
         iteration, groups, failures = self.iteration, self.connection.groups.for_next_plan(), self._failures
         iteration.settle_loads()
@@ -192,7 +192,7 @@ class Attachment:
         self._start()
 
     def take_saved_rung(self, rung: int) -> bool:
-        """Change to the plan that a saved state names, and return whether it is another plan. Collective if it is.
+        """Change to the plan that a saved state names, and return whether the plan has changed. A change is collective.
 
         `rung` is -1 if the state names no plan.
         """

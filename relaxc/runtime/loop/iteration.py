@@ -46,7 +46,7 @@ class Phase(Enum):
     OPEN = auto()
     """Within an iteration, but before its next training forward: for example, after the first of two optimizers."""
     FORWARD = auto()
-    """Within a training forward of the whole model that has hidden the result. The model's parts need no hook."""
+    """Within a training forward of the whole model. The result is hidden, so the hooks of submodules do nothing."""
     TRAINING = auto()
     """A training forward has run, and no step has followed."""
     EVALUATING = auto()
@@ -66,14 +66,14 @@ LOOP_PHASES = (Phase.BETWEEN, Phase.OPEN, *AFTER_BEGIN)
 
 
 class Sync(Enum):
-    """Which backward passes the script lets exchange. `require_backward_grad_sync` sets it before each forward."""
+    """Which backward passes exchange gradients. `require_backward_grad_sync` sets it before each forward."""
 
     ALL = auto()
     NEXT = auto()
     """Only the next pass: as in DDP, each forward of the wrapper permits one exchange."""
     NONE = auto()
     BLOCKED = auto()
-    """None within the block of `AttachedPlan.no_sync`, regardless of `require_backward_grad_sync`."""
+    """No pass exchanges within `AttachedPlan.no_sync`, regardless of `require_backward_grad_sync`."""
 
 
 class Iteration:
@@ -106,7 +106,7 @@ class Iteration:
         """Whether the model was in train() mode in the last backward pass."""
         self.warns_of_old_result = True
         self.unsent = Unsent()
-        """The values that an earlier plan has left."""
+        """The values that the previous plan had not sent when the plan changed."""
 
     def connect(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         """Use the engines and the workers of `connection`. Called first, and after each change of the members."""
@@ -414,7 +414,7 @@ class Iteration:
         self._step_ended(number)
 
     def _check_replica(self, number: int) -> None:
-        """Before the programs end a step that was made or skipped."""
+        """Run the checks of the replica. Called before the programs end a step that was made or skipped."""
         programs = self._programs.by_optimizer_number[number]
         self.equal_replicas.note_exchange(programs)
         if self._can_drop_rounds and programs is not None:

@@ -26,7 +26,7 @@ DONE, BACKWARD, STEP = 0, 1, 2
 
 
 class UnevenInputs:
-    """Serves one block of AttachedPlan.join(). Only if `is_synchronous` does it follow the events of the loop."""
+    """Serves one block of AttachedPlan.join(). It gets the events of the loop only if `is_synchronous`."""
 
     def __init__(
         self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection,

@@ -43,8 +43,8 @@ PERTURBATION = 0.1
 HABIT_CHANGES, HABIT_ROUNDS, HABIT_FACTOR = 2, 20, 10
 """After 2 changes within 20 rounds, as with Lookahead, a further change is an edit unless it is 10 times as large."""
 STEPS_BETWEEN_LOOKS = 11
-"""A step seldom looks for a copy that was put back, since the host then waits for a GPU. A prime number avoids the
-periods of a script."""
+"""Only one in this many steps calls `_is_put_back`, since the call makes the host wait for a GPU. A prime number is
+unlikely to coincide with a period of the script."""
 
 
 class Loads:
@@ -77,7 +77,7 @@ class Loads:
         """Whether weights were written in place before the first of `calls`, as torch.distributed.checkpoint does."""
         self._habit, self._counts_steps = Habit(), manifest.exchanges_gradients or not self._programs.result_buckets
         self._rounds = self._results = self._put_backs = 0
-        """`Habit` counts time in rounds: in steps that apply a mean, or with `_counts_steps` in all steps."""
+        """`_rounds` is the clock of `Habit`. It counts the steps that apply a mean, or all steps if `_counts_steps`."""
         self._after_step: torch.Tensor | None = None
         self._last_write: tuple[torch.Tensor, ...] = ()
         """The samples before and after the plan's last write since the step, such as the one that hides the result."""
@@ -242,7 +242,7 @@ class Loads:
 
 
 class Habit:
-    """Recognizes a script that replaces the weights regularly. If each change were a load, nothing would train."""
+    """Recognizes a script that replaces the weights regularly. As loads, such changes would stop all progress."""
 
     def __init__(self) -> None:
         self._recent: list[tuple[int, float]] = []

@@ -36,7 +36,7 @@ class ReplicatedGradients:
 
     @torch.no_grad()
     def share_overflows(self, waits_in_step: bool = False) -> None:
-        """After a backward pass with an overflow on one worker, make the GradScalers of all skip the step. Collective.
+        """Make the GradScalers of all workers skip the step if one worker's gradients have overflowed. Collective.
 
         This also happens if `active` is False but workers wait for each other in the step. A worker that skipped the
         step alone might wait for the others elsewhere, such as in an all-reduce of the loss.

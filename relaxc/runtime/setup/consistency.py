@@ -54,7 +54,7 @@ def compare_workers(
 ) -> Comparison:  # fmt: skip
     """Raises ExchangeError (RX0601) on every worker if two workers differ. The error names the first difference.
 
-    If the run `is_running` with another plan, the values of the models and the optimizers are not compared.
+    `is_running` marks a change of the plan, in which the values of the models and the optimizers are not compared.
     """
     is_handed_over = options.membership is not None  # the workers then take over the donor's state
     is_start = not (is_handed_over or is_running)

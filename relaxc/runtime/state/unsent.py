@@ -1,7 +1,7 @@
-"""Moves the progress that has not reached the result from one plan to the next, without a message between hosts.
+"""Moves unsent updates and gradients from one plan to the next, without a message between hosts.
 
-The old plan applies its rounds in flight, and the new plan starts from the result. Each worker then owes the others
-some values, whose mean over the workers must still reach the result. For example, two workers leave `late_updates`:
+The old plan applies its rounds in flight, and the new plan starts from the result. Each worker then has unsent values,
+which it *owes*: their mean over the workers must still reach the result. For example, two workers leave `late_updates`:
 
                             rank 0    rank 1
     the result              1.0       1.0       The states of the new plan start from this value.
@@ -34,7 +34,7 @@ Owed = dict[int, torch.Tensor]
 
 
 class Unsent:
-    """The values that this worker owes. A plan that sends updates must send `weight` minus its earlier value."""
+    """Holds the values that this worker owes. It assumes that a plan's update is the change of `weight`."""
 
     def __init__(self) -> None:
         self._own_weights: Owed = {}
@@ -61,7 +61,7 @@ class Unsent:
             if entry.buffer.kind == "state" and entry.buffer.name not in of_result:
                 self._states[entry.key] = entry.host_copy()
             elif entry.is_residual:
-                owed = _of(self.gradients if entry.bucket.holds_gradients else self._updates, entry.parameter)
+                owed = _owed_for(self.gradients if entry.bucket.holds_gradients else self._updates, entry.parameter)
                 factor = entry.bucket.workers if entry.buffer.kind == "owner" else 1
                 owed[entry.first : entry.first + entry.elements].add_(entry.host_copy(), alpha=factor)
         for age, scales in enumerate(connection.reducer.in_flight(), start=1):
@@ -71,7 +71,7 @@ class Unsent:
                 )
                 for number, mean in means.items():
                     if mean.isfinite().all():  # A GradScaler would have skipped the step.
-                        owed = _of(self.gradients, parameters.parameters[number])
+                        owed = _owed_for(self.gradients, parameters.parameters[number])
                         owed.add_(_flat(mean).cpu(), alpha=1 / float(scales[number]))
         if scheduled.worker_hosts is not None:
             self._take_from_leader(scheduled.worker_hosts.local, connection.groups)
@@ -84,7 +84,7 @@ class Unsent:
 
     @torch.no_grad()
     def give(self, connection: Connection) -> None:
-        """Put the values into a plan that has not started yet. Gradients without a place stay in `gradients`."""
+        """Put the values into a plan that has not started yet. A gradient stays here if the plan has no residual."""
         for entry in entries(connection):
             owed = self.gradients if entry.bucket.holds_gradients else self._updates
             if entry.buffer.kind == "residual" and entry.elements and entry.parameter.number in owed:
@@ -107,7 +107,7 @@ class Unsent:
                 gradient.add_(owed.to(gradient), alpha=connection.reducer.scale)
 
 
-def _of(owed: Owed, parameter: Parameter) -> torch.Tensor:
+def _owed_for(owed: Owed, parameter: Parameter) -> torch.Tensor:
     if parameter.number not in owed:
         owed[parameter.number] = torch.zeros(parameter.elements, dtype=real_type(parameter.dtype), device="cpu")
     return owed[parameter.number]

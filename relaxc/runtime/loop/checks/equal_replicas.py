@@ -69,7 +69,7 @@ class EqualReplicas:
         self.is_outvoted = False
 
     def compare_after_load(self) -> None:
-        """Called at the first training forward, and not at the load, since a loop may load its objects in any order."""
+        """Compare the replicas after a load. It waits for a training forward, since loads may come in any order."""
         if self.was_loaded:
             self.was_loaded = False
             self.compare_now("after a checkpoint was loaded")

@@ -98,7 +98,7 @@ class FiniteValues:
         return all(_are_finite(self._weights, _summable([states, buffers])))
 
     def check_round(self, programs: OptimizerPrograms, connection: Connection) -> None:
-        """Without a membership, end a worker whose weights make the states of all workers drop round after round."""
+        """Raises ExchangeError (RX0701) if this worker's weights aren't finite in several rounds in a row."""
         if 0 <= (t := programs.t) - self._finite_at < ITERATIONS_BETWEEN_CHECKS:
             return
         if not any(group.path.numbers_of(OperationKind.START) for group in programs.lockstep_groups):

@@ -88,7 +88,7 @@ def parameter_places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Itera
 
 
 def needs_scaler(scheduled: ScheduledPlan, connection: Connection, has_membership: bool) -> bool:
-    """Whether the plan must know a GradScaler, since it uses states made of scaled gradients in later iterations.
+    """Whether the plan must know the script's GradScaler, since it keeps scaled gradients for later iterations.
 
     A member replaces gradients that overflow by zeros, so an unknown GradScaler would never lower its scale.
     """
@@ -146,8 +146,8 @@ class StepChecks:
             )  # fmt: skip
 
     def run_once(self, closure: Closure) -> Closure:
-        """Run the closure now, since a program runs between backward() and the update. Return a closure that only
-        returns the loss, and raises ExchangeError (RX0614) at its second call."""
+        """Run the closure now, since a program must run between backward() and the update. Return a replacement that
+        returns the loss at its first call, and raises ExchangeError (RX0614) at its second call."""
         with torch.enable_grad():
             losses = [closure()]
 
