@@ -43,7 +43,7 @@ _outermost: weakref.WeakKeyDictionary[nn.Module, Callable[[nn.Module], None]] = 
 
 
 def _note(module: nn.Module, prepare: Callable[[nn.Module], None], call: Callable[..., Any]) -> None:
-    """Note a module that may be the outermost one. `call` is its new `__call__`."""
+    """Record `module` as outermost, in place of its submodules. `call` is its new `__call__`."""
     from torch._dynamo.eval_frame import skip_code
 
     skip_code(call.__code__)  # `disable(recursive=False)` does the same, but torch.export refuses it.
@@ -60,12 +60,12 @@ def _watch_closures() -> None:
 
 @_disable_dynamo
 def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    """Prepare before a step whose closure runs the first pass, as in Lightning. The plan must see a whole step."""
+    """Attach before a step whose closure runs the first pass, as in Lightning: the plan must see a whole step."""
     if (args[1] if len(args) > 1 else kwargs.get("closure")) is not None:
         for module, prepare in list(_outermost.items()):
             prepare(module)
             if (prepared := vars(module).get(COMPOSED_KEY)) is not None:
-                prepared._attachment._before_step(optimizer, args, kwargs)  # noqa: SLF001 - its own watcher is too new
+                prepared._attachment._before_step(optimizer, args, kwargs)  # noqa: SLF001 - its hook missed this step
 
 
 def _name_plan(module: nn.Module, attachment: LazyAttachment) -> None:
@@ -102,7 +102,7 @@ def reach_fully_shard(source: Any) -> None:
 
 @_disable_dynamo
 def _begin_call(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ShardedModel | None:
-    """Return the model of `module` if this call begins a training pass, and is not a part of another call."""
+    """Return the `ShardedModel` of `module` if this call is a training forward that no other forward encloses."""
     if not torch.is_grad_enabled() or torch.compiler.is_exporting() or torch._C._current_graph_task_id() != -1:  # noqa: SLF001
         return None
     if module in _outermost:
@@ -115,8 +115,8 @@ def _begin_call(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
 
 
 def _prepare_sharded(module: Any) -> None:
-    """Follow the training of an outermost module as soon as it has an optimizer."""
-    drop_gathered_weights(module)  # After an evaluation they are in the place of the sharded parameters.
+    """Give an outermost module its `ShardedModel`, if the module has an optimizer and several replicas."""
+    drop_gathered_weights(module)  # After an evaluation, gathered weights hide the sharded parameters.
     trained = [p for p in module.parameters() if p.requires_grad]
     if not find_optimizers(trained):
         return
@@ -138,8 +138,8 @@ def _prepare_sharded(module: Any) -> None:
 class ShardedModel:
     """Attaches the plan to a model of FSDP, and decides which backward passes exchange.
 
-    Each pass exchanges unless FSDP's own flags forbid it, with one exception. A chunked loss calls the last layer apart
-    from the model, and runs the backward pass of this layer first. That gradient travels with the model's next pass.
+    Each pass exchanges unless FSDP's own flags forbid it, with one exception. A chunked loss calls the last layer by
+    itself, and runs this layer's backward pass first. The layer's gradient is exchanged in the model's backward pass.
     """
 
     def __init__(self, module: nn.Module, replicas: Any) -> None:
@@ -162,7 +162,7 @@ class ShardedModel:
 
     @_disable_dynamo
     def watch_backward(self, module: nn.Module, output: Any) -> Any:
-        """Return the `output` of a call, whose hooks show whether a backward pass goes through the whole model."""
+        """Return `output`, with hooks that tell a backward pass of the whole model from a pass of only a part."""
         tensors = [tensor for tensor in tensors_in(output) if tensor.grad_fn is not None]
         if module is self._module:
             self._awaits_backward = bool(tensors)
@@ -213,7 +213,7 @@ def reach_replicate(source: Any) -> None:
 
 @_disable_dynamo
 def _wrapper_of(module: nn.Module, state: Any) -> DistributedDataParallel | None:
-    """Return the wrapper that must make this call, or None if the call comes from the wrapper or its trace."""
+    """Return the wrapper through which this call must go, or None if the call comes from the wrapper or its trace."""
     if module in _outermost:
         _outermost[module](module)
     wrapper: DistributedDataParallel | None = vars(module).get(COMPOSED_KEY)

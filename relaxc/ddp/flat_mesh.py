@@ -1,6 +1,6 @@
-"""Cuts a mesh without replicas as `relaxc run --shards` says, or tells the user what this option would do.
+"""Divides a *flat* mesh, which has one replica, into several replicas for `relaxc run --shards`.
 
-It is an option because each rank then holds a larger part of the model.
+This is not the default, because each rank then holds more of the model. Without the option, the log shows its effect.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _flat(mesh: Any, dimensions: Any) -> Any:
-    """Return the mesh of one dimension that has the ranks of the only replica, or None if there are several."""
+    """Return the ranks of `mesh` as a mesh of one dimension, or None if `mesh` has several replicas."""
     if dimensions is not None:
         if any(mesh[name].size() > 1 for name in dimensions.replicate_names):
             return None
@@ -73,9 +73,8 @@ def _cut(mesh: Any, option: str) -> Any:
             "RX0490", f"--shards {shards} doesn't divide the {ranks} ranks over which the script shards its model",
             "give it a divisor, or `host`. The ranks of tensor parallelism don't count",
         )  # fmt: skip
-    if mesh.mesh_dim_names and hasattr(
-        mesh, "_unflatten"
-    ):  # the result can be joined with a mesh of tensor parallelism
+    # A mesh from `_unflatten` can be joined with a mesh of tensor parallelism.
+    if mesh.mesh_dim_names and hasattr(mesh, "_unflatten"):
         return mesh._unflatten(0, (ranks // shards, shards), NAMES)  # noqa: SLF001
     if ranks < dist.get_world_size():
         raise ModelError("RX0490", "--shards can't cut this mesh, which has only some of the ranks", OWN_MESH)
@@ -83,7 +82,7 @@ def _cut(mesh: Any, option: str) -> Any:
 
 
 def _ranks_of_a_host(group: dist.ProcessGroup) -> int | None:
-    """Return how many ranks of the group each host has. None if they differ or are not consecutive. Collective."""
+    """Return the group's ranks per host, or None if the hosts have unequal or interleaved ranks. Collective."""
     from relaxc.runtime.detection.liveness import machine
 
     machines: list[Any] = [None] * group.size()

@@ -11,7 +11,7 @@ WORKER_PER_PROCESS = 'keep each process a worker (worker_per="process", `relaxc 
 WRAPPER_KEY = "_relaxc_wrapper_plan"
 """The attribute in which a module holds its plan, if relaxc.DistributedDataParallel has attached the plan."""
 COMPOSED_KEY = "_relaxc_composed"
-"""The attribute by which `relaxc run` follows a module that was given to `fully_shard` or `replicate`."""
+"""The attribute in which a module of `fully_shard` or `replicate` holds its `ShardedModel` or its wrapper."""
 
 
 def begin_again(model: object) -> str:

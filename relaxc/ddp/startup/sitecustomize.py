@@ -17,7 +17,7 @@ CHANGES = {
     "torch.distributed._composable.replicate": ("composable", "reach_replicate"),
     "torch.distributed.checkpoint._dedup_save_plans": ("composable", "save_first_replica"),
 }
-"""By module of torch, the module and the function of relaxc.ddp that change it at the end of its import."""
+"""Maps a module of torch to the module and function in relaxc.ddp that patch it at the end of its import."""
 
 
 class TorchFinder:

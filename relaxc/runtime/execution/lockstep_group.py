@@ -105,7 +105,7 @@ class PathScalars:
             known |= {name: value} if isinstance(value, float) else {}
         self.of_kernels = [[folded(value, known) for value in kernel.numbers] for kernel in program.fused_kernels]
         self.constants = {n: values for n, values in enumerate(self.of_kernels) if not any(map(names, values))}
-        """The scalars of each kernel that gets the same scalars in each iteration."""
+        """The scalars of the kernels whose scalars never change, by the number of the kernel."""
         expressions = [value for *_, value in (*path.numbers, *path.captures)]
         expressions += [value for number in path.numbers_of(OperationKind.COMPUTE) for value in self.of_kernels[number]]
         self.inputs = set[str]().union(*map(names, expressions)) & {*program.settings, *program.self_weights}

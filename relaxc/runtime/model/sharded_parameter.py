@@ -147,7 +147,7 @@ class _HookedReduction:
         self._group, self._post_backward = group, group.post_backward
         self.hooks: OrderedDict[int, Callable[[], None]] = OrderedDict()
         self.replaces_all_reduce = False
-        """Whether the plan that has set the hooks exchanges between the replicas of FSDP's own mesh."""
+        """Whether the attached plan replaces FSDP's all-reduce between the replicas."""
 
     def __call__(self, *arguments: Any) -> None:
         for hook in self.hooks.values():
@@ -166,7 +166,7 @@ def _without_all_reduce(group: Any) -> Iterator[None]:
         if own_hook is not None:
             own_hook(gradients)
 
-    # The script's factor divides the sum of the replicas, and a plan takes their mean.
+    # The script's factor expects a sum over the replicas, but a plan takes their mean. `multiply` makes up for this.
     if getattr(group, "gradient_divide_factor", None) is not None:
         group._all_reduce_hook = multiply  # noqa: SLF001
     group.mesh_info.replicate_process_group = None
