@@ -102,6 +102,23 @@ class ScheduledPlan:
         return [tensor for body, tensor in bodies if self.manifest.bodies[body].replication in replications]
 
 
+@dataclass
+class HostConnection:
+    """Connects the processes of a host that is one worker."""
+
+    engine: native.Engine
+    """Averages the gradients within the host."""
+    groups: ProcessGroups
+    leaders: ProcessGroups | None
+    """Connects the leaders of all hosts for consensus(). None on a follower, and if all weights are replicated."""
+    consensus_bytes: int = 0
+    """The bytes that the leader of this host has sent over `leaders`. The followers count them too."""
+
+    @property
+    def all_groups(self) -> list[ProcessGroups]:
+        return [self.groups, *filter(None, [self.leaders])]
+
+
 @dataclass(frozen=True)
 class Connection:
     """The result of `connect`: the objects that exchange values with one set of connected workers."""
@@ -120,8 +137,8 @@ class Connection:
     programs: PlanPrograms
     """Empty if no parameter has a program."""
     transport: TransportChoice
-    host_engine: native.Engine | None = None
-    """The engine that averages the gradients within this host, if the host is one worker."""
+    host: HostConnection | None = None
+    """None if each process is a worker."""
     pre_iteration_hook: Callable[[], None] | None = None
     """Called before each iteration. It is set only on the donor of a handover (state/handover.py)."""
 

@@ -101,7 +101,8 @@ class Plan:
             worker_per: What a worker of the spec is, on several hosts. With "host", the processes of a host average
                 their gradients exactly, and only one of them sends messages to other hosts. With "process", each
                 process is a worker, as it always is on a single machine. "auto" means "host", except that a spec
-                without any relaxation, such as `allreduce`, keeps the all-reduce and the bits of DDP.
+                without any relaxation, such as `allreduce`, keeps the all-reduce and the bits of DDP. With a membership
+                or an asynchronous spec, "auto" means "process", and "host" is refused.
             bandwidth: The rate of the link, such as "100Gbps" or a number of bits per second. It sets how many bytes a
                 worker sends before it waits for an answer, and changes no result. Default: the rate in the spec's
                 `cluster`, or else the speed of the network interface, or else 10 Gbit/s.

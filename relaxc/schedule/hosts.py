@@ -69,19 +69,23 @@ class Placement:
 
 
 class Obstacle(NamedTuple):
-    """Why each process stays a worker, and what the user can do. Both are empty if no warning is needed."""
+    """Why each process stays a worker, and what the user can do. The reason is empty if no warning is needed."""
 
     reason: str = ""
     remedy: str = ""
 
 
-def plan_obstacle(manifest: Manifest, hosts: int, keeps_ddp_bits: bool = True) -> Obstacle | None:
-    """Return why the processes of a host can't act as one of `hosts` workers of this plan, or None if they can."""
+def plan_obstacle(manifest: Manifest, hosts: int, is_default: bool = True) -> Obstacle | None:
+    """Return why the processes of a host can't act as one of `hosts` workers of this plan, or None if they can.
+
+    `is_default` is False if the user has asked for hosts as workers.
+    """
     manifest = manifest_with_local_size(manifest, 1)
     exchanges = [exchange for body in manifest.bodies for exchange in body.exchanges]
     topologies = [from_plain(exchange.topology) for exchange in exchanges if exchange.topology is not None]
     if local_sizes_of(manifest) or any(local_size_of(topology) for topology in topologies):
-        return Obstacle()  # the spec itself says how the processes of a host work together
+        reason = "" if is_default else "the spec's `hierarchy` defines how they work together"
+        return Obstacle(reason, "write the spec without `hierarchy`")
     if manifest.has_asynchronous_exchanges or any(map(has_dynamic_pairs, topologies)):
         return Obstacle("the spec applies results whenever they arrive", "use a spec with a fixed delay")
     if any(c.has_decode_check or c.has_decode_reference or c.states for e in exchanges if (c := e.codec)):
@@ -89,7 +93,7 @@ def plan_obstacle(manifest: Manifest, hosts: int, keeps_ddp_bits: bool = True) -
     if reason := next(filter(None, (unsupported_size(topology, hosts) for topology in topologies)), None):
         return Obstacle(f"the topology doesn't suit {hosts} hosts ({reason})", "use another topology, such as ring")
     is_ddp = all(b.program is None and not b.staleness for b in manifest.bodies) and not any(e.codec for e in exchanges)
-    return Obstacle() if keeps_ddp_bits and is_ddp else None
+    return Obstacle() if is_default and is_ddp else None
 
 
 def planned_workers(manifest: Manifest, processes: int, per_host: int, shards: int = 1, rank: int = 0) -> Placement:

@@ -25,6 +25,7 @@ from relaxc.protocol.message_layout import EXACT
 from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.actions import Area
 from relaxc.schedule.buckets import Bucket, with_grown_buckets
+from relaxc.schedule.hosts import Placement, schedule_of_process
 from relaxc.schedule.message_memory import (
     messages_in_saved_value,
     reads_by_chunk,
@@ -62,7 +63,9 @@ class MemoryUse:
         return MemoryUse(*(a + b for a, b in zip(astuple(self), astuple(other), strict=True)))
 
 
-def count_memory(manifest: Manifest, parameters: Sequence[Parameter], workers: int, rank: int = 0) -> MemoryUse:
+def count_memory(
+    manifest: Manifest, parameters: Sequence[Parameter], workers: int, rank: int = 0, hosts: Placement | None = None
+) -> MemoryUse:
     """Count the memory of a plan for a model.
 
     Args:
@@ -70,6 +73,7 @@ def count_memory(manifest: Manifest, parameters: Sequence[Parameter], workers: i
         parameters: The trainable parameters of the model, in registration order.
         workers: The number of workers.
         rank: The worker whose memory is counted. Workers with more neighbours need more.
+        hosts: If each host is a worker, the place of the process. A follower has other messages than its leader.
 
     Raises:
         ModelError: RX0401, if no statement governs a parameter.
@@ -83,7 +87,7 @@ def count_memory(manifest: Manifest, parameters: Sequence[Parameter], workers: i
     ):
         for body, program in enumerate(programs):
             if program is not None and (own := [bucket for bucket in buckets if bucket.body == body]):
-                counter = _ProgramCounter(manifest, on_routes(program, workers), own, parameters, workers, rank)
+                counter = _ProgramCounter(manifest, on_routes(program, workers), own, parameters, workers, rank, hosts)
                 total += counter.count(manifest.bodies[body].result if program.paths else None)
                 scratch = max(scratch, *(_scratch(manifest, body, members) for members in counter.members))
     return total + MemoryUse(workspace=scratch)
@@ -106,10 +110,10 @@ class _ProgramCounter:
 
     def __init__(
         self, manifest: Manifest, program: ProgramPlan, buckets: Sequence[Bucket], parameters: Sequence[Parameter],
-        workers: int, rank: int,
+        workers: int, rank: int, hosts: Placement | None,
     ) -> None:  # fmt: skip
         self._manifest, self._program, self._buckets = manifest, program, buckets
-        self._workers, self._rank = workers, rank
+        self._workers, self._rank, self._hosts = workers, rank, hosts
         self.members = [[parameters[p] for p in bucket.parameters] for bucket in buckets]
         self._elements = [sum(p.elements for p in members) for members in self.members]
         self._tensor = [sum(p.elements * p.real_bytes for p in members) for members in self.members]
@@ -233,6 +237,7 @@ class _ProgramCounter:
             with_encoded_result(transfer, self._workers), members, 0, self._workers, self._rank, manifest.piece_bytes,
             targets=peers.send_to, sources=peers.receive_from,
         )  # fmt: skip
+        schedule = schedule_of_process(schedule, self._hosts)
         aliased = zero_copy_pieces(self._program, number, members[0].dtype, schedule)
         aliased = aliased.union(messages_in_saved_value(self._program, number, members, schedule))
         areas = [piece.areas for piece in schedule.pieces]

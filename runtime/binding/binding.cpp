@@ -200,6 +200,15 @@ class PyGradientReducer {
     reducer->host_mean = std::make_unique<HostMean>(*engine.engine, engine.queue()->device(), std::move(sources), std::move(buckets));
   }
 
+  void set_host_callbacks(const py::function& may_overlap, const py::function& before_sending) {
+    reducer->host_mean->may_overlap = [may_overlap] {
+      bool overlaps = false;
+      with_gil([&] { overlaps = py::bool_(may_overlap()); });
+      return overlaps;
+    };
+    reducer->host_mean->before_sending = [before_sending] { with_gil([&] { before_sending(); }); };
+  }
+
   // `callbacks` has the methods of failure_callbacks(), and also raise_error(code, message, help) and
   // on_backward_exception(iteration).
   void start(const py::object& callbacks) {
@@ -326,6 +335,7 @@ void define_gradient_reducer(py::module_& module) {
       .def("add_bucket", &Self::add_bucket)
       .def("add_program_bucket", [](Self& self, const std::vector<int>& parameters) { self.reducer->add_program_bucket(parameters); })
       .def("set_host_mean", &Self::set_host_mean, py::keep_alive<1, 2>())
+      .def("set_host_callbacks", &Self::set_host_callbacks)
       .def("start", &Self::start)
       .def("stop", [](Self& self) { self.reducer->detach(); })
       .def("drain", [](Self& self) { self.reducer->drain(); }, NoGil())

@@ -20,12 +20,13 @@ void HostMean::begin(uint64_t iteration) {
   for (const Bucket& bucket : buckets_) pending_.push_back(bucket.parameters.size());
   sent_ = 0;
   in_flight_.reset();
+  overlaps_ = may_overlap();
 }
 
 bool HostMean::add(int parameter, const OnMean& on_mean) {
   if (bucket_of_[parameter] < sent_) return false;
   if (!std::exchange(is_ready_[parameter], 1)) --pending_[bucket_of_[parameter]];
-  while (sent_ < buckets_.size() && pending_[sent_] == 0) send_next(on_mean);
+  while (overlaps_ && sent_ < buckets_.size() && pending_[sent_] == 0) send_next(on_mean);
   return true;
 }
 
@@ -35,6 +36,7 @@ void HostMean::finish(const OnMean& on_mean) {
 }
 
 void HostMean::send_next(const OnMean& on_mean) {
+  if (sent_ == 0) before_sending();
   if (const auto previous = std::exchange(in_flight_, start(sent_++))) complete(*previous, on_mean);
 }
 

@@ -1,7 +1,12 @@
-// Averages the gradients over the processes of a host while backward() runs, before the reducer sees them.
+// Averages the gradients over the processes of a host, before the reducer sees them (see relaxc/schedule/hosts.py).
 //
-// relaxc/schedule/hosts.py explains why. The mean of a bucket is written to .grad when the next bucket has been started. So
-// all processes of the host launch their messages in the same order, as NCCL requires, and only two buckets have memory.
+// The gradients are all-reduced in buckets. A process starts the all-reduce of a bucket, then waits for the bucket before it,
+// and writes the means of that earlier bucket to .grad:
+//
+//   start 0;  start 1, wait for 0;  start 2, wait for 1;  wait for 2
+//
+// This order doesn't depend on timing, so all processes launch their messages in the same order, as NCCL requires. At most two
+// buckets have memory at a time.
 #pragma once
 #include <ATen/core/Tensor.h>
 
@@ -18,29 +23,36 @@ namespace relaxc {
 class HostMean {
  public:
   struct Bucket {
-    std::vector<int> parameters;  // of one dtype
-    double factor;                // of each gradient in the sum
+    std::vector<int> parameters;  // they all have the same dtype
+    double factor;                // each gradient is multiplied by it before the sum, for example by 1/4 for 4 processes
   };
-  // Called with a parameter whose .grad has the mean. Not called if no process of the host has a gradient for it.
+  // Called with the number of a parameter when its .grad has the mean. Not called if no process of the host has a gradient.
   using OnMean = std::function<void(int)>;
 
-  // `engine` connects the processes of the host, and outlives this object. `device` is the device of its messages.
+  // `engine` connects the processes of the host, and must outlive this object. The buckets are allocated on `device`.
   HostMean(Engine& engine, c10::Device device, std::vector<std::shared_ptr<GradientSource>> sources, std::vector<Bucket> buckets);
 
-  void begin(uint64_t iteration);
-  // Adds a gradient that is ready. Returns false if the parameter's bucket has been sent already.
+  // Called when a backward pass begins. Returns whether buckets may be sent during the pass. If not, finish() sends them all.
+  std::function<bool()> may_overlap;
+  // Called once in each pass, before the first bucket is sent. relaxc/runtime/loop/host_processes.py explains both calls.
+  std::function<void()> before_sending;
+
+  void begin(uint64_t iteration);  // at the first gradient of a backward pass
+  // Notes that the gradient of a parameter is ready, and sends the buckets that are complete. Returns false if the parameter's
+  // bucket has been sent already, which means that the parameter has received a second gradient in this pass.
   bool add(int parameter, const OnMean& on_mean);
-  // Sends the remaining buckets. Their parameters may have a gradient of an earlier micro-batch, or none.
+  // Sends the remaining buckets at the end of the pass. A parameter that the pass has not reached contributes the .grad of an
+  // earlier micro-batch, or zeros if it has no .grad.
   void finish(const OnMean& on_mean);
   bool has_sent() const { return sent_ > 0; }
 
  private:
-  // A bucket in flight. After the gradients it has a number for each parameter, which is 0 if no process has a gradient.
+  // A bucket whose all-reduce has started. Its buffer holds the gradients, followed by one flag for each parameter.
   struct Sum {
     size_t bucket;
     std::shared_ptr<PersistentExchange> exchange;
-    std::vector<at::Tensor> views;
-    at::Tensor counts;
+    std::vector<at::Tensor> views;  // for each parameter, its gradient in the buffer
+    at::Tensor counts;              // the flags; after the all-reduce a flag is 0 only if no process has a gradient
   };
 
   bool has_gradient(int parameter) const;
@@ -52,13 +64,14 @@ class HostMean {
   const c10::Device device_;
   const std::vector<std::shared_ptr<GradientSource>> sources_;
   const std::vector<Bucket> buckets_;
-  std::vector<size_t> bucket_of_;  // by parameter
+  std::vector<size_t> bucket_of_;  // for each parameter, the number of its bucket
 
   // The state of one backward pass.
   uint64_t iteration_ = 0;
-  std::vector<char> is_ready_;   // by parameter
-  std::vector<size_t> pending_;  // gradients, by bucket
-  size_t sent_ = 0;              // buckets
+  bool overlaps_ = false;
+  std::vector<char> is_ready_;   // for each parameter, whether this pass has computed its gradient
+  std::vector<size_t> pending_;  // for each bucket, the number of gradients that are not ready
+  size_t sent_ = 0;              // the number of buckets that have been started
   std::optional<Sum> in_flight_;
 };
 

@@ -16,6 +16,7 @@ from unittest.mock import patch
 import pytest
 import torch
 from cases import some_of
+from families import FAMILIES
 from pool import Pool
 from ports import free_port
 from torchrun import output_of, start, torchrun
@@ -115,6 +116,28 @@ def test_a_script_trains_with_other_families_and_is_advised_once(name: str, spec
     output = forked(spec, SCRIPTS / f"{name}.py")
     assert losses(output)[-1] < losses(output)[0] and losses(output) != losses_of_ddp(name)
     assert output.count("model.relaxed.consensus()") == (spec in ("dpsgd", "swarm")), output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["exact", "compressed", "delayed", "local", "diloco", "gossip", "asynchronous"])
+def test_each_family_trains_on_two_hosts_with_a_trace(family: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WORKERS", "4")
+    options = ["--spec", FAMILIES[family], "--worker-per", "host" if family == "exact" else "auto"]
+    command = [sys.executable, SCRIPTS / "launch.py", SCRIPTS / "two_hosts.py", "torch._dynamo"]
+    output = output_of(start("-m", "relaxc", "run", *options, "--", *map(str, command)))
+    ranks = [torch.load(f"rank{rank}.pt") for rank in range(4)]
+    assert f"{FROM_FX}, which reads 8 weights" in output and losses(output)[-1] < losses(output)[0], output
+    if family == "asynchronous":
+        assert "can't act as one worker" in output and all(found["workers"] == 4 for found in ranks), output
+        return
+    assert "on 2 hosts, which act as one worker each" in output, output
+    tolerance = 0.02 if family in ("compressed", "gossip") else 1e-4  # a last bit can change a rounded value
+    for leader, follower in (ranks[:2], ranks[2:]):
+        assert torch.equal(leader["change"], follower["change"])
+        assert (leader["change"] - leader["alone"]).norm() < tolerance * leader["alone"].norm()
+        assert leader["host_bytes"] == pytest.approx(leader["bytes_alone"], rel=0.05)
+        assert follower["host_bytes"] == pytest.approx(leader["bytes_alone"], rel=0.05)
+    assert all(map(torch.equal, torch.load("model.pt").values(), ranks[0]["weights"]))
 
 
 def test_a_bad_spec_is_refused_before_the_command_starts(capfd: pytest.CaptureFixture[str]) -> None:

@@ -43,8 +43,8 @@ def in_parts(flats: Iterable[torch.Tensor], size: int) -> Iterator[list[tuple[in
         yield part
 
 
-def average(tensors: Sequence[torch.Tensor], groups: ProcessGroups, shares: Sequence[float] = ()) -> None:
-    """Replace `tensors` by their means over the workers, which count equally or with their `shares`. Collective.
+def average(tensors: Sequence[torch.Tensor], groups: ProcessGroups) -> None:
+    """Replace `tensors` by their means over the workers. Collective.
 
     The messages have the dtypes of the tensors. The sums are computed in f64, so tensors that are equal on all workers
     keep their exact bits. Only the last bit of an f64 tensor may change.
@@ -52,18 +52,30 @@ def average(tensors: Sequence[torch.Tensor], groups: ProcessGroups, shares: Sequ
     real = [torch.view_as_real(t) if t.is_complex() else t for t in tensors if t.numel()]
     for dtype in dict.fromkeys(t.dtype for t in real):
         for batch in _batches([t for t in real if t.dtype == dtype]):
-            means = _mean(torch.cat([t.reshape(-1).cpu() for t in batch]), groups, shares or [1] * groups.workers)
+            means = _mean(torch.cat([t.reshape(-1).cpu() for t in batch]), groups)
             for tensor, mean in zip(batch, torch.split(means, [t.numel() for t in batch]), strict=True):
                 tensor.copy_(mean.view(tensor.shape))
 
 
-def _mean(flat: torch.Tensor, groups: ProcessGroups, shares: Sequence[float]) -> torch.Tensor:
+def average_over_hosts(tensors: Sequence[torch.Tensor], host: ProcessGroups, leaders: ProcessGroups | None) -> None:
+    """Like `average`, but each host counts equally, and only its leader sends to other hosts. Collective.
+
+    `host` connects the processes of this host, and `leaders` is None on a follower.
+    """
+    for batch in _batches(tensors):  # so a follower waits for the slow link only as long as one batch takes
+        average(batch, host)
+        if leaders is not None:
+            average(batch, leaders)
+        broadcast(batch, 0, host)
+
+
+def _mean(flat: torch.Tensor, groups: ProcessGroups) -> torch.Tensor:
     """Return the mean of a flat tensor. Each worker sums one chunk; an all-reduce would round after each addition."""
     chunks = torch.cat([flat, flat.new_zeros(-flat.numel() % groups.workers)]).view(groups.workers, -1)
     total = torch.zeros_like(chunks[0], dtype=torch.float64)
-    for chunk, share in zip(groups.all_to_all(chunks.view(torch.uint8)).view(flat.dtype), shares, strict=True):
-        total.add_(chunk.double(), alpha=share)
-    mean = total.div_(sum(shares)).to(flat.dtype)
+    for chunk in groups.all_to_all(chunks.view(torch.uint8)).view(flat.dtype):
+        total.add_(chunk.double())
+    mean = total.div_(groups.workers).to(flat.dtype)
     return torch.cat(groups.gather_tensors(mean.view(torch.uint8))).view(flat.dtype)[: flat.numel()]
 
 

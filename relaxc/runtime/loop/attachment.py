@@ -113,9 +113,11 @@ class Attachment:
         self._reducer.set_on_program_buckets(weak_call(self.iteration.buckets_ready))
         self._reducer.set_on_accumulate(weak_call(self.iteration.pre_accumulate))
         self._reducer.set_on_backward(weak_call(self.iteration.backward_done))
+        if (processes := self.iteration.host_processes) is not None:
+            self._reducer.set_host_callbacks(weak_call(processes.begin_pass), weak_call(processes.before_sending))
         drift = self.iteration.drift.exchange
         queues = [
-            self.connection.host_engine,
+            self.connection.host and self.connection.host.engine,
             self.connection.gradient_engine,
             programs.async_exchanges,
             programs.engine,
@@ -265,7 +267,7 @@ class Attachment:
         of_step = ddp_bytes(self.checked.parameters.parameters, self.connection.groups.workers)
         stats["ddp_bytes"] = self.iteration.steps * of_step
         if self.scheduled.hosts.count > 1 or "host_bytes" in self._earlier_stats:
-            stats["host_bytes"] = host_bytes(stats, self.scheduled)
+            stats["host_bytes"] = host_bytes(stats, self.scheduled, self.connection)
         stats["bytes_sent"] += control.bytes_sent
         stats["exposed_seconds"] += control.exposed_seconds
         totals = {name: value + self._earlier_stats.get(name, 0) for name, value in stats.items()}
@@ -303,7 +305,8 @@ class Attachment:
             self._finalizer()
             if membership is not None:
                 self.connection.groups.abort()  # `lazy_gloo` says why
-            self.connection.groups.close()
+            for groups in (self.connection.groups, *(self.connection.host.all_groups if self.connection.host else ())):
+                groups.close()
             self._remove_hooks()
             if membership is not None:
                 membership.close()

@@ -12,8 +12,8 @@ from torch import nn
 
 from relaxc.errors import ExchangeError
 from relaxc.log import advise
-from relaxc.runtime.attach_results import ScheduledPlan
-from relaxc.runtime.comm.averaging import average, broadcast, checksums
+from relaxc.runtime.attach_results import HostConnection, ScheduledPlan
+from relaxc.runtime.comm.averaging import average, average_over_hosts, broadcast, checksums
 from relaxc.runtime.comm.process_groups import ProcessGroups
 from relaxc.runtime.model.plain_tensors import plain_parts
 
@@ -28,12 +28,11 @@ class Consensus:
     buffers are equal on all workers at attach, so each worker knows by itself whether a buffer has changed since.
     """
 
-    def __init__(self, model: nn.Module, scheduled: ScheduledPlan) -> None:
+    def __init__(self, model: nn.Module, scheduled: ScheduledPlan, host: HostConnection | None) -> None:
         parameters, differing = scheduled.parameters, scheduled.weights_with("local", "runs")
         # If the spec lets any parameter differ between workers, compare all: the loop may have made the rest differ.
         self._weights = {p.name: t for p, t in zip(parameters.parameters, parameters.local, strict=True) if differing}
-        hosts = scheduled.worker_hosts.by_rank if scheduled.worker_hosts and differing else ()
-        self._shares = [1 / hosts.count(host) for host in hosts]
+        self._host, self._hosts = host if differing else None, scheduled.hosts.count
         """Each host that is a worker counts equally, as it does in the plan's exchanges of weights."""
         self._places = dict(_buffer_places(model))
         self._accept_buffers()
@@ -81,13 +80,20 @@ class Consensus:
         if self.last is None or not answers[:, -1].all() or not torch.equal(self.last[0], replicas):
             self.last = None  # frees the memory first
             means = {name: _host_copy(tensors[name]) for name in _differing(names, replicas)}
-            average([t for t in means.values() if _has_mean(t)], groups, self._shares)
+            self._average([t for t in means.values() if _has_mean(t)], groups)
             broadcast([t for t in means.values() if not _has_mean(t)], 0, groups)
             self.last = replicas, means
         buffers = replicas[:, len(self._weights) :]
         if (buffers == buffers[0]).all():
             self._accept_buffers()
         return self.last[1]
+
+    def _average(self, tensors: list[torch.Tensor], groups: ProcessGroups) -> None:
+        if (host := self._host) is None:
+            average(tensors, groups)
+        else:
+            average_over_hosts(tensors, host.groups, host.leaders)
+            host.consensus_bytes += 2 * sum(t.nbytes for t in tensors) * (self._hosts - 1) // self._hosts
 
     @contextmanager
     def replaced(self, values: Tensors) -> Iterator[None]:

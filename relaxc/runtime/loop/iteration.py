@@ -26,6 +26,7 @@ from relaxc.runtime.loop.checks.misuse import Closure, StepChecks, check_forward
 from relaxc.runtime.loop.checks.resumed_replica import ResumedReplica
 from relaxc.runtime.loop.consensus import Consensus
 from relaxc.runtime.loop.drift import Drift
+from relaxc.runtime.loop.host_processes import HostProcesses
 from relaxc.runtime.loop.join import UnevenInputs
 from relaxc.runtime.loop.loads import Loads
 from relaxc.runtime.loop.metrics import LOG_INTERVAL
@@ -114,7 +115,8 @@ class Iteration:
         self._connection, self._reducer, self._programs = connection, connection.reducer, connection.programs
         self._sources, self._model = connection.sources, training.model
         self.replicated_gradients = ReplicatedGradients(training, scheduled, connection)
-        self.consensus = Consensus(training.model, scheduled)
+        self.consensus = Consensus(training.model, scheduled, connection.host)
+        self.host_processes = None if connection.host is None else HostProcesses(self._options, scheduled, connection)
         self.loads = Loads(scheduled, connection, self._options, is_new=not self._progress.iterations)
         self.drift = Drift(scheduled, connection)
         self.passes = Passes(training, scheduled, connection)
@@ -318,6 +320,8 @@ class Iteration:
         """At the end of each backward pass outside no_sync()."""
         if self._sync is Sync.NEXT:
             self.set_sync(Sync.NONE)
+        if self.host_processes is not None:
+            self.host_processes.end_pass()
         if self.passes.has_skipped_late:
             self._skip_all_steps()
         self.begin(whole=False, in_backward=True)  # a loop may compute its loss from the parameters, without a forward
@@ -348,6 +352,8 @@ class Iteration:
         if (programs := self._programs.by_optimizer_number[number]) is not None:
             if closure is not None:
                 closure = self._step_checks[number].run_once(closure)
+            if self.host_processes is not None:
+                self.host_processes.pre_step()
             if not self.paused and self.loads.before_step(programs.t):
                 self.settle_loads()
             with torch.no_grad():

@@ -18,14 +18,15 @@ def carried_over(stats: dict[str, float | int], connection: Connection) -> dict[
     return {name: stats[name] for name in names if name in stats}
 
 
-def host_bytes(stats: dict[str, float | int], scheduled: ScheduledPlan) -> int:
+def host_bytes(stats: dict[str, float | int], scheduled: ScheduledPlan, connection: Connection) -> int:
     """Return the bytes that have left this host. The other processes are not asked, since they follow the same plan."""
     local, processes = len(scheduled.hosts.local), len(scheduled.hosts.by_rank)
     if local == processes:  # the members of other hosts have left
         return 0
     of_worker = stats["predicted_bytes" if scheduled.worker_hosts else "bytes_sent"]  # a follower sends no message
     control = stats["control_bytes"] * local * (processes - local) / (processes - 1)
-    return round(of_worker * scheduled.host_factor + control)
+    consensus = 0 if connection.host is None else connection.host.consensus_bytes
+    return round(of_worker * scheduled.host_factor + control + consensus)
 
 
 def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> dict[str, float | int]:
@@ -45,9 +46,9 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> di
         "buckets": len(schedule.gradient_buckets),
         "workers": schedule.workers,
     }
-    if connection.host_engine is not None:
-        within_host = connection.host_engine.counters()
-        stats |= {key: stats[key] + within_host[key] for key in ("bytes_sent", "exposed_seconds")}
+    if (host := connection.host) is not None:
+        for counted in (host.engine.counters(), *(vars(groups.traffic) for groups in host.all_groups)):
+            stats |= {key: stats[key] + counted[key] for key in ("bytes_sent", "exposed_seconds")}
     if programs:
         stats["program_exchanges"] = sum(each["exchanges"] for each in counters[1:])
         stats["predicted_bytes"] += programs.transfers.predicted_bytes

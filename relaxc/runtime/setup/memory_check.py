@@ -7,6 +7,7 @@ import torch
 from relaxc.errors import ModelError
 from relaxc.runtime.attach_results import ScheduledPlan
 from relaxc.runtime.setup.host_memory import available_bytes
+from relaxc.runtime.setup.hosts import host_buckets
 from relaxc.schedule.memory_use import count_memory
 from relaxc.units import format_bytes
 
@@ -17,9 +18,10 @@ def check_memory(scheduled: ScheduledPlan, device: torch.device) -> None:
     Raises ModelError (RX0425) if the plan needs more.
     """
     if device.type == "cuda":
-        schedule = scheduled.schedule
-        use = count_memory(scheduled.manifest, scheduled.parameters.parameters, schedule.workers, schedule.rank)
-        require_free_memory(use.total, device)
+        schedule, parameters, hosts = scheduled.schedule, scheduled.parameters.parameters, scheduled.worker_hosts
+        use = count_memory(scheduled.manifest, parameters, schedule.workers, schedule.rank, hosts)
+        of_host_mean = [sum(parameters[p].bytes for p in b.parameters) for b in host_buckets(scheduled) if hosts]
+        require_free_memory(use.total + sum(sorted(of_host_mean)[-2:]), device)  # two buckets are in flight
 
 
 def require_free_memory(needed: int, device: torch.device) -> None:

@@ -131,17 +131,17 @@ def connect(
     failures = running or (FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership))
     sources = _sources(checked.training.model, parameters, options.gradient_as_bucket_view)
     schedule, worker_hosts = scheduled.schedule, scheduled.worker_hosts
-    host_engine = None if worker_hosts is None else connect_host(checked, scheduled, options, groups, failures)
+    host = None if worker_hosts is None else connect_host(checked, scheduled, options, groups, failures)
     engine = make_engine(checked, groups, failures, channels.gradients, hosts=worker_hosts)
     buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]
     transfers = TransferCache(engine, worker_hosts)
     reducer = make_reducer(engine, transfers, buckets, schedule.used_parameters, parameters.parameters, sources)
-    if host_engine is not None:
-        add_host_mean(reducer, host_engine, scheduled, sources)
+    if host is not None:
+        add_host_mean(reducer, host.engine, scheduled, sources)
     programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, window, membership)
     buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets]
     connection = Connection(
-        groups, failures, sources, tuple(buckets), engine, transfers, reducer, programs, transport, host_engine
+        groups, failures, sources, tuple(buckets), engine, transfers, reducer, programs, transport, host
     )
     return connection if handover is None else handover.restore(connection)
 

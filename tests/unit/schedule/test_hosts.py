@@ -9,7 +9,8 @@ import pytest
 from relaxc import pipeline
 from relaxc.kinds import ActionKind
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.hosts import planned_workers, schedule_of_process
+from relaxc.schedule.hosts import Placement, planned_workers, schedule_of_process
+from relaxc.schedule.memory_use import count_memory
 from relaxc.schedule.plan_schedule import schedule_plan
 
 MODEL = [Parameter(0, "a", (700, 1000), "f32"), Parameter(1, "b", (30, 50), "f32")]
@@ -38,3 +39,10 @@ def test_a_host_sends_the_bytes_of_one_worker(spec: str, hosts: int, per_host: i
         return sum(bytes_ for sender, receiver, *_, bytes_ in sent.elements() if sender // size != receiver // size)
 
     assert between_hosts(per_host) == between_hosts(1) > 0
+
+
+def test_the_memory_of_a_follower_includes_the_messages_that_it_encodes() -> None:
+    """Among three hosts, a leader receives the results into the memory of its messages. A follower keeps both."""
+    manifest = pipeline.manifest_of(pipeline.read_spec("late_updates"), {}, "spec")
+    leader, follower = (count_memory(manifest, MODEL, 3, 0, Placement.of_size(6, 2, rank)) for rank in (0, 1))
+    assert leader == count_memory(manifest, MODEL, 3) and follower.in_flight > leader.in_flight

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -22,6 +23,7 @@ from same_members import same_members
 from torch import nn
 
 import relaxc
+from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.runtime.comm.averaging import checksum
 
@@ -132,6 +134,22 @@ def test_the_log_says_what_it_costs_if_a_host_can_not_be_one_worker(pool: Pool) 
     assert first["stats"]["workers"] == 4 and not any(other["warnings"] for other in others)
 
 
+def asking_for_hosts(rank: int, workers: int, has_membership: bool) -> str:
+    with on_host("aab", rank):
+        if not has_membership:
+            return loops.refused("RX0607", lambda: Training("asynchronous", worker_per="host"))
+        with same_members(workers) as membership:
+            return loops.refused("RX0607", lambda: Training("compressed", membership, worker_per="host"))
+
+
+@pytest.mark.parametrize(("has_membership", "reason"), [(False, "whenever they arrive"), (True, "has a membership")])
+def test_hosts_as_workers_are_refused_if_the_run_can_not_have_them(
+    pool: Pool, has_membership: bool, reason: str
+) -> None:
+    errors = pool.run(asking_for_hosts, 3, has_membership)
+    assert all(reason in error and 'worker_per="process"' in error for error in errors)
+
+
 def as_members(rank: int, workers: int, port: int) -> list[str]:
     with on_host("aab", rank), warned() as warnings:
         training = Training("compressed", join(rank, workers, port))
@@ -235,6 +253,129 @@ def test_accumulated_and_unused_gradients_count_as_in_ddp(pool: Pool) -> None:
     assert local == [[[45, 45], [5, 5], None]] * 3 + [[[120, 120], None, None]] * 2
 
 
+class MeanOfAll(torch.autograd.Function):
+    """Has a collective call in its backward pass, like SyncBatchNorm, which needs a GPU."""
+
+    @staticmethod
+    def forward(_context: Any, x: torch.Tensor) -> torch.Tensor:
+        return x.clone()
+
+    @staticmethod
+    def backward(_context: Any, gradient: torch.Tensor) -> torch.Tensor:
+        dist.all_reduce(mean := gradient / dist.get_world_size())
+        return mean
+
+
+class Layers(nn.Sequential):
+    """Each of the layers fills a bucket."""
+
+    def __init__(self) -> None:
+        torch.default_generator.manual_seed(0)
+        super().__init__(*(nn.Linear(512, 512, bias=False) for _ in range(4)))
+
+    def forward(self, x: torch.Tensor, uses_last: bool = True, has_call: bool = False) -> torch.Tensor:
+        x = self[2](self[1](MeanOfAll.apply(self[0](x)) if has_call else self[0](x)))
+        return self[3](x) if uses_last else x
+
+
+def with_other_calls(rank: int, _workers: int, count: int) -> None:
+    """Rank 0 doesn't use the last layer. The other call is in the one model, or is the exchange of a second model."""
+    ours, theirs = [Layers() for _ in range(count)], [Layers() for _ in range(count)]
+    ddp = [nn.parallel.DistributedDataParallel(model, find_unused_parameters=True, process_group=dist.new_group())
+           for model in theirs]  # fmt: skip
+    with on_host("aab", rank):
+        plans = [loops.attach(loops.EXACT, model, worker_per="host") for model in ours]
+    for step in range(3):
+        for models in (ddp, ours):
+            x = torch.full((1, 512), 1.0 + rank + step)
+            for number, model in enumerate(models):
+                model.zero_grad()
+                x = model(x, uses_last=(rank, number) != (0, (count - step - 1) % count), has_call=count == 1)
+            x.sum().backward()
+        for relaxed, found, wanted in zip(plans, ours, theirs, strict=True):
+            loops.close(loops.gradients(found), loops.gradients(wanted), 1e-5)
+            loops.idle_step(relaxed)
+    for relaxed in plans:
+        relaxed.detach()
+
+
+@pytest.mark.parametrize("models", [1, 2])
+def test_unused_parameters_may_differ_if_backward_has_other_collective_calls(pool: Pool, models: int) -> None:
+    pool.run(with_other_calls, 3, models)
+
+
+def last_gradient_during_passes(rank: int, _workers: int) -> list[float]:
+    """Return an element of the last layer's gradient when each pass reaches the first layer."""
+    model, seen = Layers(), []
+    with on_host("aab", rank):
+        relaxed = loops.attach(FAMILIES["diloco"], model)
+    model[0].weight.register_hook(lambda _: seen.append(model[3].weight.grad[0, 0].item()))
+    for _ in range(2):
+        model.zero_grad()
+        model(torch.full((1, 512), 1.0 + rank)).sum().backward()
+        dist.all_reduce(torch.zeros(1))  # a call between two passes has no effect
+        loops.idle_step(relaxed)
+    relaxed.detach()
+    return seen
+
+
+def test_the_mean_of_a_host_overlaps_with_backward_from_the_second_pass_on(pool: Pool) -> None:
+    leader, follower, _ = pool.run(last_gradient_during_passes, 3)
+    assert leader[1] == follower[1] == pytest.approx((leader[0] + follower[0]) / 2) != leader[0]
+
+
+def with_a_mistake(rank: int, _workers: int, culprits: list[int], mistake: str) -> str:
+    """The `culprits` make the mistake in step 3, which ends a round. Return the error."""
+    model = loops.mlp()
+    optimizer = loops.sgd(model)
+    with on_host("aab", rank):
+        relaxed = loops.plan(FAMILIES["diloco"]).attach(model, optimizer, check_every=7)
+    try:
+        for step in range(12):
+            is_wrong = rank in culprits and step == 3
+            loss = loops.loss(model, loops.batch(rank, step))
+            if mistake == "zero_grad() after forward":
+                optimizer.zero_grad()
+            loss.backward()
+            if is_wrong and mistake == "own gradient":
+                model[0].weight.grad.mul_(2)
+            if not is_wrong or mistake == "own gradient":
+                optimizer.step()
+            if mistake != "zero_grad() after forward" and not (is_wrong and mistake == "keeps gradients"):
+                optimizer.zero_grad()
+    except ExchangeError as error:
+        return str(error)
+    finally:
+        with suppress(ExchangeError):
+            relaxed.detach()
+    return ""
+
+
+@pytest.mark.parametrize(
+    ("culprit", "mistake"),
+    [
+        (0, "zero_grad() after forward"), pytest.param(1, "zero_grad() after forward", marks=slow),
+        pytest.param(0, "zero_grad() after the step", marks=slow), (1, "zero_grad() after the step"),
+        pytest.param(0, "keeps gradients", marks=slow),
+    ],
+)  # fmt: skip
+def test_a_process_that_skips_a_step_alone_ends_the_run(pool: Pool, culprit: int, mistake: str) -> None:
+    """DDP goes on with different replicas in all these cases."""
+    errors = pool.run(with_a_mistake, 3, [culprit], mistake)
+    assert all(errors) and "RX0605" in errors[culprit], errors
+    assert f"rank {1 - culprit} has stepped after the last backward pass, and rank {culprit} has not" in errors[culprit]
+
+
+@pytest.mark.parametrize("mistake", ["zero_grad() after forward", "zero_grad() after the step"])
+def test_the_processes_of_a_host_may_skip_a_step_together(pool: Pool, mistake: str) -> None:
+    assert pool.run(with_a_mistake, 3, [0, 1], mistake) == [""] * 3
+
+
+def test_processes_of_a_host_whose_weights_differ_end_the_run(pool: Pool) -> None:
+    *of_host, _ = pool.run(with_a_mistake, 3, [1], "own gradient")
+    assert all("RX0605" in error and "the weights of ranks 0 and 1 differ" in error for error in of_host)
+
+
 def own_and_average(rank: int, _workers: int) -> tuple[list[float], list[float]]:
     with on_host("aab", rank):
         training = Training("local")
@@ -252,15 +393,35 @@ def test_each_host_counts_equally_in_consensus(pool: Pool) -> None:
     assert average == pytest.approx([(a + b) / 2 for a, b in zip(first, second, strict=True)], abs=1e-6)
 
 
+def bytes_of_consensus(rank: int, _workers: int) -> tuple[float, ...]:
+    model = loops.mlp(width=3000)
+    optimizer = loops.sgd(model)
+    with on_host("aabb", rank):
+        relaxed = loops.plan(FAMILIES["local"]).attach(model, optimizer)
+    loops.step(model, optimizer, rank, 0)
+    before = relaxed.stats()
+    with relaxed.consensus():
+        after = relaxed.stats()
+    relaxed.detach()
+    size = sum(p.nbytes for p in model.parameters())
+    return tuple((after[key] - before[key]) / size for key in ("host_bytes", "bytes_sent"))
+
+
+def test_consensus_sends_the_weights_of_a_host_once(pool: Pool) -> None:
+    """Each process sends the weights once within its host. The leader also exchanges them, and forwards the mean."""
+    expected = [pytest.approx((1, sent), rel=0.05) for sent in (3, 1, 3, 1)]
+    assert pool.run(bytes_of_consensus, 4) == expected
+
+
 def with_accidents(rank: int, _workers: int, family: str) -> tuple[list[float], list[float], float]:
-    """Rank 1 overflows, rank 3 leaves out a step, and all ranks load earlier weights."""
+    """Rank 1 overflows, ranks 2 and 3 leave out a step, and all ranks load earlier weights."""
     with on_host("aabb", rank):
         training = Training(family, scaler=torch.amp.GradScaler("cpu"), check_every=2)
     earlier = {name: value.clone() for name, value in training.model.state_dict().items()}
     for iteration in range(16):
         if iteration == 9:
             training.model.load_state_dict(earlier)
-        if (rank, iteration, family) == (3, 5, "streaming"):
+        if (rank // 2, iteration, family) == (1, 5, "streaming"):
             loops.loss(training.model, loops.batch(rank, iteration)).mul(training.scaler.get_scale()).backward()
             training.optimizer.zero_grad()
             training.scheduler.step()
