@@ -60,6 +60,8 @@ PATIENCE_SHARE, LONGEST_PATIENCE = 0.05, 60.0
 """A switch is never undone. So a link that becomes slow must stay slow for this share of the time that the run has
 trained before, but for no more than this many seconds."""
 SECONDS_BEFORE_ADVICE, SECONDS_BETWEEN_REPORTS = 10.0, 1.0
+FASTEST_LINK = 400e9
+"""A higher rate in bits per second only means that the delay explains the whole wait."""
 REPORT_BYTES, REPORT_TAG = 768, 17
 """The size of a report, and a tag that no other message of the group `control` has."""
 
@@ -255,13 +257,12 @@ class Chooser:
             self._habit, self._tolerated = habit, TOLERATED_SLOWDOWN
             self._forget_inquiry()
         slowdown = 1 + waiting / computing
-        self._measured = f"a step computes for {format_seconds(computing)} and waits for {format_seconds(waiting)}"
         if count < SAMPLES and waiting < computing:
             return
         if slowdown <= self._tolerated:
             self._calm_until = elapsed
             self._forget_inquiry()
-            self._explain(f"{self._measured}, so the run stays with {FIRST_RUNG}, which is DDP", self.rung == 0)
+            self._explain(f"{_measured(computing, waiting)}, so the run stays with {FIRST_RUNG}", self.rung == 0)
         elif self.rung is None:
             self._advise(attachment, reports, slowdown)
         elif self._inquiry is None:
@@ -347,15 +348,20 @@ class Chooser:
 
     def _link(self, answer: BestRung) -> str:
         assert self._inquiry is not None and self._attachment is not None
-        delay = format_seconds(self._inquiry.question.latency)
-        link = f"a link of about {format_rate(answer.rate)} with a delay of {delay}"
-        return f"iteration {self._attachment.progress.iterations}: {self._measured} on {link}"
+        question, iteration = self._inquiry.question, self._attachment.progress.iterations
+        link = f"a link of about {format_rate(answer.rate)}" if answer.rate < FASTEST_LINK else "a fast link"
+        measured = _measured(question.computing, question.waiting)
+        return f"iteration {iteration}: {measured} on {link} with a delay of {format_seconds(question.latency)}"
 
     def _explain_choice(self, answer: BestRung, verb: str) -> None:
         habit = f". Plans with a delay or local steps are ruled out, since {self._habit}" if self._habit else ""
         self._explain(self._link(answer) + habit, again=True)
         choice = f"the run {verb} {answer.spec}, which {answer.description}"
         self._explain(f"{choice}. `{answer.option}` repeats this choice{_alone_note(answer)}", again=True)
+
+
+def _measured(computing: float, waiting: float) -> str:
+    return f"a step computes for {format_seconds(computing)} and waits for {format_seconds(waiting)}"
 
 
 def _alone_note(answer: BestRung) -> str:

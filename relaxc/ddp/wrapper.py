@@ -113,7 +113,7 @@ class DistributedDataParallel(TorchDDP):
 
         Example:
             >>> relaxc.DistributedDataParallel(model).plan.manifest.spec
-            'allreduce'
+            'allreduce.relax'
         """
         return self._attachment.plan
 

@@ -45,7 +45,7 @@ from relaxc.runtime.detection.tracker import Tracker
 from relaxc.runtime.detection.waits import WaitLog
 
 DEFAULT_TIMEOUT = timedelta(minutes=5)
-POLL_INTERVAL = 0.02
+POLL_INTERVAL, SHORT_ROUND_TRIP = 0.02, 0.02
 """Seconds."""
 ABSENT = "absent"
 """The key with the ranks that did not call attach in time. The first worker that gives up writes it."""
@@ -353,8 +353,11 @@ def _meet(store: Store, rank: int, workers: int, limit: timedelta) -> tuple[Stor
 
 
 def _measure_latency(store: Store) -> float:
-    """Return half of a round trip to the store, in seconds. Measure twice, since the store may be busy."""
-    return min(timeit.repeat(lambda: store.check([ABSENT]), number=1, repeat=2)) / 2
+    """Return half of a round trip to the store, in seconds. The shortest of several counts, since a busy machine
+    answers late. That matters most for short round trips, which are also cheap to repeat."""
+    measure = partial(timeit.repeat, lambda: store.check([ABSENT]), number=1)
+    shortest = min(measure(repeat=2))
+    return min([shortest, *measure(repeat=10 if shortest < SHORT_ROUND_TRIP else 0)]) / 2
 
 
 def to_timedelta(timeout: timedelta | float | None) -> timedelta:

@@ -347,6 +347,28 @@ def test_an_optimizer_without_momentum_ends_the_delay_and_join_ends_the_choice(p
     pool.run(with_later_changes, 2)
 
 
+def compiled_and_scaled(rank: int, workers: int) -> list[list[torch.Tensor]]:
+    found = []
+    for is_plain in (True, False):
+        with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(in_turn(["late_gradients", UPDATES])):
+            wrapper = relaxc.DistributedDataParallel(loops.mlp())
+            model = wrapper if is_plain else torch.compile(wrapper, backend="eager")
+            optimizer, scaler = loops.sgd(model), torch.amp.GradScaler("cpu", enabled=not is_plain)
+            for step in range(20):
+                optimizer.zero_grad()
+                scaler.scale(loops.loss(model, loops.batch(rank, step))).backward()
+                scaler.step(optimizer)
+                scaler.update()
+        assert not wrapper.plan.manifest.keeps_replicas_equal
+        found.append(loops.weights(wrapper))
+    return found
+
+
+@pytest.mark.slow
+def test_torch_compile_and_a_loss_scale_change_nothing_in_a_switch(pool: Pool) -> None:
+    loops.close(*pool.run(compiled_and_scaled, 2)[0])
+
+
 def with_membership(rank: int, workers: int) -> str:
     model = relaxc.DistributedDataParallel(loops.mlp(), membership=object())
     return loops.refused("RX0457", lambda: model.attach(loops.sgd(model)))
