@@ -33,6 +33,7 @@ SIZE, MOMENTUM = 96, 0.75
 UPDATES = "relax with late_updates { boost = 1 }"
 SIGNS = "relax with late_updates { period = 4, compress = 1bit, boost = 1 }"
 EXACT_UPDATES = "relax with late_updates { compress = none, boost = 1 }"
+ROUNDS = [f"relax with late_rounds {{ late = {late}, period = 4, rate = 1, momentum = 0 }}" for late in (2, 4)]
 SLOW_LINK = (0.01, 5.0)
 """The seconds of computing and of waiting in a step."""
 
@@ -132,6 +133,7 @@ SLOW = pytest.mark.slow
     [
         ("abc", ["late_gradients", EXACT_UPDATES], 1),
         pytest.param("abc", ["bf16", "quickstart", "late_gradients", UPDATES, SIGNS, EXACT_UPDATES], 1, marks=SLOW),
+        pytest.param("abc", [SIGNS, *ROUNDS, EXACT_UPDATES], 1, marks=SLOW),
         pytest.param("ab", ["quickstart", SIGNS, EXACT_UPDATES], 1, marks=SLOW),
         pytest.param("aabbcc", ["late_gradients", UPDATES, EXACT_UPDATES], 1, marks=SLOW),
         pytest.param("aabb", ["late_gradients", UPDATES, EXACT_UPDATES], 2, marks=SLOW),
@@ -278,6 +280,22 @@ def test_a_build_that_fails_on_one_worker_rules_its_rung_out_on_all(pool: Pool) 
 def train_until_switch(model: relaxc.DistributedDataParallel, optimizer: torch.optim.Optimizer, rank: int) -> None:
     first, steps = model.plan, itertools.count()
     until(lambda: loops.step(model, optimizer, rank, next(steps)) or model.plan is not first)
+
+
+def between_rounds(rank: int, workers: int) -> None:
+    with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(in_turn(ROUNDS)):
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        optimizer = loops.sgd(model)
+        for _ in ROUNDS:
+            train_until_switch(model, optimizer, rank)
+        state = model.relaxed.state_dict()
+    assert state[f"state/velocity/0.weight/rank{rank}"].any()
+    assert state[f"control/0.weight/number/rounds/rank{rank}"] > 0
+
+
+@pytest.mark.slow
+def test_a_switch_keeps_the_outer_momentum(pool: Pool) -> None:
+    pool.run(between_rounds, 2)
 
 
 def resumed(rank: int, workers: int, hosts: str, way: str, folder: Path) -> None:
