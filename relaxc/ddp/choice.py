@@ -37,6 +37,7 @@ from relaxc.planner.predict.programs import periods
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
 from relaxc.runtime.loop.attachment import Attachment
+from relaxc.runtime.loop.hooks import unfrozen
 from relaxc.runtime.loop.replica_calls import gather_over_replica, shard_of
 from relaxc.runtime.model.training_objects import TrainingObjects
 from relaxc.runtime.plan import Plan, open_plan
@@ -55,7 +56,7 @@ TOLERATED_SLOWDOWN = 1.03
 NOTABLE = 1.15
 """A step must slow down by this factor before a new inquiry starts. Advice needs a gain of this factor, too."""
 FEWEST_SAMPLES = 3
-"""A switch waits for this many samples, so that `HabitFinder` has seen some steps."""
+"""A switch needs this many samples."""
 PATIENCE_SHARE, LONGEST_PATIENCE = 0.05, 60.0
 """A switch is never undone. So a link that becomes slow must stay slow for this share of the time that the run has
 trained before, but for no more than this many seconds."""
@@ -76,7 +77,7 @@ class StepReport(msgspec.Struct, frozen=True, array_like=True):
     spare_memory: int | None
     habit: ScriptHabit | None
     answered: int | None
-    """The rung of the answer, or None while there is no answer."""
+    """The rung of the answer, or None while there is no answer or the habits of the script are unknown."""
     refuses: bool
 
 
@@ -182,9 +183,10 @@ class Chooser:
         self, attachment: Attachment, checked: CheckedModel, scheduled: ScheduledPlan, keeps_unsent: bool
     ) -> None:
         self.stop()
-        attachment.change_plan(checked, scheduled, keeps_unsent)
+        with unfrozen(checked.parameters.tensors):
+            attachment.change_plan(checked, scheduled, keeps_unsent)
+            self._follow(attachment)
         gc.collect()  # Reference cycles hold the buffers of the old plan.
-        self._follow(attachment)
 
     # --- the reports
 
@@ -222,7 +224,7 @@ class Chooser:
         report = StepReport(
             samples, time.monotonic() - self._started, groups.latency,
             spare_memory(attachment.checked.device, len(attachment.scheduled.hosts.local)), self._habits.habit,
-            answer.rung if answer else None, bool(self._refusal),
+            answer.rung if answer and self._habits.has_seen_steps else None, bool(self._refusal),
         )  # fmt: skip
         of_shards = gather_over_replica(report, attachment.checked.parameters)  # All shards must decide alike.
         own = bytearray(msgspec.json.encode(of_shards).ljust(REPORT_BYTES * len(of_shards)))

@@ -5,8 +5,7 @@ from __future__ import annotations
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -24,7 +23,7 @@ from relaxc.manifest import ModelTrace
 from relaxc.run_environment import note_attached
 from relaxc.runtime.comm.averaging import checksum
 from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
-from relaxc.runtime.loop.hooks import weak_call
+from relaxc.runtime.loop.hooks import unfrozen, weak_call
 from relaxc.runtime.loop.iteration import Sync
 from relaxc.runtime.loop.step_watchers import watch_steps
 from relaxc.runtime.model.plain_tensors import plain_parts
@@ -120,11 +119,12 @@ class LazyAttachment:
             plain_exchanges.refuse_workers_with_ddp(self._module, self.group)
             self._uncounted_broadcasts += plain_exchanges.broadcast_weights(self._module, self.group, sync_buffers)
 
-    def before_training_pass(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def before_training_pass(self, args: tuple[Any, ...], kwargs: dict[str, Any], is_in_join: bool = False) -> None:
         if self._stops_at_pass:
             raise _PassReached(Sample(args, kwargs))
         self._update(lambda: Sample(args, kwargs))
-        self._chooser.before_step()
+        if not is_in_join:  # Within torch's `Join`, another worker may have no batch for this pass.
+            self._chooser.before_step()
 
     def _update(self, get_sample: Callable[[], Sample] | None = None) -> None:
         """Attach if the model has an optimizer that the plan doesn't know. The first attach traces the sample."""
@@ -134,7 +134,7 @@ class LazyAttachment:
         optimizers = self._find_optimizers()
         if not optimizers and self.relaxed is None and self._allows_plain_exchanges:
             if self._plain_average is None:
-                with _unfrozen(self.trainable()):
+                with unfrozen(self.trainable()):
                     self._plain_average = plain_exchanges.PlainAverage(self._module, self.group)
             return
         scaler = self._find_scaler()
@@ -277,7 +277,7 @@ class LazyAttachment:
         self._detach_others()
         arguments = {"sample": self._trace or NO_BATCH, **self._arguments, "optimizer": optimizers, "scaler": scaler}
         # An evaluation before the first step may attach. Training can't write to tensors of inference mode.
-        with _unfrozen(trained), torch.inference_mode(False):
+        with unfrozen(trained), torch.inference_mode(False):
             self._relaxed = self._chooser.attach(self._module, arguments)
         note_attached(self.plan.folder if self._chooser.rung is None else None)
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
@@ -325,17 +325,6 @@ class LazyAttachment:
                 "or let all workers evaluate and save within `with model.relaxed.consensus():`"
             )
         self._advises = False
-
-
-@contextmanager
-def _unfrozen(parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-    """Let the parameters require gradients. A script may have frozen them for one pass, as a GAN's script does."""
-    frozen = [p.requires_grad_(True) for p in parameters if not p.requires_grad]
-    try:
-        yield
-    finally:
-        for parameter in frozen:
-            parameter.requires_grad_(False)
 
 
 def _restore(relaxed: AttachedPlan, tensors: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:

@@ -19,6 +19,8 @@ from relaxc.runtime.loop.hooks import Step, weak_call
 
 SAMPLES = 8
 """The number of recent samples that a decision is based on. A sample has the times of one span (choice.py)."""
+STEPS_FOR_HABITS = 2
+"""The habits of a script show in this many steps of each optimizer."""
 
 
 class StepTimer:
@@ -108,7 +110,7 @@ class HabitFinder:
     def __init__(self, attachment: Attachment) -> None:
         self._attachment, self._seen = attachment, set[ScriptHabit]()
         self._marks: tuple[list[int], torch.Tensor] | None = None
-        self._calls = self._closures = 0
+        self._calls = self._closures = self._steps = 0
         optimizers = () if attachment.connection.programs else attachment.checked.training.optimizers
         self._handles = [o.register_step_pre_hook(weak_call(self._pre_step)) for o in optimizers]
         self._handles += [o.register_step_post_hook(weak_call(self._post_step)) for o in optimizers]
@@ -118,10 +120,15 @@ class HabitFinder:
             self._handles.pop().remove()
 
     def begin_step(self) -> None:
-        if self._attachment.iteration.steps >= WATCHED_ITERATIONS:
+        if self._attachment.iteration.steps >= WATCHED_ITERATIONS and self.has_seen_steps:
             self.remove()
         elif self._handles:
             self._marks = self._mark_weights()
+
+    @property
+    def has_seen_steps(self) -> bool:
+        """Whether the optimizers have stepped often enough. A GradScaler usually skips the first steps of a run."""
+        return not self._handles or self._steps >= STEPS_FOR_HABITS * len(self._attachment.checked.training.optimizers)
 
     @property
     def habit(self) -> ScriptHabit | None:
@@ -165,7 +172,7 @@ class HabitFinder:
 
     @_disable_dynamo
     def _post_step(self, *_: Any) -> None:
-        self._marks = None
+        self._marks, self._steps = None, self._steps + 1
         if self._count_calls() > self._calls:
             self._seen.add(ScriptHabit.COMMUNICATES)
         if self._closures > 1:

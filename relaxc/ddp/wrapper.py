@@ -207,7 +207,7 @@ class DistributedDataParallel(TorchDDP):
     def _before_forward(self, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
         training = torch.is_grad_enabled()
         if training:
-            self._attachment.before_training_pass(inputs, kwargs)
+            self._attachment.before_training_pass(inputs, kwargs, self._join_config.enable)
             if self._join_config.enable:
                 self._enter_join()
             self._attachment.set_sync(self._require_backward_grad_sync)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from types import FrameType
 from typing import Any
@@ -207,6 +208,17 @@ def register_module_hooks(model: nn.Module, iteration: Iteration) -> list[Any]:
     return [m.register_forward_pre_hook(ModuleHook(iteration.pre_module_forward), prepend=True) for m in modules]
 
 
+@contextmanager
+def unfrozen(parameters: Sequence[nn.Parameter]) -> Iterator[None]:
+    """Let the parameters require gradients. A script may have frozen them for one pass, as a GAN's script does."""
+    frozen = [p.requires_grad_(True) for p in parameters if not p.requires_grad]
+    try:
+        yield
+    finally:
+        for parameter in frozen:
+            parameter.requires_grad_(False)
+
+
 def _refuse_unfrozen(name: str, parameter: nn.Parameter, model: nn.Module) -> Any:
     """A parameter that was frozen at attach is not exchanged, so it must not get a gradient later."""
     alive = weakref.ref(model)
@@ -215,7 +227,5 @@ def _refuse_unfrozen(name: str, parameter: nn.Parameter, model: nn.Module) -> An
         message = f"parameter {name} was frozen when training began, and has a gradient now"
         raise ModelError("RX0410", message, begin_again(alive()))
 
-    parameter.requires_grad_(True)
-    handle = parameter.register_post_accumulate_grad_hook(refuse)  # type: ignore[no-untyped-call]
-    parameter.requires_grad_(False)
-    return handle
+    with unfrozen([parameter]):
+        return parameter.register_post_accumulate_grad_hook(refuse)  # type: ignore[no-untyped-call]

@@ -310,6 +310,8 @@ class Iteration:
     # --- backward
 
     def pre_accumulate(self, parameter: int) -> None:
+        if self.unsent.added:
+            self.unsent.owe_again_if_dropped(self._connection)
         self.passes.pre_accumulate(parameter)
 
     def buckets_ready(self, count: int) -> bool:
@@ -405,6 +407,7 @@ class Iteration:
     def _after_update(self, number: int) -> None:
         own_socket().record_event(self._progress.iterations + int(self._is_last(number)))
         self.consensus.last = None  # frees the average, which the step has made useless
+        self.unsent.added.clear()
         self.passes.unhide(number)
         self._step_checks[number].post_step()
         self.passes.stepped(number)
@@ -434,6 +437,8 @@ class Iteration:
     def scaler_skipped_step(self, number: int) -> None:
         """A GradScaler has rejected the gradients in `.grad`. Unlike a skip by the loop, this advances a delay."""
         self.passes.stepped(number)
+        if self.unsent.added:
+            self._reducer.watch(True)  # the next pass must call `pre_accumulate`
         self.skipped_step(number)
 
     def finish_skipped_step(self) -> None:
@@ -535,6 +540,7 @@ class Iteration:
     def state_loaded(self, state: Mapping[str, Any]) -> None:
         """Called when the plan has loaded `state` from a checkpoint."""
         self._begin_again()
+        self.unsent = Unsent()
         self.loads.accept(has_states=True)
         self.passes.forget()
         self.resumed_replica.expect(state)

@@ -40,6 +40,8 @@ class Unsent:
         self._own_weights: Owed = {}
         self._updates: Owed = {}
         self.gradients: Owed = {}
+        self.added: Owed = {}
+        """The gradients that were added to `.grad`, until a step has used them."""
         self._states: dict[str, torch.Tensor] = {}
         self._scalars: dict[str, float] = {}
 
@@ -103,8 +105,15 @@ class Unsent:
         for number in list(self.gradients):
             source = connection.sources[number]
             if (gradient := source.grad) is not None:
-                owed = self.gradients.pop(number).as_strided(source.local.shape, source.local.stride())
+                self.added[number] = self.gradients.pop(number)
+                owed = self.added[number].as_strided(source.local.shape, source.local.stride())
                 gradient.add_(owed.to(gradient), alpha=connection.reducer.scale)
+
+    def owe_again_if_dropped(self, connection: Connection) -> None:
+        """Called when another pass begins. The loop may have dropped the last pass, as it does for a GAN's critic."""
+        gradients = (connection.sources[number].grad for number in self.added)
+        if not any(gradient is not None and gradient.any() for gradient in gradients):
+            self.gradients, self.added = self.gradients | self.added, {}
 
 
 def _owed_for(owed: Owed, parameter: Parameter) -> torch.Tensor:

@@ -21,6 +21,7 @@ from log_lines import logged
 from pool import Pool
 from pretended_hosts import on_host
 from torch import nn
+from torch.distributed.algorithms.join import Join
 from waiting import until
 
 import relaxc
@@ -147,6 +148,80 @@ def test_all_ranks_switch_at_the_same_steps_and_lose_no_gradient(
     assert results[0][1] < 0.02  # residuals are rounded to bf16
 
 
+def with_unused_passes(rank: int, workers: int, case: str) -> float:
+    """Switch in passes that no step of the model follows. Return the error of the weights, relative to one step."""
+    with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(in_turn(["late_gradients", EXACT_UPDATES])):
+        model, generated = relaxc.DistributedDataParallel(linear_model()), nn.Parameter(torch.eye(SIZE))
+        optimizer = torch.optim.SGD(model.parameters(), lr=1 - MOMENTUM, momentum=MOMENTUM)
+        of_generator, wanted = torch.optim.SGD([generated], lr=0.0), torch.zeros(SIZE, SIZE)
+        plans = [model.plan]
+        for step in itertools.count():
+            linear_step(model, optimizer, gradient(rank, step))
+            wanted -= sum(gradient(other, step) for other in range(workers)) / workers
+            model.requires_grad_(case != "frozen")
+            model(generated).sum().backward()
+            of_generator.step()
+            model.requires_grad_(True).zero_grad()
+            plans += [model.plan] if model.plan is not plans[-1] else []
+            if len(plans) == 3:
+                break
+        for _ in range(50):
+            linear_step(model, optimizer, torch.zeros(SIZE, SIZE))
+    model.detach()
+    return float((model.module.weight.detach() - wanted).square().mean().sqrt() * workers**0.5)
+
+
+@pytest.mark.parametrize("case", ["frozen", "dropped"])
+def test_the_critic_of_a_gan_switches_in_the_pass_of_the_generator(pool: Pool, case: str) -> None:
+    assert max(pool.run(with_unused_passes, 2, case)) < 0.3  # the first dropped pass of a plan clears its residuals
+
+
+def with_overflow(rank: int, workers: int) -> float:
+    """Let a GradScaler skip the step after each switch. Return the error of the weights, relative to one step."""
+    with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(in_turn(["late_gradients", EXACT_UPDATES])):
+        model, scaler = relaxc.DistributedDataParallel(linear_model()), torch.amp.GradScaler("cpu")
+        optimizer = torch.optim.SGD(model.parameters(), lr=1 - MOMENTUM, momentum=MOMENTUM)
+        plans, wanted = [model.plan], torch.zeros(SIZE, SIZE)
+        for step in range(100):
+            output, factor = model(torch.eye(SIZE)), float(len(plans) < 3)
+            if model.plan is not plans[-1]:
+                plans.append(model.plan)
+                factor = torch.inf if len(plans) == 3 else factor
+            if factor == 1:
+                wanted -= sum(gradient(other, step) for other in range(workers)) / workers
+            scaler.scale((output * gradient(rank, step).T).sum() * factor).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+    model.detach()
+    assert len(plans) == 3
+    return float((model.module.weight.detach() - wanted).square().mean().sqrt() * workers**0.5)
+
+
+@pytest.mark.slow
+def test_an_overflow_after_a_switch_loses_no_earlier_gradient(pool: Pool) -> None:
+    assert max(pool.run(with_overflow, 2)) < 0.02
+
+
+def with_join_before_switch(rank: int, workers: int) -> None:
+    for steps in range(2, 6):  # one of these loops ends just before the switch
+        with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(in_turn(["late_gradients"])):
+            model = relaxc.DistributedDataParallel(loops.mlp(), timeout=20)
+            optimizer = loops.sgd(model)
+            for step in range(steps):
+                loops.step(model, optimizer, rank, step)
+            plan = model.plan
+            with Join([model]):
+                for step in range(2 * rank):
+                    loops.step(model, optimizer, rank, step)
+        assert model.plan is plan
+        model.detach()
+
+
+def test_no_worker_switches_within_the_join_of_torch(pool: Pool) -> None:
+    pool.run(with_join_before_switch, 2)
+
+
 def with_slow_workers(rank: int, workers: int, hosts: str, case: str) -> None:
     times: dict[str, Times] = {
         "always the same": lambda _: (1.0, 0.01) if rank == 1 else (0.1, 0.91),
@@ -216,6 +291,25 @@ def test_a_script_gets_only_plans_that_it_can_bear(pool: Pool, habit: str) -> No
     assert question.has_momentum == (habit not in ("lbfgs", "no momentum"))
     if habit == "zero":
         assert answer(question).spec == "quickstart"
+
+
+def with_early_overflows(rank: int, workers: int) -> str:
+    def choose(question: Question) -> BestRung:
+        return built(3, "late_gradients") if question.allows_programs else built(0, "allreduce")
+
+    with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(choose):
+        model, scaler = relaxc.DistributedDataParallel(loops.mlp()), torch.amp.GradScaler("cpu")
+        optimizer = KeepsCopy(model.parameters(), momentum=0.9)
+        for step in range(2 * SAMPLES):
+            optimizer.zero_grad()
+            scaler.scale(loops.loss(model, loops.batch(rank, step)) * (torch.inf if step < SAMPLES else 1)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+    return model.plan.manifest.spec
+
+
+def test_steps_that_a_scaler_skips_show_no_habits(pool: Pool) -> None:
+    assert pool.run(with_early_overflows, 2)[0].startswith("allreduce")
 
 
 def with_memory(rank: int, workers: int, available: int) -> Question:
