@@ -86,7 +86,7 @@ def recommended() -> str:
 
 ¹ The whole range of [our runs](benchmarks/quality/RESULTS.md) with 4 workers and small models, against DDP at its best
 learning rate. One worker alone has {efficiency_range(ALONE)}.{accumulation()}
-More workers lower the efficiency of the `late_*` specs{f": with 16 workers, {many}" if many else ""}.
+More workers lower the efficiency of the `late_*` specs{f": with 16 workers, {many}" if many else ""}.{progress()}
 
 ² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16."""
 
@@ -127,7 +127,9 @@ def statements() -> str:
 def progress() -> str:
     from benchmarks.quality.suite import comparisons
 
-    return f"{len(shipped().measurements)} of the {len(comparisons())} comparisons have been measured."
+    done, planned = len(shipped().measurements), len(comparisons())
+    note = f" Only {done} of {planned} planned runs are measured, and the harder conditions will widen the ranges."
+    return note if done < planned else ""
 
 
 def library_measurements() -> dict[str, Measurement]:
@@ -267,7 +269,7 @@ TEXTS = {
     "statements": statements,
     "library": library,
     "scale": scale,
-    "progress": progress,
+    "progress": lambda: progress().strip() or "All planned runs are measured.",
     "hosts": hosts,
     "outer_momentum": outer_momentum,
     **{family: partial(examples, methods) for family, methods in FAMILIES.items()},
