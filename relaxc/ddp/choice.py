@@ -62,7 +62,7 @@ PATIENCE_SHARE, LONGEST_PATIENCE = 0.05, 60.0
 trained before, but for no more than this many seconds."""
 SECONDS_BEFORE_ADVICE, SECONDS_BETWEEN_REPORTS = 10.0, 1.0
 FASTEST_LINK = 400e9
-"""A higher rate in bits per second only means that the delay explains the whole wait."""
+"""The log names no rate above these bits per second. Such an estimate only means that the delay causes the wait."""
 REPORT_BYTES, REPORT_TAG = 768, 17
 """The size of a report, and a tag that no other message of the group `control` has."""
 

@@ -20,7 +20,7 @@ from relaxc.runtime.loop.hooks import Step, weak_call
 SAMPLES = 8
 """The number of recent samples that a decision is based on. A sample has the times of one span (choice.py)."""
 STEPS_FOR_HABITS = 2
-"""The habits of a script show in this many steps of each optimizer."""
+"""`HabitFinder` needs this many steps of each optimizer to find a `ScriptHabit`."""
 
 
 class StepTimer:

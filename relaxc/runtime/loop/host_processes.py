@@ -7,7 +7,7 @@ other processes in the middle of the pass. That wait would never end in this cas
              On its way there it waits for rank 1 in the all-reduce of a SyncBatchNorm.
     rank 1   waits for the first bucket, before it reaches the SyncBatchNorm.
 
-So the first pass averages all buckets at its end. Later passes overlap only if no pass has had such a call.
+So the first pass averages all buckets at its end. Later passes overlap only if no earlier pass has had such a call.
 
 **Steps.** With local steps, only the leader's updates leave the host, and no exchange makes the processes equal again.
 So after each pass, a process tells the next process of its host whether it has stepped. Now and then it adds a checksum
@@ -34,7 +34,7 @@ class HostProcesses:
     """Follows the backward passes outside of no_sync(). The reducer calls `begin_pass` and `before_sending`."""
 
     _events = 0
-    """Counts the beginnings and ends of the passes of all plans. The host mean of another plan is a collective call."""
+    """Counts the starts and ends of all plans' passes, so that another plan's host mean counts as a collective call."""
 
     def __init__(self, options: AttachOptions, scheduled: ScheduledPlan, connection: Connection) -> None:
         assert connection.host is not None

@@ -110,7 +110,7 @@ class Unsent:
                 gradient.add_(owed.to(gradient), alpha=connection.reducer.scale)
 
     def owe_again_if_dropped(self, connection: Connection) -> None:
-        """Called when another pass begins. The loop may have dropped the last pass, as it does for a GAN's critic."""
+        """Before a pass, owe the added gradients again if the loop has dropped them, as it does for a GAN's critic."""
         gradients = (connection.sources[number].grad for number in self.added)
         if not any(gradient is not None and gradient.any() for gradient in gradients):
             self.gradients, self.added = self.gradients | self.added, {}
