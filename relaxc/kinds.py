@@ -129,8 +129,6 @@ class OperandKind(StrEnum):
     """A state of the codec."""
     VALUE = auto()
     """In the kernel of a route: the tensor that is exchanged."""
-    SUM = auto()
-    """In the kernel of a route: a sum in a message, which is not encoded."""
     SQUARED_ERROR = auto()
     """In a kernel that measures the compression error: the sum of the squared errors of a block."""
     SQUARED_VALUE = auto()

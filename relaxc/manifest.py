@@ -49,7 +49,7 @@ class Operand(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
 
 
 WEIGHT, GRAD, RESIDUAL = Operand(OperandKind.WEIGHT), Operand(OperandKind.GRAD), Operand(OperandKind.RESIDUAL)
-VALUE, SUM = Operand(OperandKind.VALUE), Operand(OperandKind.SUM)
+VALUE = Operand(OperandKind.VALUE)
 SQUARES = Operand(OperandKind.SQUARED_ERROR), Operand(OperandKind.SQUARED_VALUE)
 
 

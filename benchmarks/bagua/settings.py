@@ -46,7 +46,7 @@ NETWORKS = (*OVER_BANDWIDTH, *OVER_LATENCY[1:], NARROW_AND_DISTANT)
 class Variant:
     """A variant of the ablation. Without `bucket_bytes` the plan keeps its buckets."""
 
-    route: str = "hierarchy"
+    worker_per: str = "host"
     bucket_bytes: int | None = None
     codec: str = "8bit"
 
@@ -58,9 +58,9 @@ VARIANTS = {
     COMPLETE: Variant(),
     "no overlap": Variant(bucket_bytes=1 << 40),  # the only bucket is ready when the backward pass ends
     "no buckets": Variant(bucket_bytes=1),  # each tensor is exchanged alone
-    "no hierarchy": Variant(route="all"),
+    "no hierarchy": Variant(worker_per="process"),
     "32 bits": Variant(codec="none"),
-    "32 bits, no hierarchy": Variant(route="all", codec="none"),
+    "32 bits, no hierarchy": Variant(worker_per="process", codec="none"),
 }
 
 TRAINING_STEPS = 250

@@ -50,14 +50,13 @@ def time_algorithms(model: str, link: str) -> dict[str, Row]:
 def time_variants(model: str, link: str) -> dict[str, Row]:
     """Time each variant of the ablation, with several workers on each host."""
     per_host = ABLATION_WORKERS // ABLATION_HOSTS
-    plans = {name: plan_of(variant, per_host) for name, variant in VARIANTS.items()}
+    plans = {name: plan_of(variant) for name, variant in VARIANTS.items()}
     return time_plans(plans, model, ABLATION_WORKERS, link, per_host)
 
 
-def plan_of(variant: Variant, per_host: int) -> relaxc.Plan:
+def plan_of(variant: Variant) -> relaxc.Plan:
     """Compile a variant. A spec has no setting for the size of buckets, so the size is replaced in the manifest."""
-    route = f"hierarchy(inner = {per_host})" if variant.route == "hierarchy" else variant.route
-    plan = compiled(f"relax gradients {{ compress = {variant.codec}, feedback = none, route = {route} }}")
+    plan = compiled(f"relax gradients {{ compress = {variant.codec}, feedback = none, route = all }}")
     if variant.bucket_bytes is None:
         return plan
     sizes = dict.fromkeys(("first_bucket_bytes", "bucket_bytes", "coded_bucket_bytes"), variant.bucket_bytes)
@@ -75,7 +74,8 @@ def time_plans(
         rows: dict[str, Row] = {}
         for name, plan in plans.items():
             steps = _asynchronous_steps(rows[DDP]) if name == ASYNCHRONOUS else STEPS
-            rows[name] = _time_steps(plan, Accelerated(layers, COMPUTATION), steps)
+            worker_per = VARIANTS[name].worker_per if name in VARIANTS else "process"
+            rows[name] = _time_steps(plan, Accelerated(layers, COMPUTATION), steps, worker_per)
         return rows
 
     return on_workers(time_all, workers, link, per_host)
@@ -96,9 +96,9 @@ def _waited_for_cpu() -> float:
     return int(Path("/proc/thread-self/schedstat").read_text().split()[1]) / 1e9
 
 
-def _time_steps(plan: relaxc.Plan | None, model: nn.Module, steps: int) -> Row:
+def _time_steps(plan: relaxc.Plan | None, model: nn.Module, steps: int, worker_per: str) -> Row:
     optimizer = torch.optim.SGD(model.parameters(), 1e-6, fused=True)
-    relaxed = plan and plan.attach(model, optimizer, worker_per="process")  # as in Bagua
+    relaxed = plan and plan.attach(model, optimizer, worker_per=worker_per)
     module = model if relaxed else nn.parallel.DistributedDataParallel(model)
     ends, waits, averages = [], [], []
     for _ in range(WARM_UP + steps):

@@ -249,7 +249,7 @@ def _topologies(body: Body, analyzed: Sequence[int]) -> Iterator[str]:
     for topology in topologies:
         delay = max_rounds_in_flight(body) if topology in mixed else 0
         for count in (count for count in analyzed if count <= LARGEST_GRAPH):
-            yield from _topology(spec_exchanges.topology_among(topology, count), count, delay, min_eigenvalue)
+            yield from _topology(topology, count, delay, min_eigenvalue)
             yield from _decoding_range(body, topology, count)
 
 

@@ -114,7 +114,7 @@ def _curves(
         task = load_task(options.task, workers, 0)
         for message in _optimizer_warnings(program, task):
             sys.stderr.write(f"warning: {name}: {message}\n")
-        runs = tuple(_train(options, program, name, workers, seed, network) for seed in range(options.seeds))
+        runs = tuple(_train(options, program, name, workers, seed) for seed in range(options.seeds))
         computation = task.setting("computation", COMPUTATION) if options.computation is None else options.computation
         seconds = None
         if network is not None:
@@ -139,17 +139,14 @@ def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
     )
 
 
-def _train(
-    options: SimulateOptions, program: CheckedProgram, name: str, workers: int, seed: int, network: Network | None
-) -> Training:
+def _train(options: SimulateOptions, program: CheckedProgram, name: str, workers: int, seed: int) -> Training:
     from relaxc.simulate.tasks import load_task
     from relaxc.simulate.training import train
 
     task = load_task(options.task, workers, seed)
-    local_size = 1 if network is None else network.per_machine
     label = name if options.seeds == 1 else f"{name}, seed {seed}"
     with _progress(label, options.iterations) as progress:
-        return train(program.program, task, workers, options.iterations, seed, options.rate, local_size, progress)
+        return train(program.program, task, workers, options.iterations, seed, options.rate, progress)
 
 
 @contextmanager

@@ -112,7 +112,6 @@ def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
     from relaxc.runtime.model.parameters import read_parameters
     from relaxc.schedule.mean_bytes import own_mean_bytes
     from relaxc.schedule.memory_use import count_memory
-    from relaxc.schedule.nodes import manifest_with_local_size
     from relaxc.schedule.plan_schedule import schedule_plan
 
     hosts, groups = ranks // shards, fsdp_groups(model)
@@ -121,7 +120,7 @@ def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
     memory = sum(elements * p.element_size() * (4 if p.requires_grad else 1) for p, elements, _ in parts)
     plan = _plan_of(None, None)  # A run that chooses its plan begins with allreduce.
     try:
-        manifest = manifest_with_local_size((plan or relaxc.compile("allreduce")).manifest, 1)
+        manifest = (plan or relaxc.compile("allreduce")).manifest
         larger = [replace(p, shape=(hosts * p.shape[0], *p.shape[1:])) for p in read_parameters(model).parameters]
         relaxed = shards * own_mean_bytes(schedule_plan(manifest, larger, hosts, 0)).size
         of_plan = count_memory(manifest, larger, hosts).total

@@ -30,7 +30,6 @@ from relaxc.schedule.buckets import BUCKETS_IN_A_MODEL, GROWTH_WITH_THE_MODEL
 from relaxc.schedule.ddp import ddp_bytes
 from relaxc.schedule.mean_bytes import host_mean_bytes
 from relaxc.schedule.memory_use import count_memory
-from relaxc.schedule.nodes import manifest_with_local_size
 from relaxc.schedule.pieces import full_bytes
 from relaxc.units import format_bytes
 
@@ -172,7 +171,7 @@ def predict_rung(spec: str, manifest: Manifest, target: Target) -> Rung:
     """
     forecast, parameters = _forecast(manifest, target), parameters_of(target.profile)
     sent, workers = _sent_bytes(forecast, target), forecast.schedule.workers
-    memory = _memory(encode(manifest_with_local_size(manifest, target.network.per_machine)), parameters, workers)
+    memory = _memory(encode(manifest), parameters, workers)
     efficiency = efficiency_of(spec, workers)
     reason = "" if efficiency else "its efficiency was not measured"
     if target.free_memory is not None and memory > target.free_memory:

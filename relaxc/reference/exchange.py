@@ -12,8 +12,6 @@ adds them as above. A codec with `receive near` decodes relative to the value th
 
 **With a codec, encoded twice.** In other means and sums, each worker owns some chunks of the tensor. The owner of a
 chunk decodes the messages of all workers, adds them in rank order, encodes the result again and sends it to everybody.
-On the route `hierarchy` the values of a node are added without a codec, and one worker of each node encodes their sum.
-Owners then add in the order of nodes. On a single node nothing is encoded.
 
 **Error feedback.** An encoder adds its residual r to the value, v = x + r, and sends encode(v). Its new residual is the
 compression error, v - decode(encode(v)). With `feedback = worker` workers do so with their own values. With `both`,
@@ -40,7 +38,7 @@ from relaxc.compiler.numerics.codecs import NO_KEYS, States, decode, decode_refe
 from relaxc.compiler.numerics.functions import Array
 from relaxc.kinds import ExchangeKind
 from relaxc.protocol.collectives.operations import Route
-from relaxc.protocol.collectives.routes import gathers, route_for, route_of
+from relaxc.protocol.collectives.routes import ROUTES, gathers, route_for
 from relaxc.protocol.low_rank import factors_of, first_q
 from relaxc.protocol.message_layout import LARGEST_BF16
 from relaxc.protocol.ownership import shares
@@ -173,12 +171,7 @@ class ExchangeInstance:
 
     @property
     def route(self) -> Route:
-        return route_of(self.exchange.route)
-
-    @property
-    def within_a_node(self) -> bool:
-        """Whether the route encodes nothing."""
-        return not self.gathers and self.route.encodings(self.workers) == 0
+        return ROUTES[self.exchange.route]
 
     def chunk(self, owner: int) -> slice:
         parameter = self.parameter
@@ -258,15 +251,14 @@ def run_exchange(instance: ExchangeInstance) -> list[Array]:
         return [_gather(instance, worker, messages) for worker in range(instance.workers)]
     if instance.exchange.matrix_rank:
         return run_low_rank(instance)
-    if instance.plain or instance.within_a_node:
+    if instance.plain:
         return [_total(instance, [instance.tensor(w) for w in range(instance.workers)])] * instance.workers
     assert instance.codec.near is None, "workers would decode the message of an owner differently"
     result = np.zeros_like(instance.tensor(0))
-    reduce = {"all": _reduce_to_owner, "hierarchy": _reduce_by_nodes}[instance.route.name]
     for owner in range(instance.workers):
         at = instance.chunk(owner)
         if at.stop > at.start:
-            result[at] = instance.decode(reduce(instance, owner, at), at)
+            result[at] = instance.decode(_reduce_to_owner(instance, owner, at), at)
     return [result] * instance.workers
 
 
@@ -306,17 +298,6 @@ def _reduce_to_owner(instance: ExchangeInstance, owner: int, at: slice) -> bytes
     """Each worker sends its part of the chunk to the owner."""
     feedback = instance.exchange.feedback
     messages = [instance.encode(instance.tensor(w)[at], at, w, feedback != "none") for w in range(instance.workers)]
-    total = _total(instance, [message.decoded() for message in messages])
-    return instance.encode(total, at, ANY_RANK, feedback == "both").message
-
-
-def _reduce_by_nodes(instance: ExchangeInstance, owner: int, at: slice) -> bytes:
-    """One worker of each node sends the sum of its node to the owner."""
-    feedback, local_size = instance.exchange.feedback, instance.route.local_size
-    messages = []
-    for first in range(0, instance.workers, local_size):
-        total = add([instance.tensor(w)[at] for w in range(first, first + local_size)])
-        messages.append(instance.encode(total, at, first + owner % local_size, feedback != "none"))
     total = _total(instance, [message.decoded() for message in messages])
     return instance.encode(total, at, ANY_RANK, feedback == "both").message
 

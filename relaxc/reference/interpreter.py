@@ -76,11 +76,9 @@ from relaxc.compiler.ir.program import (
 from relaxc.compiler.numerics.arithmetic import Evaluator, host_number
 from relaxc.compiler.numerics.codecs import encode, round_to
 from relaxc.compiler.numerics.functions import Array
-from relaxc.protocol.collectives.routes import route_with_local_size
 from relaxc.protocol.parameters import Parameter, assign, elements_before
 from relaxc.protocol.random_numbers import geometric, stagger_offset
 from relaxc.protocol.topology.mixing_weights import self_weight, weights
-from relaxc.protocol.topology.registry import topology_with_local_size
 from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.async_interpreter import AsyncInterpreter
 from relaxc.reference.async_schedule import RESULT, ArrivalModel, FixedDelay, Mailbox
@@ -122,7 +120,7 @@ class Interpreter:
 
     All workers start with `weights`, an array for each parameter (default: zeros). `optimizer` stands for the user's
     optimizer in `step`, `lr` and `optimizer.NAME`; without one, `step` changes nothing. `seed` is the seed of random
-    codecs, topologies and periods. `local_size` is the number of workers of a node, for hierarchies that leave it open.
+    codecs, topologies and periods.
 
     `max_norm` is the norm to which the training loop clips each worker's gradients (default: no clipping).
 
@@ -144,7 +142,6 @@ class Interpreter:
         weights: Sequence[Array] | None = None,
         optimizer: OptimizerModel | None = None,
         messages: bool = False,
-        local_size: int = 1,
         arrivals: ArrivalModel | None = None,
         members: Sequence[int] | None = None,
         mailbox: Mailbox | None = None,
@@ -156,7 +153,6 @@ class Interpreter:
         self.max_norm = max_norm
         self._replicated = [max_norm is not None and has_replicated_gradient(body) for body in program.bodies]
         self.iteration = 0
-        self.local_size = local_size
         self.bodies = assign([body.selector for body in program.bodies], parameters)
         self.residuals: dict[tuple[int, int], Residuals] = {}
         self.everyone = tuple(range(workers))
@@ -380,7 +376,6 @@ class Interpreter:
 
     def _evaluator(self, e: Expression, scope: Scope, results: dict[str, Values], worker: int) -> Evaluator:
         def weight_in(topology: Topology) -> float:
-            topology = topology_with_local_size(topology, self.local_size)
             return self_weight(topology, self.workers, scope.round, self.seed, worker)
 
         return Evaluator(scope.real, *self._operands(e, scope, results, worker), weight_in)
@@ -441,7 +436,6 @@ class Interpreter:
         operands = [v if isinstance(v, Encoded) else scope.tensor(v) for v in values]
         residuals = self.residuals_of(exchange.encoding_id, scope.parameter)
         rows = None if exchange.topology is None else self._mixing_matrix(exchange.topology, scope.round)
-        exchange = replace(exchange, route=route_with_local_size(exchange.route, self.local_size))
         instance = ExchangeInstance(
             exchange, operands, residuals, scope.parameter, self.seed, self.iteration, rows, has_gradient
         )
@@ -451,7 +445,6 @@ class Interpreter:
         return self.residuals.setdefault((encoding_id, parameter.number), Residuals.zeros(parameter, self.workers))
 
     def _mixing_matrix(self, topology: Topology, round: int) -> list[Row]:
-        topology = topology_with_local_size(topology, self.local_size)
         return [weights(topology, self.workers, round, self.seed, rank) for rank in range(self.workers)]
 
     # --- names

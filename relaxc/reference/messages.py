@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from relaxc.compiler.ir.program import EXACT
-from relaxc.compiler.numerics.codecs import States, decode, encode, passes_check, update_states
+from relaxc.compiler.numerics.codecs import States, decode, passes_check, update_states
 from relaxc.compiler.numerics.functions import Array
 from relaxc.protocol.collectives.operations import Kernel, Message, Phase, Receive, RouteOperation, Run, Send
 from relaxc.protocol.collectives.routes import NEIGHBOURLY, gather_phases, kernels_of
@@ -107,8 +106,6 @@ class _RouteWorker:
             message = self.instance.contribution(self.rank)
             self.input, self.states = message.input, message.states
             return message.message
-        if kernel.makes_exact:
-            return encode(EXACT, self._value(run, kernel, at))
         worker = ANY_RANK if kernel.owner else self.rank
         return self.instance.encode(self._value(run, kernel, at), at, worker, kernel.residual).message
 
@@ -135,7 +132,7 @@ class _RouteWorker:
     def _value(self, run: Run, kernel: Kernel, at: slice) -> Array:
         """Decode and add the inputs of a kernel."""
         real = self.result.dtype.type
-        codec, size = EXACT if kernel.takes_exact else self.instance.codec, at.stop - at.start
+        codec, size = self.instance.codec, at.stop - at.start
         references = [self._decode_reference(values) for values in run.resent] or [self.input] * len(run.inputs)
         terms = [
             decode(codec, self.messages[key], size, real, reference, at.start, self.instance.shared)

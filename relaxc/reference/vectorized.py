@@ -35,7 +35,6 @@ from relaxc.compiler.numerics.functions import Array, norm
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.mixing_weights import self_weight
 from relaxc.protocol.topology.registry import rows as rows_of
-from relaxc.protocol.topology.registry import topology_with_local_size
 from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.environment import DelayedLets, OptimizerModel, ParameterState, Scope, Values, keep_if_nonfinite
 from relaxc.reference.exchange import Encoded, Residuals, encoding_keys, scalar_of, shared_keys
@@ -79,14 +78,12 @@ class VectorizedInterpreter(Interpreter):
 
     def __init__(
         self, program: Program, parameters: Sequence[Parameter], workers: int, seed: int = 0,
-        weights: Sequence[Array] | None = None, optimizer: VectorizedOptimizer | None = None, local_size: int = 1,
+        weights: Sequence[Array] | None = None, optimizer: VectorizedOptimizer | None = None,
         max_norm: float | None = None,
     ) -> None:  # fmt: skip
         if not runs_in_lockstep(program):
             raise ValueError("a program with `after async` does not run in lockstep")
-        super().__init__(
-            program, parameters, workers, seed, weights, optimizer, local_size=local_size, max_norm=max_norm
-        )
+        super().__init__(program, parameters, workers, seed, weights, optimizer, max_norm=max_norm)
 
     def rows(self, parameter: int) -> Rows:
         """The weights of a parameter, a row for each worker."""
@@ -239,7 +236,6 @@ class VectorizedInterpreter(Interpreter):
         return [float({"t": self.iteration, "workers": self.workers}[read.name])] * self.workers
 
     def _self_weights(self, topology: Topology, scope: Scope) -> list[float]:
-        topology = topology_with_local_size(topology, self.local_size)
         return [self_weight(topology, self.workers, scope.round, self.seed, worker) for worker in self.everyone]
 
     # --- messages and exchanges
@@ -292,4 +288,4 @@ class VectorizedInterpreter(Interpreter):
         return np.stack([np.atleast_1d(v) for v in super()._exchange(exchange, operands, scope)])
 
     def _matrix_rows(self, topology: Topology, round: int) -> Any:
-        return rows_of(topology_with_local_size(topology, self.local_size), self.workers, round, self.seed)
+        return rows_of(topology, self.workers, round, self.seed)

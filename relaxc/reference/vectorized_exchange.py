@@ -13,7 +13,7 @@ from relaxc.compiler.ir.program import EXACT, Codec, Exchange
 from relaxc.compiler.numerics.codecs import NO_KEYS, Blocks, Keys
 from relaxc.compiler.numerics.functions import Array
 from relaxc.kinds import ExchangeKind
-from relaxc.protocol.collectives.routes import gathers, route_for, route_of
+from relaxc.protocol.collectives.routes import gathers, route_for
 from relaxc.protocol.ownership import shares
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.registry import Rows as Matrix
@@ -101,9 +101,7 @@ def can_vectorize_exchange(exchange: Exchange, values: Rows | EncodedBatch | Seq
         return False
     if exchange.codec is not None and not can_vectorize_codec(exchange.codec):
         return False
-    return gathers(exchange.kind, coded, exchange.route) or (
-        exchange.codec is None or (route_of(exchange.route).name == "all" and exchange.codec.near is None)
-    )
+    return gathers(exchange.kind, coded, exchange.route) or exchange.codec is None or exchange.codec.near is None
 
 
 @dataclass
@@ -147,8 +145,6 @@ class VectorizedExchange:
     def _reduce_to_owners(self, values: Rows, codec: Codec) -> Array:
         result: Array = np.zeros_like(values[0])
         workers = len(values)
-        if route_of(self.exchange.route).encodings(workers) == 0:
-            return self._average(summed(values))
         for start, stop in shares(self.parameter.number, self.parameter.elements, codec.layout, workers):
             if start < stop:
                 result[start:stop] = self._reduce_chunk(values, codec, slice(start, stop))

@@ -44,7 +44,6 @@ class CheckedModel:
     """The result of `check_model`: a model that the plan can serve. It doesn't depend on other workers."""
 
     compiled: Manifest
-    """The manifest as it was compiled. It may leave the local size open."""
     training: TrainingObjects
     parameters: ModelParameters
     kernels: LoadedKernels
@@ -66,7 +65,6 @@ class ScheduledPlan:
     """The result of `prepare`: the buckets and messages of one rank among a number of workers."""
 
     manifest: Manifest
-    """The compiled manifest, with the local size written in wherever the spec leaves it open."""
     parameters: ModelParameters
     schedule: Schedule
     optimizer_groups: tuple[OptimizerGroup, ...]

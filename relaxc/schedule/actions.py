@@ -14,7 +14,7 @@ from itertools import accumulate
 from relaxc.kinds import ActionKind
 from relaxc.protocol.collectives.operations import Kernel, Message, Phase, Receive, Run, Send
 from relaxc.protocol.collectives.routes import RESEND_TAG, other_ranks
-from relaxc.protocol.message_layout import EXACT, Layout
+from relaxc.protocol.message_layout import Layout
 from relaxc.schedule.pieces import Chunk, Range, chunk_bytes
 
 ALIGNMENT = 64
@@ -93,10 +93,9 @@ class Chunks:
         """The number of blocks in each chunk."""
         return [sum(-(-r.elements // self.layout.block_of(r.elements)) for r in chunk) for chunk in self.chunks]
 
-    def bytes(self, exact: bool = False) -> list[int]:
-        """The bytes of each chunk, encoded or uncompressed."""
-        layout = EXACT if exact else self.layout
-        return [chunk_bytes(chunk, layout, self.real_bytes) for chunk in self.chunks]
+    def bytes(self) -> list[int]:
+        """The bytes of each encoded chunk."""
+        return [chunk_bytes(chunk, self.layout, self.real_bytes) for chunk in self.chunks]
 
 
 def bind(
@@ -114,7 +113,7 @@ def bind(
     Operations on empty chunks are left out on all workers alike. Their phases stay, because the exchange queue relies
     on an equal number of phases on all workers.
     """
-    sizes = chunks.bytes(), chunks.bytes(exact=True)
+    sizes = chunks.bytes()
     binding = _Binding({k.name: k for k in kernels}, chunks, sizes, rank, first_tag, external, reuses)
     calls = binding.calls_by_phase(phases)
     every_call = [call for of_phase in calls for call in of_phase]
@@ -123,7 +122,7 @@ def bind(
     outside = tuple(binding.run(call) for call in every_call if call[0].kernel in external)
     places = tuple((area, offset) for area, offset, _ in binding.buffers)
     buffers = tuple(size for *_, size in binding.buffers)
-    return Piece(bucket, buffers, actions, places, sum(sizes[False]), first_tag), outside
+    return Piece(bucket, buffers, actions, places, sum(sizes), first_tag), outside
 
 
 def used_parameters_piece(parameters: int, workers: int, rank: int, tag: int, bucket: int) -> Piece:
@@ -197,8 +196,8 @@ def _inputs(call: _Call) -> list[tuple[_Key, ...]]:
 class _Binding:
     kernels: dict[str, Kernel]
     chunks: Chunks
-    bytes: tuple[Sequence[int], Sequence[int]]
-    """The bytes of each chunk: encoded, and uncompressed."""
+    bytes: Sequence[int]
+    """The bytes of each encoded chunk."""
     rank: int
     first_tag: int
     external: Collection[str]
@@ -213,7 +212,7 @@ class _Binding:
         """Group the runs by their kernel. All results are decoded in the last phase, and each check is a call."""
         calls: list[dict[object, list[Run]]] = [{} for _ in phases]
         for number, phase in enumerate(phases):
-            for run in (o for o in phase if isinstance(o, Run) and self.bytes[False][o.chunk]):
+            for run in (o for o in phase if isinstance(o, Run) and self.bytes[o.chunk]):
                 kernel = self.kernels[run.kernel]
                 calls[-1 if kernel.decodes else number].setdefault(run if kernel.checks else kernel, []).append(run)
         return [list(of_phase.values()) for of_phase in calls]
@@ -255,7 +254,7 @@ class _Binding:
         return (self.rank, Message(0, message.chunk)) if self.reuses and is_received_result else key
 
     def _bytes_of(self, message: Message) -> int:
-        return (self.chunks.blocks() if message.kind == "check" else self.bytes[message.exact])[message.chunk]
+        return (self.chunks.blocks() if message.kind == "check" else self.bytes)[message.chunk]
 
     def _span(self, keys: Sequence[_Key]) -> tuple[Area, int, int]:
         """The area, the offset and the bytes of adjacent messages. A message that no kernel uses is placed now."""
@@ -276,7 +275,7 @@ class _Binding:
 
     def actions(self, phase: Phase, calls: Sequence[_Call]) -> Iterator[Action]:
         """Receive, copy to the device, run the kernels, copy to the host, and send."""
-        messages = [o for o in phase if not isinstance(o, Run) and self.bytes[False][o.message.chunk]]
+        messages = [o for o in phase if not isinstance(o, Run) and self.bytes[o.message.chunk]]
         yield from (self._message_action(o) for o in messages if isinstance(o, Receive))
         made = {self._outputs(call) for call in calls}
         read = [keys for call in calls for keys in _inputs(call)]

@@ -22,7 +22,6 @@ from relaxc.manifest import Manifest
 from relaxc.protocol.topology.registry import has_dynamic_pairs, local_size_of, unsupported_size
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.schedule.actions import Action, Area, Piece, aligned
-from relaxc.schedule.nodes import local_sizes_of, manifest_with_local_size
 from relaxc.schedule.transfers import TransferSchedule
 
 
@@ -80,12 +79,11 @@ def plan_obstacle(manifest: Manifest, hosts: int, is_default: bool = True) -> Ob
 
     `is_default` is False if the user has asked for hosts as workers.
     """
-    manifest = manifest_with_local_size(manifest, 1)
     exchanges = [exchange for body in manifest.bodies for exchange in body.exchanges]
     topologies = [from_plain(exchange.topology) for exchange in exchanges if exchange.topology is not None]
-    if local_sizes_of(manifest) or any(local_size_of(topology) for topology in topologies):
-        reason = "" if is_default else "the spec's `hierarchy` defines how they work together"
-        return Obstacle(reason, "write the spec without `hierarchy`")
+    if any(map(local_size_of, topologies)):
+        explicit = Obstacle("the spec's `hierarchy` defines how they work together", "use another topology")
+        return Obstacle() if is_default else explicit
     if manifest.has_asynchronous_exchanges or any(map(has_dynamic_pairs, topologies)):
         return Obstacle("the spec applies results whenever they arrive", "use a spec with a fixed delay")
     if any(c.has_decode_check or c.has_decode_reference or c.states for e in exchanges if (c := e.codec)):

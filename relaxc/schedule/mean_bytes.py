@@ -13,16 +13,14 @@ from functools import cache
 from typing import NamedTuple
 
 from relaxc.kinds import ControlKind
-from relaxc.manifest import ExchangePlan, ProgramPlan, predicates_of
-from relaxc.protocol.collectives.operations import Send
-from relaxc.protocol.collectives.routes import route_of
+from relaxc.manifest import ProgramPlan, predicates_of
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.protocol.topology.registry import base_period, has_dynamic_pairs, local_size_of, rows
 from relaxc.protocol.topology.topology import Topology, from_plain
 from relaxc.schedule.actions import Chunks
 from relaxc.schedule.peers import Peers, PeerSchedule
 from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket
-from relaxc.schedule.routes import is_gathered, phases_of, pieces_of
+from relaxc.schedule.routes import is_gathered, pieces_of
 from relaxc.schedule.transfers import members_of
 
 
@@ -57,25 +55,17 @@ def host_mean_bytes(schedule: Schedule, per_host: int) -> MeanBytes:
 def bytes_by_local_size(schedule: Schedule) -> dict[int, tuple[float, float]]:
     """Return the mean bytes of a worker to other nodes and within its node, if each exchange runs once.
 
-    Only exchanges whose route or topology distinguishes nodes are counted. The keys are their local sizes.
+    Only exchanges whose topology distinguishes nodes are counted. The keys are their local sizes.
     """
     by_size: dict[int, tuple[float, float]] = {}
     for bucket in schedule.buckets:
         for number, transfer in enumerate(bucket.program.transfers):
-            if (local_size := _local_size(transfer.exchange)) is not None:
+            topology = transfer.exchange.topology
+            if topology is not None and (local_size := local_size_of(from_plain(topology))) is not None:
                 between, within = by_size.get(local_size, (0.0, 0.0))
                 sent = _mean_sends(bucket, number, local_size)
                 by_size[local_size] = between + sent.get(True, 0), within + sent.get(False, 0)
     return by_size
-
-
-def _local_size(exchange: ExchangePlan) -> int | None:
-    if exchange.topology is not None:
-        return local_size_of(from_plain(exchange.topology))
-    if exchange.codec is None or is_gathered(exchange):
-        return None
-    route = route_of(exchange.route)
-    return route.local_size if route.name == "hierarchy" else None
 
 
 def _per_iteration(
@@ -127,7 +117,7 @@ def _host_bytes(bucket: ScheduledBucket, number: int, per_host: int) -> float:
     if exchange.codec is None:  # the ring of an all-reduce leaves the host once
         return bucket.first_round[number].sent_bytes
     sent = _mean_sends(bucket, number, per_host)
-    if _local_size(exchange) or (exchange.topology and not has_dynamic_pairs(from_plain(exchange.topology))):
+    if exchange.topology and not has_dynamic_pairs(from_plain(exchange.topology)):
         return per_host * sent.get(True, 0)
     return per_host * sum(sent.values()) * (workers - per_host) / (workers - 1)  # all peers get the same share
 
@@ -147,7 +137,7 @@ def _mean_sends(bucket: ScheduledBucket, number: int, local_size: int) -> dict[b
         return {is_remote: count * size for is_remote, count in peers.items()}
     if exchange.codec is None or is_gathered(exchange):  # all workers send the same
         return {True: bucket.first_round[number].sent_bytes}
-    return _sends_with_equal_chunks(bucket, number, local_size)
+    return {True: _bytes_with_equal_chunks(bucket, number)}
 
 
 @cache
@@ -166,17 +156,11 @@ def _mean_peers(topology: Topology, workers: int, local_size: int) -> dict[bool,
     return {is_remote: count / (rounds * workers) for is_remote, count in counts.items()}
 
 
-def _sends_with_equal_chunks(bucket: ScheduledBucket, number: int, local_size: int) -> dict[bool, float]:
-    """Return the bytes that this rank would send on a route with owners if all chunks had the same size."""
-    # These bytes equal the mean over all workers, since a route treats all ranks and all chunks alike.
+def _bytes_with_equal_chunks(bucket: ScheduledBucket, number: int) -> float:
+    """Return the mean bytes of all workers on the route `all`: each sends two chunks to each other worker."""
     transfer, workers = bucket.program.transfers[number], bucket.workers
     exchange, members = transfer.exchange, members_of(transfer, bucket.members)
     assert exchange.codec is not None
     owned = [chunk for piece in pieces_of(exchange, members, workers, piece_bytes=sys.maxsize) for chunk in piece]
     chunks = Chunks(owned, exchange.codec.layout, members[0].real_bytes)
-    sizes = {exact: sum(chunks.bytes(exact)) / workers for exact in (False, True)}
-    phases, _ = phases_of(exchange, workers, bucket.rank)
-    sent = {False: 0.0, True: 0.0}
-    for send in (operation for phase in phases for operation in phase if isinstance(operation, Send)):
-        sent[send.peer // local_size != bucket.rank // local_size] += sizes[send.message.exact]
-    return sent
+    return 2 * (workers - 1) * sum(chunks.bytes()) / workers

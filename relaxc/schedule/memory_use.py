@@ -69,7 +69,7 @@ def count_memory(
     """Count the memory of a plan for a model.
 
     Args:
-        manifest: The plan, with its local size filled in.
+        manifest: The plan.
         parameters: The trainable parameters of the model, in registration order.
         workers: The number of workers.
         rank: The worker whose memory is counted. Workers with more neighbours need more.

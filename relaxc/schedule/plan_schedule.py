@@ -104,7 +104,7 @@ def schedule_plan(
     """Divide the parameters into buckets, and schedule the transfers of each bucket.
 
     Args:
-        manifest: The plan, with its local size filled in.
+        manifest: The plan.
         parameters: The trainable parameters of the model, in registration order.
         workers: The number of workers.
         rank: The worker whose messages are scheduled.

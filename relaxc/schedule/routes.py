@@ -11,12 +11,12 @@ from relaxc.manifest import ExchangePlan, ProgramPlan
 from relaxc.protocol.collectives.operations import Phase
 from relaxc.protocol.collectives.routes import (
     NEIGHBOURLY,
+    ROUTES,
     gather_phases,
     gather_tags,
     gathers,
     other_ranks,
     route_for,
-    route_of,
 )
 from relaxc.protocol.message_layout import EXACT
 from relaxc.protocol.parameters import Parameter
@@ -45,8 +45,8 @@ def phases_of(
     may include this rank.
     """
     if not gathers(exchange.kind, exchange.encoded, exchange.route):
-        route = route_of(exchange.route)
-        return route.phases(rank, workers), route.tags(workers)
+        route = ROUTES[exchange.route]
+        return route.phases(rank, workers), route.tags
     if exchange.kind not in NEIGHBOURLY:
         targets = sources = other_ranks(rank, workers)
     has_decode_check = exchange.codec is not None and exchange.codec.has_decode_check

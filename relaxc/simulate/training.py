@@ -50,15 +50,13 @@ class Training:
 
 def train(
     program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, rate: float | None = None,
-    local_size: int = 1,
     progress: Progress = lambda done: None,
 ) -> Training:  # fmt: skip
     """Train `task` for a number of iterations, or until the loss is not finite.
 
-    `rate` replaces the task's learning rate. `local_size` is the number of workers of a node, for hierarchies that
-    leave it open. Raises ModelError (RX0450, RX0451, RX0452).
+    `rate` replaces the task's learning rate. Raises ModelError (RX0450, RX0451, RX0452).
     """
-    steps = weights_by_iteration(program, task, workers, iterations, seed, rate, local_size)
+    steps = weights_by_iteration(program, task, workers, iterations, seed, rate)
     every = max(1, iterations // LOSS_POINTS)
     points = [_loss_point(task, 0, [np.tile(weight, (workers, 1)) for weight in task.initial])]
     for done, weights in enumerate(steps, 1):
@@ -72,15 +70,14 @@ def train(
 
 def weights_by_iteration(
     program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, rate: float | None = None,
-    local_size: int = 1,
 ) -> Iterator[list[Array]]:  # fmt: skip
     """Yield the weights after each iteration: for each parameter an array of shape (workers, elements)."""
     optimizer = task.optimizer(rate)
     if runs_in_lockstep(program):
-        return _run_vectorized(program, task, workers, iterations, seed, optimizer, local_size)
+        return _run_vectorized(program, task, workers, iterations, seed, optimizer)
     if _all_asynchronous(program):
         return _run_at_own_speed(program, task, workers, iterations, seed, optimizer)
-    return _run_in_lockstep(program, task, workers, iterations, seed, optimizer, local_size)
+    return _run_in_lockstep(program, task, workers, iterations, seed, optimizer)
 
 
 def _loss_point(task: LoadedTask, done: int, weights: list[Array]) -> LossPoint:
@@ -94,12 +91,9 @@ def _loss_point(task: LoadedTask, done: int, weights: list[Array]) -> LossPoint:
 
 def _run_vectorized(
     program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, optimizer: TorchOptimizer,
-    local_size: int,
 ) -> Iterator[list[Array]]:  # fmt: skip
     """Yield the weights of all workers after each iteration."""
-    world = VectorizedInterpreter(
-        program, task.parameters, workers, seed, task.initial, optimizer, local_size, task.max_norm
-    )
+    world = VectorizedInterpreter(program, task.parameters, workers, seed, task.initial, optimizer, task.max_norm)
     for iteration in range(iterations):
         optimizer.factor = task.rate_factor(iteration, iterations)
         with np.errstate(all="ignore"):
@@ -109,13 +103,11 @@ def _run_vectorized(
 
 def _run_in_lockstep(
     program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, optimizer: TorchOptimizer,
-    local_size: int,
 ) -> Iterator[list[Array]]:  # fmt: skip
     """Run programs with synchronous and asynchronous exchanges. The latter arrive in the next iteration."""
     world = Interpreter(
-        program, task.parameters, workers, seed, task.initial, optimizer, local_size=local_size, arrivals=FixedDelay(),
-        max_norm=task.max_norm,
-    )  # fmt: skip
+        program, task.parameters, workers, seed, task.initial, optimizer, arrivals=FixedDelay(), max_norm=task.max_norm
+    )
     for iteration in range(iterations):
         optimizer.factor = task.rate_factor(iteration, iterations)
         with np.errstate(all="ignore"):

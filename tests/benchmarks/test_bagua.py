@@ -24,7 +24,7 @@ from benchmarks.bagua import settings, timing
 
 timing.COMPUTATION = 0.0
 sizes = {name: settings.VARIANTS[name].bucket_bytes for name in ("no overlap", "no buckets")}
-plans = {name: timing.plan_of(settings.Variant("all", size, "none"), 1) for name, size in sizes.items()}
+plans = {name: timing.plan_of(settings.Variant("process", size, "none")) for name, size in sizes.items()}
 print(json.dumps(timing.time_plans({"DDP": None} | plans, "LSTM", 2, "")))
 """
 

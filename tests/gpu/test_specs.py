@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-from unittest.mock import patch
 
 import gpu
 import pytest
@@ -62,23 +60,20 @@ def compare_with_cpu(rank: int, workers: int, name: str) -> None:
     ways = [{"transport": "gloo"}, {"offload": True}]
     if not plan_obstacle(plan.manifest) and torch.cuda.device_count() >= workers:
         ways.append({"transport": "nccl"})
-    with patch.dict(os.environ, LOCAL_WORLD_SIZE="2", LOCAL_RANK=str(rank % 2)):
-        wanted, _ = train(plan, uses_adam, "cpu")
-        for options in ways:
-            with gpu.counting() as counts, warned() as lines:
-                found, transport = train(plan, uses_adam, device, **options)
-            assert not any("goes on with offload" in line for line in lines)  # the self-test must pass
-            assert transport == options.get("transport", "gloo")
-            if gpu.IS_STAND_IN:
-                assert (counts.launches > 0) == (bool(plan.manifest.launches) and "offload" not in options)
-            tolerance = 0.0
-            if (transport == "nccl" and has_all_reduce) or (uses_arithmetic_of_torch and not gpu.IS_STAND_IN):
-                tolerance = 1e-4  # NCCL sums in another order than Gloo
-            if is_asynchronous:
-                tolerance = 1.0  # the timing decides who meets whom
-            torch.testing.assert_close(
-                found, wanted, rtol=0, atol=tolerance, msg=lambda text, o=options: f"{o}: {text}"
-            )
+    wanted, _ = train(plan, uses_adam, "cpu")
+    for options in ways:
+        with gpu.counting() as counts, warned() as lines:
+            found, transport = train(plan, uses_adam, device, **options)
+        assert not any("goes on with offload" in line for line in lines)  # the self-test must pass
+        assert transport == options.get("transport", "gloo")
+        if gpu.IS_STAND_IN:
+            assert (counts.launches > 0) == (bool(plan.manifest.launches) and "offload" not in options)
+        tolerance = 0.0
+        if (transport == "nccl" and has_all_reduce) or (uses_arithmetic_of_torch and not gpu.IS_STAND_IN):
+            tolerance = 1e-4  # NCCL sums in another order than Gloo
+        if is_asynchronous:
+            tolerance = 1.0  # the timing decides who meets whom
+        torch.testing.assert_close(found, wanted, rtol=0, atol=tolerance, msg=lambda text, o=options: f"{o}: {text}")
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -22,7 +22,7 @@ from relaxc.compiler.codegen.kernel_ir import DTYPES, BlockKernel
 from relaxc.compiler.codegen.program_plan import program_plan
 from relaxc.compiler.ir.program import Encode, Program, expressions
 from relaxc.compiler.syntax.source import Source
-from relaxc.protocol.collectives.routes import gather_kernels, route_of
+from relaxc.protocol.collectives.routes import ROUTES, gather_kernels
 from relaxc.resources import folder
 
 pytestmark = pytest.mark.skipif(
@@ -71,7 +71,7 @@ def exchange_kernels(written: str, dtypes: Sequence[str]) -> list[BlockKernel]:
     program = program_of(f"algorithm mixed() {{\n {statements}\n}}\nrelax with mixed")  # a mix takes every codec
     codec = next(e.codec for e in expressions(program.bodies[0].statements) if isinstance(e, Encode))
     if codec.guard is None:
-        steps = [*route_of("all").mean_kernels("both"), gather_kernels("mean", "none")[-1]]
+        steps = [*ROUTES["all"].mean_kernels("both"), gather_kernels("mean", "none")[-1]]
     else:
         steps, dtypes = list(gather_kernels("mix", "none", has_decode_check=True)), ["f32"]  # the type of buffers
     return [build_kernel(f"{step.name}_{dtype}", codec, step, dtype) for step in steps for dtype in dtypes]

@@ -38,12 +38,10 @@ class Sgd:
         raise AssertionError(f"these specs read no {name}")
 
 
-def interpreted(spec: str, of: Setup, workers: int, inner: int, steps: int) -> Weights:
+def interpreted(spec: str, of: Setup, workers: int, steps: int) -> Weights:
     parameters = [Parameter(number, str(number), shape, "f64") for number, shape in enumerate(of.shapes)]
     starts, sgd = [start(p.number, p.shape).numpy() for p in parameters], Sgd(of)
-    interpreter = Interpreter(
-        program_of(spec), parameters, workers, SEED, starts, sgd, messages=True, local_size=inner or 1
-    )
+    interpreter = Interpreter(program_of(spec), parameters, workers, SEED, starts, sgd, messages=True)
     problems = [[problem(rank, p.number, p.shape) for p in parameters] for rank in range(workers)]
     made: Weights = [[] for _ in range(workers)]
     for step in range(steps):
@@ -64,7 +62,7 @@ def test_a_spec(name: str) -> None:
     of, workers = reference(name), 5 if name in FIVE else 4
     settings = getattr(of, "SETTINGS", {})
     spec, steps = text_of(name), steps_for(settings)
-    close(interpreted(spec, setup(of), workers, 0, steps), simulated(spec, of, settings, workers, steps))
+    close(interpreted(spec, setup(of), workers, steps), simulated(spec, of, settings, workers, steps))
 
 
 @pytest.mark.slow
@@ -73,4 +71,4 @@ def test_a_variant(variant: str, tmp_path: Path) -> None:
     this = VARIANTS[variant]
     spec, of, workers = with_links(this.text, this.links, tmp_path), reference(this.of), this.workers[-1]
     steps = steps_for(this.settings)
-    close(interpreted(spec, setup(of), workers, this.inner, steps), simulated(spec, of, this.settings, workers, steps))
+    close(interpreted(spec, setup(of), workers, steps), simulated(spec, of, this.settings, workers, steps))

@@ -7,7 +7,6 @@ matrices and owners. Weights must agree to 1e-9 after each step.
 from __future__ import annotations
 
 import ast
-import os
 from pathlib import Path
 from typing import Any
 
@@ -45,13 +44,15 @@ COMMON = (
 # --- real workers
 
 
-def train(rank: int, workers: int, spec: str, of: Setup, inner: int, steps: int) -> list[list[Any]]:
+def train(rank: int, workers: int, spec: str, of: Setup, steps: int) -> list[list[Any]]:
     """Return the weights after each step."""
     import torch
 
+    import relaxc
+
     model = torch.nn.ParameterList([start(number, shape) for number, shape in enumerate(of.shapes)])
     optimizer = torch.optim.SGD(model.parameters(), rate(0), momentum=of.momentum, weight_decay=of.decay)
-    relaxed = attached(spec, model, optimizer, inner)
+    relaxed = relaxc.compile(spec, model=model).attach(model, optimizer)
     problems = [problem(rank, number, shape) for number, shape in enumerate(of.shapes)]
     made = []
     for step in range(steps):
@@ -67,25 +68,12 @@ def train(rank: int, workers: int, spec: str, of: Setup, inner: int, steps: int)
     return made
 
 
-def attached(spec: str, model: Any, optimizer: Any, inner: int) -> Any:
-    """Attach with `inner` workers on each node, as torchrun sets it, unless it is 0."""
-    import relaxc
-
-    told = {"LOCAL_WORLD_SIZE": str(inner)} if inner else {}
-    os.environ.update(told)
-    try:
-        return relaxc.compile(spec, model=model).attach(model, optimizer)
-    finally:
-        for name in told:
-            del os.environ[name]
-
-
 # --- the tests
 
 
-def same(pool: Pool, spec: str, of: Any, settings: dict[str, Any], workers: int, inner: int = 0) -> None:
+def same(pool: Pool, spec: str, of: Any, settings: dict[str, Any], workers: int) -> None:
     steps = steps_for(settings)
-    close(pool.run(train, workers, spec, setup(of), inner, steps), simulated(spec, of, settings, workers, steps))
+    close(pool.run(train, workers, spec, setup(of), steps), simulated(spec, of, settings, workers, steps))
 
 
 @pytest.mark.parametrize(
@@ -101,7 +89,7 @@ def test_a_spec_equals_its_reference(pool: Pool, name: str, workers: int) -> Non
 def test_a_variant_equals_its_reference(pool: Pool, variant: str, workers: int, tmp_path: Path) -> None:
     this = VARIANTS[variant]
     spec = with_links(this.text, this.links, tmp_path)
-    same(pool, spec, reference(this.of), this.settings, workers, this.inner)
+    same(pool, spec, reference(this.of), this.settings, workers)
 
 
 def test_specs_and_references_belong_together() -> None:
@@ -139,11 +127,6 @@ def test_a_rule_that_is_slightly_wrong_is_noticed() -> None:
     """dpsgd differs from its adapt-then-combine form."""
     one, other = (simulated("dpsgd", reference(name), {}, 3) for name in ("dpsgd", "dpsgd_atc"))
     assert apart(one, other) > 1e-3
-
-
-def test_another_local_size_gives_another_result() -> None:
-    one, other = (simulated("hierarchical", reference("hierarchical"), {"inner": inner}, 4) for inner in (1, 2))
-    assert apart(one, other) > 1e-6
 
 
 def test_a_push_without_its_mass_gives_another_result(tmp_path: Path) -> None:

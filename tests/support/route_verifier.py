@@ -61,13 +61,13 @@ def verify_route(route: Route, feedback: str, kernels: tuple[Kernel, ...], kind:
     must have the same bits, each send must have its receive, the number of encodings must be the stated one, and
     compression errors must be kept where `feedback` says so.
     """
-    for workers in (n for n in WORKERS_TRIED if route.unsupported_size(n) is None):
+    for workers in WORKERS_TRIED:
         _verify_for(route, feedback, {k.name: k for k in kernels}, workers, kind)
 
 
 def _verify_for(route: Route, feedback: str, kernels: dict[str, Kernel], workers: int, kind: str) -> None:
     world = [_Worker(rank, route.phases(rank, workers)) for rank in range(workers)]
-    _verify_phases(route.name, route.tags(workers), world)
+    _verify_phases(route.name, route.tags, world)
     _run(world, kernels)
     chunks = range(1 if route.whole else workers)
     for worker in world:
@@ -78,7 +78,7 @@ def _verify_for(route: Route, feedback: str, kernels: dict[str, Kernel], workers
         result = results.pop()
         _require(result.contributions == tuple(range(workers)), f"{route.name}: a contribution is lost or doubled")
         _require(result.averaged == (kind == "mean"), f"{route.name}: the sum is not divided, or divided for a sum")
-        _require(result.roundings <= route.encodings(workers), f"{route.name}: too many roundings")
+        _require(result.roundings <= route.encodings, f"{route.name}: too many roundings")
     _verify_losses(route, feedback, kernels, world)
 
 
@@ -132,7 +132,6 @@ def _verify_losses(route: Route, feedback: str, kernels: dict[str, Kernel], worl
                     continue
                 kernel = kernels[move.kernel]
                 wanted = feedback == "both" or (feedback == "worker" and kernel.contributes)
-                wanted = wanted and not kernel.exact
                 _require(kernel.residual == wanted, f"{route.name}: {kernel.name} keeps what {feedback} does not say")
 
 
@@ -195,8 +194,6 @@ def _checked(worker: _Worker, run: Run, inputs: list[SymbolicMessage]) -> None:
 
 def _kernel(worker: _Worker, run: Run, kernel: Kernel) -> None:
     inputs = [worker.held[key] for key in run.inputs]
-    exact = {message.exact for _maker, message in run.inputs}
-    _require(exact <= {kernel.takes_exact}, f"{kernel.name} takes a message of another layout")
     _require(len(inputs) == {"none": 0, "one": 1}.get(kernel.inputs, len(inputs)), f"{kernel.name} gets other inputs")
     _require(not kernel.owner or run.chunk == worker.rank, f"{kernel.name} runs as owner where the chunk is another's")
     if kernel.checks:
@@ -215,14 +212,12 @@ def _kernel(worker: _Worker, run: Run, kernel: Kernel) -> None:
         contributions[worker.rank] += 1
     _require(all(count == 1 for count in contributions.values()), "a contribution is added twice")
     _require(not any(s.averaged for s in inputs), "a mean is summed again")
-    rounding = (not kernel.makes_exact) + max((s.roundings for s in inputs), default=0)
+    rounding = 1 + max((s.roundings for s in inputs), default=0)
     _require(run.output is not None, "a kernel that encodes has no message to encode into")
     assert run.output is not None
-    _require(run.output.exact == kernel.makes_exact, f"{kernel.name} makes a message of another layout")
-    if not kernel.exact:
-        key = (kernel.owner, run.chunk)
-        _require(key not in worker.made, f"{kernel.name} encodes a chunk under a used dither key")
-        worker.made.add(key)
+    key = (kernel.owner, run.chunk)
+    _require(key not in worker.made, f"{kernel.name} encodes a chunk under a used dither key")
+    worker.made.add(key)
     origin = (worker.rank, run.output)
     worker.held[origin] = SymbolicMessage(origin, tuple(sorted(contributions)), rounding, kernel.averages)
 

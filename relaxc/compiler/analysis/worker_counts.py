@@ -20,7 +20,6 @@ from relaxc.compiler.numerics.contraction import contraction, may_amplify_error
 from relaxc.compiler.syntax.collector import Collector
 from relaxc.compiler.syntax.diagnostics import Diagnostic
 from relaxc.kinds import ExchangeKind
-from relaxc.protocol.collectives.routes import route_of
 from relaxc.protocol.topology.registry import Rows, base_period, changes, directed, rows, unsupported_size
 from relaxc.protocol.topology.spectrum import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE, LARGEST_GRAPH
 from relaxc.protocol.topology.topology import Topology
@@ -36,7 +35,6 @@ def check_worker_counts(program: Program, counts: Sequence[int]) -> tuple[Diagno
         topologies = dict.fromkeys(e.topology for e in typed.exchanges() if e.topology is not None)
         for workers in dict.fromkeys(counts):
             _check_single_worker(typed, workers, report)
-            _check_routes(typed, workers, report)
             for topology in topologies:
                 _check_topology(typed, topology, workers, report)
     return report.finish()
@@ -54,14 +52,6 @@ def _check_single_worker(typed: TypedBody, workers: int, report: Collector) -> N
     if workers == 1 and first is not None:
         report.warn("RX0379", "a single worker has nobody to exchange with", span_of(first),
                     "it trains as without relaxc", "start two workers or more")  # fmt: skip
-
-
-def _check_routes(typed: TypedBody, workers: int, report: Collector) -> None:
-    for exchange in typed.exchanges():
-        reason = route_of(exchange.route).unsupported_size(workers) if exchange.route else None
-        if reason is not None:
-            report.error("RX0376", f"{exchange.route} doesn't work with {workers} workers", span_of(exchange), reason,
-                         "start another number of workers, or leave out `inner`")  # fmt: skip
 
 
 def _check_topology(typed: TypedBody, topology: Topology, workers: int, report: Collector) -> None:

@@ -31,7 +31,7 @@ from relaxc.compiler.codegen.kernel_ir import (
 )
 from relaxc.compiler.ir.paths import Transfer
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange
-from relaxc.manifest import SUM, VALUE, CodecPlan, ExchangePlan, KernelPlan
+from relaxc.manifest import VALUE, CodecPlan, ExchangePlan, KernelPlan
 from relaxc.protocol.collectives.operations import Kernel
 from relaxc.protocol.collectives.routes import GATHER, kernels_of, replaced_kernels
 from relaxc.protocol.message_layout import CodecFormat, Field, Layout
@@ -43,7 +43,7 @@ def build_kernel(symbol: str, codec: Codec, kernel: Kernel, dtype: str) -> Block
 
     `symbol` is the name of the generated function, `dtype` (f32, f16, bf16, f64) the type of the operand `value`.
     """
-    return _RouteKernelBuilder(EXACT if kernel.exact else codec, kernel, dtype).build(symbol)
+    return _RouteKernelBuilder(codec, kernel, dtype).build(symbol)
 
 
 @cache
@@ -78,7 +78,7 @@ class _RouteKernelBuilder:
         main, layout = self.main(), self.codec.layout
         return BlockKernel(
             symbol, self.codec.text, self.dtype, block_of(layout), layout.fields, self.operands.all,
-            "none" if self.kernel.reads_sum else self.kernel.inputs, gather, main, self.measure,
+            self.kernel.inputs, gather, main, self.measure,
         )  # fmt: skip
 
     def reference(self, builder: Builder) -> int:
@@ -113,12 +113,10 @@ class _RouteKernelBuilder:
         return self.builder.section()
 
     def input(self) -> int:
-        """The value that is encoded or stored: the own tensor, an earlier sum, or the received messages."""
+        """The value that is encoded or stored: the own tensor or the received messages."""
         add = self.builder.add
         if self.kernel.reads_tensor:
             value = self.operands.load(self.builder, VALUE, OperandType.TENSOR)
-        elif self.kernel.reads_sum:
-            value = self.operands.load(self.builder, SUM, OperandType.REAL)
         elif self.kernel.inputs == "one":
             value = decoded(self.builder, self.codec, lambda: self.reference(self.builder))
         else:

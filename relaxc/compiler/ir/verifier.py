@@ -28,7 +28,7 @@ from relaxc.compiler.ir.program import (
 )
 from relaxc.compiler.ir.shapes import BUILT_IN_TYPES, ValueType, infer_types, type_of
 from relaxc.kinds import ExchangeKind, Shape
-from relaxc.protocol.collectives.routes import NEIGHBOURLY, route_of
+from relaxc.protocol.collectives.routes import NEIGHBOURLY, ROUTES
 
 FEEDBACKS = ("none", "worker", "both")
 
@@ -126,18 +126,11 @@ def _is_message(e: Expression, types: dict[str, ValueType]) -> bool:
     return type_of(e, types).shape is Shape.MESSAGE
 
 
-def _is_route(name: str) -> bool:
-    try:
-        return bool(route_of(name).name)
-    except KeyError:
-        return False
-
-
 def _check_exchange(e: Exchange, types: dict[str, ValueType]) -> None:
     _require(e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM, *NEIGHBOURLY), f"no exchange {e.kind}")
     has_topology = e.kind in NEIGHBOURLY
     _require((e.topology is not None) == has_topology, f"a {e.kind} with a missing or needless topology")
-    _require(e.route == "" if has_topology else _is_route(e.route), f"a {e.kind} on route {e.route!r}")
+    _require(e.route == "" if has_topology else e.route in ROUTES, f"a {e.kind} on route {e.route!r}")
     _require(e.feedback in FEEDBACKS, f"no feedback {e.feedback}")
     encoded = _is_message(e.value, types)
     _require(not encoded or e.codec is None, "an encoded message is encoded again")

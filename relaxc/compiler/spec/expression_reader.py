@@ -17,12 +17,12 @@ from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words
 from relaxc.compiler.syntax.formatter import short_text
 from relaxc.compiler.syntax.source import Span
-from relaxc.protocol.collectives.routes import HIERARCHY, hierarchy_of
 from relaxc.protocol.topology.topology import Topology
 
 MAX_DELAY = 1000
 MAX_PERIOD = 10**9
 ASYNC = "async"
+HIERARCHY = "hierarchy"
 PLACEHOLDER_FOR_AUTO = 0.5
 """The value of a number that is `auto` while a spec is checked. Lowering computes the real one from the codec."""
 
@@ -98,28 +98,22 @@ class ValueReader:
         return None if inner is None else Topology(topologies.name_of(e), (inner,))
 
     def _hierarchy(self, e: tree.Name | tree.Call) -> Topology | None:
-        """hierarchy(T) or hierarchy(T, inner = n), where the n workers of a node average and nodes mix along T."""
+        """hierarchy(T, inner = n), where the n workers of a node average and nodes mix along T."""
         example = "hierarchy(ring, inner = 4)"
-        if not isinstance(e, tree.Call) or len(e.arguments) != 1:
-            message = f"`{short_text(e)}` has no topology for the mix between nodes"
+        if not isinstance(e, tree.Call) or len(e.arguments) != 1 or [k.name for k in e.keywords] != ["inner"]:
+            message = f"`{short_text(e)}` needs a topology for the nodes, and the number of workers on a node"
             self.report.error("RX0360", message, e.span, help=f"write {example}")
             return None
-        local_size = self._local_size(e, example, 1) if e.keywords else None
-        nodes = self.topology(e.arguments[0])
-        if nodes is None or (e.keywords and local_size is None):
+        local_size, nodes = self._local_size(e.keywords[0].value, example), self.topology(e.arguments[0])
+        if nodes is None or local_size is None:
             return None
         if nodes.name == HIERARCHY:
             self.report.error("RX0360", "a hierarchy can't contain another one", e.span, help=f"write {example}")
             return None
-        return Topology(HIERARCHY, (nodes,) if local_size is None else (nodes, local_size))
+        return Topology(HIERARCHY, (nodes, local_size))
 
-    def _local_size(self, e: tree.Call, example: str, arguments: int) -> int | None:
-        """The value of `inner`, the only keyword that `hierarchy` has beside its number of `arguments`."""
-        if len(e.arguments) != arguments or [k.name for k in e.keywords] != ["inner"]:
-            help_ = f"write {example}, or leave out `inner`: then it is LOCAL_WORLD_SIZE"
-            self.report.error("RX0360", f"`{short_text(e)}` is not a valid hierarchy", e.span, help=help_)
-            return None
-        value = e.keywords[0].value
+    def _local_size(self, value: tree.Expression, example: str) -> int | None:
+        """Read the value of `inner`."""
         number = self.number(value)
         if number is None:
             return None
@@ -133,9 +127,6 @@ class ValueReader:
         if (argument := self._argument(e, "route")) is not None:
             return argument.value if isinstance(argument.value, str) else None
         value = self._folded(e)
-        if isinstance(value, tree.Call) and value.function == HIERARCHY:
-            local_size = self._local_size(value, "hierarchy(inner = 4)", 0)
-            return None if local_size is None else hierarchy_of(local_size)
         return None if value is None else self._word(value, ROUTE_NAMES, "RX0206", "route")
 
     def feedback(self, e: tree.Expression) -> Feedback | None:

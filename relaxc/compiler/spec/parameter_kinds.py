@@ -90,8 +90,9 @@ def expected_kinds(site: Site) -> Iterator[tuple[str, tree.Name]]:
     if isinstance(e, tree.Name):
         yield kind, e
     elif isinstance(e, tree.Call) and kind in ("codec", "topology"):
-        for argument in (*e.arguments, *(k.value for k in e.keywords)):
-            if isinstance(argument, tree.Call) or (kind == "topology" and e.function in WRAPPERS):
+        for position, argument in enumerate((*e.arguments, *(k.value for k in e.keywords))):
+            is_positional = position < len(e.arguments)  # `inner` of a hierarchy is a number
+            if isinstance(argument, tree.Call) or (kind == "topology" and e.function in WRAPPERS and is_positional):
                 yield from expected_kinds(Site(kind, argument))
             else:
                 yield from _kinds_in_arithmetic(argument)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from relaxc.compiler.analysis.summary import BodySummary
 from relaxc.compiler.ir.program import ASYNC, EXACT, Body
 from relaxc.planner.cost.spec_exchanges import Sent, is_with_neighbours, native_gradient
 from relaxc.protocol.collectives.operations import WHEN
-from relaxc.protocol.collectives.routes import route_of, route_with_local_size
+from relaxc.protocol.collectives.routes import ROUTES
 
 WITH_NEIGHBOURS = (
     "each worker encodes its value ({code}) and sends it to each of its neighbours",
@@ -38,9 +36,7 @@ def describe_exchange(body: Body, sent: Sent) -> tuple[str, ...]:
     """Describe the messages of an exchange: their senders, contents and receivers."""
     code = "" if sent.codec is None else sent.codec.text
     sentences = tuple(sentence.format(code=code) for sentence in _sentences(body, sent))
-    if sent.exchange.has_open_route:
-        sentences += (BETWEEN_TWO,)
-    return (*sentences, *_describe_nodes(sent.exchange.route)) if sent.codec is not None else sentences
+    return (*sentences, BETWEEN_TWO) if sent.exchange.has_open_route else sentences
 
 
 def _sentences(body: Body, sent: Sent) -> tuple[str, ...]:
@@ -52,7 +48,7 @@ def _sentences(body: Body, sent: Sent) -> tuple[str, ...]:
     if sent.codec is not None and not (
         is_with_neighbours(sent) or sent.coded or sent.is_scalar or exchange.matrix_rank
     ):
-        return route_of(exchange.route).describe(kind, WHEN if is_native else "each worker")
+        return ROUTES[exchange.route].describe(kind, WHEN if is_native else "each worker")
     return _sentences_without_route(sent)
 
 
@@ -70,15 +66,6 @@ def _sentences_without_route(sent: Sent) -> tuple[str, ...]:
     if with_neighbours:
         return UNCOMPRESSED_WITH_NEIGHBOURS if sent.codec == EXACT else WITH_NEIGHBOURS
     return WITH_ALL
-
-
-def _describe_nodes(route: str) -> Iterator[str]:
-    if route and route_of(route).name == "hierarchy":
-        local_size = route_of(route).local_size
-        if route_with_local_size(route, local_size) == route:
-            yield f"a node has {local_size} workers" if local_size > 1 else "each worker has a node of its own"
-        else:
-            yield "LOCAL_WORLD_SIZE gives the number of workers on a node; the figures assume two nodes"
 
 
 def describe_staleness(body: Body, summary: BodySummary) -> str:

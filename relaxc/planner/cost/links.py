@@ -9,7 +9,7 @@ from functools import cache
 from relaxc.manifest import ExchangePlan
 from relaxc.planner.cost.network import LinearCost, Network
 from relaxc.protocol.collectives.operations import Receive, Send
-from relaxc.protocol.collectives.routes import route_of
+from relaxc.protocol.collectives.routes import ROUTES
 from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import Topology, from_plain
 from relaxc.schedule.routes import is_gathered, receivers_by_round
@@ -79,7 +79,7 @@ def _routed_sharing(route: str, workers: int, rank: int, per_machine: int) -> Sh
 def _connections(route: str, workers: int, ranks: Sequence[int]) -> Iterator[RankPair]:
     """The messages that these workers send and receive."""
     for rank in ranks:
-        for phase in route_of(route).phases(rank, workers):
+        for phase in ROUTES[route].phases(rank, workers):
             for operation in phase:
                 if isinstance(operation, Send):
                     yield rank, operation.peer

@@ -6,10 +6,8 @@ from collections.abc import Sequence
 from dataclasses import astuple, replace
 
 from relaxc.manifest import Manifest
-from relaxc.planner.cost.spec_exchanges import default_local_size
 from relaxc.protocol.parameters import Parameter, assign
 from relaxc.schedule.memory_use import MemoryUse, count_memory
-from relaxc.schedule.nodes import manifest_with_local_size
 
 MOST_WORKERS = 1024
 """The table leaves out larger runs, since scheduling their messages for the count would take too long."""
@@ -38,8 +36,7 @@ def bytes_per_parameter(manifest: Manifest, parameters: Sequence[Parameter], wor
     bodies = assign([body.selector for body in manifest.bodies], parameters)
     governed = [p for p, body in zip(parameters, bodies, strict=True) if body is not None]
     numbered = [replace(p, number=number) for number, p in enumerate(governed)]
-    placed = manifest_with_local_size(manifest, default_local_size(workers))
-    use = count_memory(placed, numbered, workers) if numbered else MemoryUse()
+    use = count_memory(manifest, numbered, workers) if numbered else MemoryUse()
     elements = max(sum(p.elements for p in numbered), 1)
     return tuple(size / elements for size in (*astuple(use), use.total))
 

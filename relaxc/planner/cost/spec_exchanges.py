@@ -27,12 +27,8 @@ from relaxc.compiler.ir.program import (
 )
 from relaxc.compiler.ir.shapes import infer_types, type_of
 from relaxc.kinds import Shape
-from relaxc.protocol.collectives.operations import Route
-from relaxc.protocol.collectives.routes import NEIGHBOURLY, gathers, route_for, route_of, route_with_local_size
-from relaxc.protocol.topology.registry import (
-    topology_with_local_size,
-    unsupported_size,
-)
+from relaxc.protocol.collectives.routes import NEIGHBOURLY, ROUTES, gathers, route_for
+from relaxc.protocol.topology.registry import unsupported_size
 from relaxc.protocol.topology.topology import Topology
 
 
@@ -95,24 +91,6 @@ def all_exchanges(body: Body) -> tuple[Exchange, ...]:
     return tuple(exchanges(body.statements))
 
 
-def default_local_size(workers: int) -> int:
-    """The workers of a node where the spec doesn't say it: two nodes, or one worker per node for odd numbers."""
-    return workers // 2 if workers % 2 == 0 else 1
-
-
-def topology_among(topology: Topology, workers: int) -> Topology:
-    return topology_with_local_size(topology, default_local_size(workers))
-
-
-def route_among(route: str, workers: int) -> Route:
-    return route_of(route_with_local_size(route, default_local_size(workers)))
-
-
-def route_refusal(exchange: Exchange, workers: int) -> str | None:
-    """Why the route of an exchange is not possible among `workers`; None where it is."""
-    return route_among(exchange.route, workers).unsupported_size(workers) if exchange.route else None
-
-
 def _gathers(sent: Sent) -> bool:
     return gathers(sent.exchange.kind, sent.coded, sent.exchange.route)
 
@@ -142,15 +120,10 @@ def roundings(sent: Sent, workers: int) -> int:
     if sent.codec is None or sent.codec == EXACT:
         return 0
     route = route_for(sent.exchange.route, sent.exchange.has_open_route, workers)
-    return 1 if _gathers(sent) else route_among(route, workers).encodings(workers)
+    return 1 if _gathers(sent) else ROUTES[route].encodings
 
 
 def impossible_counts(body: Body, workers: Sequence[int]) -> dict[int, str]:
-    """The numbers of workers with which a topology or a route does not work, and why."""
-    of_body = all_exchanges(body)
-    topologies = [e.topology for e in of_body if e.topology is not None]
-    routes = {n: why for n in workers for e in of_body if (why := route_refusal(e, n)) is not None}
-    graphs = {
-        (n, topology): unsupported_size(topology_among(topology, n), n) for n in workers for topology in topologies
-    }
-    return routes | {n: why for (n, _), why in graphs.items() if why is not None}
+    """The numbers of workers with which a topology does not work, and why."""
+    topologies = [e.topology for e in all_exchanges(body) if e.topology is not None]
+    return {n: why for n in workers for topology in topologies if (why := unsupported_size(topology, n)) is not None}

@@ -8,9 +8,7 @@ from msgspec.structs import replace
 
 from relaxc.compiler.ir.program import Body, PhaseBlock
 from relaxc.manifest import Manifest
-from relaxc.planner.cost.spec_exchanges import default_local_size
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.nodes import manifest_with_local_size
 from relaxc.schedule.plan_schedule import Schedule, schedule_plan
 
 MATRIX = Parameter(0, "matrix", (1000, 1000), "f32")
@@ -19,7 +17,7 @@ MATRIX = Parameter(0, "matrix", (1000, 1000), "f32")
 def schedule_statement(manifest: Manifest, number: int, workers: int) -> Schedule:
     """Return the schedule of a plan in which statement `number` governs MATRIX, whatever its selector is."""
     alone = replace(manifest, bodies=(replace(manifest.bodies[number], selector=None),))
-    return schedule_plan(manifest_with_local_size(alone, default_local_size(workers)), [MATRIX], workers, rank=0)
+    return schedule_plan(alone, [MATRIX], workers, rank=0)
 
 
 def first_iteration(body: Body, phase_block: str) -> float:

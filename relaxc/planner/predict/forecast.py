@@ -26,7 +26,6 @@ from relaxc.protocol.parameters import Parameter, largest_part
 from relaxc.schedule.ddp import ddp_bytes
 from relaxc.schedule.hosts import planned_workers
 from relaxc.schedule.module_waits import can_defer_by_bucket, weight_readers
-from relaxc.schedule.nodes import manifest_with_local_size
 from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket, schedule_plan
 from relaxc.schedule.timeline import Activity, Timeline, clip_spans, limiting_lane, while_idle
 
@@ -61,7 +60,7 @@ class Forecast:
     """
 
     def __init__(self, manifest: Manifest, profile: Profile, workers: int, per_machine: int = 1) -> None:
-        manifest = msgspec.structs.replace(manifest_with_local_size(manifest, per_machine), trace=trace_of(profile))
+        manifest = msgspec.structs.replace(manifest, trace=trace_of(profile))
         self.manifest, self._profile = manifest, profile
         count = planned_workers(manifest, workers, per_machine, profile.shards).count
         self._hosts_are_workers = count < workers

@@ -63,7 +63,7 @@ class KernelCosts:
     def route_kernel(self, kernel: Kernel, codec: CodecPlan, elements: int, inputs: int) -> KernelCost:
         """The cost of a route's kernel, which decodes and adds its inputs and may encode the sum."""
         cost = self.coding(codec, elements)
-        decode = cost * (min(inputs, 1) if kernel.reads_sum or kernel.checks else inputs)
+        decode = cost * (min(inputs, 1) if kernel.checks else inputs)
         if kernel.decodes or kernel.checks:
             return KernelCost(decode, 0.0)
         return KernelCost(decode, cost + (self.elementwise(elements, 2) if kernel.residual else 0.0))

@@ -16,8 +16,6 @@ from dataclasses import dataclass, replace
 
 from relaxc.kinds import ExchangeKind
 
-NUMBERS = "numbers"
-
 
 @dataclass(frozen=True)
 class Kernel:
@@ -46,13 +44,8 @@ class Kernel:
     """Whether the residual and the dither key belong to the chunk's owner (for the mean), not to the worker."""
     decodes: bool = False
     contributes: bool = False
-    """Whether it encodes the contribution of this worker or node. `feedback = worker` applies to this kernel."""
+    """Whether it encodes the contribution of this worker. `feedback = worker` applies to this kernel."""
     weighted: bool = False
-    takes_exact: bool = False
-    """Whether the input messages hold uncompressed values. If the output is encoded, the single input is the operand
-    `sum` and needs no decoding."""
-    makes_exact: bool = False
-    """Whether the output message holds uncompressed values."""
     checks: bool = False
     """Whether it is a decode check. It computes no value. For each block of its input it writes a byte: 1 if the block
     must be sent again, because it can't be decoded near the value that the tensor holds."""
@@ -60,15 +53,6 @@ class Kernel:
     @property
     def reads_tensor(self) -> bool:
         return self.inputs == "none"
-
-    @property
-    def exact(self) -> bool:
-        """Whether nothing is encoded or decoded."""
-        return self.makes_exact or (self.takes_exact and self.decodes)
-
-    @property
-    def reads_sum(self) -> bool:
-        return self.takes_exact and not self.exact
 
     @property
     def label(self) -> str:
@@ -87,12 +71,8 @@ class Message:
     whose message was checked, for "values" the rank that receives them."""
     chunk: int
     kind: str = "code"
-    """"code": the encoded chunk. "numbers": the uncompressed chunk. "check": the result of a decode check, one byte per
-    block. "values": the uncompressed blocks that failed the check."""
-
-    @property
-    def exact(self) -> bool:
-        return self.kind == NUMBERS
+    """"code": the encoded chunk. "check": the result of a decode check, one byte per block.
+    "values": the uncompressed blocks that failed the check."""
 
 
 @dataclass(frozen=True)
@@ -142,22 +122,14 @@ class Route:
     """Returns the phases of a worker, by its rank and the number of workers."""
     mean_kernels: Callable[[str], tuple[Kernel, ...]]
     """Returns the kernels of a mean, by its `feedback`."""
-    tags: Callable[[int], int]
-    """Returns how many tags a piece uses, by the number of workers."""
-    encodings: Callable[[int], int]
-    """Returns how often a value is encoded between a contribution and the result, by the number of workers."""
+    tags: int
+    """How many tags a piece uses."""
+    encodings: int
+    """How often a value is encoded between a contribution and the result."""
     sentences: tuple[str, ...]
     """Describe the route. {code} stands for the codec, {when} for when it starts and who does it."""
-    local_size: int = 1
-    """The workers of a node, for a route that distinguishes nodes."""
     whole: bool = False
     """Whether a piece is a single chunk, which every worker receives from every other."""
-
-    def unsupported_size(self, workers: int) -> str | None:
-        """Why the route is not possible among `workers`; None where it is."""
-        if workers % self.local_size == 0:
-            return None
-        return f"{workers} workers don't fill nodes with {self.local_size} workers each"
 
     def describe(self, kind: ExchangeKind, when: str) -> tuple[str, ...]:
         """Describe a "mean" or "sum". `when` is the subject of the first sentence, such as "each worker"."""

@@ -8,11 +8,9 @@ without messages, and the tests compare the two.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
 from relaxc.kinds import Endpoint, ExchangeKind
-from relaxc.protocol.collectives.hierarchical import hierarchy
 from relaxc.protocol.collectives.operations import Kernel, Message, Phase, Receive, Route, RouteOperation, Run, Send
 
 NEIGHBOURLY = frozenset({ExchangeKind.MIX, ExchangeKind.PUSH})
@@ -50,8 +48,8 @@ _ALL = Route(
     "all",
     _all_phases,
     _all_kernels,
-    tags=lambda n: 2,
-    encodings=lambda n: 2,
+    tags=2,
+    encodings=2,
     sentences=(
         "{when} encodes its values ({code}) and sends each chunk to the worker that owns it",
         "each owner decodes the messages for its chunk, adds them in rank order, divides, and encodes the mean",
@@ -59,22 +57,6 @@ _ALL = Route(
     ),
 )
 DEFAULT_ROUTE = _ALL.name
-_HIERARCHY_WITH_INNER = re.compile(r"hierarchy\(inner = (\d+)\)")
-
-
-def route_of(name: str) -> Route:
-    """The route with this name, such as `all` or `hierarchy(inner = 4)`. Raises KeyError for an unknown route."""
-    match = _HIERARCHY_WITH_INNER.fullmatch(name)
-    return ROUTES[name] if match is None else hierarchy(int(match[1]))
-
-
-def route_with_local_size(name: str, local_size: int) -> str:
-    """Fill in the workers of a node for a hierarchy that leaves them open."""
-    return hierarchy_of(local_size) if name == HIERARCHY else name
-
-
-def hierarchy_of(local_size: int) -> str:
-    return f"hierarchy(inner = {local_size})"
 
 
 # --- gather: each worker receives the encoded messages that it needs, and no sum is encoded again. Used for mixes, for
@@ -151,22 +133,20 @@ def _gather_phases_with_all(rank: int, workers: int) -> tuple[Phase, ...]:
     return gather_phases(rank, others, others)
 
 
-GATHER, HIERARCHY = "gather", "hierarchy"
+GATHER = "gather"
 _GATHER = Route(
     GATHER,
     _gather_phases_with_all,
     lambda feedback: gather_kernels(ExchangeKind.MEAN, feedback),
-    tags=lambda n: 1,
-    encodings=lambda n: 1,
+    tags=1,
+    encodings=1,
     sentences=(
         "{when} encodes its values ({code}) and sends the message to all other workers",
         "each worker decodes the messages of all workers, adds them in rank order, divides, and has the mean",
     ),
     whole=True,
 )
-ROUTES = {route.name: route for route in (_ALL, _GATHER, hierarchy(1))}
-"""The routes by name. `hierarchy` stands for nodes with one worker until `route_with_local_size` fills in the
-number."""
+ROUTES = {route.name: route for route in (_ALL, _GATHER)}
 
 # --- the route of an exchange
 
@@ -190,7 +170,7 @@ def kernels_of(
     """All kernels of an exchange, including the decode check if its codec has one."""
     if gathers(kind, encoded, route):
         return gather_kernels(kind, feedback, has_decode_check)
-    return route_of(route).kernels(feedback, kind)
+    return ROUTES[route].kernels(feedback, kind)
 
 
 def replaced_kernels(sends_from: Endpoint, receives_into: Endpoint) -> frozenset[str]:

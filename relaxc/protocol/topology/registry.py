@@ -192,7 +192,7 @@ def _hierarchy(arguments: Arguments, workers: int, round: int, seed: int) -> Row
 
     It is the Kronecker product of the nodes' matrix and the mean within a node.
     """
-    outer, local_size = _nodes(arguments)
+    outer, local_size = arguments
     node_rows = [
         tuple((node * local_size + local, weight / local_size) for node, weight in row for local in range(local_size))
         for row in rows(outer, workers // local_size, round, seed)
@@ -200,18 +200,13 @@ def _hierarchy(arguments: Arguments, workers: int, round: int, seed: int) -> Row
     return tuple(node_rows[rank // local_size] for rank in range(workers))
 
 
-def _nodes(arguments: Arguments) -> tuple[Topology, int]:
-    """The topology of the nodes, and the workers on each node (1 until `topology_with_local_size` fills them in)."""
-    return arguments[0], arguments[1] if len(arguments) > 1 else 1
-
-
 def _hierarchy_base_period(arguments: Arguments, workers: int) -> int:
-    outer, local_size = _nodes(arguments)
+    outer, local_size = arguments
     return base_period(outer, workers // local_size)
 
 
 def _hierarchy_unsupported_size(arguments: Arguments, workers: int) -> str | None:
-    outer, local_size = _nodes(arguments)
+    outer, local_size = arguments
     if workers % local_size:
         return f"{workers} workers don't fill nodes with {local_size} workers each"
     reason = unsupported_size(outer, workers // local_size)
@@ -384,22 +379,16 @@ def max_laplacian_eigenvalue(topology: Topology) -> float:
     return max(kind.min_laplacian_eigenvalue_bound, prod(factors, start=kind.max_laplacian_eigenvalue))
 
 
-def topology_with_local_size(topology: Topology, local_size: int) -> Topology:
-    """Fill in the workers of a node for a hierarchy that leaves them open."""
-    open = topology.name == "hierarchy" and len(topology.arguments) == 1
-    return Topology(topology.name, (*topology.arguments, local_size)) if open else topology
-
-
 def local_size_of(topology: Topology) -> int | None:
     """The workers of a node, for a topology that distinguishes nodes."""
-    return _nodes(topology.arguments)[1] if topology.name == "hierarchy" else None
+    return cast("int", topology.arguments[1]) if topology.name == "hierarchy" else None
 
 
 def between_replicas(topology: Topology, workers: int) -> tuple[Topology, int]:
     """The topology and the number of workers that can differ after a round. In a hierarchy these are the nodes."""
     if topology.name != "hierarchy":
         return topology, workers
-    outer, local_size = _nodes(topology.arguments)
+    outer, local_size = cast("Arguments", topology.arguments)
     return outer, workers // local_size
 
 

@@ -174,15 +174,6 @@ class BoundBucket:
         return value.as_strided((weight.numel(),), (1,))
 
 
-def message_operands(message: torch.Tensor, ranges: Iterable[Range], dtype: str) -> dict[Range, native.Operand]:
-    """An operand for each range of a message that is not encoded. The ranges follow one another in the message."""
-    values, position, operands = message.view(real_type(dtype)), 0, {}
-    for r in ranges:
-        operands[r] = native.Operand("buffer", values, position)
-        position += r.elements
-    return operands
-
-
 def plain_calls(bucket: BoundBucket, number: int, versions: BufferVersions) -> list[native.Call]:
     """The call of a fused kernel that neither encodes nor decodes messages."""
     fused_kernel = bucket.program.fused_kernels[number]

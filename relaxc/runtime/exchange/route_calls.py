@@ -14,11 +14,11 @@ import torch
 
 from relaxc.build import native
 from relaxc.kinds import ActionKind, OperandKind
-from relaxc.manifest import RESIDUAL, SUM, VALUE, Operand
+from relaxc.manifest import RESIDUAL, VALUE, Operand
 from relaxc.protocol.collectives.routes import kernels_of
 from relaxc.runtime.exchange import on_demand
 from relaxc.runtime.exchange.buffers import FlatBuffer
-from relaxc.runtime.exchange.kernel_calls import BoundBucket, BufferVersions, message_call, message_operands
+from relaxc.runtime.exchange.kernel_calls import BoundBucket, BufferVersions, message_call
 from relaxc.schedule.actions import Action
 from relaxc.schedule.pieces import Chunk, Range
 from relaxc.schedule.transfers import MessageCall
@@ -36,11 +36,8 @@ def route_kernel_call(
     plan = bucket.kernel(exchange.kernels, kernel.name)
     residual = bucket.memory.residuals[number]
     inputs = [messages[i] for i in action.inputs]
-    sums = message_operands(inputs.pop(), action.ranges, bucket.dtype) if kernel.reads_sum else {}
 
     def bind(operand: Operand, range: Range) -> native.Operand:
-        if operand == SUM:
-            return sums[range]
         if operand.kind == OperandKind.CODEC:
             return bucket.codec_state_operand(operand.name, number, range)
         if operand == RESIDUAL and kernel.owner:

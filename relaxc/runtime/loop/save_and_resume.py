@@ -25,7 +25,6 @@ from relaxc.runtime.state.handover_messages import broadcast_state, refuse_unsaf
 from relaxc.runtime.state.saved_state import saved_workers
 from relaxc.runtime.state.sharded_state import SHARD
 from relaxc.runtime.state.training_state import TrainingState
-from relaxc.schedule.nodes import local_sizes_of
 
 T = TypeVar("T")
 
@@ -265,9 +264,7 @@ class Resume(FolderAccess):
         """Return the saved ranks whose states worker `rank` needs. `workers` is the number of workers that saved."""
         if self._membership is not None:
             return {rank % max(workers, 1)}
-        # The residuals of a hierarchy are divided anew if the nodes have another size.
-        needs_all = self._has_other_workers or local_sizes_of(self._attachment.scheduled.manifest)
-        return set(range(workers)) if needs_all else {rank}
+        return set(range(workers)) if self._has_other_workers else {rank}
 
     def _is_usable(self, found: Found, is_finished: bool) -> bool:
         if not found.ranks or self._membership is not None:  # a handover completes the state of a member

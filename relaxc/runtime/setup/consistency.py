@@ -23,7 +23,6 @@ from relaxc.runtime.setup.optimizer_checks import OPTIMIZER_STATE, optimizer_fac
 from relaxc.runtime.setup.sharding import PASS_REPLICAS, part_facts
 from relaxc.runtime.setup.traces import compare_traces, trace_facts
 from relaxc.schedule.actions import Piece
-from relaxc.schedule.nodes import local_sizes_of
 from relaxc.schedule.pieces import DEFAULT_BANDWIDTH, window_bytes
 
 PART = "their part of a parameter"
@@ -123,8 +122,6 @@ def _low_rank_device(checked: CheckedModel) -> str:
 def _schedule_facts(scheduled: ScheduledPlan) -> dict[str, Any]:
     parameters, schedule = scheduled.parameters, scheduled.schedule
     settings = [f"{schedule.workers} hosts as workers (worker_per)"] if scheduled.worker_hosts else []
-    if sizes := local_sizes_of(scheduled.manifest):
-        settings.append(f"workers of a machine = {', '.join(map(str, sizes))}")
     return {
         "setting": settings,
         "group of the optimizers": [

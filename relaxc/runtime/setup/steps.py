@@ -36,7 +36,6 @@ from relaxc.runtime.setup.kernel_choice import KernelFiles, load_kernels
 from relaxc.runtime.setup.large_blocks import large_block_warnings
 from relaxc.runtime.setup.make_programs import make_programs
 from relaxc.runtime.setup.memory_check import check_memory
-from relaxc.runtime.setup.nodes import local_size_warnings, resolve_nodes
 from relaxc.runtime.setup.optimizer_checks import check_optimizers
 from relaxc.runtime.setup.scheduling import schedule_model
 from relaxc.runtime.setup.sharding import check_sharding
@@ -45,7 +44,6 @@ from relaxc.runtime.setup.transport_vote import transport_vote
 from relaxc.runtime.setup.worker_counts import mixing_warnings
 from relaxc.runtime.state.handover import Handover
 from relaxc.schedule.hosts import Placement
-from relaxc.schedule.nodes import manifest_with_local_size
 from relaxc.schedule.plan_schedule import unused_bodies
 
 
@@ -67,8 +65,6 @@ def check_plan(
     """Do the part of `check_model` that depends on the plan. Another plan may still be attached to the parameters."""
     compiled = msgspec.structs.replace(files.manifest, trace=options.trace, overlaps_forward=options.overlaps_forward)
     check_sharding(compiled, training.model, parameters, options)
-    if options.membership is not None and options.membership.replica.is_sharded:
-        compiled = manifest_with_local_size(compiled, 1)  # the processes of a node are the shards of one worker
     refuse_other_model(compiled, parameters)
     warnings = (*compiled.cautions, *check_optimizers(compiled, parameters, training.optimizers))
     return CheckedModel(compiled, training, parameters, load_kernels(files, parameters, options.offload), warnings)
@@ -81,14 +77,12 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
     """
     obstacle = worker_hosts_obstacle(checked, options, hosts)
     rank, workers = (hosts.number, hosts.count) if obstacle is None else (hosts.rank, len(hosts.by_rank))
-    group = options.group if options.membership is None else None
-    manifest, parameters = resolve_nodes(checked.compiled, rank, workers, group), checked.parameters
+    manifest, parameters = checked.compiled, checked.parameters
     schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
     # Warn only about selectors with a name, which may be misspelled. It is normal for a shape to match no parameter.
     unused = [body for body in unused_bodies(manifest, schedule.bodies) if '"' in body.statement]
     warnings = (
         *(f"`{body.statement}` governs no parameter of this model" for body in unused),
-        *local_size_warnings(checked.compiled),
         *mixing_warnings(manifest, workers),
         *(large_block_warnings(manifest, schedule) if checked.device.type == "cuda" else ()),
     )

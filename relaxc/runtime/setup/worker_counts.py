@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 from relaxc.errors import ExchangeError
@@ -16,7 +15,6 @@ from relaxc.protocol.topology.spectrum import (
     smallest_eigenvalue,
 )
 from relaxc.protocol.topology.topology import from_plain
-from relaxc.runtime.setup.nodes import LOCAL_RANK, resolve_nodes
 
 WORKER_COUNTS = 16
 """How many numbers of workers are tried for a run whose workers come and go."""
@@ -33,10 +31,9 @@ def refuse_topologies(program: ProgramPlan, workers: int) -> None:
 
 
 def refuse_worker_counts(manifest: Manifest, least: int) -> None:
-    """Raises ExchangeError (RX0370, RX0608, RX0630) if the plan doesn't suit some number of workers from `least` on."""
+    """Raises ExchangeError (RX0370, RX0608) if the plan doesn't suit some number of workers from `least` on."""
     for workers in range(least, least + WORKER_COUNTS):
         try:
-            resolve_nodes(manifest, int(os.environ.get(LOCAL_RANK, "0")), workers)
             for body in manifest.bodies:
                 if body.program is not None:
                     refuse_topologies(body.program, workers)

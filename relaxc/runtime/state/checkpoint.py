@@ -5,7 +5,7 @@ The state is a flat dictionary. It has the entries of entries.py, whose residual
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
     own/weight/NAME         this worker's own weights, if the model holds the result
     delayed/B/scales        each parameter's loss scale in delayed exchange B (0 is the newest), or 0 without a mean
-    workers, iterations, delayed, machines, hosts, format, rung
+    workers, iterations, delayed, hosts, format, rung
 
 Keys end in `/rankR`, except the keys of the last line. If other workers load the state, each gets
 the replicated values, and the mean of each local value. The mean of the residuals is preserved, since error feedback
@@ -25,10 +25,9 @@ from relaxc.runtime.execution.result import BucketResult
 from relaxc.runtime.execution.snapshot import restore
 from relaxc.runtime.state.control_state import control_prefix, current_scalars, saved_scalars
 from relaxc.runtime.state.entries import KINDS, Entry, Key, entries, release_unused
-from relaxc.runtime.state.saved_state import HOSTS, LOCAL_SIZES, STATE_DICT, SavedState, another_plan
+from relaxc.runtime.state.saved_state import HOSTS, STATE_DICT, SavedState, another_plan
 from relaxc.runtime.state.sharded_state import ShardedState
-from relaxc.schedule.nodes import local_sizes_of
-from relaxc.schedule.residuals import residual_of, residual_shares
+from relaxc.schedule.residuals import residual_of
 from relaxc.schedule.routes import on_route
 
 FORMAT = 2
@@ -102,8 +101,6 @@ class Checkpoint:
         common: State = {
             "format": FORMAT, "workers": self._processes, "iterations": reducer.iterations, "delayed": len(delayed),
         }  # fmt: skip
-        if local_sizes := local_sizes_of(self._scheduled.manifest):
-            common[LOCAL_SIZES] = torch.tensor(local_sizes, device="cpu")
         if (hosts := self._scheduled.worker_hosts) is not None:
             common[HOSTS] = torch.tensor(hosts.by_rank, device="cpu")
         # The copies are on the host, since a device may have no room for a second set of states.
@@ -161,7 +158,7 @@ class Checkpoint:
         if state.get("format") != FORMAT or not all(isinstance(n, int) for n in numbers) or state["workers"] < 1:
             raise ExchangeError("RX0606", "this is not the state of a plan", STATE_DICT)
         local, other_parts = self.sharding.to_local(state)
-        return SavedState(local, self._scheduled.workers, local_sizes_of(self._scheduled.manifest), other_parts)
+        return SavedState(local, self._scheduled.workers, other_parts)
 
     def _refuse_unknown_keys(self, saved: SavedState, own: list[Entry]) -> None:
         """Raises ExchangeError RX0606 if the state has something that this plan would ignore."""
@@ -184,8 +181,7 @@ class Checkpoint:
         as_saved = on_route(exchange, saved.workers)
         saved_owned = [residual_of(as_saved, parameter, saved.workers, rank).owner for rank in range(saved.workers)]
         if entry.buffer.kind == "residual":
-            shares = residual_shares(exchange, parameter, entry.bucket.workers, entry.bucket.rank)
-            residual = saved.worker_residual(entry.key, parameter, shares)
+            residual = saved.worker_residual(entry.key, parameter)
             if as_saved.route == exchange.route or saved.other_parts:  # the owners of other shards have other blocks
                 return residual
             # On the route `gather` no owner is left to send the residual of the mean, so each worker sends it.

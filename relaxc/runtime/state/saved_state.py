@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -12,17 +12,14 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.runtime.exchange.buffers import real_type
 from relaxc.runtime.state.entries import RESIDUAL_KINDS, Key
 from relaxc.schedule.hosts import Placement
-from relaxc.schedule.residuals import ResidualShare
 
-LOCAL_SIZES = "machines"
-"""The key of the workers per node, for each hierarchical exchange."""
 HOSTS = "hosts"
 """The key of the host of each rank, if the hosts were the workers."""
 STATE_DICT = "pass the result of relaxed.state_dict()"
 
 
 class SavedState:
-    """A state, and which worker reads it. `workers` and `local_sizes` describe the current run.
+    """A state, and which worker reads it. `workers` describes the current run.
 
     If each host was one worker, a run with other workers reads only the values of the saved leaders.
 
@@ -30,10 +27,7 @@ class SavedState:
     ExchangeError RX0606 if a value is missing or has another size.
     """
 
-    def __init__(
-        self, state: Mapping[str, Any], workers: Placement, local_sizes: list[int],
-        other_parts: frozenset[str] = frozenset(),
-    ) -> None:  # fmt: skip
+    def __init__(self, state: Mapping[str, Any], workers: Placement, other_parts: frozenset[str] = frozenset()) -> None:
         self.state = state
         self.other_parts = other_parts
         """The keys for which the checkpoint only has the shards of other ranks. These keys keep their current
@@ -45,12 +39,6 @@ class SavedState:
         self.stand_ins: Mapping[int, int] = {}
         """For each saved rank whose keys are lost, the rank whose values take their place. Its residuals are zero."""
         self._rank, self._worker, self._new_workers = workers.rank, workers.number, workers.count
-        self._local_sizes = local_sizes
-
-    @property
-    def _same_local_sizes(self) -> bool:
-        saved = self.state.get(LOCAL_SIZES)
-        return (saved.tolist() if isinstance(saved, torch.Tensor) else []) == self._local_sizes
 
     def own(self, key: str, elements: int) -> torch.Tensor:
         """The value that this rank saved."""
@@ -94,24 +82,18 @@ class SavedState:
         total = sum((value.double() for value in values), torch.zeros(elements, dtype=torch.float64, device="cpu"))
         return (total / self.workers).to(values[0].dtype)
 
-    def worker_residual(self, key: str, parameter: Parameter, shares: Sequence[ResidualShare] | None) -> torch.Tensor:
-        """The residual of this worker's messages. `shares`: the elements that it keeps, or None if it keeps all.
+    def worker_residual(self, key: str, parameter: Parameter) -> torch.Tensor:
+        """The residual of this worker's messages.
 
         For another number of workers the mean of the residuals is preserved, since error feedback has yet to add it to
         later results.
         """
-        if self.same_workers and (shares is None or self._same_local_sizes):
+        if self.same_workers:
             return self.own(key, parameter.elements)
         residual = torch.zeros(parameter.elements, dtype=real_type(parameter.dtype), device="cpu")
-        if shares is None:
-            for rank in self._saved.leaders[self._worker :: self._new_workers]:
-                residual += self.of_rank(key, rank, parameter.elements)
-            return residual * (self._new_workers / self.workers)
-        total = sum((self.of_rank(key, r, parameter.elements) for r in self._saved.leaders), torch.zeros_like(residual))
-        for share in shares:
-            elements = slice(share.first, share.end)
-            residual[elements] = total[elements] * (self._new_workers / self.workers / share.holders)
-        return residual
+        for rank in self._saved.leaders[self._worker :: self._new_workers]:
+            residual += self.of_rank(key, rank, parameter.elements)
+        return residual * (self._new_workers / self.workers)
 
     def owner_residual(
         self, key: str, parameter: Parameter, owned: tuple[int, int], saved: Iterable[tuple[int, int]]

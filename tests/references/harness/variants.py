@@ -1,4 +1,4 @@
-"""Variants of specs: other arguments, topologies and local sizes. Each has the text of the spec, its reference, and the
+"""Variants of specs: other arguments and topologies. Each has the text of the spec, its reference, and the
 settings of the reference."""
 
 from __future__ import annotations
@@ -12,14 +12,13 @@ from references.harness.codes import quadratic
 
 @dataclass(frozen=True)
 class Variant:
-    """A file with the text `links` replaces LINKS in `text`. `inner` is the local size, and 0 if it is not set."""
+    """A file with the text `links` replaces LINKS in `text`."""
 
     text: str
     of: str
     settings: dict[str, Any] = field(default_factory=dict)
     workers: tuple[int, ...] = (2, 3)
     links: str = ""
-    inner: int = 0
 
 
 SQUEEZED: dict[str, Callable[..., Any] | bool] = {"code": quadratic, "owner_remembers": False}
@@ -92,13 +91,7 @@ GRAPHS = {
     "osgp late": Variant("relax with osgp { late = 3, topology = exponential }", "osgp", {"late": 3}, (2, 5)),
 }
 
-# --- nodes with the local size of torchrun
-
-MACHINES = {
-    f"{inner} on each": Variant("hierarchical", "hierarchical", {"inner": inner}, workers, inner=inner)
-    for inner, workers in {1: (2,), 2: (2, 4, 6), 3: (6,)}.items()
-}
-VARIANTS = {**ARGUMENTS, **SELECTING, **GRAPHS, **MACHINES}
+VARIANTS = {**ARGUMENTS, **SELECTING, **GRAPHS}
 
 FIVE = {"demo", "dgc", "osgp", "random_k", "sgp", "sparta", "topk"}
 """Specs that are also tested with five workers, since all workers receive all messages or the graph is more than a

@@ -138,24 +138,11 @@ def test_explain_imports_no_torch() -> None:
     assert done.stdout == "set()\n"
 
 
-def test_traffic_of_a_hierarchical_route() -> None:
-    """Messages between nodes are encoded. Within a node a worker sends 2 MB uncompressed, and encoded results."""
-    shown = explained("relax gradients { route = hierarchy(inner = 2), compress = 8bit }", workers=(3, 4))
-    assert "a node has 2 workers" in shown
-    assert "4   on nodes of 2 workers an exchange sends 0.51 MB between nodes and 2.51 MB within a node" in shown
-    assert "3   3 workers don't fill nodes with 2 workers each" in shown
-    assert "LOCAL_WORLD_SIZE" in explained("relax gradients { route = hierarchy, compress = 8bit }")
-    assert "hierarchy(ring, inner = 2) of 4 workers" in explained(
-        "relax weights { topology = hierarchy(ring, inner = 2) }", analyzed=(4,)
-    )
-
-
 def test_traffic_of_a_hierarchical_mix() -> None:
     """On two nodes with two workers each, a worker sends 4 MB to its local peer and to both remote workers."""
-    for text in ("hierarchy(ring, inner = 2)", "hierarchy(ring)"):
-        shown = explained(f"relax weights {{ topology = {text} }}", analyzed=(4,))
-        assert "4   on nodes of 2 workers an exchange sends 8.00 MB between nodes and 4.00 MB within a node" in shown
-        assert "hierarchy(ring, inner = 2) of 4 workers" in shown
+    shown = explained("relax weights { topology = hierarchy(ring, inner = 2) }", workers=(3, 4), analyzed=(4,))
+    assert "4   on nodes of 2 workers an exchange sends 8.00 MB between nodes and 4.00 MB within a node" in shown
+    assert "hierarchy(ring, inner = 2) of 4 workers" in shown and "3 workers don't fill nodes with 2 workers" in shown
     assert "on nodes" not in explained("relax weights { topology = ring }")
 
 

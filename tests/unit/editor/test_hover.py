@@ -59,6 +59,6 @@ def test_a_huge_rank_in_a_file_does_not_block_the_server(tmp_path: Path) -> None
     assert diagnose(Source(str(tmp_path / "my.relax"), 'relax with sgp { topology = arrows("arrows.txt") }')) == []
 
 
-def test_a_route_that_needs_other_workers_has_no_figures() -> None:
-    shown = hover("relax gradients { route = hierarchy(inner = 8), compress = 8bit }")
+def test_a_topology_that_needs_other_workers_has_no_figures() -> None:
+    shown = hover("relax weights { topology = hierarchy(ring, inner = 8) }")
     assert "Not possible: 4 workers don't fill nodes" in shown and "Sent" not in shown

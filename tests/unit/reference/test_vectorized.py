@@ -54,10 +54,10 @@ def gradients(iteration: int, workers: int) -> list[Any]:
     return [draw.normal(size=(workers, p.elements)).astype(np.float32) for p in PARAMETERS]
 
 
-def same(program: Program, workers: int, iterations: int = ITERATIONS, local_size: int = 1) -> None:
+def same(program: Program, workers: int, iterations: int = ITERATIONS) -> None:
     rules = [PlainSGD() for _ in range(2)]
-    slow = Interpreter(program, PARAMETERS, workers, 7, starts(), rules[0], local_size=local_size)
-    quick = VectorizedInterpreter(program, PARAMETERS, workers, 7, starts(), rules[1], local_size=local_size)
+    slow = Interpreter(program, PARAMETERS, workers, 7, starts(), rules[0])
+    quick = VectorizedInterpreter(program, PARAMETERS, workers, 7, starts(), rules[1])
     for iteration in range(iterations):
         grads = gradients(iteration, workers)
         slow.iterate([[rows[w] for rows in grads] for w in range(workers)])
@@ -104,8 +104,7 @@ def test_programs_whose_workers_differ(which: str, workers: int) -> None:
 
 
 def test_nodes() -> None:
-    same(program_of("relax gradients { compress = 8bit, route = hierarchy, feedback = both }"), 4, local_size=2)
-    same(program_of("relax weights { topology = hierarchy(ring) }"), 6, local_size=2)
+    same(program_of("relax weights { topology = hierarchy(ring, inner = 2) }"), 6)
 
 
 def test_there_is_no_gradient_until_a_delayed_one_is_applied() -> None:

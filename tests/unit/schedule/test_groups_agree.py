@@ -77,9 +77,7 @@ def test_groups_of_messages_agree(name: str) -> None:
                 agree([transfer_pieces(manifest, transfer, workers, rank, round_) for rank in range(workers)])
 
 
-@pytest.mark.parametrize(
-    "route", ["all", "gather", "hierarchy(inner = 2)", "hierarchy(inner = 4)", "hierarchy(inner = 12)"]
-)
+@pytest.mark.parametrize("route", ["all", "gather"])
 def test_groups_of_messages_agree_on_each_route(route: str) -> None:
     manifest = manifest_of(f"relax gradients {{ compress = 8bit, route = {route} }}")
     assert agree([[*schedule_plan(manifest, PARAMETERS, 12, rank).pieces] for rank in range(12)])

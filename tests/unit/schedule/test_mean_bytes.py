@@ -19,8 +19,7 @@ WORKERS = 6
     "spec",
     [
         "relax gradients { compress = 8bit }",
-        "relax gradients { compress = 8bit, route = hierarchy(inner = 2) }",
-        "relax gradients { compress = 8bit, route = hierarchy(inner = 6) }",
+        "relax weights { topology = hierarchy(ring, inner = 2) }",
         "relax gradients { compress = topk(1%) }",
         "relax weights { topology = star }",
         "relax weights { topology = chain, compress = modulo(8bit) }",

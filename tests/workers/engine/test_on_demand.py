@@ -35,7 +35,6 @@ SPECS = [
     "relax with loscar { period = 2, late = 3 }",
     "relax weights { compress = 8bit, delay = 2 }",
     "relax with one_bit_adam { warmup = 2 }",
-    "relax gradients { compress = 8bit, route = hierarchy(inner = 3) }",
     "relax with noloco { period = 2 }",
     "relax with osgp",
     "relax with moniqua",

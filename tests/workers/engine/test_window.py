@@ -50,9 +50,8 @@ def train(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ["quickstart", "moniqua", "relax gradients { compress = 8bit, route = hierarchy }"])
+@pytest.mark.parametrize("spec", ["quickstart", "moniqua"])
 def test_buckets_pieces_and_the_window_change_no_bit(pool: Pool, spec: str) -> None:
-    spec = spec.replace("hierarchy", "hierarchy(inner = 2)")
     weights = pool.run(train, 4, spec, {}, 0.0)
     for latency in (0.0, 2e-5, 0.025):
         assert pool.run(train, 4, spec, SMALL, latency) == weights

@@ -1,8 +1,7 @@
-"""Further features of an attached plan, such as join() and hierarchies, on sharded models."""
+"""Further features of an attached plan, such as join(), on sharded models."""
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import loops
@@ -189,23 +188,6 @@ def sequence_parallelism(_rank: int, _workers: int) -> None:
 
 def test_gradients_that_are_partial_sums(pool: Pool) -> None:
     pool.run(sequence_parallelism, 4)
-
-
-def hierarchy(rank: int, _workers: int) -> None:
-    """torchrun counts 4 processes on this node, which are 2 workers of each group."""
-    os.environ.update(LOCAL_WORLD_SIZE="4", LOCAL_RANK=str(rank))
-    try:
-        mesh = sharded.make_mesh()
-        model, optimizer, relaxed = attached(mesh, "hierarchical")
-        sharded.ordinary_step(model, optimizer, 0, relaxed)
-        relaxed.detach()
-        same_replicas(model)
-    finally:
-        del os.environ["LOCAL_WORLD_SIZE"], os.environ["LOCAL_RANK"]
-
-
-def test_the_workers_of_a_node_are_those_of_the_group(pool: Pool) -> None:
-    pool.run(hierarchy, 4)
 
 
 def test_replicas_of_one_shard(pool: Pool) -> None:

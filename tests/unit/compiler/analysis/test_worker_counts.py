@@ -96,9 +96,8 @@ def test_exact_warnings_replace_those_for_any_number_of_workers() -> None:
 
 
 def test_a_hierarchy_needs_whole_nodes() -> None:
-    given = "relax gradients { route = hierarchy(inner = 3), compress = 8bit }"
-    assert said(given, 4) == said("relax updates { route = hierarchy(inner = 3) }", 4) == ["error RX0376"]
-    assert said(given, 3, 6) == said("relax gradients { route = hierarchy }", 3, 4, 5) == []
+    given = "relax weights { topology = hierarchy(complete, inner = 3) }"
+    assert said(given, 4) == ["error RX0376"] and said(given, 3, 6) == []
 
 
 def test_two_workers_that_swap_their_values_never_reach_consensus(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from relaxc.planner.cost.spec_exchanges import (
     sent_in,
 )
 from relaxc.planner.cost.statement_bytes import first_iteration, schedule_statement
-from relaxc.schedule.mean_bytes import MeanBytes, bytes_by_local_size, mean_bytes
+from relaxc.schedule.mean_bytes import MeanBytes, mean_bytes
 from relaxc.schedule.plan_schedule import Schedule
 
 CODE = 1_000_000 + 8 * -(-1_000_000 // 512)
@@ -102,27 +102,6 @@ def test_descriptions(statements: str, text: str) -> None:
     body = body_of(spec_of(statements))
     (sent,) = sent_in(body, "")
     assert text in " ".join(describe_exchange(body, sent))
-
-
-@pytest.mark.parametrize(("workers", "inner"), [(4, 2), (8, 4), (12, 3)])
-def test_bytes_of_a_hierarchy_within_and_between_nodes(workers: int, inner: int) -> None:
-    """Between nodes a worker sends encoded sums to owners and encoded results from there. Within a node it sends
-    uncompressed chunks to leaders and encoded results."""
-    text = f"relax gradients {{ route = hierarchy(inner = {inner}), compress = 8bit, feedback = worker }}"
-    body = body_of(text)
-    (sent,), machines = sent_in(body, ""), workers // inner
-    between, within = bytes_by_local_size(schedule_of(text, workers))[inner]
-    assert between == pytest.approx(2 * (machines - 1) / workers * CODE)
-    assert within == pytest.approx((inner - 1) * machines / workers * (4e6 + CODE))
-    assert per_iteration(text, "", workers).size == about(between + within)
-    assert roundings(sent, workers) == 2 and roundings(sent, inner) == 0
-    assert describe_exchange(body, sent)[-1] == f"a node has {inner} workers"
-
-
-def test_a_hierarchy_without_a_local_size_assumes_two_nodes() -> None:
-    text = "relax gradients { route = hierarchy, compress = 8bit }"
-    assert bytes_by_local_size(schedule_of(text, 4))[2][0] == pytest.approx(2 / 4 * CODE)
-    assert bytes_by_local_size(schedule_of(text, 3)) == {1: pytest.approx((4 / 3 * CODE, 0))}
 
 
 def test_an_exchanged_number_adds_four_bytes() -> None:

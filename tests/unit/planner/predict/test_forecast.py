@@ -222,18 +222,13 @@ def test_the_mean_within_a_node_takes_time_on_a_slow_inner_link() -> None:
     assert predict(manifest, profile, network, 4).iteration == near(0.4)
 
 
-def test_a_hierarchy_uses_the_nodes_of_the_network() -> None:
+def test_a_node_of_the_network_is_one_worker() -> None:
     """Two nodes with four workers each. The sum of a node is sent once, as if the node were one worker."""
     machines = replace(network_with(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
-    open_, written, plain = (
-        predict(manifest_of(f"relax gradients {{ compress = bf16, route = {route} }}"), profile_of([MILLION], 0.0, 0.0),
-                machines, 8).iteration
-        for route in ("hierarchy", "hierarchy(inner = 4)", "all")
-    )  # fmt: skip
-    assert open_ == written
+    manifest = manifest_of("relax gradients { compress = bf16, route = all }")
     # half of the encoded tensor goes to the other node and comes back
-    assert open_ == pytest.approx(0.2 * EACH * 1e7, rel=0.05)
-    assert plain == pytest.approx(open_, rel=0.05)
+    iteration = predict(manifest, profile_of([MILLION], 0.0, 0.0), machines, 8).iteration
+    assert iteration == pytest.approx(0.2 * EACH * 1e7, rel=0.05)
 
 
 def test_a_parameter_without_a_gradient_counts_at_the_end_of_backward() -> None:

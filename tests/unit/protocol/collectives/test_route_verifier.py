@@ -9,7 +9,6 @@ import pytest
 from route_verifier import verify_gather, verify_route
 
 from relaxc.compiler.ir.verifier import VerifyError
-from relaxc.protocol.collectives.hierarchical import hierarchy
 from relaxc.protocol.collectives.operations import (
     Kernel,
     Message,
@@ -30,9 +29,7 @@ Change = Callable[[int, RouteOperation], RouteOperation | None]
 
 @pytest.mark.parametrize("kind", ["mean", "sum"])
 @pytest.mark.parametrize("feedback", FEEDBACKS)
-@pytest.mark.parametrize(
-    "route", [*ROUTES.values(), *map(hierarchy, range(2, 9))], ids=lambda r: f"{r.name}-{r.local_size}"
-)
+@pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
 def test_the_shipped_routes_hold(route: Route, feedback: str, kind: str) -> None:
     verify_route(route, feedback, route.kernels(feedback, kind), kind)
 
@@ -43,7 +40,7 @@ def test_a_sum_that_is_divided_is_rejected() -> None:
 
 
 GRAPHS = [
-    Topology(name, (Topology("ring"),) if kind.has_inner else ())
+    Topology(name, (Topology("ring"), *[2] * (name == "hierarchy")) if kind.has_inner else ())
     for name, kind in TOPOLOGIES.items()
     if name != "edges"
 ]
@@ -153,7 +150,7 @@ def everyone_sums(rank: int, workers: int) -> tuple[Phase, ...]:
 def test_workers_that_each_sum_for_themselves_are_rejected() -> None:
     contribute, _, spread = ROUTES["all"].kernels("none")
     join = Kernel("join", "many", averages=True, residual=False, owner=False)
-    route = replace(ROUTES["all"], phases=everyone_sums, encodings=lambda n: n)
+    route = replace(ROUTES["all"], phases=everyone_sums, encodings=8)
     with pytest.raises(VerifyError, match=r"different bits|used dither key"):
         verify_route(route, "none", (contribute, join, spread))
 
@@ -177,27 +174,7 @@ def test_a_kernel_that_computes_something_else_is_rejected(
         verify_route(ROUTES[route], "both", kernels)
 
 
-@pytest.mark.parametrize(
-    ("kernel", "changes", "what"),
-    [
-        ("copy", {"makes_exact": False}, "another layout"),
-        ("encode_for_owner", {"takes_exact": False}, "another layout"),
-        ("add", {"averages": True}, "summed again"),
-        ("encode_for_owner", {"residual": False}, "does not say"),
-        ("copy", {"residual": True}, "does not say"),
-        ("combine", {"averages": False}, "not divided"),
-        ("average_in_node", {"averages": False}, "not divided"),
-    ],
-)
-def test_a_kernel_of_a_hierarchy_that_computes_something_else_is_rejected(
-    kernel: str, changes: dict[str, bool], what: str
-) -> None:
-    route = hierarchy(2)
-    with pytest.raises(VerifyError, match=what):
-        verify_route(route, "both", without(route.kernels("both"), kernel, **changes))
-
-
 def test_more_roundings_than_stated_are_rejected() -> None:
-    route = replace(ROUTES["all"], encodings=lambda n: 1)
+    route = replace(ROUTES["all"], encodings=1)
     with pytest.raises(VerifyError, match="roundings"):
         verify_route(route, "none", route.kernels("none"))

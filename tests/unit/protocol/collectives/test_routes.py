@@ -4,15 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from relaxc.protocol.collectives.hierarchical import hierarchy
 from relaxc.protocol.collectives.operations import Message, Receive, Run, Send
-from relaxc.protocol.collectives.routes import (
-    ROUTES,
-    gather_kernels,
-    gather_phases,
-    route_of,
-    route_with_local_size,
-)
+from relaxc.protocol.collectives.routes import ROUTES, gather_kernels, gather_phases
 
 
 @pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
@@ -48,20 +41,3 @@ def test_gather_without_neighbours():
         (Run("contribute", 0, output=Message(0, 0)),),
         (Run("gather", 0, ((0, Message(0, 0)),)),),
     )
-
-
-def test_route_of():
-    assert route_of("gather") is ROUTES["gather"]
-    assert (route_of("hierarchy").local_size, route_of("hierarchy(inner = 12)").local_size) == (1, 12)
-    assert route_with_local_size("hierarchy", 4) == "hierarchy(inner = 4)"
-    assert [route_with_local_size(name, 4) for name in ("all", "hierarchy(inner = 2)")] == [
-        "all",
-        "hierarchy(inner = 2)",
-    ]
-    with pytest.raises(KeyError):
-        route_of("hierarchy(4)")
-
-
-def test_unsupported_size_of_a_hierarchy():
-    assert hierarchy(2).unsupported_size(6) is None and ROUTES["all"].unsupported_size(5) is None
-    assert hierarchy(4).unsupported_size(6) == "6 workers don't fill nodes with 4 workers each"

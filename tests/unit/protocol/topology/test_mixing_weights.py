@@ -16,7 +16,6 @@ from relaxc.protocol.topology.registry import (
     changes,
     directed,
     period,
-    topology_with_local_size,
     unsupported_size,
 )
 from relaxc.protocol.topology.topology import Topology, from_plain, to_plain
@@ -283,15 +282,8 @@ def test_a_hierarchy_is_a_kronecker_product():
             np.testing.assert_allclose(found, wanted, rtol=1e-15)
 
 
-def test_a_hierarchy_without_a_local_size():
-    ring = Topology("ring")
-    open_, written = Topology("hierarchy", (ring,)), Topology("hierarchy", (ring, 2))
-    assert (
-        topology_with_local_size(open_, 2) == written
-        and topology_with_local_size(written, 4) == written
-        and topology_with_local_size(ring, 4) == ring
-    )
-    assert (matrix(open_, 6, 0, 7) == matrix(ring, 6, 0, 7)).all()
+def test_the_text_of_a_hierarchy():
+    written = Topology("hierarchy", (Topology("ring"), 2))
     assert str(written) == "hierarchy(ring, inner = 2)" and from_plain(to_plain(written)) == written
 
 
