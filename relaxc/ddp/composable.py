@@ -9,8 +9,9 @@ from __future__ import annotations
 import json
 import os
 import weakref
-from collections.abc import Callable
-from functools import cache, wraps
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -30,6 +31,7 @@ from relaxc.runtime.model.sharded_parameter import (
     fsdp_groups,
     is_sharded,
     replicas_of,
+    sharded_parameters,
     uses_fsdp,
 )
 from relaxc.runtime.remedies import COMPOSED_KEY
@@ -79,7 +81,7 @@ def _name_plan(module: nn.Module, attachment: LazyAttachment) -> None:
 
 def reach_fully_shard(source: Any) -> None:
     """Change `source`, the module of torch that defines `fully_shard`, before other code reads its names."""
-    init_state = source.FSDPState.init
+    init_state, register = source.FSDPState.init, source.register_fsdp_forward_method
 
     @wraps(init_state)
     def init_and_note(state: Any, modules: tuple[nn.Module, ...], *args: Any, **kwargs: Any) -> None:
@@ -96,8 +98,27 @@ def reach_fully_shard(source: Any) -> None:
         finally:
             model.is_in_forward = False
 
+    @wraps(register)
+    def register_and_watch(module: nn.Module, method_name: str) -> None:
+        register(module, method_name)
+        if isinstance(module, source.FSDPModule):
+            method = getattr(module, method_name)
+            setattr(module, method_name, wraps(method)(partial(_call_method, module, method)))
+
+    source.register_fsdp_forward_method = register_and_watch
     source.FSDPState.init, source.FSDPModule.__call__ = init_and_note, call
     source.fully_shard = flat_mesh.with_replicas(source.fully_shard)
+
+
+def _call_method(module: nn.Module, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call a method of `register_fsdp_forward_method`, which counts as a forward pass of its module."""
+    if (model := _begin_call(module, args, kwargs)) is None:
+        return method(*args, **kwargs)
+    try:
+        with model.forward_hooks(module):
+            return model.watch_backward(module, method(*args, **kwargs))
+    finally:
+        model.is_in_forward = False
 
 
 @_disable_dynamo
@@ -116,10 +137,11 @@ def _begin_call(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
 
 def _prepare_sharded(module: Any) -> None:
     """Give an outermost module its `ShardedModel`, if the module has an optimizer and several replicas."""
-    drop_gathered_weights(module)  # After an evaluation, gathered weights hide the sharded parameters.
-    trained = [p for p in module.parameters() if p.requires_grad]
-    if not find_optimizers(trained):
+    # After an evaluation, gathered weights hide the sharded parameters. A model that doesn't train must keep them.
+    if not find_optimizers([p for p in (*module.parameters(), *sharded_parameters(module)) if p.requires_grad]):
         return
+    drop_gathered_weights(module)
+    trained = [p for p in module.parameters() if p.requires_grad]
     del _outermost[module]
     groups = fsdp_groups(module)
     if any(map(is_attached, trained)) or groups.keys().isdisjoint(map(id, trained)):
@@ -159,6 +181,15 @@ class ShardedModel:
             self._attachment.set_sync(True, once=False)
             _name_plan(module, self._attachment)
         self.is_in_forward = True
+
+    @contextmanager
+    def forward_hooks(self, module: nn.Module) -> Iterator[None]:
+        """Run the plan's hooks around a method other than `forward`, since FSDP must gather the own weights."""
+        with ExitStack() as stack:
+            if module is self._module and (relaxed := self._attachment.relaxed) is not None:
+                stack.callback(relaxed._attachment.iteration.post_forward)  # noqa: SLF001
+                relaxed._attachment.iteration.pre_forward(module)  # noqa: SLF001
+            yield
 
     @_disable_dynamo
     def watch_backward(self, module: nn.Module, output: Any) -> Any:

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import nn
 
 import relaxc
+from relaxc.ddp.wrapper import _advise_unused_shards, _plan_of
 from relaxc.errors import ModelError, RelaxError
 from relaxc.log import advise
 from relaxc.run_environment import SHARDS
@@ -38,6 +39,8 @@ def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
             mesh = _cut(flat, option)
             if type(ranks := arguments.get("reshard_after_forward")) is int and ranks >= mesh.size(-1):
                 arguments["reshard_after_forward"] = True
+        else:
+            _advise_unused_shards("a mesh that already has replicas")
         return fully_shard(module, mesh=mesh, **arguments)
 
     return replaced
@@ -108,7 +111,6 @@ def advise_replicas(model: nn.Module) -> None:
 
 def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
     """Compare a replica of `shards` ranks on each host with one replica of all `ranks`."""
-    from relaxc.ddp.wrapper import _plan_of
     from relaxc.runtime.model.parameters import read_parameters
     from relaxc.schedule.mean_bytes import own_mean_bytes
     from relaxc.schedule.memory_use import count_memory

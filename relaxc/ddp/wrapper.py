@@ -24,7 +24,7 @@ from relaxc import log
 from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
 from relaxc.ddp.arguments import ignored_names, sort_arguments
 from relaxc.errors import ModelError
-from relaxc.run_environment import ATTACH, SOURCE, SPEC, lacks_plan
+from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan
 
 if TYPE_CHECKING:
     from relaxc.ddp.lazy_attachment import LazyAttachment
@@ -101,6 +101,7 @@ class DistributedDataParallel(TorchDDP):
         self._join: ExitStack | None = None
         self._attachment = _new_attachment(module, self._given_plan, arguments.attach_arguments, advise)
         self._attachment.take_model(arguments.init_sync, arguments.init_sync_buffers)
+        _advise_unused_shards("a model of DistributedDataParallel")
 
     # --- the plan
 
@@ -333,6 +334,12 @@ def _refuse_join_options(divide_by_initial_world_size: bool, throw_on_early_term
             "RX0457", "within join(), a worker without batches counts in each mean and goes on until all have ended",
             "leave divide_by_initial_world_size and throw_on_early_termination at their defaults",
         )  # fmt: skip
+
+
+def _advise_unused_shards(subject: str) -> None:
+    """Warn that `--shards`, if it was given, doesn't apply to `subject`."""
+    if os.environ.get(SHARDS) and dist.is_initialized() and dist.get_rank() == 0:
+        log.advise(f"--shards doesn't change {subject}: it only cuts a flat mesh of fully_shard into replicas")
 
 
 def _new_attachment(

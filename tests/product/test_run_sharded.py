@@ -28,7 +28,7 @@ IMPORTS = {
 FROM_FX = "the buckets follow the FX graph of the model"
 WITH_BITS_OF_HSDP = (
     "hsdp", "gradient_sync", "all_reduce", "divide", "bf16", "clipped", "meta", "chunked", "closure", "compiled",
-    "tensor_parallel", "named_dimensions", "replicate", "replicate_with_fsdp",
+    "tensor_parallel", "named_dimensions", "replicate", "replicate_with_fsdp", "method", "teacher",
 )  # fmt: skip
 AGAINST_HSDP = (*WITH_BITS_OF_HSDP, "each_pass")
 
@@ -54,7 +54,7 @@ def run(options: str | None, script: str, *cases: str, network: str = "") -> dic
 
 
 def with_allreduce(case: str) -> dict[str, Any]:
-    return run("--spec allreduce", "plain", *AGAINST_HSDP, "ignored", "unfinished")[case]
+    return run("--spec allreduce", "plain", *AGAINST_HSDP, "layers", "ignored", "unfinished", "unfrozen")[case]
 
 
 def without_relaxc(case: str) -> dict[str, Any]:
@@ -74,14 +74,28 @@ def test_passes_that_all_exchange_differ_from_hsdp_only_by_rounding() -> None:
     assert found["weights"] == pytest.approx(without_relaxc("each_pass")["weights"], abs=1e-5)
 
 
+def test_a_model_without_an_optimizer_keeps_its_gathered_weights() -> None:
+    assert with_allreduce("teacher")["gathers"] == [True, False, False]
+
+
+def test_a_model_whose_root_is_not_sharded_has_a_plan_for_each_layer() -> None:
+    found = with_allreduce("layers")
+    assert found["bits"] == without_relaxc("hsdp")["bits"] and "attached allreduce" in found["log"], found["log"]
+
+
 def test_scripts_that_would_train_wrongly_are_refused() -> None:
     assert "RX0457: replicate() leaves out" in with_allreduce("ignored")["error"]
     assert "RX0613" in with_allreduce("unfinished")["error"]
+    assert "RX0410" in with_allreduce("unfrozen")["error"]
 
 
 @pytest.mark.parametrize("shards", ["host", "2"])
 def test_the_option_cuts_a_flat_mesh_into_replicas(shards: str) -> None:
-    found = run(f"--spec allreduce --shards {shards}", "plain", "flat", "flat_tensor_parallel", "flat_named_dimensions")
+    cases = ("flat", "flat_tensor_parallel", "flat_named_dimensions", "hsdp", "replicate")
+    found = run(f"--spec allreduce --shards {shards}", "plain", *cases)
+    assert "--shards doesn't change" not in found["flat"]["log"]
+    assert "--shards doesn't change a mesh that already has replicas" in found["hsdp"]["log"]
+    assert "--shards doesn't change a model of DistributedDataParallel" in found["replicate"]["log"]
     assert found["flat"]["exchanges"] == 3 and found["flat"]["bits"] == without_relaxc("hsdp")["bits"]
     assert "RX0490: --shards can't cut a mesh with dp_mesh_dims" in found["flat_named_dimensions"]["error"]
     parallel = found["flat_tensor_parallel"]
@@ -101,7 +115,8 @@ def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
 
 @pytest.mark.parametrize("spec", ["late_updates", "late_gradients"])
 def test_evaluations_and_checkpoints_see_one_model_and_a_load_is_the_truth(spec: str) -> None:
-    found = run(f"--spec {spec}", "plain", "evaluations", "checkpoint", "chunked", "closure")
+    found = run(f"--spec {spec}", "plain", "evaluations", "checkpoint", "chunked", "closure", "hsdp", "method")
+    assert found["method"]["bits"] == found["hsdp"]["bits"]
     evaluations, checkpoint = found["evaluations"], found["checkpoint"]
     assert len({*evaluations["with"]["bits"], *evaluations["without"]["bits"]}) == 1
     assert all(losses == evaluations["losses"][0] for losses in evaluations["losses"])

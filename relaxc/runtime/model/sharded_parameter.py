@@ -213,6 +213,11 @@ def fsdp_groups(model: nn.Module) -> dict[int, Any]:
     return {id(p.sharded_param): group for group in groups for p in group.fsdp_params}
 
 
+def sharded_parameters(model: nn.Module) -> list[nn.Parameter]:
+    """Return FSDP's sharded parameters, also while the model holds gathered weights in their place."""
+    return [p.sharded_param for module in _fsdp_modules(model) for g in _groups_of(module) for p in g.fsdp_params]
+
+
 def uses_fsdp(model: nn.Module) -> bool:
     """Whether `fully_shard` was called on a module of the model."""
     return bool(_fsdp_modules(model))

@@ -14,7 +14,13 @@ from torch import nn
 from torch.distributed._composable import replicate, replicate_with_fsdp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import DataParallelMeshDims, FSDPModule, MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import (
+    DataParallelMeshDims,
+    FSDPModule,
+    MixedPrecisionPolicy,
+    fully_shard,
+    register_fsdp_forward_method,
+)
 from torch.distributed.tensor import DTensor, Shard, distribute_module
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
@@ -32,6 +38,9 @@ class Net(nn.Module):
     def forward(self, x, with_head=True):
         y = self.norm(self.hidden(self.first(x).tanh()).tanh())
         return self.head(y) if with_head else y
+
+    def predict(self, x):
+        return self.forward(x)
 
 
 def make(mesh=HSDP, before=None, width=17, shard=fully_shard, **options):
@@ -140,6 +149,44 @@ def closure():
     return model
 
 
+def method():
+    """Train through a method other than `forward`, with an evaluation before each step."""
+
+    def passes(model, step):
+        with torch.no_grad():
+            model(batch(99))
+        loss_of(model.predict, batch(step)).backward()
+
+    register_fsdp_forward_method(model := make(), "predict")
+    return train(model, passes)
+
+
+def layers():
+    """Shard each layer, but not the model."""
+    torch.manual_seed(0)
+    for layer in (model := Net()).children():
+        fully_shard(layer, mesh=HSDP)
+    return train(model)
+
+
+def unfrozen():
+    """Begin to train a parameter in the second step."""
+
+    def passes(model, step):
+        model.hidden.bias.requires_grad_(step > 0)
+        ordinary(model, step)
+
+    return train(make(), passes)
+
+
+def teacher():
+    """Train against a second model, which has no optimizer and keeps its gathered weights."""
+    other, gathers = make(reshard_after_forward=False), []
+    other.head.register_forward_pre_hook(lambda head, _: gathers.append(isinstance(head.weight, DTensor)), prepend=True)
+    model = train(make(), lambda model, step: (other(batch(step)), ordinary(model, step)))
+    return {**report(model), "gathers": gathers}
+
+
 def compiled():
     model = make()
     train(torch.compile(model, backend="eager"))
@@ -241,6 +288,10 @@ CASES = {
     "meta": meta,
     "chunked": lambda: train(make(), chunked),
     "closure": closure,
+    "method": method,
+    "layers": layers,
+    "teacher": teacher,
+    "unfrozen": unfrozen,
     "compiled": compiled,
     "tensor_parallel": tensor_parallel,
     "named_dimensions": named_dimensions,
