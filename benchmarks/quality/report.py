@@ -84,8 +84,8 @@ def recommended() -> str:
     many = ", ".join(f"`{spec}` has {value}" for spec in RECOMMENDED if (value := efficiency(spec, workers=16)))
     return f"""{table(header, rows)}
 
-¹ The whole range of [our runs](benchmarks/quality/RESULTS.md) with 4 workers and small models, against DDP at its best
-learning rate. One worker alone has {efficiency_range(ALONE)}.{accumulation()}
+¹ The whole range of [our runs](benchmarks/quality/RESULTS.md) with 4 workers and small models, against DDP with the
+same batches. One worker alone has {efficiency_range(ALONE)}.{accumulation()}
 More workers lower the efficiency of the `late_*` specs{f": with 16 workers, {many}" if many else ""}.{progress()}
 
 ² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16."""
