@@ -149,6 +149,9 @@ class Chooser:
             attachment.choice, attachment.on_saved_rung = {RUNG: self.rung}, self._resume
         if scheduled.hosts.count == 1:
             self._explain(f"the run stays with {self._spec}, since it has only one machine", chooses)
+        elif chooses and len(scheduled.hosts.by_rank) * shard_of(scheduled.parameters)[1] < dist.get_world_size():
+            # Another group could choose another plan, and weights that both groups hold would then drift apart.
+            self._explain(f"the run stays with {self._spec}, since the model's group lacks some ranks. Give it a spec")
         elif attachment.options.membership is None and not scheduled.manifest.has_asynchronous_exchanges:
             self._attachment, self._span = attachment, span_of(scheduled.manifest, scheduled.schedule.workers)
             self._timer, self._habits = StepTimer(attachment), HabitFinder(attachment)

@@ -105,6 +105,10 @@ def test_the_option_cuts_a_flat_mesh_into_replicas(shards: str) -> None:
         assert parallel["exchanges"] is None and "has one replica of 2 shards" in parallel["log"]
 
 
+def test_shards_that_do_not_divide_the_ranks_are_refused() -> None:
+    assert "RX0490: --shards 3 doesn't divide the 4 ranks" in run("--shards 3", "plain", "flat")["flat"]["error"]
+
+
 def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
     """The model has 268,803 parameters. 4 ranks send 3/4 of their 4 bytes twice, and Adam needs 16 bytes."""
     log = run("--spec quickstart", "plain", "flat_and_wide")["flat_and_wide"]["log"]
@@ -115,7 +119,17 @@ def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
 
 @pytest.mark.parametrize("spec", ["late_updates", "late_gradients"])
 def test_evaluations_and_checkpoints_see_one_model_and_a_load_is_the_truth(spec: str) -> None:
-    found = run(f"--spec {spec}", "plain", "evaluations", "checkpoint", "chunked", "closure", "hsdp", "method")
+    found = run(
+        f"--spec {spec}",
+        "plain",
+        "evaluations",
+        "checkpoint",
+        "chunked",
+        "closure",
+        "hsdp",
+        "method",
+        "tensor_parallel",
+    )
     assert found["method"]["bits"] == found["hsdp"]["bits"]
     evaluations, checkpoint = found["evaluations"], found["checkpoint"]
     assert len({*evaluations["with"]["bits"], *evaluations["without"]["bits"]}) == 1
@@ -124,7 +138,10 @@ def test_evaluations_and_checkpoints_see_one_model_and_a_load_is_the_truth(spec:
     assert checkpoint["moments"] == [True, True], "the optimizer's state comes from several replicas"
     assert checkpoint["next"][0] == pytest.approx(checkpoint["next"][1], rel=0.05)
     assert max(checkpoint["next"]) < checkpoint["saved"]
-    assert all(found[case]["exchanges"] == 3 and len(set(found[case]["bits"])) == 1 for case in ("chunked", "closure"))
+    assert all(
+        found[case]["exchanges"] == 3 and len(set(found[case]["bits"])) == 1
+        for case in ("chunked", "closure", "tensor_parallel")
+    )
 
 
 def test_without_a_spec_all_shards_switch_to_one_plan_on_a_slow_link() -> None:

@@ -488,3 +488,19 @@ def with_membership(rank: int, workers: int) -> str:
 
 def test_a_membership_needs_a_spec(pool: Pool) -> None:
     assert "can't choose its plan" in pool.run(with_membership, 1)[0]
+
+
+def train_in_pairs(rank: int, _workers: int) -> list[str]:
+    pairs = [dist.new_group(ranks) for ranks in ([0, 2], [1, 3])]
+    with on_host("aabb", rank), measuring(lambda _: SLOW_LINK), answering(in_turn([UPDATES])), logged() as lines:
+        model = relaxc.DistributedDataParallel(linear_model(), process_group=pairs[rank % 2])
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        for step in range(SAMPLES + 2):
+            linear_step(model, optimizer, gradient(rank, step))
+    assert model.plan.manifest.spec == "allreduce.relax"
+    model.detach()
+    return lines
+
+
+def test_groups_that_may_share_weights_do_not_choose_alone(pool: Pool) -> None:
+    assert any("the model's group lacks some ranks" in line for line in pool.run(train_in_pairs, 4)[0])
