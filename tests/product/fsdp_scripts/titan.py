@@ -41,6 +41,7 @@ def train(load_step):
     config.parallelism.spmd_backend, config.loss.num_chunks = "full_dtensor", 2
     config.checkpoint.enable, config.checkpoint.interval, config.checkpoint.load_step = True, SAVED, load_step
     trainer, losses, sent = config.build(), [], []
+    type(trainer).init_distributed = lambda _: trainer.parallel_dims  # The caches of DTensor allow no second mesh.
     model = trainer.model_parts[0]
     for module in (module for module in model.modules() if isinstance(module, FSDPModule)):
         module.set_force_sum_reduction_for_comms(True)  # Gloo can't multiply
