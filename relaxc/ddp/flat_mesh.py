@@ -55,7 +55,7 @@ def _flat(mesh: Any, dimensions: Any) -> Any:
     if mesh is None:
         from torch.distributed.fsdp._fully_shard._fsdp_init import _init_default_fully_shard_mesh
 
-        return _init_default_fully_shard_mesh()  # type: ignore[no-untyped-call]
+        return _init_default_fully_shard_mesh()
     if mesh.ndim == 1:
         return mesh
     return mesh[mesh.mesh_dim_names[1]] if mesh.ndim == 2 and mesh.mesh_dim_names and mesh.size(0) == 1 else None

@@ -178,7 +178,7 @@ def code_base(script: str, spec: str | None) -> dict[str, Any]:
 def test_a_code_base_has_the_bits_of_hsdp_with_allreduce(script: str, case: str, steps: int) -> None:
     found = code_base(script, "allreduce")[case]
     assert found["exchanges"] == steps and found["bits"] == code_base(script, None)[case]["bits"], found["log"]
-    assert FROM_FX in found["log"] or script == "titan", found["log"]
+    assert FROM_FX in found["log"], found["log"]
 
 
 @pytest.mark.parametrize(("spec", "share"), [("allreduce", 1.02), ("quickstart", 0.16), ("late_updates", 0.05)])

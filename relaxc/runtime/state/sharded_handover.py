@@ -25,8 +25,8 @@ def unwrap(value: Any) -> Any:
     """Replace a DTensor by a dictionary with this rank's part. The DTensor itself refers to this replica's groups."""
     if not is_sharded(value):
         return value
-    dimension = getattr(value.placements[0], "dim", None)
-    return {PART: local_part(value), "dimension": dimension, "shape": tuple(value.shape), "stride": value.stride()}
+    dimensions = [getattr(placement, "dim", None) for placement in value.placements]
+    return {PART: local_part(value), "dimensions": dimensions, "shape": tuple(value.shape), "stride": value.stride()}
 
 
 def is_unwrapped(value: Any) -> bool:
@@ -39,9 +39,11 @@ def wrap(parameter: Any, value: Any) -> Any:
         return value
     from torch.distributed.tensor import DTensor, Replicate, Shard
 
-    placement = Replicate() if value["dimension"] is None else Shard(value["dimension"])
+    placements = [Replicate() if dimension is None else Shard(dimension) for dimension in value["dimensions"]]
+    if value["dimensions"] == unwrap(parameter)["dimensions"]:
+        placements = parameter.placements  # They also say how FSDP and tensor parallelism interleave their shards.
     return DTensor.from_local(
-        value[PART].to(parameter.device), parameter.device_mesh, [placement], shape=torch.Size(value["shape"]),
+        value[PART].to(parameter.device), parameter.device_mesh, placements, shape=torch.Size(value["shape"]),
         stride=tuple(value["stride"]),
     )  # fmt: skip
 

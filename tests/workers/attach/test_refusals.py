@@ -47,7 +47,7 @@ CASES: dict[str, tuple[str, Callable[[], nn.Module], str]] = {
     "ddp": ("RX0403", ddp, "bare model"),
     "ddp inside": ("RX0403", lambda: Holder(ddp()), "module inner is wrapped by DistributedDataParallel"),
     "fsdp": ("RX0403", fsdp, 'pass group=mesh["replicate"]'),
-    "dtensor": ("RX0403", dtensor, "averages the gradient of inner over ranks 0 and 1 itself"),
+    "dtensor": ("RX0403", dtensor, "inner is spread over ranks 0 and 1"),
     "sparse": ("RX0406", lambda: Holder(nn.Embedding(5, 3, sparse=True)), "sparse=False"),
     "sparse bag": ("RX0406", lambda: Holder(nn.EmbeddingBag(5, 3, sparse=True)), "sparse=False"),
     "no data": ("RX0404", lambda: nn.Linear(3, 3, device="meta"), "to_empty"),
