@@ -32,7 +32,7 @@ from relaxc.ddp.observation import SAMPLES, HabitFinder, ScriptHabit, StepTimer
 from relaxc.errors import ExchangeError, ModelError, RelaxError
 from relaxc.log import logger
 from relaxc.manifest import Manifest
-from relaxc.planner.inquiry import BestRung, Inquiry, Question
+from relaxc.planner.inquiry import FASTEST_LINK, BestRung, Inquiry, Question
 from relaxc.planner.predict.programs import periods
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
@@ -61,8 +61,6 @@ PATIENCE_SHARE, LONGEST_PATIENCE = 0.05, 60.0
 """A switch is never undone. So a link that becomes slow must stay slow for this share of the time that the run has
 trained before, but for no more than this many seconds."""
 SECONDS_BEFORE_ADVICE, SECONDS_BETWEEN_REPORTS = 10.0, 1.0
-FASTEST_LINK = 400e9
-"""The log names no rate above these bits per second. Such an estimate only means that the delay causes the wait."""
 REPORT_BYTES, REPORT_TAG = 768, 17
 """The size of a report, and a tag that no other message of the group `control` has."""
 
@@ -354,7 +352,7 @@ class Chooser:
     def _link(self, answer: BestRung) -> str:
         assert self._inquiry is not None and self._attachment is not None
         question, iteration = self._inquiry.question, self._attachment.progress.iterations
-        link = f"a link of about {format_rate(answer.rate)}" if answer.rate < FASTEST_LINK else "a fast link"
+        link = f"a link of about {format_rate(answer.rate)}" if answer.rate < FASTEST_LINK else "a link"
         measured = _measured(question.computing, question.waiting)
         return f"iteration {iteration}: {measured} on {link} with a delay of {format_seconds(question.latency)}"
 

@@ -23,6 +23,8 @@ from relaxc.protocol.parameters import Parameter
 
 PROGRAM = "from relaxc.cli.run import answer_inquiry; answer_inquiry({parent})"
 NICENESS = 10
+FASTEST_LINK = 400e9
+"""The rate that stands for a link whose delay explains the wait, in bits per second."""
 COPY_RATE = 100e9
 """The bits per second between a GPU and its host, for workers that offload."""
 
@@ -85,7 +87,11 @@ def answer(question: Question) -> BestRung:
     profile = estimated_profile(q.parameters, q.computing, q.device, q.manifest.trace)
     network = network_from_rates(1.0, q.latency, q.per_host, offload=COPY_RATE if q.offloads else None)
     target = ladder.Target(profile, network, q.hosts * q.per_host)
-    rate = ladder.link_rate(q.manifest, target, q.waiting, exposed=True)
+    rate = min(ladder.link_rate(q.manifest, target, q.waiting, exposed=True), FASTEST_LINK)
+    fastest = replace(target, network=network.with_rate(FASTEST_LINK))
+    if q.rung == 0 and ladder.predict_rung(specs[0], q.manifest, fastest).step - q.computing > q.waiting / 2:
+        # The round trips of the all-reduce hide the rate. A guess that is too high costs only a further switch.
+        rate = FASTEST_LINK
     target = replace(target, network=network.with_rate(rate))
     name = q.manifest.spec.removesuffix(".relax") if q.rung is None else specs[q.rung]
     running = ladder.predict_rung(name, q.manifest, target)

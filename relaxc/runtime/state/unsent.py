@@ -79,10 +79,11 @@ class Unsent:
             self._take_from_leader(scheduled.worker_hosts.local, connection.groups)
 
     def _take_from_leader(self, host: list[int], groups: ProcessGroups) -> None:
-        """Give all processes of a host the same gradients. Only the leader has the owner's residuals."""
+        """Give all processes of a host the same values. Only the leader has the owner's residuals."""
         call, peers = (groups.control.send, host[1:]) if groups.rank == host[0] else (groups.control.recv, host[:1])
-        for number, peer in product(sorted(self.gradients), peers):
-            groups.collective(call, [self.gradients[number]], peer, LEADER_TAG, sent=0, peer=peer)
+        values = [owed[number] for owed in (self.gradients, self._updates) for number in sorted(owed)]
+        for value, peer in product(values, peers):
+            groups.collective(call, [value], peer, LEADER_TAG, sent=0, peer=peer)
 
     @torch.no_grad()
     def give(self, connection: Connection) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 from unittest.mock import patch
 
 import loops
+import msgspec
 import pytest
 import torch
 import torch.distributed as dist
@@ -28,7 +29,7 @@ import relaxc
 from relaxc.ddp.observation import SAMPLES, StepTimer
 from relaxc.integrations.worker_files import load_worker, save_worker
 from relaxc.planner import ladder
-from relaxc.planner.inquiry import BestRung, Question, answer
+from relaxc.planner.inquiry import FASTEST_LINK, BestRung, Question, answer
 
 SIZE, MOMENTUM = 96, 0.75
 UPDATES = "relax with late_updates { boost = 1 }"
@@ -326,6 +327,13 @@ def with_memory(rank: int, workers: int, available: int) -> Question:
 def test_a_plan_must_fit_into_the_memory_of_each_worker(pool: Pool) -> None:
     tight, ample = (answer(pool.run(with_memory, 2, available)[0]) for available in (0, 1 << 30))
     assert tight.rung < ladder.shipped().rungs.index("late_gradients") < ample.rung
+
+
+@pytest.mark.slow
+def test_the_round_trips_of_an_all_reduce_are_not_taken_for_a_low_rate(pool: Pool) -> None:
+    question = pool.run(with_memory, 2, 1 << 30)[0]
+    assert answer(question).rate < FASTEST_LINK
+    assert answer(msgspec.structs.replace(question, latency=0.1, waiting=0.3)).rate == FASTEST_LINK
 
 
 def with_real_inquiries(rank: int, workers: int) -> tuple[str, list[str]]:
