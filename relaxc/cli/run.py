@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import struct
 import subprocess
 import sys
 import tempfile
@@ -45,11 +44,10 @@ NOTHING_ATTACHED = (
 )
 
 SAME_SIGNAL = 0.5
-"""If this process and `_Witness` get a signal within this many seconds, the sender has signalled the whole job."""
+"""The seconds that a sender may take to signal all processes of a job."""
 
-WITNESS = f"""import os, signal, struct, time
-for n in {list(map(int, SIGNALS))}: signal.signal(n, lambda n, _: os.write(1, struct.pack("id", n, time.monotonic())))
-os.read(0, 1)"""
+WITNESS = """import os, signal
+while number := os.read(0, 1): os.write(1, b"y" if signal.sigtimedwait(number, 0) else b"n")"""
 
 
 def run(spec: str | None, settings: dict[str, str], command: list[str], shards: str, **attach_arguments: object) -> int:
@@ -134,32 +132,40 @@ class _Witness(subprocess.Popen[bytes]):
     """
 
     def __init__(self, command: list[str]) -> None:
-        program = [sys.executable, "-I", "-S", "-c", WITNESS, *command]
-        super().__init__(program, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-        self._times: dict[int, float] = {}
+        # The witness inherits the blocked signals. They stay pending until it is asked, however late it starts or runs.
+        mask, pipe = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS), subprocess.PIPE
+        try:
+            super().__init__([sys.executable, "-I", "-S", "-c", WITNESS, *command], bufsize=0, stdin=pipe, stdout=pipe)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def gets(self, number: int) -> bool:
-        """Whether the witness gets this signal at about the same time as this process, which has just got it."""
-        assert self.stdout is not None
-        earliest = time.monotonic() - 2 * SAME_SIGNAL  # the handler of another signal may have delayed this call
+        """Whether the witness also gets the signal that this process has just got."""
+        assert self.stdin is not None and self.stdout is not None
         time.sleep(SAME_SIGNAL)
-        os.set_blocking(self.stdout.fileno(), False)
-        self._times.update(struct.iter_unpack("id", self.stdout.read() or b""))
-        return self._times.pop(number, earliest) > earliest
+        with suppress(BrokenPipeError):
+            self.stdin.write(bytes([number]))
+        return self.stdout.read(1) == b"y"
 
 
 def _run(command: list[str], environment: Mapping[str, str]) -> int:
     """Run the command as a child, and pass signals on to it. With exec, nobody would be left to check the marker."""
     process: subprocess.Popen[bytes] | None = None
     early: list[int] = []
+    queued: list[int] = []
 
     def pass_on(number: int, _frame: object) -> None:
         if process is None:
             early.append(number)
             return
-        with suppress(ProcessLookupError):  # A command in a process group of its own may have missed the signal.
-            if os.getpgid(process.pid) != os.getpgrp() or not witness.gets(number):
-                process.send_signal(number)
+        queued.append(number)
+        if len(queued) > 1:  # This call has interrupted another call, which passes the signal on.
+            return
+        while queued:
+            with suppress(ProcessLookupError):  # A command in a process group of its own may have missed the signal.
+                if os.getpgid(process.pid) != os.getpgrp() or not witness.gets(queued[0]):
+                    process.send_signal(queued[0])
+            del queued[0]
 
     with _Witness(command) as witness:
         # A signal that is ignored, as under nohup, gets no handler: the command then ignores it, too.
