@@ -32,7 +32,7 @@ from relaxc.ddp.observation import SAMPLES, HabitFinder, ScriptHabit, StepTimer
 from relaxc.errors import ExchangeError, ModelError, RelaxError
 from relaxc.log import logger
 from relaxc.manifest import Manifest
-from relaxc.planner.inquiry import FASTEST_LINK, BestRung, Inquiry, Question
+from relaxc.planner.inquiry import FAILED, FASTEST_LINK, BestRung, Inquiry, Question
 from relaxc.planner.predict.programs import periods
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
@@ -63,6 +63,9 @@ trained before, but for no more than this many seconds."""
 SECONDS_BEFORE_ADVICE, SECONDS_BETWEEN_REPORTS = 10.0, 1.0
 REPORT_BYTES, REPORT_TAG = 768, 17
 """The size of a report, and a tag that no other message of the group `control` has."""
+LACKS_MEMORY = "RX0425"
+Prepared = tuple[CheckedModel, ScheduledPlan]
+Switch = tuple[BestRung, Plan, Prepared]
 
 
 class StepReport(msgspec.Struct, frozen=True, array_like=True):
@@ -91,16 +94,14 @@ def typical_step(reports: list[StepReport]) -> tuple[float, float]:
 
 
 class Chooser:
-    """Holds a model's current `plan`. `rung` is its position in the ladder, or None if the user has given the plan."""
+    """Holds a model's current `plan`. If the run `chooses` the plan, `rung` and `spec` are its place in the ladder."""
 
     def __init__(self, given: Plan | None) -> None:
-        self.plan = given or relaxc.compile(FIRST_RUNG)
-        self.rung, self._spec = None if given else 0, FIRST_RUNG
-        self._attachment: Attachment | None = None
-        """Set while the steps are observed."""
-        self._started, self._has_explained = time.monotonic(), False
-
-    # --- the plan of an attach
+        self.plan, self.chooses = given or relaxc.compile(FIRST_RUNG), given is None
+        self.rung, self.spec, self.started = 0, FIRST_RUNG, time.monotonic()
+        self.is_first = self.has_explained = False
+        self._observer: _Observer | None = None
+        self._unread: list[dist.Work] = []
 
     def take_rung(self, rung: int) -> None:
         """Make a rung the current plan. This blocks while it compiles, so only an attach or a resume calls it."""
@@ -108,21 +109,21 @@ class Chooser:
 
         if not 0 <= rung < len(specs := ladder.shipped().rungs):
             raise ExchangeError("RX0606", f"the state has the unknown rung {rung}", "resume with its version of relaxc")
-        self.plan, self.rung, self._spec = relaxc.compile(specs[rung]), rung, specs[rung]
+        self.plan, self.rung, self.spec = relaxc.compile(specs[rung]), rung, specs[rung]
 
     def attach(self, module: torch.nn.Module, arguments: Mapping[str, Any]) -> AttachedPlan:
         """Attach the current plan. If the workers' optimizers have different states, take a rung with local steps."""
         try:
             relaxed = self.plan.attach(module, **arguments)
         except OptimizerStatesError as error:  # on all workers
-            if self.rung is None:
+            if not self.chooses:
                 raise
             from relaxc.planner import ladder
 
             manifests = map(ladder.manifest_of, ladder.shipped().rungs)
             self.take_rung(next(rung for rung, manifest in enumerate(manifests) if not manifest.keeps_replicas_equal))
             if dist.get_rank() == 0:
-                logger.warning("the run takes the local steps of %s, since %s", self._spec, error.message)
+                logger.warning("the run takes the local steps of %s, since %s", self.spec, error.message)
             relaxed = self.plan.attach(module, **arguments)
         self._follow(relaxed._attachment)  # noqa: SLF001
         return relaxed
@@ -130,160 +131,176 @@ class Chooser:
     def suits(self, attachment: Attachment, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
         """Whether the current plan may go on with other optimizers."""
         try:
-            if self.rung:
+            if self.rung > 0:
                 training = attachment.checked.training
                 unwrapped = check_arguments(training.model, optimizers, None, 0)
                 _prepare(self.plan, attachment, replace(training, optimizers=unwrapped))
         except RelaxError as error:
-            return error.code == "RX0425"  # The plan has its memory already.
+            return error.code == LACKS_MEMORY  # This is no obstacle, since the plan has its memory already.
         return True
 
     def _follow(self, attachment: Attachment) -> None:
         """Observe the steps of the current plan, which has just been attached or switched to."""
         self.stop()
-        scheduled, chooses = attachment.scheduled, self.rung is not None
-        self._is_first = scheduled.hosts.rank == shard_of(scheduled.parameters)[0] == 0
-        if self.rung is not None:
+        scheduled, (shard, shards) = attachment.scheduled, shard_of(attachment.scheduled.parameters)
+        self.is_first = scheduled.hosts.rank == shard == 0
+        if self.chooses:
             attachment.choice, attachment.on_saved_rung = {RUNG: self.rung}, self._resume
         if scheduled.hosts.count == 1:
-            self._explain(f"the run stays with {self._spec}, since it has only one machine", chooses)
-        elif chooses and len(scheduled.hosts.by_rank) * shard_of(scheduled.parameters)[1] < dist.get_world_size():
+            self.explain(f"the run stays with {self.spec}, since it has only one machine", self.chooses)
+        elif self.chooses and len(scheduled.hosts.by_rank) * shards < dist.get_world_size():
             # Another group could choose another plan, and weights that both groups hold would then drift apart.
-            self._explain(f"the run stays with {self._spec}, since the model's group lacks some ranks. Give it a spec")
+            self.explain(f"the run stays with {self.spec}, since the model's group lacks some ranks. Give it a spec")
         elif attachment.options.membership is None and not scheduled.manifest.has_asynchronous_exchanges:
-            self._attachment, self._span = attachment, span_of(scheduled.manifest, scheduled.schedule.workers)
-            self._timer, self._habits = StepTimer(attachment), HabitFinder(attachment)
-            self._step, self._next_span, self._next_report = -1, 0, 1
-            self._messages: list[dist.Work] = []
-            self._refused: tuple[int, ...] = ()
-            self._tolerated, self._calm_until = TOLERATED_SLOWDOWN, 0.0
-            self._habit: ScriptHabit | None = None
+            self._observer, self._unread = _Observer(self, attachment), []
 
     def stop(self) -> None:
-        if self._attachment is not None:
-            self._timer.remove()
-            self._habits.remove()
-            del self._timer, self._habits  # They hold the memory of the plan.
-        self._attachment = None
-        self._forget_inquiry()
-
-    def _forget_inquiry(self) -> None:
-        self._inquiry: Inquiry | None = None
-        self._next: tuple[Plan, CheckedModel, ScheduledPlan] | None = None
-        self._refusal = ""
+        if self._observer is not None:
+            self._observer.timer.remove()
+            self._observer.habits.remove()
+            self._unread, self._observer = self._observer.messages, None  # Messages in flight must stay alive.
 
     def _resume(self, attachment: Attachment, rung: int) -> None:
         """Change to the rung of a checkpoint that is about to be loaded. Collective."""
-        if self._attachment is not None:
-            self._wait_for_reports(attachment)
+        if self._observer is not None and self._observer.messages:
+            self._observer.wait_for_reports()
         self.take_rung(rung)
-        self._change_plan(attachment, *_prepare(self.plan, attachment), keeps_unsent=False)
-        self._explain(f"the run goes on with {self._spec}, as its checkpoint has chosen", again=True)
+        self._change_plan(attachment, _prepare(self.plan, attachment), keeps_unsent=False)
+        self.explain(f"the run goes on with {self.spec}, as its checkpoint has chosen", again=True)
 
-    def _change_plan(
-        self, attachment: Attachment, checked: CheckedModel, scheduled: ScheduledPlan, keeps_unsent: bool
-    ) -> None:
+    def _change_plan(self, attachment: Attachment, prepared: Prepared, keeps_unsent: bool) -> None:
         self.stop()
+        checked, scheduled = prepared
         with unfrozen(checked.parameters.tensors):
             attachment.change_plan(checked, scheduled, keeps_unsent)
             self._follow(attachment)
         gc.collect()  # Reference cycles hold the buffers of the old plan.
 
-    # --- the reports
-
     def before_step(self, has_closure: bool = False) -> None:
         """Called before each forward pass that records gradients, and before each step with a closure."""
-        if (attachment := self._attachment) is None or attachment.is_detached:
+        if self._observer is None or (attachment := self._observer.attachment).is_detached:
             return
-        iteration = attachment.iteration
         if attachment.has_uneven_loops:  # A worker without batches would send no reports.
-            self._explain("the plan no longer changes, since the script uses join() or paced()", self.rung is not None)
+            self.explain("the plan no longer changes, since the script uses join() or paced()", self.chooses)
             self.stop()
-            return
-        if iteration.paused or not (has_closure or iteration.is_in_training_mode):
-            return  # One worker may evaluate alone.
-        iteration.finish_skipped_step()
-        if (step := iteration.steps) == self._step:
-            return
-        self._step = step
-        self._habits.begin_step()
-        if step < self._next_span:
-            return
-        self._next_span = (step // self._span + 1) * self._span
-        self._timer.end_sample(step)
-        if self._messages:
-            self._read(attachment, self._wait_for_reports(attachment))
-        if self._step < 0:  # The plan has changed.
-            self.before_step(has_closure)
-        elif self._attachment is not None and step >= self._next_report and (samples := self._timer.samples()):
-            self._send(attachment, samples)
+        elif self._observer.begin_step(has_closure):
+            if self._observer.messages and (switch := self._observer.read_reports()):
+                answer, self.plan, prepared = switch
+                self.rung, self.spec = answer.rung, answer.spec
+                self._change_plan(attachment, prepared, keeps_unsent=True)
+                self.before_step(has_closure)  # This step is the first one of the new plan.
+            elif self._observer is not None:  # A failed inquiry stops the observer.
+                self._observer.send_report()
 
-    def _send(self, attachment: Attachment, samples: list[tuple[float, float]]) -> None:
-        groups, answer = attachment.connection.groups, self._inquiry and self._inquiry.answer
-        if answer and answer.rung != self.rung and self.rung is not None and not (self._next or self._refusal):
-            self._examine(attachment, answer)
+    def explain(self, line: str, applies: bool = True, again: bool = False) -> None:
+        if applies and (again or not self.has_explained):
+            self.has_explained = True
+            if self.is_first:
+                logger.info("%s", line)
+
+
+class _Observer:
+    """Measures the steps of one plan, exchanges the reports, and decides when the chooser must switch."""
+
+    def __init__(self, chooser: Chooser, attachment: Attachment) -> None:
+        self._chooser, self.attachment = chooser, attachment
+        self._span = span_of(attachment.scheduled.manifest, attachment.scheduled.schedule.workers)
+        self.timer, self.habits = StepTimer(attachment), HabitFinder(attachment)
+        self._step, self._next_span, self._next_report = -1, 0, 1
+        self.messages, self._reports = list[dist.Work](), torch.empty(0, device="cpu")  # The messages fill the tensor.
+        self._tolerated, self._calm_until = TOLERATED_SLOWDOWN, 0.0
+        self._habit: ScriptHabit | None = None
+        self._refused: tuple[int, ...] = ()
+        self._inquiry: Inquiry | None = None
+        self._switch: Switch | None = None
+        self._refusal = ""  # `_examine` turns the inquiry's answer into a switch or a refusal.
+
+    def begin_step(self, has_closure: bool) -> bool:
+        """Note a pass, and return whether it begins a span."""
+        iteration = self.attachment.iteration
+        if iteration.paused or not (has_closure or iteration.is_in_training_mode):
+            return False  # One worker may evaluate alone.
+        iteration.finish_skipped_step()
+        if iteration.steps != self._step:
+            self._step = iteration.steps
+            self.habits.begin_step()
+        if begins_span := self._step >= self._next_span:
+            self._next_span = (self._step // self._span + 1) * self._span
+            self.timer.end_sample(self._step)
+        return begins_span
+
+    def send_report(self) -> None:
+        if self._step < self._next_report or not (samples := self.timer.samples()):
+            return
+        attachment, chooser, answer = self.attachment, self._chooser, self._inquiry and self._inquiry.answer
+        if answer and chooser.chooses and answer.rung != chooser.rung and not (self._switch or self._refusal):
+            self._examine(answer)
+        groups = attachment.connection.groups
         report = StepReport(
-            samples, time.monotonic() - self._started, groups.latency,
-            spare_memory(attachment.checked.device, len(attachment.scheduled.hosts.local)), self._habits.habit,
-            answer.rung if answer and self._habits.has_seen_steps else None, bool(self._refusal),
+            samples, time.monotonic() - chooser.started, groups.latency,
+            spare_memory(attachment.checked.device, len(attachment.scheduled.hosts.local)), self.habits.habit,
+            answer.rung if answer and self.habits.has_seen_steps else None, bool(self._refusal),
         )  # fmt: skip
         of_shards = gather_over_replica(report, attachment.checked.parameters)  # All shards must decide alike.
         own = bytearray(msgspec.json.encode(of_shards).ljust(REPORT_BYTES * len(of_shards)))
         self._reports = torch.frombuffer(own, dtype=torch.uint8).repeat(groups.workers, 1)
         with attachment.collective():
-            self._messages = groups.start_gather(self._reports, REPORT_TAG)
+            self.messages = groups.start_gather(self._reports, REPORT_TAG)
 
-    def _examine(self, attachment: Attachment, answer: BestRung) -> None:
+    def _examine(self, answer: BestRung) -> None:
         """Load the plan of an answer, and run the checks of attach."""
         try:
             if not answer.error:
                 plan = open_plan(Path(answer.folder))
-                self._next = plan, *_prepare(plan, attachment)
+                self._switch = answer, plan, _prepare(plan, self.attachment)
             self._refusal = answer.error
         except RelaxError as error:
             self._refusal = error.message
 
-    def _wait_for_reports(self, attachment: Attachment) -> list[StepReport]:
-        if not self._messages:
-            return []
-        with attachment.collective():
-            while self._messages:
-                attachment.connection.groups.collective(self._messages.pop, sent=0)
+    def wait_for_reports(self) -> list[StepReport]:
+        with self.attachment.collective():
+            while self.messages:
+                self.attachment.connection.groups.collective(self.messages.pop, sent=0)
         rows = (msgspec.json.decode(row.tobytes(), type=list[StepReport]) for row in self._reports.numpy())
         return [report for row in rows for report in row]
 
-    # --- the decision
-
-    def _read(self, attachment: Attachment, reports: list[StepReport]) -> None:
+    def read_reports(self) -> Switch | None:
+        chooser, reports = self._chooser, self.wait_for_reports()
         (computing, waiting), count, elapsed = typical_step(reports), len(reports[0].samples), reports[0].elapsed
         if (habit := next((report.habit for report in reports if report.habit), None)) != self._habit:
             self._habit, self._tolerated = habit, TOLERATED_SLOWDOWN
-            self._forget_inquiry()
-        slowdown = 1 + waiting / computing
+            self._set_inquiry(None)
         if count < SAMPLES and waiting < computing:
-            return
-        if slowdown <= self._tolerated:
-            self._calm_until = elapsed
-            self._forget_inquiry()
-            self._explain(f"{_measured(computing, waiting)}, so the run stays with {FIRST_RUNG}", self.rung == 0)
-        elif self.rung is None:
-            self._advise(attachment, reports, slowdown)
+            return None
+        if (slowdown := 1 + waiting / computing) <= self._tolerated:
+            self._calm_until, is_first_rung = elapsed, chooser.chooses and chooser.rung == 0
+            self._set_inquiry(None)
+            chooser.explain(f"{_measured(computing, waiting)}, so the run stays with {FIRST_RUNG}", is_first_rung)
+        elif not chooser.chooses:
+            is_due = elapsed >= SECONDS_BEFORE_ADVICE and slowdown >= NOTABLE
+            if is_due and chooser.is_first and not chooser.has_explained:
+                self._advise(reports, slowdown)
         elif self._inquiry is None:
-            self._ask(attachment, reports)
-        elif all(report.answered is not None for report in reports):
-            self._decide(attachment, reports, slowdown)
-        if self._step >= 0 and (self._inquiry is None or self.rung is None) and count == SAMPLES:
-            # With more processes a report costs more messages.
-            self._next_report = self._step + max(
-                SAMPLES, len(reports), int(SECONDS_BETWEEN_REPORTS / (computing + waiting))
-            )
+            self._ask(reports)
+        elif all(report.answered is not None for report in reports) and self._decide(reports, slowdown):
+            assert self._switch is not None
+            return self._switch
+        if (self._inquiry is None or not chooser.chooses) and count == SAMPLES:  # More processes cost more messages.
+            pause = int(SECONDS_BETWEEN_REPORTS / (computing + waiting))
+            self._next_report = self._step + max(SAMPLES, len(reports), pause)
+        return None
 
-    def _ask(self, attachment: Attachment, reports: list[StepReport]) -> None:
+    def _set_inquiry(self, question: Question | None) -> None:
+        self._inquiry, self._switch, self._refusal = None, None, ""  # ends the old process before a new one starts
+        self._inquiry = None if question is None else Inquiry(question)
+
+    def _ask(self, reports: list[StepReport]) -> None:
+        attachment, rung = self.attachment, self._chooser.rung if self._chooser.chooses else None
         checked, hosts, (computing, waiting) = attachment.checked, attachment.scheduled.hosts, typical_step(reports)
         groups = [(optimizer, group) for optimizer in checked.training.optimizers for group in optimizer.param_groups]
         gpus = [torch.cuda.get_device_capability(checked.device)] if checked.device.type == "cuda" else []
         question = Question(
-            manifest=checked.compiled, rung=self.rung, parameters=tuple(checked.parameters.parameters),
+            manifest=checked.compiled, rung=rung, parameters=tuple(checked.parameters.parameters),
             device=checked.parameters.device.type, offloads=attachment.options.offload, hosts=hosts.count,
             per_host=math.ceil(len(hosts.by_rank) / hosts.count), computing=computing, waiting=waiting,
             latency=max(report.latency for report in reports),
@@ -291,76 +308,59 @@ class Chooser:
             allows_programs=self._habit is None, has_momentum=not momentum_warnings(groups), refused=self._refused,
             architectures=tuple(f"sm_{major}{minor}" for major, minor in gpus),
         )  # fmt: skip
-        self._forget_inquiry()
-        self._inquiry = Inquiry(question)
+        self._set_inquiry(question)
 
-    def _decide(self, attachment: Attachment, reports: list[StepReport], slowdown: float) -> None:
-        """Switch, stay or start another inquiry. Called when the inquiries of all processes have an answer."""
-        answer = None if self._inquiry is None else self._inquiry.answer
+    def _decide(self, reports: list[StepReport], slowdown: float) -> bool:
+        """Stay, ask again, or return True for a switch. Called when the inquiries of all processes have an answer."""
+        chooser, answer = self._chooser, None if self._inquiry is None else self._inquiry.answer
         assert self._inquiry is not None and answer is not None
         patience = min(PATIENCE_SHARE * self._calm_until, LONGEST_PATIENCE)
-        if any(report.answered != answer.rung for report in reports) or answer.rung < 0:
+        if any(report.answered != answer.rung for report in reports) or answer.rung == FAILED:
             reason = answer.error or "another worker has failed to predict the plans, or has another version of relaxc"
-            if answer.error or self._is_first:
-                logger.warning("the run stays with %s, since no plan could be chosen: %s", self._spec, reason)
-            self.stop()
-        elif any(report.refuses for report in reports):
-            shard, shards = shard_of(attachment.checked.parameters)
-            if [report.refuses for report in reports].index(True) == attachment.scheduled.hosts.rank * shards + shard:
+            if answer.error or chooser.is_first:
+                logger.warning("the run stays with %s, since no plan could be chosen: %s", chooser.spec, reason)
+            chooser.stop()
+        elif any(refusals := [report.refuses for report in reports]):
+            shard, shards = shard_of(self.attachment.checked.parameters)
+            if refusals.index(True) == self.attachment.scheduled.hosts.rank * shards + shard:
                 logger.warning("%s is ruled out: %s", answer.spec, self._refusal)
             self._refused += (answer.rung,)
-            self._ask(attachment, reports)
-        elif answer.rung == self.rung:
+            self._ask(reports)
+        elif answer.rung == chooser.rung:
             self._tolerated = NOTABLE * self._inquiry.question.slowdown
             self._explain_choice(answer, "stays with")
-            self._forget_inquiry()
+            self._set_inquiry(None)
         elif NOTABLE * slowdown < self._inquiry.question.slowdown:  # The first steps were slower than the later ones.
-            self._ask(attachment, reports)
+            self._ask(reports)
         elif len(reports[0].samples) >= FEWEST_SAMPLES and reports[0].elapsed >= self._calm_until + patience:
-            assert self._next is not None
             self._explain_choice(answer, "switches to")
-            (self.plan, checked, scheduled), self.rung, self._spec = self._next, answer.rung, answer.spec
-            self._change_plan(attachment, checked, scheduled, keeps_unsent=True)
+            return True
+        return False
 
-    def _advise(self, attachment: Attachment, reports: list[StepReport], slowdown: float) -> None:
+    def _advise(self, reports: list[StepReport], slowdown: float) -> None:
         """Log a better spec than the given spec. Only the first process starts an inquiry for this."""
-        if (
-            not self._is_first
-            or self._has_explained
-            or reports[0].elapsed < SECONDS_BEFORE_ADVICE
-            or slowdown < NOTABLE
-        ):
-            return
         if self._inquiry is None:
-            self._ask(attachment, reports)
+            self._ask(reports)
         elif (answer := self._inquiry.answer) is not None:
-            self._explain(
+            self._chooser.explain(
                 f"{self._link(answer)}. `{answer.option}` should reach a loss {answer.gain:.1f} times as fast: it "
                 f"{answer.description}{_alone_note(answer)}", answer.gain > NOTABLE,
             )  # fmt: skip
             self._tolerated = NOTABLE * slowdown
-            self._forget_inquiry()
-
-    # --- the log
-
-    def _explain(self, line: str, applies: bool = True, again: bool = False) -> None:
-        if applies and (again or not self._has_explained):
-            self._has_explained = True
-            if self._is_first:
-                logger.info("%s", line)
+            self._set_inquiry(None)
 
     def _link(self, answer: BestRung) -> str:
-        assert self._inquiry is not None and self._attachment is not None
-        question, iteration = self._inquiry.question, self._attachment.progress.iterations
+        assert self._inquiry is not None
+        question, iteration = self._inquiry.question, self.attachment.progress.iterations
         link = f"a link of about {format_rate(answer.rate)}" if answer.rate < FASTEST_LINK else "a link"
         measured = _measured(question.computing, question.waiting)
         return f"iteration {iteration}: {measured} on {link} with a delay of {format_seconds(question.latency)}"
 
     def _explain_choice(self, answer: BestRung, verb: str) -> None:
         habit = f". Plans with a delay or local steps are ruled out, since {self._habit}" if self._habit else ""
-        self._explain(self._link(answer) + habit, again=True)
+        self._chooser.explain(self._link(answer) + habit, again=True)
         choice = f"the run {verb} {answer.spec}, which {answer.description}"
-        self._explain(f"{choice}. `{answer.option}` repeats this choice{_alone_note(answer)}", again=True)
+        self._chooser.explain(f"{choice}. `{answer.option}` repeats this choice{_alone_note(answer)}", again=True)
 
 
 def _measured(computing: float, waiting: float) -> str:
@@ -377,14 +377,13 @@ def span_of(manifest: Manifest, workers: int) -> int:
     return period * (1 + math.ceil(max(body.staleness for body in manifest.bodies) / period))
 
 
-def _prepare(
-    plan: Plan, attachment: Attachment, training: TrainingObjects | None = None
-) -> tuple[CheckedModel, ScheduledPlan]:
+def _prepare(plan: Plan, attachment: Attachment, training: TrainingObjects | None = None) -> Prepared:
     """Run the steps of attach that need no other worker. Raises RelaxError also where attach would only warn."""
     running = attachment.checked
     options = replace(attachment.options, trace=running.compiled.trace, offload=running.offloads)
     files = KernelFiles(plan.manifest, plan.folder, plan.library)
     checked = check_plan(files, training or running.training, running.parameters, options)
-    for warning in filter(None, (*checked.warnings[len(plan.manifest.cautions) :], checked.kernels.warning)):
+    of_model = checked.warnings[len(plan.manifest.cautions) :]  # The spec's own cautions come first.
+    if warning := next(filter(None, of_model), checked.kernels.warning):
         raise ModelError("RX0457", warning, "give the run a spec")
     return checked, prepare(checked, options, attachment.scheduled.hosts)

@@ -279,7 +279,7 @@ class LazyAttachment:
         # An evaluation before the first step may attach. Training can't write to tensors of inference mode.
         with unfrozen(trained), torch.inference_mode(False):
             self._relaxed = self._chooser.attach(self._module, arguments)
-        note_attached(self.plan.folder if self._chooser.rung is None else None)
+        note_attached(None if self._chooser.chooses else self.plan.folder)
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
         self.set_sync(False)  # until a forward pass through the wrapper
         self._module.__dict__[WRAPPER_KEY] = KeepAlive(self._relaxed)  # for a later wrapper to detach
@@ -299,7 +299,7 @@ class LazyAttachment:
                 "RX0458", "the plan can't be attached, because no optimizer has the model's parameters",
                 "create the optimizer first",
             )  # fmt: skip
-        if self._chooser.rung is not None and self._has_membership:
+        if self._chooser.chooses and self._has_membership:
             raise ModelError(
                 "RX0457", "a run with a membership can't choose its plan, and the wrapper has no spec",
                 'give one, such as spec="late_updates"; `relaxc tune` names the best spec for a network',

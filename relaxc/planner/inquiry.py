@@ -23,6 +23,7 @@ from relaxc.protocol.parameters import Parameter
 
 PROGRAM = "from relaxc.cli.run import answer_inquiry; answer_inquiry({parent})"
 NICENESS = 10
+FAILED = -1
 FASTEST_LINK = 400e9
 """The rate that stands for a link whose delay explains the wait, in bits per second."""
 COPY_RATE = 100e9
@@ -58,7 +59,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BestRung(msgspec.Struct, frozen=True, kw_only=True):
-    """The best rung. `rung` is -1 if the process has failed."""
+    """The best rung. `rung` is `FAILED` if the process has failed."""
 
     rung: int
     spec: str = ""
@@ -137,7 +138,7 @@ class Inquiry:
                     program, stdin=file, stdout=self._output, stderr=self._output, env=environment, process_group=0
                 )
             except OSError as error:
-                self._answer = BestRung(rung=-1, error=str(error))
+                self._answer = BestRung(rung=FAILED, error=str(error))
                 return
         with suppress(OSError):
             os.setpriority(os.PRIO_PROCESS, self._process.pid, os.nice(0) + NICENESS)
@@ -152,7 +153,7 @@ class Inquiry:
             try:
                 self._answer = msgspec.json.decode(last, type=BestRung)
             except msgspec.DecodeError:
-                self._answer = BestRung(rung=-1, error=last.decode(errors="replace"))
+                self._answer = BestRung(rung=FAILED, error=last.decode(errors="replace"))
         return self._answer
 
 
