@@ -140,7 +140,8 @@ def _answer(
     finally:
         if dist.is_initialized():
             dist.destroy_process_group()
-        gc.collect()  # groups in reference cycles keep threads, which would slow the following tests
+        for _ in range(2):  # Only the collection of a plan releases its GradScaler, which a later wrapper would find.
+            gc.collect()  # groups in reference cycles keep threads, which would slow the following tests
 
 
 def _function(path: str, name: str) -> Callable[..., Any]:
