@@ -38,7 +38,8 @@ def life(
     Return the rank, the first iteration and the final weights.
     """
     membership = join(number, workers, port, run=f"run{port}") if port else None
-    training = Training(family, membership, seed=number + end, **(options or {}))
+    # Members get their ranks in the order of their arrival, which must not choose the first weights.
+    training = Training(family, membership, seed=end if port else end + number, **(options or {}))
     relaxed, folder = training.relaxed, folder.format(training.rank)
     first = relaxed.resume(folder, scheduler=training.scheduler)
     while (t := relaxed.iterations) < end:
