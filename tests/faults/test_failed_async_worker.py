@@ -37,6 +37,15 @@ def test_the_others_drop_the_exchange_with_a_killed_worker(processes: WorkerProc
     check_that_the_others_go_on(processes, left, "its process has ended")
 
 
+@pytest.mark.slow
+def test_a_worker_without_a_lost_peer_drops_the_round_that_its_peer_has_aborted(processes: WorkerProcesses) -> None:
+    ranks = {0: {"sends_nothing": True}, 3: {"act": "die"}}
+    job = {"spec": SPECS["ring weights"], "survivors": [0, 1, 2], "silent": NEVER, "late": 1}
+    *left, _ = processes.start_group("wander", 4, ranks=ranks, **job)
+    check_that_the_others_go_on(processes, left, "its process has ended")
+    assert left[1].event("stats")["dropped"] == 1
+
+
 @pytest.mark.parametrize("spec", ["swarm", "pairs"])
 @pytest.mark.slow
 def test_a_stopped_worker_is_excluded_and_is_told_so(processes: WorkerProcesses, spec: str) -> None:

@@ -37,7 +37,7 @@ def test_a_worker_is_killed_in_a_skipped_iteration(processes: WorkerProcesses, s
         first, *others = [next(e["common"] for e in p if e["common"][0] == last) for p in periods()]
         assert first[1] == last + 1 and all(other == first for other in others)
 
-    fast, slow, victim = run.start(seconds=0), run.start(), run.start(dies=True)
+    fast, slow, victim = run.start(seconds=0.001), run.start(), run.start(dies=True)
     run.until(lambda: victim.status is not None)
     train_together(fast, slow)
     train_together(fast, slow, run.start())

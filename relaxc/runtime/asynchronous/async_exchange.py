@@ -287,9 +287,14 @@ class AsyncExchange:
         return work.status is Status.IN_FLIGHT
 
     def _abort_if_hopeless(self, work: AsyncWork, broken_peer: int) -> None:
-        """Abort the round if one of its peers is lost, or at its deadline. `broken_peer` is -1 if it is unknown."""
+        """Abort the round if a peer is lost or has aborted, or at the deadline. `broken_peer` is -1 if it is unknown.
+
+        In a ring of 4, rank 0 may start a round with ranks 1 and 3, and abort it before its message to rank 1 because
+        rank 3 is lost. If rank 1 has started the round after that loss, it has no lost peer, and waits for rank 0.
+        """
         detector, peers = self.matchmaker.detector, [rank for rank, _ in work.peers]
-        if detector.lost.keys().isdisjoint(peers):
+        has_lost_peer = not detector.lost.keys().isdisjoint(peers)
+        if not (has_lost_peer or (detector.lost and self.matchmaker.any_aborted(self.name, work.peers))):
             if time.monotonic() < work.deadline:
                 return
             if broken_peer >= 0 or len(peers) == 1:  # else it is not known which peer is at fault
@@ -298,6 +303,7 @@ class AsyncExchange:
         work.is_aborted = True
         for job in work.jobs:
             self.engine.abort(job)
+        self.matchmaker.announce_abort(self.name, work.number)
 
     # --- called by the failure detector's thread
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -201,6 +201,14 @@ class Matchmaker:
             if match is not None:
                 del self._requests[exchange]
                 request.on_match(match)
+
+    def announce_abort(self, exchange: str, round: int) -> None:
+        """Tell the peers that this worker sends no more messages of its round."""
+        self._publish(self._key_of("aborted", exchange, self._rank), str(round))
+
+    def any_aborted(self, exchange: str, peers: Iterable[tuple[int, int]]) -> bool:
+        """Whether one of the peers of a `Match` has aborted its round."""
+        return any(self._read(self._key_of("aborted", exchange, rank)) == str(round) for rank, round in peers)
 
     # --- known peers
 

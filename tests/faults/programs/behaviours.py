@@ -3,6 +3,7 @@
 import atexit
 import contextlib
 import ctypes
+import dataclasses
 import gc
 import hashlib
 import itertools
@@ -217,7 +218,8 @@ ACTS = {
 def wander(job, log):
     """Train without synchronization. This worker does `act` when a peer has started its third exchange with it.
 
-    `silent` applies as soon as all workers have attached.
+    `silent` applies as soon as all workers have attached. In that exchange, the rank `late` finds its peers only after
+    a worker is lost, and a worker that `sends_nothing` behaves as if its first message had failed.
     """
     store = join(job)
     if job.get("act") == "reset":
@@ -229,14 +231,22 @@ def wander(job, log):
 
     def start_or_act(work, transfer, peers, tag):
         if "act" in job and work.peers and next(starts) >= 3:
-            until(lambda: store.check([f"begun/{tag}/{peer}" for peer, _ in work.peers]))
+            until(lambda: store.check([f"begun/{tag}/{peer}" for peer, _ in work.peers if peer != job.get("late")]))
             log("act")
             ACTS[job.pop("act")](job, log)
+        if job.get("sends_nothing") and tag == 2:
+            peers = dataclasses.replace(peers, send_to=())
         started = start(work, transfer, peers, tag)
         store.set(f"begun/{tag}/{job['rank']}", "")
         return started
 
+    def match_late(request, match=exchange.matchmaker._match_known_peers):
+        found = match(request)
+        return None if found and request.round == 2 and len(found.peers) == 3 else found
+
     exchange._start = start_or_act
+    if job.get("late") == job["rank"]:
+        exchange.matchmaker._match_known_peers = match_late
     control.wait_until_all_are_ready(job, relaxed)
     if "silent" in job:
         exchange.matchmaker.detector.silent = job["silent"]

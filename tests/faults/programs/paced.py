@@ -7,9 +7,13 @@ import time
 import control
 import torch
 
+from relaxc.runtime.loop.uneven.pace import Pace
+
 
 def paced(job, log):
     """If the job says `dies`, the worker is killed within an iteration that it skips, once the run has three members."""
+    measure = Pace.measure
+    Pace.measure = lambda pace, _: measure(pace, job["seconds"])  # on a busy machine, all workers are equally slow
     membership = control.join_run(job, log, min_workers=1)
     model = torch.nn.Linear(8, 1)
     optimizer = torch.optim.Adam(model.parameters())
