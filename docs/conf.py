@@ -13,7 +13,7 @@ project = "relaxc"
 release = __version__
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton", "repository_site"]
-root_doc = "docs/index"
+root_doc = "README"
 include_patterns = ["**.md"]
 exclude_patterns = [".*", "build", "dist", "*venv*", "**/node_modules"]
 

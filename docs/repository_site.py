@@ -16,13 +16,13 @@ ENTRY = re.compile(r"^- \[(?P<title>.+)\]\((?P<path>.+)\.md\)$", re.MULTILINE)
 
 
 def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
-    """Give the front page a toctree for each section of the list of all pages."""
+    """Give the front page, which is the README, a toctree for each section of the list of all pages."""
     if page != app.config.root_doc:
         return
     contents = app.env.doc2path(CONTENTS)
     app.env.note_dependency(contents)
     for section in Path(contents).read_text().split("\n## ")[1:]:
-        entries = [f"{entry['title']} <{entry['path']}>" for entry in ENTRY.finditer(section)]
+        entries = [f"{title} <{posixpath.normpath(f'docs/{path}')}>" for title, path in ENTRY.findall(section)]
         source[0] += "\n".join(
             ["\n```{toctree}", f":caption: {section.splitlines()[0]}", ":hidden:", "", *entries, "```\n"]
         )

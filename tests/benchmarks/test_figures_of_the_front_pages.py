@@ -1,4 +1,4 @@
-"""Each figure of the README and of the site's front page comes from a result file."""
+"""Each figure of the README, which is also the site's front page, comes from a result file."""
 
 import re
 from pathlib import Path
@@ -8,11 +8,10 @@ import pytest
 from benchmarks.publish import BLOCK, folders, with_results
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = ["README.md", "docs/index.md"]
+PAGE = (ROOT / "README.md").read_text()
 CODE_OR_TARGET = re.compile(r"```.*?```|`[^`]*`|<!--.*?-->|\]\([^)]*\)", re.DOTALL)
 FIGURE = re.compile(r"(?<![\w.-])\d[\d.,]*(?: [\w%]+)?|\b(?:half|twice|a (?:third|quarter|tenth)|\w+ times)\b")
-NOT_MEASURED = re.compile(r"Python 3\.\d+|PyTorch 2\.\d+(?: to 2\.\d+)?|up to 8 bytes for each parameter|with 4 bits")
-"""Versions, and numbers that follow from a definition."""
+NOT_MEASURED = re.compile(r"Python 3\.\d+|PyTorch 2\.\d+(?: to 2\.\d+)?")
 
 
 def figures_by_hand(page: str) -> list[str]:
@@ -20,18 +19,13 @@ def figures_by_hand(page: str) -> list[str]:
     return FIGURE.findall(NOT_MEASURED.sub("", CODE_OR_TARGET.sub("", BLOCK.sub("", page))))
 
 
-@pytest.mark.parametrize("name", PAGES)
-def test_no_figure_is_written_by_hand(name):
-    assert not figures_by_hand((ROOT / name).read_text()), (
-        "generate the sentence from a result file (benchmarks/publish.py)"
-    )
+def test_no_figure_is_written_by_hand():
+    assert not figures_by_hand(PAGE), "generate the sentence from a result file (benchmarks/publish.py)"
 
 
-@pytest.mark.parametrize("name", PAGES)
-def test_generated_figures_are_the_figures_of_the_result_files(name):
-    page = (ROOT / name).read_text()
-    assert {block["folder"] for block in BLOCK.finditer(page)} <= set(folders())
-    assert with_results(page, folders()) == page, "run python -m benchmarks.publish"
+def test_generated_figures_are_the_figures_of_the_result_files():
+    assert {block["folder"] for block in BLOCK.finditer(PAGE)} <= set(folders())
+    assert with_results(PAGE, folders()) == PAGE, "run python -m benchmarks.publish"
 
 
 @pytest.mark.parametrize(

@@ -79,10 +79,10 @@ def test_troubleshooting_quotes_codes_and_messages_that_exist() -> None:
     assert not [text for text in messages if text not in code]
 
 
-def test_no_term_is_in_both_glossaries() -> None:
-    users = re.findall(r"\*\*(.+?)\*\*", (DOCS / "reference" / "glossary.md").read_text())
-    code = re.findall(r"^\| (.+?) \|", (DOCS / "reference" / "code-glossary.md").read_text(), re.MULTILINE)
-    assert users and not set(users) & set(code)
+def test_the_glossary_defines_no_term_twice() -> None:
+    for_users, _, for_contributors = (DOCS / "reference" / "glossary.md").read_text().partition("## The terms of the")
+    users, code = re.findall(r"\*\*(.+?)\*\*", for_users), re.findall(r"^\| (.+?) \|", for_contributors, re.MULTILINE)
+    assert users and code and not set(users) & set(code)
 
 
 def test_the_watched_runs_show_what_their_page_says() -> None:

@@ -1,4 +1,4 @@
-"""The recipes of docs/how-to/launchers.md run on Slurm and on Ray.
+"""The recipes of docs/how-to/several-machines.md run on Slurm and on Ray.
 
 The machines are emulated hosts, each with its own name and temporary folder. Each command has its own namespace of
 processes, so its daemons end with it.
@@ -25,7 +25,7 @@ from relaxc.resources import cache_folder
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "how-to" / "launchers.md").read_text()
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "how-to" / "several-machines.md").read_text()
 RECIPES = {
     note: text.replace("relaxc run --", "relaxc run --spec quickstart --")
     for note, text in re.findall(r"<!-- (?:file|not run): ([^\n]*) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL)

@@ -21,6 +21,15 @@ pytestmark = pytest.mark.slow
 
 SCRIPT = Path(__file__).with_name("ddp_scripts") / "until_lines.py"
 SWITCH = "the run switches to"
+ROOT = Path(__file__).resolve().parents[2]
+VALUE = re.compile(r"\d[\d.]*(?: ms| Mbit/s)?|late_gradients|\.\.\.")
+
+
+def documented_lines(page: str) -> list[str]:
+    """Return a pattern for each line of the log that a page shows about the choice. Figures and specs may differ."""
+    text = (ROOT / page).read_text().replace("\n  ", " ")
+    lines = re.findall(rf"^relaxc: ((?:iteration|{SWITCH}) .*)", text, re.MULTILINE)
+    return [".+".join(map(re.escape, VALUE.split(line))) for line in lines]
 
 
 def run_on_hosts(link: str, options: list[str], awaited: list[str], on_line: Callable[[Hosts, str], None]) -> str:
@@ -50,8 +59,10 @@ def test_a_training_moves_down_the_ladder_when_its_link_falls_to_a_tenth(capfd: 
         if SWITCH in line:
             hosts.change_rate(2)
 
-    output = run_on_hosts("20Mbps, 1ms", [], [SWITCH, SWITCH], slow_down)
-    assert re.search(r"a step computes for .* and waits for .* on a link of about .*bit/s with a delay of", output)
+    output = run_on_hosts("20Mbps, 1ms", [], [SWITCH, SWITCH, "of the time"], slow_down)
+    for page in ("README.md", "docs/tutorial.md", "docs/how-to/run.md"):
+        patterns = documented_lines(page)
+        assert len(patterns) >= 2 and not [pattern for pattern in patterns if not re.search(pattern, output)], page
     options = re.findall(rf"{SWITCH} .* of DDP's bytes, has an efficiency of .* `(.*)` repeats this choice", output)
     rungs = [ladder.shipped().rungs.index(shlex.split(option)[1]) for option in options]
     assert 0 < rungs[0] < rungs[1], output

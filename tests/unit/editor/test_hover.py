@@ -11,7 +11,7 @@ from relaxc.compiler.syntax.source import Source
 from relaxc.editor.diagnostics import diagnose
 from relaxc.editor.hover import statement_costs
 
-GUIDE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "editors.md"
+GUIDE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "write-your-own.md"
 
 
 def hover(text: str, word: str = "relax") -> str:
@@ -20,7 +20,8 @@ def hover(text: str, word: str = "relax") -> str:
 
 
 def test_the_guide_shows_a_real_hover() -> None:
-    spec, shown = re.findall(r"```(?:relax|text)\n(.*?)\n```", GUIDE.read_text(), re.DOTALL)
+    section = GUIDE.read_text().partition("## Read the costs of a statement")[2]
+    spec, shown = re.findall(r"```(?:relax|text)\n(.*?)\n```", section, re.DOTALL)
     assert hover(spec, "4bit") == shown
 
 
