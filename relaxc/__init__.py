@@ -13,10 +13,10 @@ from relaxc.version import __version__
 if TYPE_CHECKING:
     from relaxc.api import compile, load
     from relaxc.ddp.wrapper import DistributedDataParallel
-    from relaxc.runtime.membership.membership import Membership, membership
-    from relaxc.runtime.membership.sampler import ElasticBatchSampler
-    from relaxc.runtime.plan import Plan
-    from relaxc.runtime.session import AttachedPlan
+    from relaxc.training.membership.membership import Membership, membership
+    from relaxc.training.membership.sampler import ElasticBatchSampler
+    from relaxc.training.plan import Plan
+    from relaxc.training.session import AttachedPlan
 
 __all__ = [
     "AttachedPlan",
@@ -34,11 +34,11 @@ _MODULES = {
     "compile": "api",
     "load": "api",
     "DistributedDataParallel": "ddp.wrapper",
-    "ElasticBatchSampler": "runtime.membership.sampler",
-    "Membership": "runtime.membership.membership",
-    "Plan": "runtime.plan",
-    "AttachedPlan": "runtime.session",
-    "membership": "runtime.membership.membership",
+    "ElasticBatchSampler": "training.membership.sampler",
+    "Membership": "training.membership.membership",
+    "Plan": "training.plan",
+    "AttachedPlan": "training.session",
+    "membership": "training.membership.membership",
 }
 
 

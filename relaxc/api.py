@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from torch import nn
 
-    from relaxc.runtime.plan import Plan
+    from relaxc.training.plan import Plan
 
 # `compile` imports the compiler itself, so that `load` works where lark and jinja2 are not installed.
 
@@ -49,16 +49,16 @@ def compile(
         >>> relaxed = plan.attach(model, optimizer)
     """
     from relaxc.build.plan_directory import is_plan
-    from relaxc.build.torch_flags import import_torch
+    from relaxc.build.runtime_library import import_torch
 
     if is_plan(spec) and not settings and sample is None and target is None:
         return load(spec)
     import_torch()
     from relaxc import pipeline, plan_builder
-    from relaxc.build.progress import on_stderr
-    from relaxc.build.targets import targets_of
+    from relaxc.build.cache import on_stderr
+    from relaxc.build.kernels import targets_of
     from relaxc.planner.profile.profile import describe
-    from relaxc.runtime.plan import open_plan
+    from relaxc.training.plan import open_plan
 
     source = pipeline.read_spec(spec)
     texts = {name: str(value) for name, value in (settings or {}).items()}
@@ -86,9 +86,9 @@ def load(folder: str | Path) -> Plan:
     Example:
         >>> relaxed = relaxc.load("plan").attach(model, optimizer)
     """
-    from relaxc.build.torch_flags import import_torch
+    from relaxc.build.runtime_library import import_torch
 
     import_torch()
-    from relaxc.runtime.plan import load as load_plan
+    from relaxc.training.plan import load as load_plan
 
     return load_plan(folder)

@@ -56,7 +56,7 @@ SQUARES = Operand(OperandKind.SQUARED_ERROR), Operand(OperandKind.SQUARED_VALUE)
 class KernelPlan(msgspec.Struct, frozen=True):
     """A generated function for tensors of one dtype (f32, f16, bf16 or f64).
 
-    `kernel` is its name in protocol/collectives/routes.py, or `fused` for a fused kernel. It gets `operands`
+    `kernel` is its name in protocol/routes.py, or `fused` for a fused kernel. It gets `operands`
     for each segment, in order. `measure` is the kernel that measures the compression error of this kernel's message.
     """
 

@@ -19,9 +19,8 @@ from relaxc.compiler.check.check import check
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.spec import Spec
-from relaxc.compiler.syntax.collector import did_you_mean
+from relaxc.compiler.syntax.diagnostics import Source, did_you_mean
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 from relaxc.errors import RelaxError
 from relaxc.resources import PLAN_SPEC, folder
 

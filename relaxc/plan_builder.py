@@ -11,15 +11,12 @@ import msgspec
 
 from relaxc import pipeline
 from relaxc.build import cache
+from relaxc.build.cache import Report, fingerprint, on_stderr
 from relaxc.build.compiler import KERNEL_FLAGS, find
-from relaxc.build.cuda_kernels import CUDA_SOURCE, build_cubin, cubin_name
-from relaxc.build.fingerprint import fingerprint
-from relaxc.build.kernels import LIBRARY, SOURCE, build_kernels
+from relaxc.build.kernels import CUDA_SOURCE, LIBRARY, SOURCE, Targets, build_cubin, build_kernels, cubin_name
 from relaxc.build.plan_directory import MANIFEST, write_plan
-from relaxc.build.progress import Report, on_stderr
-from relaxc.build.targets import Targets
 from relaxc.compiler.analysis.typecheck import CheckedProgram
-from relaxc.compiler.check.cautions import cautions_of
+from relaxc.compiler.check.check import cautions_of
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.ir.verifier import verify
 from relaxc.compiler.spec.params import with_settings
@@ -33,8 +30,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from relaxc.compiler.codegen.plan import PlanSources
-    from relaxc.compiler.syntax.diagnostics import Diagnostic
-    from relaxc.compiler.syntax.source import Source
+    from relaxc.compiler.syntax.diagnostics import Diagnostic, Source
     from relaxc.planner.profile.profile import Profile
 
 
@@ -62,7 +58,7 @@ def compile_plan(
         warn(checked.warnings)
     parameters = profile = trace = None
     if model is not None:
-        from relaxc.runtime.model.parameters import read_parameters
+        from relaxc.training.model.parameters import read_parameters
 
         parameters = read_parameters(model).parameters
     if sample is not None:
@@ -76,7 +72,7 @@ def compile_plan(
 def _measure(model: nn.Module | None, sample: Any) -> Profile:
     """Trace and time the model. Raises ModelError (RX042x)."""
     from relaxc.planner.profile.measure import profile_model
-    from relaxc.runtime.model.sharded_parameter import uses_fsdp
+    from relaxc.training.model.sharded_parameter import uses_fsdp
 
     if model is None:
         raise ModelError("RX0421", "there is a sample, but no model to call with it", "give the model too")

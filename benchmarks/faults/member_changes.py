@@ -20,17 +20,16 @@ import torch
 import relaxc
 from benchmarks.support.results import Results, Row
 from relaxc.build.runtime_library import build_runtime
-from relaxc.hosts import in_host
-from relaxc.hosts.hosts import Hosts, Link, linked_hosts
-from relaxc.runtime.membership.store import serve
-from relaxc.runtime.membership.store_connection import StoreConnection
+from relaxc.tools.hosts import in_host
+from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
+from relaxc.training.membership.store import StoreConnection, serve
 
 RESULTS = Results.beside(__file__)
 SPEC, WORKERS = "quickstart", (4, 16)
 PORT, ROUND_TRIP, STEP = 29500, 0.1, 0.1
 """The last two are seconds."""
 PROCESSES = multiprocessing.get_context("forkserver")  # imports torch once, instead of once for each worker
-PROCESSES.set_forkserver_preload([__name__, "torch._dynamo", "relaxc.runtime.plan"])
+PROCESSES.set_forkserver_preload([__name__, "torch._dynamo", "relaxc.training.plan"])
 
 
 class Forward(NamedTuple):

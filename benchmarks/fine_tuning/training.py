@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from benchmarks.fine_tuning.study import DDP, HOSTS, MOST_STEPS, NETWORK, STEPS
 from benchmarks.support.results import Row
-from relaxc.hosts.hosts import Hosts, Link, linked_hosts
+from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "fine_tune.py"
 LINE = re.compile(r"step (\d+): ([\d.]+) s, peak memory ([\d.]+) GB(?:, held-out loss (\S+))?")

@@ -17,13 +17,13 @@ import torch
 from benchmarks.kernels.calls import KERNELS, Callbacks, lowered
 from benchmarks.support.results import Results
 from benchmarks.support.timing import Job, rounded
-from relaxc.build.cuda_kernels import build_cubin
+from relaxc.build.kernels import build_cubin
 from relaxc.build.runtime_library import load_runtime
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec
-from relaxc.protocol.collectives.operations import Kernel
-from relaxc.runtime.setup.device_kernels import _launch
+from relaxc.protocol.routes import Kernel
+from relaxc.training.setup.kernels import _launch
 
 RESULTS = Results.beside(__file__)
 ELEMENTS, ROUNDS = 25_000_000, 15

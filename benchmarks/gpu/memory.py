@@ -17,7 +17,7 @@ from torch.multiprocessing.spawn import spawn
 import gpu
 from benchmarks.support.results import Results, Row
 from relaxc import pipeline
-from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
+from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 from relaxc.protocol.parameters import Parameter
 
 RESULTS = Results.beside(__file__)

@@ -19,8 +19,8 @@ from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.compiler.ir.program import Codec, exchanges
-from relaxc.compiler.syntax.source import Source
-from relaxc.protocol.collectives.operations import Kernel
+from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.protocol.routes import Kernel
 
 ELEMENTS = 24_985_600
 """100 MB of f32. The number is a multiple of all block sizes, because the formulas can't handle a shorter block."""

@@ -17,8 +17,8 @@ from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import medians, seconds_of_all
 from benchmarks.support.workers import on_workers
 from relaxc.build.kernels import build_kernels
-from relaxc.hosts.hosts import interface_traffic
-from relaxc.runtime.plan import Plan
+from relaxc.tools.hosts.hosts import interface_traffic
+from relaxc.training.plan import Plan
 
 RESULTS = Results.beside(__file__)
 HOSTS, TENSORS, ELEMENTS = 4, 4, 1 << 20

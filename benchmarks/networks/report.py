@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc.hosts.hosts import Link
+from relaxc.tools.hosts.hosts import Link
 
 EXCHANGES, LONG_LINKS, SHARDED, SHARDED_MEMORY = Results.of_scripts(
     __file__, "exchange_time", "long_links", "sharded_step_time", "sharded_memory"

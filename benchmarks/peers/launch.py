@@ -17,7 +17,7 @@ from benchmarks.peers.settings import TASK, WORKERS, Setting
 from benchmarks.peers.worker import train
 from benchmarks.quality.tasks import TASKS
 from benchmarks.support.workers import on_workers
-from relaxc.hosts.hosts import Link, linked_hosts, loopback_hosts
+from relaxc.tools.hosts.hosts import Link, linked_hosts, loopback_hosts
 
 ROOT = Path(__file__).parents[2]
 SECONDS = 1800

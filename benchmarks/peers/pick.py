@@ -5,9 +5,9 @@ from benchmarks.peers.settings import ALONE, PEERS, RESULTS, TASK, WORKERS, Sett
 from benchmarks.quality.tasks import profile_of
 from benchmarks.quality.training import DDP as ALLREDUCE
 from benchmarks.support.profiles import scaled_to
-from relaxc.planner.cost.network_text import parse_network
 from relaxc.planner.ladder import Target, choose
-from relaxc.planner.search.measurements import source_of
+from relaxc.planner.measurements import source_of
+from relaxc.planner.network_text import parse_network
 
 FAST_LINK, WARM_UP, TIMED_STEPS = "1Gbps, 200us", 20, 200
 

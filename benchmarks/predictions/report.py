@@ -9,7 +9,7 @@ from matplotlib.ticker import LogLocator
 from benchmarks.support.results import Results, Row
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc.hosts.hosts import Link
+from relaxc.tools.hosts.hosts import Link
 
 (STEPS,) = Results.of_scripts(__file__, "step_time")
 

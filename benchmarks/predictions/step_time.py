@@ -17,12 +17,12 @@ from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import medians, rounded
 from benchmarks.support.training import NO_EXCHANGE, training_step
 from benchmarks.support.workers import on_workers
-from relaxc.demo.events import Size
-from relaxc.demo.model import CharTransformer
-from relaxc.planner.cost.network_text import parse_network
 from relaxc.planner.ladder import Target, manifest_of, predict_rung
+from relaxc.planner.network_text import parse_network
 from relaxc.planner.profile.profile import estimated_profile
-from relaxc.runtime.model.parameters import read_parameters
+from relaxc.tools.demo.events import Size
+from relaxc.tools.demo.model import CharTransformer
+from relaxc.training.model.parameters import read_parameters
 
 RESULTS = Results.beside(__file__)
 HOSTS, NETWORKS = 2, ("200Mbps, 25ms", "1Gbps")

@@ -12,7 +12,7 @@ from benchmarks.quality.export import export
 from benchmarks.quality.results import keep_only, measure, saved
 from benchmarks.quality.suite import all_runs
 from benchmarks.support.command import finish
-from relaxc.hosts.hosts import Unavailable
+from relaxc.tools.hosts.hosts import Unavailable
 
 
 def main() -> None:

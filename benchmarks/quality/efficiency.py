@@ -11,8 +11,7 @@ from benchmarks.quality.tasks import TASKS, profile_of
 from benchmarks.quality.training import ACCUMULATION, ALONE, Outcome, Run
 from relaxc.pipeline import manifest_of, read_spec
 from relaxc.planner.predict.forecast import Forecast, parameters_of
-from relaxc.schedule.ddp import ddp_bytes
-from relaxc.schedule.mean_bytes import mean_bytes
+from relaxc.schedule.mean_bytes import ddp_bytes, mean_bytes
 
 Outcomes = Mapping[Run, Outcome]
 

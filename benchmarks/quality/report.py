@@ -16,8 +16,8 @@ from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 from relaxc import pipeline
 from relaxc.planner import ladder
-from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
-from relaxc.planner.search.measurements import ALONE, DDP, Measurement, Table, shipped
+from relaxc.planner.measurements import ALONE, DDP, Measurement, Table, shipped
+from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 
 RESULTS = Results(Path(__file__).with_name("results.jsonl"))
 USUAL = {"task": "gpt", "steps": 1000, "workers": 4, "data": "equal"}

@@ -25,7 +25,7 @@ from relaxc.compiler.ir.program import (
     expressions,
     subexpressions,
 )
-from relaxc.protocol.collectives.routes import route_for
+from relaxc.protocol.routes import route_for
 from relaxc.protocol.topology.registry import rows
 
 FOLDER = Path(__file__).parent

@@ -7,7 +7,7 @@ from benchmarks.quality.suite import DELAY, FOUR_BITS, LONG, ROUNDS, SHORT_FORMS
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import ALONE, DDP
 from benchmarks.support.targets import Target
-from relaxc.planner.search.measurements import Table
+from relaxc.planner.measurements import Table
 
 CLOSE_TO_DDP = ("bf16", "quickstart", "late_gradients")
 """The specs that the documents describe as close to DDP."""

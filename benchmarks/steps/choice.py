@@ -25,10 +25,10 @@ from benchmarks.support.workers import FORK, on_workers
 from relaxc import units
 from relaxc.ddp import choice
 from relaxc.planner import ladder
-from relaxc.planner.cost.memory_text import gpt2_parameters
-from relaxc.planner.cost.network import network_from_rates
 from relaxc.planner.inquiry import Inquiry, Question
+from relaxc.planner.network import network_from_rates
 from relaxc.planner.profile.profile import estimated_profile
+from relaxc.planner.traffic import gpt2_parameters
 
 RESULTS = Results.beside(__file__)
 CLUSTERS = (

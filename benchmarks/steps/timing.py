@@ -22,7 +22,7 @@ from benchmarks.support.timing import rounded
 from benchmarks.support.training import DDP, NO_EXCHANGE
 from benchmarks.support.workers import on_workers
 from relaxc.manifest import Manifest
-from relaxc.schedule.pieces import DEFAULT_BANDWIDTH
+from relaxc.schedule.routes import DEFAULT_BANDWIDTH
 
 SCALE = 64
 ROUNDS = 3

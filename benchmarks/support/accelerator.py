@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from relaxc.planner.cost.memory_text import gpt2_parameters
+from relaxc.planner.traffic import gpt2_parameters
 
 FORWARD_SHARE = 1 / 3
 QUEUE_SECONDS = 0.002

@@ -7,7 +7,7 @@ import sys
 from benchmarks.publish import publish
 from benchmarks.support.results import parse_arguments
 from benchmarks.targets.report import targets_of
-from relaxc.hosts.hosts import Unavailable
+from relaxc.tools.hosts.hosts import Unavailable
 
 
 def main(folder: str, *scripts: str) -> None:

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from relaxc.hosts.hosts import Hosts, Link, linked_hosts, loopback_hosts
-from relaxc.hosts.in_host import die_with, enter
+from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts, loopback_hosts
+from relaxc.tools.hosts.in_host import die_with, enter
 
 T = TypeVar("T")
 FORK = multiprocessing.get_context("fork")

@@ -11,8 +11,8 @@ from benchmarks.quality.data import Batch
 from benchmarks.swarm_sgd import task
 from benchmarks.swarm_sgd.study import ASYNCHRONOUS, SEARCHES, TARGET, WORKERS, Run, time_to_target
 from relaxc import pipeline
-from relaxc.simulate.tasks import Named, load_task
-from relaxc.simulate.training import weights_by_iteration
+from relaxc.tools.simulate.tasks import Named, load_task
+from relaxc.tools.simulate.training import weights_by_iteration
 
 FIRST_RATE = 0.02
 SEED = 1

@@ -20,7 +20,7 @@ from torch import nn
 import relaxc
 from benchmarks.support.results import Results, Row
 from benchmarks.support.workers import on_workers
-from relaxc.demo.worker import VOCABULARY, as_tensor, held_out_batch, sequences_at, standard_library
+from relaxc.tools.demo.worker import VOCABULARY, as_tensor, held_out_batch, sequences_at, standard_library
 
 SLOWNESS, EQUAL = (1, 2, 2, 4), (1, 1, 1, 1)
 NETWORK = "100Mbps, 1ms"

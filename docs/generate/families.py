@@ -4,7 +4,7 @@ from enum import Enum
 
 from relaxc.compiler.analysis.summary import summarize
 from relaxc.compiler.ir.program import Apply, Assign, Body, Exchange, Let, Program, Read, Step, flattened, reads
-from relaxc.planner.cost.spec_exchanges import Sent, is_with_neighbours, sent_in
+from relaxc.planner.traffic import Sent, is_with_neighbours, sent_in
 
 
 class Family(Enum):

@@ -10,8 +10,8 @@ from docs.generate.families import Family, exchanges_of, family_of
 from docs.generate.spec_text import described, first_sentence
 from relaxc import pipeline
 from relaxc.planner import ladder
-from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
-from relaxc.planner.search.measurements import ALONE, Measurement, shipped
+from relaxc.planner.measurements import ALONE, Measurement, shipped
+from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 from relaxc.resources import folder
 
 TASK, STEPS, WORKERS = "gpt", 1000, 4

@@ -6,7 +6,7 @@ from matplotlib.axes import Axes
 from msgspec.structs import replace
 
 from relaxc import pipeline
-from relaxc.planner.cost.network_text import parse_network
+from relaxc.planner.network_text import parse_network
 from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.profile.profile import ParameterTimes, Profile
 from relaxc.schedule.timeline import Activity

@@ -7,6 +7,9 @@
 
 Entries never become outdated, since another torch, compiler or processor leads to another key. The whole cache may be
 deleted at any time.
+
+A *listing* is a JSON file in a folder with the size and SHA-256 of every other file, by which damage is noticed. A
+*fingerprint* of the installed relaxc keeps a cached plan from being used after relaxc itself has changed.
 """
 
 from __future__ import annotations
@@ -15,16 +18,23 @@ import hashlib
 import os
 import shutil
 import stat
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
-from relaxc.build.file_listing import is_complete, write_listing
-from relaxc.build.progress import Report
+import msgspec
+
+from relaxc import resources
 from relaxc.errors import BuildError
 from relaxc.resources import cache_folder, why_untrusted
+from relaxc.version import __version__
+
+Report = Callable[[str], None]
+"""Takes one line of progress, without a line end."""
 
 LISTING = "entry.json"
 REPORT_WAIT_AFTER = 3.0
@@ -37,6 +47,79 @@ Build = Callable[[Path], None]
 """Writes the files of an entry into the given folder."""
 Status = Callable[[], str]
 """Says how far the build of an entry is, also in a process that only waits for the build."""
+
+SUFFIXES = (".py", ".j2", ".h", ".relax", ".lark")
+
+
+class ListedFile(msgspec.Struct, frozen=True):
+    bytes: int
+    sha256: str
+
+
+class Listing(msgspec.Struct, frozen=True):
+    """`files` are keyed by their relative POSIX path."""
+
+    files: dict[str, ListedFile]
+
+
+def write_listing(folder: Path, name: str) -> None:
+    """List all files of `folder` in its file `name`, and flush them all to disk."""
+    paths = sorted(p for p in folder.rglob("*") if p.is_file() and p != folder / name)
+    listing = Listing({p.relative_to(folder).as_posix(): ListedFile(p.stat().st_size, _sha256(p)) for p in paths})
+    (folder / name).write_bytes(msgspec.json.format(msgspec.json.encode(listing), indent=2))
+    for path in [*paths, folder / name]:
+        _flush_to_disk(path)
+
+
+def read_listing(folder: Path, name: str) -> Listing | None:
+    """The listing `name` of `folder`, or None if it is missing or cut short."""
+    try:
+        return msgspec.json.decode((folder / name).read_bytes(), type=Listing)
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+def first_damaged(folder: Path, listing: Listing) -> str | None:
+    """The first listed file that is missing or differs from the listing, or None."""
+    return next((name for name, file in listing.files.items() if not _is_intact(folder / name, file)), None)
+
+
+def is_complete(folder: Path, name: str) -> bool:
+    """Whether `folder` has the listing `name`, and every listed file is intact."""
+    listing = read_listing(folder, name)
+    return listing is not None and first_damaged(folder, listing) is None
+
+
+def _is_intact(path: Path, file: ListedFile) -> bool:
+    try:
+        return path.stat().st_size == file.bytes and _sha256(path) == file.sha256
+    except OSError:
+        return False
+
+
+def _sha256(path: Path) -> str:
+    with path.open("rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()
+
+
+def _flush_to_disk(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def on_stderr(line: str) -> None:
+    """Print a line on stderr, in local rank 0 only: under torchrun all workers of a node request the same build."""
+    if os.environ.get("LOCAL_RANK", "0") == "0":
+        on_any_rank(line)
+
+
+def on_any_rank(line: str) -> None:
+    """Print a line on stderr. Any rank may be the one that builds, since it got the lock first."""
+    sys.stderr.write(f"relaxc: {line}\n")
+    sys.stderr.flush()
 
 
 def key_of(parts: Iterable[str | bytes]) -> str:
@@ -216,3 +299,24 @@ def _why_not_writable(root: Path) -> str | None:
 def _why_untrusted(root: Path) -> str | None:
     """Anyone may create a link with the name of the temporary cache."""
     return "it is a link" if root == fallback_root() and root.is_symlink() else why_untrusted(root)
+
+
+@cache
+def fingerprint() -> str:
+    """A hash of the version and of the paths, sizes and times of all source files.
+
+    The version alone is not enough: the files of a checkout change without it. The hash is computed once, since a
+    process goes on with the modules that it has loaded.
+    """
+    folders = [resources.PACKAGE, *(resources.folder(name) for name in resources.FOLDERS if name != "docs")]
+    return key_of([__version__, *(line for folder in folders for line in _describe_files(folder))])
+
+
+def _describe_files(folder: Path | str) -> Iterator[str]:
+    """Yield the path, size and time of each source file. `Path.rglob` would slow down every `relaxc.compile`."""
+    for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
+        if entry.name.endswith(SUFFIXES):
+            status = entry.stat()
+            yield f"{entry.path} {status.st_size} {status.st_mtime_ns}"
+        elif entry.is_dir() and entry.name != "__pycache__":
+            yield from _describe_files(entry.path)

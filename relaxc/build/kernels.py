@@ -1,17 +1,45 @@
-"""Compiles generated C++ kernels into a shared library, which is cached."""
+"""Compiles generated kernels, and caches them: C++ into a shared library, and CUDA into a cubin for each architecture.
+
+A plan contains the results for its *targets*. `attach` compiles for any other processor that it meets.
+"""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 from relaxc import resources
-from relaxc.build import cache
+from relaxc.build import cache, nvrtc
+from relaxc.build.cache import Report, on_stderr
 from relaxc.build.compiler import KERNEL_FLAGS, compile_file, find
-from relaxc.build.progress import Report, on_stderr
+from relaxc.build.nvrtc import Compiled, Nvrtc
+from relaxc.errors import BuildError
+from relaxc.manifest import Manifest
 
-KIND = "kernels"
+LIBRARY_KIND = "kernels"
 SOURCE = "kernels.cpp"
 LIBRARY = "kernels.so"
+
+CUBIN_KIND = "cubins"
+CUDA_SOURCE = "kernels.cu"
+CUBIN = "kernels.cubin"
+PTX = "kernels.ptx"
+"""The assembly from which the cubin was made. It is beside the cubin in the cache."""
+LOG = "kernels.log"
+ARCHITECTURES = ("sm_80", "sm_90", "sm_100")
+"""A100, H100 and B200: the architectures that a plan is compiled for by default. `attach` compiles for others."""
+FLAGS = (
+    "--std=c++17",
+    "--fmad=false",  # a fused multiply-add rounds once, where the interpreter rounds twice
+    "--ftz=false",
+    "--prec-div=true",
+    "--prec-sqrt=true",
+    "--ptxas-options=-v",  # the log then has the registers and spills of each kernel
+)
+
+KNOWN = ("cpu", "cuda")
 
 
 def build_kernels(source: str, report: Report | None = None) -> Path:
@@ -29,10 +57,154 @@ def build_kernels(source: str, report: Report | None = None) -> Path:
         arguments = [*flags, f"-I{runtime}", SOURCE, "-o", LIBRARY]
         compile_file(compiler, arguments, folder, cache.log_path(folder, key))
 
-    return cache.get_or_build(KIND, key, build, what="these kernels", report=report or on_stderr) / LIBRARY
+    return cache.get_or_build(LIBRARY_KIND, key, build, what="these kernels", report=report or on_stderr) / LIBRARY
 
 
 def headers(runtime: Path) -> list[bytes]:
     """Names and contents of the headers in relaxrt/, which generated kernels may include."""
     paths = sorted((runtime / "relaxrt").rglob("*.h"))
     return [part for path in paths for part in (path.relative_to(runtime).as_posix().encode(), path.read_bytes())]
+
+
+def build_cubin(source: str, architecture: str, report: Report | None = None, major: int | None = None) -> Path:
+    """Compile generated kernels for one architecture, such as sm_80, in about 0.1 s. The result is cached.
+
+    `source` may include headers of relaxrt/ only. `major` is the CUDA version of the driver, which guides the choice
+    of NVRTC. Returns the path of the cubin in the cache; the compiler's LOG is in the same folder. Raises
+    BuildError: RX0530 if there is no NVRTC, RX0531 if none knows the architecture, RX0532 if it rejects the source,
+    RX0504 and RX0505 from the cache.
+    """
+    compiler = nvrtc.find(major, architecture)
+    key = cache.key_of([source, *headers(resources.folder("runtime")), *FLAGS, architecture, str(compiler), PTX])
+
+    def build(folder: Path) -> None:
+        compiled = compile_for(compiler, source, architecture, cache.log_path(folder, key))
+        (folder / CUBIN).write_bytes(compiled.cubin)
+        (folder / PTX).write_text(compiled.ptx)
+        (folder / LOG).write_text(compiled.log)
+
+    return (
+        cache.get_or_build(CUBIN_KIND, key, build, what=f"kernels for {architecture}", report=report or on_stderr)
+        / CUBIN
+    )
+
+
+def compile_for(compiler: Nvrtc, source: str, architecture: str, log: Path) -> Compiled:
+    """Compile `source` for one architecture. Raises BuildError RX0532, with the compiler's output in `log`."""
+    options = [*FLAGS, f"--gpu-architecture={architecture}", f"--include-path={resources.folder('runtime')}"]
+    try:
+        return nvrtc.compile_source(compiler, source, CUDA_SOURCE, options)
+    except nvrtc.CompileError as error:
+        log.parent.mkdir(parents=True, exist_ok=True)
+        log.write_text(f"{compiler} {' '.join(options)}\n\n{error}")
+        lines = [line for line in str(error).splitlines() if "error" in line] or [str(error)]
+        message = f"{compiler} failed for {architecture}: {lines[0]}"
+        raise BuildError("RX0532", message, f"this is a bug of relaxc: please report it with {log}") from error
+
+
+def cubin_name(architecture: str) -> str:
+    """The file name of a cubin in a plan's folder."""
+    return f"kernels.{architecture}.cubin"
+
+
+@dataclass(frozen=True, slots=True)
+class KernelResources:
+    """The registers that one thread of a kernel uses, and its bytes of register spills and of local memory."""
+
+    kernel: str
+    registers: int
+    spills: int
+    local: int
+
+
+def resources_in(log: str) -> Iterator[KernelResources]:
+    """The resources of each kernel, read from the output of ptxas."""
+    for part in re.split(r"Compiling entry function '", log)[1:]:
+        memory = re.search(r"(\d+) bytes stack frame, (\d+) bytes spill stores", part)
+        registers = re.search(r"Used (\d+) registers", part)
+        if registers is not None:
+            local, spills = (int(memory[1]), int(memory[2])) if memory else (0, 0)
+            yield KernelResources(part.partition("'")[0], int(registers[1]), spills, local)
+
+
+Capability = tuple[int, int]
+"""The compute capability of a GPU: (8, 0) for sm_80."""
+
+
+def usable_cubin(
+    folder: Path, plan: Manifest, capability: Capability, report: Report | None = None, major: int | None = None
+) -> Path:
+    """A cubin for a GPU of this capability: one in the plan's `folder`, or one that is built from the plan's source.
+
+    Raises BuildError as `rebuilt_cubin`.
+    """
+    architecture = newest_compatible(plan.architectures, capability)
+    if architecture is not None:
+        return folder / cubin_name(architecture)
+    return rebuilt_cubin(folder, plan, capability, report, major)
+
+
+def rebuilt_cubin(
+    folder: Path, plan: Manifest, capability: Capability, report: Report | None = None, major: int | None = None
+) -> Path:
+    """A cubin that is built from the source in the plan's `folder`, if possible for a driver of CUDA version `major`.
+
+    Raises BuildError RX0534 if there is no NVRTC, and as `build_cubin`.
+    """
+    architecture = "sm_{}{}".format(*capability)
+    try:
+        return build_cubin((folder / CUDA_SOURCE).read_text(), architecture, report, major)
+    except BuildError as error:
+        if error.code != "RX0530":
+            raise
+        others = ", ".join(plan.architectures) or "CPUs"
+        message = (
+            f"the plan has kernels for {others}, not for {architecture}, and NVRTC, which compiles them, was not found"
+        )
+        help = f"{error.help}; or compile the plan with --target cuda --arch {architecture}"
+        raise BuildError("RX0534", message, help) from error
+
+
+def newest_compatible(architectures: tuple[str, ...], capability: Capability) -> str | None:
+    """The newest architecture whose cubins a GPU runs: of the same major version, and not newer than the GPU."""
+    capabilities = {name: parsed for name in architectures if (parsed := _capability(name)) is not None}
+    compatible = [name for name, of in capabilities.items() if of[0] == capability[0] and of <= capability]
+    return max(compatible, key=capabilities.__getitem__, default=None)
+
+
+def _capability(architecture: str) -> Capability | None:
+    match = re.fullmatch(r"sm_(\d+)(\d)", architecture)
+    return (int(match[1]), int(match[2])) if match else None
+
+
+@dataclass(frozen=True, slots=True)
+class Targets:
+    """`cpu`: whether to compile for this machine's processor. `architectures`: the GPU architectures, such as sm_80."""
+
+    cpu: bool = True
+    architectures: tuple[str, ...] = ()
+
+
+def targets_of(names: Iterable[str], architectures: Iterable[str] | None = None) -> Targets:
+    """The targets for names from KNOWN. `architectures` belong to `cuda`; the default is ARCHITECTURES.
+
+    Raises BuildError: RX0533 if a name is unknown or missing, or if architectures are given without `cuda`; RX0530 if
+    there is no NVRTC; RX0531 if no NVRTC knows an architecture.
+    """
+    targets, requested = dict.fromkeys(filter(None, names)), tuple(dict.fromkeys(architectures or ()))
+    help = f"the targets are {' and '.join(KNOWN)}"
+    for name in targets:
+        if name not in KNOWN:
+            raise BuildError("RX0533", f"there is no target {name}", help)
+    if not targets:
+        raise BuildError("RX0533", "no target was given", help)
+    if "cuda" not in targets:
+        if requested:
+            message = f"{requested[0]} is a GPU architecture, and the target is cpu"
+            raise BuildError("RX0533", message, "compile with --target cpu,cuda")
+        return Targets()
+    compiler = nvrtc.find()
+    for architecture in requested:
+        nvrtc.find(architecture=architecture)
+    default = tuple(a for a in ARCHITECTURES if int(a.removeprefix("sm_")) in compiler.architectures)
+    return Targets("cpu" in targets, requested or default)

@@ -15,10 +15,9 @@ from pathlib import Path, PurePosixPath
 import msgspec
 
 from relaxc import manifest
+from relaxc.build.cache import Report, first_damaged, read_listing, write_listing
 from relaxc.build.compiler import missing_flags
-from relaxc.build.file_listing import first_damaged, read_listing, write_listing
 from relaxc.build.kernels import LIBRARY, SOURCE, build_kernels
-from relaxc.build.progress import Report
 from relaxc.errors import BuildError
 from relaxc.manifest import Manifest
 from relaxc.resources import PLAN_LISTING as LISTING

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import json
 
-from relaxc.build.runtime_library import find_cached_runtime
-from relaxc.build.torch_flags import import_torch
+from relaxc.build.runtime_library import find_cached_runtime, import_torch
 
 
 def torch_report() -> dict[str, str | bool | None]:

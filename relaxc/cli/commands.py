@@ -6,18 +6,102 @@ the command runs, so that `relaxc check` and the completion in a shell stay fast
 
 from __future__ import annotations
 
-from argparse import Action, ArgumentParser, RawDescriptionHelpFormatter
+from argparse import REMAINDER, Action, ArgumentParser, ArgumentTypeError, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from relaxc.cli import arguments
-from relaxc.cli.arguments import SPEC_HELP, add_spec, integer
+from relaxc import resources
+from relaxc.errors import UsageError
+from relaxc.units import MAX_WORKERS
 from relaxc.version import __version__
+
+SPEC_HELP = "a name from `relaxc specs`, a file, the folder of a plan, the text of a spec, or - for standard input"
 
 MAX_HOSTS = 4
 """Emulated hosts share the cores of this machine."""
 LINK_HELP = 'rate, delay in one direction and lost packets of each host\'s link: "200Mbps, 25ms, 0.02%%"'
+
+
+def add_spec(parser: ArgumentParser, name: str, help: str = SPEC_HELP, **options: Any) -> None:
+    """Add an argument or an option for `spec_commands.read_spec`. `options` are passed to `add_argument`."""
+    action = parser.add_argument(name, metavar="SPEC", help=help, **options)
+    action.completer = _specs_and_files  # type: ignore[attr-defined]
+
+
+def _specs_and_files(prefix: str, **context: Any) -> list[str]:
+    from argcomplete.completers import FilesCompleter
+
+    names = sorted(path.stem for path in resources.folder("specs").glob("*.relax"))
+    return [*names, *FilesCompleter(["relax"])(prefix, **context)]
+
+
+def add_settings(parser: ArgumentParser) -> None:
+    parser.add_argument(
+        "--set", dest="settings", action=_Settings, default={}, metavar="NAME=VALUE",
+        help="replace the value of a param of the spec; repeatable",
+    )  # fmt: skip
+
+
+class _Settings(Action):
+    """Collects the values of `--set` by name."""
+
+    def __call__(self, parser: ArgumentParser, namespace: Namespace, text: Any, option_string: Any = None) -> None:
+        name, equals, value = text.partition("=")
+        if not equals or not name.strip():
+            raise UsageError(f"--set takes NAME=VALUE, such as --set width=4bit, but got {text!r}")
+        namespace.settings = {**namespace.settings, name.strip(): value}
+
+
+def add_command(parser: ArgumentParser, help: str) -> None:
+    """Add `command`: another program with its arguments, which come last and may follow `--`."""
+    parser.add_argument("command", nargs=REMAINDER, action=_OtherProgram, metavar="-- COMMAND", help=help)
+
+
+class _OtherProgram(Action):
+    def __call__(self, parser: ArgumentParser, namespace: Namespace, words: Any, option_string: Any = None) -> None:
+        namespace.command = words[1:] if words[:1] == ["--"] else words
+        if not namespace.command:
+            parser.error("the command is missing: write it at the end, after --")
+
+
+def add_model(parser: ArgumentParser, help: str) -> None:
+    """Add --model and --sample."""
+    parser.add_argument("--model", metavar="PACKAGE.MODULE:FACTORY", help=help)
+    parser.add_argument(
+        "--sample", metavar="SHAPES|PACKAGE.MODULE:BATCH",
+        help='measure the model on this input: "f32[8,3,32,32]", "i64[8,128]<1000" (integers below 1000), or an object',
+    )  # fmt: skip
+
+
+def add_network(parser: ArgumentParser, help: str) -> None:
+    parser.add_argument("--network", metavar="TEXT", help=f'{help}: "1Gbps, 200us", or "1Gbps, per_machine=4"')
+
+
+def add_workers(parser: ArgumentParser, help: str, default: int | None = None, repeatable: bool = False) -> None:
+    count = integer(1, MAX_WORKERS)
+    if repeatable:
+        parser.add_argument(
+            "--workers", type=count, action="append", default=[], metavar="N", help=f"{help}; repeatable"
+        )
+    else:
+        parser.add_argument("--workers", type=count, default=default, metavar="N", help=help)
+
+
+def add_shards(parser: ArgumentParser) -> None:
+    help = "the ranks over which fully_shard divides the model of each worker"
+    parser.add_argument("--shards", type=integer(1), default=1, metavar="N", help=help)
+
+
+def integer(least: int, most: int | None = None) -> Callable[[str], int]:
+    """Return the `type` of an option that takes an integer in this range."""
+
+    def convert(text: str) -> int:
+        if text.isdecimal() and least <= int(text) and (most is None or int(text) <= most):
+            return int(text)
+        raise ArgumentTypeError(f"takes a number from {least} {'up' if most is None else f'to {most}'}, not {text}")
+
+    return convert
 
 
 class Command(NamedTuple):
@@ -34,7 +118,7 @@ class Command(NamedTuple):
 
 def _run(parser: ArgumentParser) -> None:
     add_spec(parser, "--spec", f"{SPEC_HELP} (default: the run chooses its plan)")
-    arguments.add_settings(parser)
+    add_settings(parser)
     parser.add_argument("--transport", choices=("auto", "nccl", "gloo"), default="auto", help="how GPUs exchange")
     parser.add_argument("--offload", action="store_true", help="keep the plan's memory and kernels on the host")
     parser.add_argument(
@@ -48,18 +132,18 @@ def _run(parser: ArgumentParser) -> None:
         "--shards", type=_shards, default="", metavar="N|host",
         help="cut the flat mesh of fully_shard into replicas of N ranks, or of one host",
     )  # fmt: skip
-    arguments.add_command(parser, "the command that starts the workers, such as torchrun or accelerate launch")
+    add_command(parser, "the command that starts the workers, such as torchrun or accelerate launch")
 
 
 def _shards(text: str) -> str:
-    return text if text in ("", "host") else str(arguments.integer(1)(text))
+    return text if text in ("", "host") else str(integer(1)(text))
 
 
 def _compile(parser: ArgumentParser) -> None:
     add_spec(parser, "spec")
     parser.add_argument("-o", "--output", type=Path, metavar="FOLDER", help="the plan's folder (default: build/SPEC)")
-    arguments.add_settings(parser)
-    arguments.add_model(parser, "compile for this model only: the plan has kernels for its dtypes")
+    add_settings(parser)
+    add_model(parser, "compile for this model only: the plan has kernels for its dtypes")
     parser.add_argument(
         "--carry-runtime", action="store_true", help="include the compiled runtime, for hosts without a C++ compiler"
     )
@@ -78,7 +162,7 @@ def _hosts(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--congestion", default="cubic", metavar="NAME", help="congestion control of TCP, such as bbr (default: cubic)"
     )
-    arguments.add_command(parser, "the command to run on each host")
+    add_command(parser, "the command to run on each host")
 
 
 def _store(parser: ArgumentParser) -> None:
@@ -89,7 +173,7 @@ def _store(parser: ArgumentParser) -> None:
 
 
 def _demo(parser: ArgumentParser) -> None:
-    arguments.add_workers(parser, "number of processes (default: 4)", default=4)
+    add_workers(parser, "number of processes (default: 4)", default=4)
     parser.add_argument("--network", default="200Mbps", metavar="TEXT", help=f"{LINK_HELP} (default: 200Mbps)")
     parser.add_argument("--steps", type=integer(1), metavar="N", help="steps of each run")
     parser.add_argument("--quick", action="store_true", help="a tiny model and few steps, to see that it works")
@@ -117,8 +201,8 @@ def _new(parser: ArgumentParser) -> None:
 
 def _check(parser: ArgumentParser) -> None:
     _add_specs_and_diagnostics(parser)
-    arguments.add_settings(parser)
-    arguments.add_workers(parser, "also check that the spec works with this number of workers", repeatable=True)
+    add_settings(parser)
+    add_workers(parser, "also check that the spec works with this number of workers", repeatable=True)
 
 
 def _format(parser: ArgumentParser) -> None:
@@ -143,34 +227,34 @@ def _add_specs_and_diagnostics(parser: ArgumentParser) -> None:
 
 def _explain(parser: ArgumentParser) -> None:
     add_spec(parser, "spec", f"{SPEC_HELP}; or an error code such as RX0403")
-    arguments.add_settings(parser)
-    arguments.add_model(parser, "the model to predict for")
-    arguments.add_network(parser, "the network to predict for")
-    arguments.add_workers(parser, "a number of workers to show costs for", repeatable=True)
-    arguments.add_shards(parser)
+    add_settings(parser)
+    add_model(parser, "the model to predict for")
+    add_network(parser, "the network to predict for")
+    add_workers(parser, "a number of workers to show costs for", repeatable=True)
+    add_shards(parser)
     parser.add_argument("--html", type=Path, metavar="FILE", help="write a page with advice and the timeline")
     parser.add_argument("--trace", type=Path, metavar="FILE", help="write a trace for Chrome or Perfetto")
 
 
 def _tune(parser: ArgumentParser) -> None:
-    arguments.add_model(parser, "the model to predict for")
+    add_model(parser, "the model to predict for")
     parser.add_argument(
         "--computation", type=float, metavar="SECONDS", help="in place of --sample: the time of a step on one GPU"
     )
-    arguments.add_network(parser, "the network to predict for")
-    arguments.add_workers(parser, "the number of processes on all machines")
-    arguments.add_shards(parser)
+    add_network(parser, "the network to predict for")
+    add_workers(parser, "the number of processes on all machines")
+    add_shards(parser)
 
 
 def _simulate(parser: ArgumentParser) -> None:
     add_spec(parser, "spec")
     add_spec(parser, "--against", "compare with this spec, such as allreduce; repeatable", action="append", default=[])
-    arguments.add_settings(parser)
+    add_settings(parser)
     parser.add_argument(
         "--task", default="text", help="text (a small transformer; the default), quadratic, or package.module:task"
     )
-    arguments.add_workers(parser, "number of simulated workers (default: from the spec's cluster)")
-    arguments.add_network(parser, "also show times for this network")
+    add_workers(parser, "number of simulated workers (default: from the spec's cluster)")
+    add_network(parser, "also show times for this network")
     parser.add_argument(
         "--iterations", type=integer(1), default=200, metavar="N", help="iterations of each run (default: 200)"
     )
@@ -230,7 +314,7 @@ GROUPS = {
         "check": Command("spec_commands:check", _check, "Print all mistakes of specs."),
         "format": Command("spec_commands:format_", _format, "Print specs in canonical layout.", "Comments are kept."),
         "lsp": Command(
-            "lsp:lsp", _no_arguments, "Run the language server for editors.",
+            "spec_commands:lsp", _no_arguments, "Run the language server for editors.",
             "An editor starts it, and speaks the Language Server Protocol on its standard input and output. It needs "
             "the package pygls: pip install 'relaxc[lsp]'",
         ),

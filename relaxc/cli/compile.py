@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from relaxc import plan_builder
 from relaxc.cli import spec_commands
-from relaxc.cli.model_option import load_model
+from relaxc.cli.predict import load_model
 
 if TYPE_CHECKING:
-    from relaxc.build.targets import Targets
+    from relaxc.build.kernels import Targets
     from relaxc.protocol.parameters import Parameter
 
 
@@ -50,7 +50,7 @@ def _sample(option: str | None) -> Any:
     """The input in --sample, if it is given. Raises ModelError (RX042x)."""
     if option is None:
         return None
-    from relaxc.planner.profile.sample import parse_sample
+    from relaxc.planner.profile.measure import parse_sample
 
     return parse_sample(option)
 
@@ -75,7 +75,7 @@ def _targets(target: str | None, arch: str | None) -> Targets | None:
     """The processors in --target and --arch. Raises BuildError (RX053x) for unknown ones."""
     if target is None and arch is None:
         return None
-    from relaxc.build.targets import targets_of
+    from relaxc.build.kernels import targets_of
 
     return targets_of(_split("cpu" if target is None else target), None if arch is None else _split(arch))
 
@@ -86,7 +86,7 @@ def _split(text: str) -> list[str]:
 
 def _registers(built: Path, targets: Targets) -> Iterator[str]:
     """A line for each CUDA kernel, with the registers that it takes."""
-    from relaxc.build.cuda_kernels import CUDA_SOURCE, LOG, build_cubin, resources_in
+    from relaxc.build.kernels import CUDA_SOURCE, LOG, build_cubin, resources_in
 
     source = built / CUDA_SOURCE
     for architecture in targets.architectures if source.is_file() else ():

@@ -6,29 +6,34 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from textwrap import indent
 
-from relaxc.compiler.analysis.async_blocks import async_blocks_of
 from relaxc.compiler.analysis.staleness import max_rounds_in_flight, stability_limit
-from relaxc.compiler.analysis.summary import BodySummary, summarize
+from relaxc.compiler.analysis.summary import BodySummary, async_blocks_of, summarize
 from relaxc.compiler.codegen.plan import emit
+from relaxc.compiler.ir.inference import phase_blocks_of
 from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.printer import print_program, print_selector, print_topology
 from relaxc.compiler.ir.program import Body, Program, State
-from relaxc.compiler.ir.replication import phase_blocks_of
-from relaxc.compiler.passes.overlap import BY_BUCKET, describe_overlap
+from relaxc.compiler.passes.build_paths import BY_BUCKET, describe_overlap
 from relaxc.kinds import ExchangeKind, OperationKind, Shape, Stage
 from relaxc.manifest import Manifest
-from relaxc.planner.cost import spec_exchanges
-from relaxc.planner.cost.exchange_text import describe_exchange, describe_staleness
-from relaxc.planner.cost.spec_exchanges import Sent
-from relaxc.planner.cost.statement_bytes import MATRIX, first_iteration, schedule_statement
-from relaxc.protocol.collectives.routes import NEIGHBOURLY
+from relaxc.planner import traffic
+from relaxc.planner.traffic import (
+    MATRIX,
+    Sent,
+    describe_exchange,
+    describe_memory,
+    describe_staleness,
+    first_iteration,
+    gpt2_parameters,
+    schedule_statement,
+)
 from relaxc.protocol.parameters import Parameter
+from relaxc.protocol.routes import NEIGHBOURLY
+from relaxc.protocol.topology.mixing import LARGEST_GRAPH
 from relaxc.protocol.topology.registry import base_period, period, unsupported_size
-from relaxc.protocol.topology.spectrum import LARGEST_GRAPH
 from relaxc.protocol.topology.topology import Topology
-from relaxc.schedule.ddp import ddp_bytes
-from relaxc.schedule.mean_bytes import bytes_by_local_size, mean_bytes
-from relaxc.schedule.module_waits import can_defer_by_bucket
+from relaxc.schedule.control_flow import can_defer_by_bucket
+from relaxc.schedule.mean_bytes import bytes_by_local_size, ddp_bytes, mean_bytes
 from relaxc.schedule.plan_schedule import Schedule
 from relaxc.units import format_bytes
 
@@ -105,13 +110,10 @@ def explain_memory(
     parameters: Sequence[Parameter] | None = None,
 ) -> str:  # fmt: skip
     """A table of the GPU memory of the whole spec, for `parameters` or else for GPT-2."""
-    from relaxc.planner.cost.memory_text import describe_memory, gpt2_parameters
 
     manifest = emit(program, paths, summaries, "", parameters or gpt2_parameters()).manifest
     possible = [
-        count
-        for count in workers
-        if not any(spec_exchanges.impossible_counts(body, [count]) for body in program.bodies)
+        count for count in workers if not any(traffic.impossible_counts(body, [count]) for body in program.bodies)
     ]
     return f"\n{describe_memory(manifest, parameters, possible)}"
 
@@ -148,7 +150,7 @@ def _program(program: Program, body: Body, number: int) -> str:
 
 
 def _exchanges(body: Body, phase_block: str) -> Iterator[str]:
-    sent, asynchronous = spec_exchanges.sent_in(body, phase_block), async_blocks_of(body.statements).exchanges
+    sent, asynchronous = traffic.sent_in(body, phase_block), async_blocks_of(body.statements).exchanges
     if phase_block:
         yield f"  in phase {phase_block}:" + ("" if sent else " no exchange")
     for each in sent:
@@ -243,8 +245,8 @@ def _replicas(summary: BodySummary) -> Iterator[str]:
 
 
 def _topologies(body: Body, analyzed: Sequence[int]) -> Iterator[str]:
-    topologies = dict.fromkeys(e.topology for e in spec_exchanges.all_exchanges(body) if e.topology is not None)
-    mixed = {e.topology for e in spec_exchanges.all_exchanges(body) if e.kind == ExchangeKind.MIX}
+    topologies = dict.fromkeys(e.topology for e in traffic.all_exchanges(body) if e.topology is not None)
+    mixed = {e.topology for e in traffic.all_exchanges(body) if e.kind == ExchangeKind.MIX}
     min_eigenvalue = summarize(body).min_eigenvalue
     for topology in topologies:
         delay = max_rounds_in_flight(body) if topology in mixed else 0
@@ -254,7 +256,7 @@ def _topologies(body: Body, analyzed: Sequence[int]) -> Iterator[str]:
 
 
 def _topology(topology: Topology, workers: int, delay: int, min_eigenvalue: float) -> Iterator[str]:
-    from relaxc.protocol.topology.spectrum import connected, smallest_eigenvalue, spectral_gap
+    from relaxc.protocol.topology.mixing import connected, smallest_eigenvalue, spectral_gap
 
     yield f"  {print_topology(topology)} of {workers} workers:"
     why = unsupported_size(topology, workers)
@@ -278,7 +280,7 @@ def _topology(topology: Topology, workers: int, delay: int, min_eigenvalue: floa
 
 def _remaining_difference(topology: Topology, workers: int) -> Iterator[str]:
     """Yields how much of a difference between workers remains after one period of a topology's rounds."""
-    from relaxc.protocol.topology.spectrum import disagreement_after_period, exact
+    from relaxc.protocol.topology.mixing import disagreement_after_period, exact
 
     rounds = base_period(topology, workers)
     after = "1 round" if rounds == 1 else f"{rounds} rounds"
@@ -292,12 +294,12 @@ def _remaining_difference(topology: Topology, workers: int) -> Iterator[str]:
 
 def _decoding_range(body: Body, topology: Topology, workers: int) -> Iterator[str]:
     """A rule of thumb: local steps of size s keep neighbours within about 2 s / gap of each other."""
-    from relaxc.compiler.numerics.decoding_range import largest_distance
-    from relaxc.protocol.topology.spectrum import connected, spectral_gap
+    from relaxc.compiler.numerics.codecs import largest_distance
+    from relaxc.protocol.topology.mixing import connected, spectral_gap
 
     if unsupported_size(topology, workers) is not None or not connected(topology, workers):
         return
-    for codec in spec_exchanges.near_codecs(body, topology):
+    for codec in traffic.near_codecs(body, topology):
         if (distance := largest_distance(codec)) is not None:
             bound = distance * spectral_gap(topology, workers) / 2
             yield f"    note[RX0366]: {codec.text} decodes right while neighbours differ by less than {distance:.3g};"
@@ -312,7 +314,7 @@ def _costs(manifest: Manifest, body: Body, number: int, workers: Sequence[int]) 
     too_many = {
         count: f"not counted for more than {LARGEST_GRAPH} workers" for count in workers if count > LARGEST_GRAPH
     }
-    impossible = too_many | spec_exchanges.impossible_counts(body, workers)
+    impossible = too_many | traffic.impossible_counts(body, workers)
     schedules = [schedule_statement(manifest, number - 1, count) for count in workers if count not in impossible]
     for phase_block in phase_blocks_of(body.statements):
         yield from _bytes_table(body, phase_block, schedules)
@@ -322,7 +324,7 @@ def _costs(manifest: Manifest, body: Body, number: int, workers: Sequence[int]) 
 
 def _bytes_table(body: Body, phase_block: str, schedules: Sequence[Schedule]) -> Iterator[str]:
     when = f" in phase {phase_block}" if phase_block else ""
-    sent = spec_exchanges.sent_in(body, phase_block)
+    sent = traffic.sent_in(body, phase_block)
     shape = ", in one square matrix" if any(each.exchange.matrix_rank for each in sent) else ""
     yield f"  per million f32 parameters{shape} and worker{when}:"
     yield "    workers   sent per iteration   of f32   times encoded"
@@ -330,7 +332,7 @@ def _bytes_table(body: Body, phase_block: str, schedules: Sequence[Schedule]) ->
         size, is_limit = mean_bytes(schedule, first_iteration(body, phase_block))
         plain = ddp_bytes([MATRIX], schedule.workers)
         share = f"{100 * size / plain:.0f} %" if plain else "-"
-        encodings = max((spec_exchanges.roundings(each, schedule.workers) for each in sent), default=0)
+        encodings = max((traffic.roundings(each, schedule.workers) for each in sent), default=0)
         amount = f"up to {format_bytes(size)}" if is_limit else format_bytes(size)
         yield f"    {schedule.workers:>7}   {amount:>18}   {share:>6}   {encodings:>13}"
 

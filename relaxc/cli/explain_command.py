@@ -40,8 +40,8 @@ def explain(
     if (html or trace) and len(counts) > 1:
         raise UsageError("--html and --trace show one prediction: give --workers only once")
     from relaxc.cli import predict, report
-    from relaxc.planner.cost.network_text import parse_network
     from relaxc.planner.ladder import Target
+    from relaxc.planner.network_text import parse_network
     from relaxc.planner.predict.forecast import parameters_of
 
     link = parse_network(network)  # mistakes are reported before the model is measured

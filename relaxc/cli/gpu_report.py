@@ -18,8 +18,7 @@ from relaxc.build import native, nvrtc
 from relaxc.build.runtime_library import load_runtime
 from relaxc.cli.finding import Finding, Level
 from relaxc.errors import RelaxError
-from relaxc.runtime.setup.device_kernels import cuda_version
-from relaxc.runtime.setup.kernel_choice import KernelFiles
+from relaxc.training.setup.kernels import KernelFiles, cuda_version
 from relaxc.units import format_bytes
 
 SPECS = ("quickstart", "topk", "diloco")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from relaxc.errors import UsageError
 
 if TYPE_CHECKING:
-    from relaxc.hosts.hosts import Hosts
+    from relaxc.tools.hosts.hosts import Hosts
 
 POLL_INTERVAL = 0.05
 """Seconds."""
@@ -18,15 +18,15 @@ POLL_INTERVAL = 0.05
 
 def demo(workers: int, network: str, steps: int | None, quick: bool) -> int:
     """Run the demo, and return the exit status."""
-    from relaxc.demo.session import run
-    from relaxc.hosts.hosts import Link
+    from relaxc.tools.demo.session import run
+    from relaxc.tools.hosts.hosts import Link
 
     return run(workers=workers, link=Link.parse(network), steps=steps, quick=quick)
 
 
 def hosts(command: list[str], network: str, count: int, congestion: str) -> int:
     """Run `command` on `count` emulated hosts. Return the status of the first one that fails, or 0."""
-    from relaxc.hosts.hosts import Link, Unavailable, linked_hosts
+    from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
 
     link = Link.parse(network, congestion)
     try:

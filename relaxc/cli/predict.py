@@ -1,30 +1,65 @@
-"""The model's profile and the network, for all commands that predict an iteration."""
+"""Reads the options for a model and a network, for all commands that trace a model or predict an iteration."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from relaxc.cli import spec_commands
-from relaxc.errors import ModelError, UsageError
+from relaxc.errors import BuildError, ModelError, UsageError
+from relaxc.user_code import describe, import_object
 
 if TYPE_CHECKING:
     from rich.console import Console
+    from torch import nn
 
-    from relaxc.planner.cost.network import Network
+    from relaxc.planner.network import Network
     from relaxc.planner.profile.profile import Profile
 
 WIDE = 160
 """Columns of output that goes to a file or another program."""
 
 
+def load_model(option: str) -> nn.Module:
+    """Import the object in `option`, and call it if it is not a model itself.
+
+    Raises UsageError for another form of `option`, BuildError (RX0502) without torch, and ModelError (RX0420) if the
+    user's code fails, with its line, or returns something else than a model.
+    """
+    module_name, colon, name = option.partition(":")
+    if not colon or not module_name or not name:
+        raise UsageError(f"--model takes package.module:factory, but got {option!r}")
+    try:
+        import torch
+    except ImportError as error:
+        raise BuildError("RX0502", "torch is not installed", "pip install torch, or compile without --model") from error
+    model = _call_factory(option)
+    if not isinstance(model, torch.nn.Module):
+        raise ModelError(
+            "RX0420", f"{option} gives a {type(model).__name__}, not a torch.nn.Module", "return the model"
+        )
+    return model
+
+
+def _call_factory(option: str) -> Any:
+    import torch
+
+    try:
+        factory = import_object(option)
+        is_model = isinstance(factory, torch.nn.Module)  # a model can be called, too
+        return factory() if callable(factory) and not is_model else factory
+    except (Exception, SystemExit) as error:
+        raise ModelError(
+            "RX0420", f"{option} failed: {describe(error)}",
+            "see that it can be imported and called without arguments",
+        ) from error  # fmt: skip
+
+
 def profile_of(model: str, sample: str, shards: int = 1) -> Profile:
     """Load the model in the option `model`, and measure it on `sample`. Raises UsageError, ModelError (RX04)."""
-    from relaxc.cli.model_option import load_model
-    from relaxc.planner.profile.measure import profile_model
+    from relaxc.planner.profile.measure import parse_sample, profile_model
     from relaxc.planner.profile.profile import with_shards
-    from relaxc.planner.profile.sample import parse_sample
 
     return with_shards(profile_model(load_model(model), parse_sample(sample)), shards)
 

@@ -1,19 +1,90 @@
-"""`relaxc doctor --store`: whether other workers can connect to this host. It needs neither torch nor the runtime."""
+"""`relaxc doctor --store`: whether other workers can connect to this host. It needs neither torch nor the runtime.
+
+`relaxc store` has a service that connects back to a host, so that the doctor can test the host's firewall. The service
+listens on the port after the port of the store. It tells a client the address from which the client has connected,
+reads a port number, and connects to that port of the same address. So a client can't name a third host. The new
+connection carries no data, and the client isn't told whether it has succeeded.
+"""
 
 from __future__ import annotations
 
 import os
+import select
 import socket
+import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from ipaddress import ip_address
+from typing import NamedTuple
 
-from relaxc.cli import call_back
 from relaxc.cli.finding import Finding, Level
 from relaxc.errors import UsageError
-from relaxc.runtime.detection.interface import GLOO_INTERFACE, interface_addresses, listen_as_gloo, use_interface
+from relaxc.training.network_interface import GLOO_INTERFACE, interface_addresses, listen_as_gloo, use_interface
+
+TIMEOUT = 5.0
+"""Seconds for each connection and each line."""
+GREETING = "relaxc sees "
 
 UNSET = "unset GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME, so that relaxc takes the interface that leads to the store"
 TUNNEL = 'join all hosts with WireGuard or Tailscale, as the guide "Train over the internet" shows'
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Return a socket that listens on `host`, or on all addresses if it is empty. Raises OSError."""
+    if not host and socket.has_dualstack_ipv6():
+        return socket.create_server(("", port), family=socket.AF_INET6, backlog=socket.SOMAXCONN, dualstack_ipv6=True)
+    family, _, _, _, address = socket.getaddrinfo(host or "0.0.0.0", port, type=socket.SOCK_STREAM)[0]
+    return socket.create_server(address, family=family, backlog=socket.SOMAXCONN)
+
+
+def serve(host: str, store_port: int) -> socket.socket:
+    """Answer questions in a thread, until the returned socket is shut down. Raises OSError if the port is taken."""
+    listener = listen(host, store_port + 1)
+    threading.Thread(target=_accept, args=(listener,), name="relaxc call back", daemon=True).start()
+    return listener
+
+
+def _accept(listener: socket.socket) -> None:
+    """Answer one client at a time, so that strangers can't use up the threads or the files of the store."""
+    with suppress(OSError):
+        while True:
+            connection, address = listener.accept()
+            with connection, suppress(OSError, ValueError, OverflowError):
+                _answer(connection, address[0].removeprefix("::ffff:"))
+
+
+def _answer(connection: socket.socket, host: str) -> None:
+    connection.settimeout(TIMEOUT)
+    connection.sendall(f"{GREETING}{host}\n".encode())
+    socket.create_connection((host, int(_read_line(connection))), TIMEOUT).close()
+
+
+class CallBack(NamedTuple):
+    seen_as: str
+    """The client's address as the service sees it. Behind NAT it differs from the client's own address."""
+    has_arrived: bool
+    """Whether the service could connect to the client."""
+
+
+def ask(host: str, store_port: int, listener: socket.socket) -> CallBack:
+    """Ask the store at `host` to connect to `listener`. Raises OSError if the service doesn't answer."""
+    own, port = listener.getsockname()[:2]
+    with socket.create_connection((host, store_port + 1), TIMEOUT, source_address=(own, 0)) as connection:
+        connection.settimeout(4 * TIMEOUT)  # other hosts may be asking, too
+        greeting = _read_line(connection)
+        if not greeting.startswith(GREETING):
+            raise OSError("another program has answered")
+        seen_as = greeting.removeprefix(GREETING)
+        if seen_as != own:  # the service would connect to a NAT router
+            return CallBack(seen_as, False)
+        connection.sendall(f"{port}\n".encode())
+        select.select([listener, connection], [], [], 2 * TIMEOUT)  # the service hangs up after its attempt
+        return CallBack(seen_as, bool(select.select([listener], [], [], 0.5)[0]))
+
+
+def _read_line(connection: socket.socket) -> str:
+    with connection.makefile("rb") as lines:
+        return lines.readline(100).decode("ascii", "replace").strip()
 
 
 def examine_store(address: str) -> Iterator[Finding]:
@@ -22,7 +93,7 @@ def examine_store(address: str) -> Iterator[Finding]:
     if not host or not digits.isdecimal() or not 0 < int(digits) < 65535:
         raise UsageError(f"{address!r} is no address of a store: write it as HOST:PORT")
     try:
-        with socket.create_connection((host.strip("[]"), int(digits)), call_back.TIMEOUT) as connection:
+        with socket.create_connection((host.strip("[]"), int(digits)), TIMEOUT) as connection:
             source, store = connection.getsockname()[0], connection.getpeername()[0]
     except OSError as error:
         help = "start `relaxc store` there; check its --bind and --port, the firewall, and the tunnel (`wg show`)"
@@ -54,7 +125,7 @@ def _incoming(listener: socket.socket, source: str, store: str, port: int) -> Fi
     """Check whether the store can connect to `listener`."""
     own = listener.getsockname()[0]
     try:
-        answer = call_back.ask(store, port, listener)
+        answer = ask(store, port, listener)
     except OSError as error:
         return _without_call_back(own, source, store, f"port {port + 1} of the store: {error.strerror or error}")
     if answer.seen_as != own:

@@ -18,9 +18,9 @@ import msgspec
 
 from relaxc import plan_builder
 from relaxc.build import cache
+from relaxc.build.cache import on_stderr
+from relaxc.build.kernels import Targets
 from relaxc.build.plan_directory import is_plan, read_plan
-from relaxc.build.progress import on_stderr
-from relaxc.build.targets import Targets
 from relaxc.cli import spec_commands
 from relaxc.errors import RelaxError, UsageError
 from relaxc.planner import inquiry

@@ -16,10 +16,10 @@ from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.errors import UsageError
 
 if TYPE_CHECKING:
-    from relaxc.planner.cost.network import Network
-    from relaxc.simulate.curves import Curve
-    from relaxc.simulate.tasks import LoadedTask
-    from relaxc.simulate.training import Progress, Training
+    from relaxc.planner.network import Network
+    from relaxc.tools.simulate.curves import Curve
+    from relaxc.tools.simulate.tasks import LoadedTask
+    from relaxc.tools.simulate.training import Progress, Training
 
 CHART_WIDTH, CHART_HEIGHT = 64, 14
 
@@ -43,8 +43,7 @@ class SimulateOptions:
 
 def simulate(**given: Any) -> int:
     """Train with each spec, and compare them. Return the exit status. Raises UsageError, RelaxError."""
-    from relaxc.simulate import plot
-    from relaxc.simulate.curves import conclusions
+    from relaxc.tools.simulate.curves import conclusions, write_curves
 
     options = SimulateOptions(**given)
     _check(options)
@@ -66,7 +65,7 @@ def simulate(**given: Any) -> int:
     title = f"{options.task}, {workers} workers"
     _print(curves, lines, title, network)
     if options.output is not None:
-        plot.write(options.output, curves, lines, title)
+        write_curves(options.output, curves, lines, title)
         sys.stdout.write(f"{options.output}: written\n")
     return spec_commands.OK
 
@@ -74,7 +73,7 @@ def simulate(**given: Any) -> int:
 def _check(options: SimulateOptions) -> None:
     """Raises UsageError for options that would fail only after the training."""
     if options.output is not None:
-        from relaxc.simulate.plot import check_output
+        from relaxc.tools.simulate.curves import check_output
 
         check_output(options.output)
     if options.rate is not None and not 0 < options.rate < float("inf"):
@@ -92,7 +91,7 @@ def _workers(options: SimulateOptions, program: CheckedProgram) -> int:
 
 def _network(text: str, workers: int) -> Network:
     from relaxc.cli.predict import require_full_nodes
-    from relaxc.planner.cost.network_text import parse_network
+    from relaxc.planner.network_text import parse_network
 
     network = parse_network(text)
     require_full_nodes(network, workers)
@@ -104,8 +103,8 @@ def _curves(
 ) -> list[Curve]:
     from relaxc.planner.predict.forecast import Forecast
     from relaxc.planner.profile.profile import estimated_profile
-    from relaxc.simulate.curves import Curve
-    from relaxc.simulate.tasks import COMPUTATION, load_task
+    from relaxc.tools.simulate.curves import Curve
+    from relaxc.tools.simulate.tasks import COMPUTATION, load_task
 
     curves = []
     for program in programs:
@@ -126,7 +125,7 @@ def _curves(
 
 def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
     """Warn as `attach` does if the task's optimizer has too little momentum for a compensated delay."""
-    from relaxc.compiler.check.knobs import COMPENSATED_DELAY
+    from relaxc.compiler.check.statements import COMPENSATED_DELAY
     from relaxc.protocol.parameters import assign
     from relaxc.protocol.weight_prediction import momentum_warnings
 
@@ -140,8 +139,8 @@ def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
 
 
 def _train(options: SimulateOptions, program: CheckedProgram, name: str, workers: int, seed: int) -> Training:
-    from relaxc.simulate.tasks import load_task
-    from relaxc.simulate.training import train
+    from relaxc.tools.simulate.tasks import load_task
+    from relaxc.tools.simulate.training import train
 
     task = load_task(options.task, workers, seed)
     label = name if options.seeds == 1 else f"{name}, seed {seed}"
@@ -164,7 +163,7 @@ def _progress(label: str, iterations: int) -> Iterator[Progress]:
 
 
 def _print(curves: Sequence[Curve], lines: Sequence[str], title: str, network: Network | None) -> None:
-    from relaxc.planner.cost.network_text import describe_network
+    from relaxc.planner.network_text import describe_network
 
     for line in _chart(curves, by_time=False):
         print(line)
@@ -182,7 +181,7 @@ def _print(curves: Sequence[Curve], lines: Sequence[str], title: str, network: N
 def _chart(curves: Sequence[Curve], by_time: bool) -> list[str]:
     import math
 
-    from relaxc.demo.report import Series, draw
+    from relaxc.tools.demo.report import Series, draw
 
     series = [
         Series(

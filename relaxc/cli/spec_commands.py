@@ -1,4 +1,4 @@
-"""`relaxc check`, `format`, `specs` and `new`, and the helpers of all commands that read a spec."""
+"""`relaxc check`, `format`, `specs`, `new` and `lsp`, and the helpers of all commands that read a spec."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -16,8 +17,7 @@ from relaxc.errors import RelaxError, UsageError, more_about
 
 if TYPE_CHECKING:
     from relaxc.compiler.analysis.typecheck import CheckedProgram
-    from relaxc.compiler.syntax.diagnostics import Diagnostic
-    from relaxc.compiler.syntax.source import Source
+    from relaxc.compiler.syntax.diagnostics import Diagnostic, Source
 
 STDIN = "-"
 OK, WRONG_SPEC = 0, 1
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 def check(specs: Sequence[str], settings: dict[str, str], workers: Sequence[int], json: bool, color: str) -> int:
     """`relaxc check`: print all mistakes of the specs. Return the exit status."""
-    from relaxc.compiler.analysis.large_blocks import large_block_warnings
+    from relaxc.compiler.analysis.encodings import large_block_warnings
 
     sources = [read_spec(spec) for spec in specs]
     results = [attempt(partial(check_spec, source, settings, workers)) for source in sources]
@@ -66,7 +66,7 @@ def format_(specs: Sequence[str], check_only: bool, write: bool, json: bool, col
 def read_spec(spec: str) -> Source:
     """Return `pipeline.read_spec(spec)`, or standard input for `-`. Raises UsageError if it can't be read."""
     from relaxc import pipeline
-    from relaxc.compiler.syntax.source import Source, decode
+    from relaxc.compiler.syntax.diagnostics import Source, decode
 
     try:
         return Source("<stdin>", decode(sys.stdin.buffer.read())) if spec == STDIN else pipeline.read_spec(spec)
@@ -227,3 +227,17 @@ def copy_of(origin: Source, name: str) -> str:
     if not re.search(rf"(?m)^algorithm {old}\b", text):
         return text
     return re.sub(rf"(?m)^(algorithm|relax with) {old}\b", rf"\1 {name}", text)
+
+
+def lsp() -> int:
+    """Serve an editor on standard input and output until it exits. Raises RelaxError (RX0453) without pygls."""
+    if find_spec("pygls") is None:
+        raise RelaxError(
+            "RX0453", "the language server needs pygls, which is not installed", "pip install 'relaxc[lsp]'"
+        )
+    from relaxc.tools.editor.server import server
+
+    # pygls closes its stream at the end, and main.py flushes sys.stdout afterwards.
+    with open(sys.stdout.fileno(), "wb", closefd=False) as output:
+        server.start_io(stdout=output)
+    return 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 
-from relaxc.cli import call_back
+from relaxc.cli import reachability
 from relaxc.errors import UsageError
 
 
@@ -14,15 +14,15 @@ def store(port: int, bind: str | None = None) -> int:
 
     Raises UsageError if the port is taken, or the address is not one of this host.
     """
-    from relaxc.runtime.membership.store import serve
+    from relaxc.training.membership.store import serve
 
     host = (bind or "").strip("[]")
     try:
-        server = serve(port, call_back.listen(host, port) if host else None)
+        server = serve(port, reachability.listen(host, port) if host else None)
     except (OSError, RuntimeError) as error:
         raise UsageError(f"no store on port {port} of {bind or 'this host'}: {str(error).splitlines()[0]}") from error
     try:
-        call_back.serve(host, server.port)
+        reachability.serve(host, server.port)
     except (OSError, OverflowError) as error:
         sys.stderr.write(f"`relaxc doctor --store` gets no answer on port {server.port + 1}: {error}\n")
     address = f"{bind or 'ADDRESS'}:{server.port}"

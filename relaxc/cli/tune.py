@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from rich.table import Table
 
 from relaxc.cli import predict as prediction
-from relaxc.cli.model_option import load_model
+from relaxc.cli.predict import load_model
 from relaxc.errors import UsageError
 from relaxc.planner import ladder
-from relaxc.planner.cost.network_text import parse_network
 from relaxc.planner.ladder import Choice, Rung, Target
+from relaxc.planner.network_text import parse_network
 from relaxc.planner.profile.profile import Profile, estimated_profile, with_shards
 from relaxc.units import format_bytes, format_seconds
 
@@ -47,7 +47,7 @@ def tune(
 
 
 def _on_a_gpu(model: str, seconds: float, shards: int) -> Profile:
-    from relaxc.runtime.model.parameters import read_parameters
+    from relaxc.training.model.parameters import read_parameters
 
     if not 0 < seconds < float("inf"):
         raise UsageError("--computation takes seconds above 0")

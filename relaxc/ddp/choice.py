@@ -35,19 +35,19 @@ from relaxc.manifest import Manifest
 from relaxc.planner.inquiry import FAILED, FASTEST_LINK, BestRung, Inquiry, Question
 from relaxc.planner.predict.programs import periods
 from relaxc.protocol.weight_prediction import momentum_warnings
-from relaxc.runtime.attach_results import CheckedModel, ScheduledPlan
-from relaxc.runtime.loop.attachment import Attachment
-from relaxc.runtime.loop.hooks import unfrozen
-from relaxc.runtime.loop.replica_calls import gather_over_replica, shard_of
-from relaxc.runtime.model.training_objects import TrainingObjects
-from relaxc.runtime.plan import Plan, open_plan
-from relaxc.runtime.session import AttachedPlan
-from relaxc.runtime.setup.arguments import check_arguments
-from relaxc.runtime.setup.consistency import OptimizerStatesError
-from relaxc.runtime.setup.kernel_choice import KernelFiles
-from relaxc.runtime.setup.memory_check import spare_memory
-from relaxc.runtime.setup.steps import check_plan, prepare
-from relaxc.runtime.state.checkpoint import RUNG
+from relaxc.training.attach_results import CheckedModel, ScheduledPlan
+from relaxc.training.loop.attachment import Attachment
+from relaxc.training.loop.hooks import unfrozen
+from relaxc.training.loop.save_and_resume import gather_over_replica, shard_of
+from relaxc.training.model.training_objects import TrainingObjects
+from relaxc.training.plan import Plan, open_plan
+from relaxc.training.session import AttachedPlan
+from relaxc.training.setup.checks import check_arguments
+from relaxc.training.setup.consistency import OptimizerStatesError
+from relaxc.training.setup.kernels import KernelFiles
+from relaxc.training.setup.memory_check import spare_memory
+from relaxc.training.setup.steps import check_plan, prepare
+from relaxc.training.state.checkpoint import RUNG
 from relaxc.units import format_rate, format_seconds
 
 FIRST_RUNG = "allreduce"

@@ -24,9 +24,9 @@ from relaxc.ddp.optimizers import find_optimizers
 from relaxc.ddp.wrapper import DistributedDataParallel, _new_attachment, _plan_of
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.run_environment import ATTACH
-from relaxc.runtime.loop.step_watchers import watch_steps
-from relaxc.runtime.model.registry import is_attached
-from relaxc.runtime.model.sharded_parameter import (
+from relaxc.trace.graph import tensors_in
+from relaxc.training.model.parameters import is_attached
+from relaxc.training.model.sharded_parameter import (
     drop_gathered_weights,
     fsdp_groups,
     is_sharded,
@@ -34,8 +34,8 @@ from relaxc.runtime.model.sharded_parameter import (
     sharded_parameters,
     uses_fsdp,
 )
-from relaxc.runtime.remedies import COMPOSED_KEY
-from relaxc.trace.batch import tensors_in
+from relaxc.training.model.step_watchers import watch_steps
+from relaxc.training.remedies import COMPOSED_KEY
 
 if TYPE_CHECKING:
     from relaxc.ddp.lazy_attachment import LazyAttachment
@@ -165,7 +165,7 @@ class ShardedModel:
     """
 
     def __init__(self, module: nn.Module, replicas: Any) -> None:
-        from relaxc.runtime.loop.hooks import weak_call  # Only processes that train need the runtime.
+        from relaxc.training.loop.hooks import weak_call  # Only processes that train need the runtime.
 
         arguments = {**json.loads(os.environ.get(ATTACH, "{}")), "group": replicas}
         self._module = module

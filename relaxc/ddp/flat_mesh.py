@@ -20,7 +20,7 @@ from relaxc.ddp.wrapper import _advise_unused_shards, _plan_of
 from relaxc.errors import ModelError, RelaxError
 from relaxc.log import advise
 from relaxc.run_environment import SHARDS
-from relaxc.runtime.model.sharded_parameter import fsdp_groups
+from relaxc.training.model.sharded_parameter import fsdp_groups
 from relaxc.units import format_bytes
 
 NAMES = ("relaxc_replicate", "relaxc_shard")
@@ -86,7 +86,7 @@ def _cut(mesh: Any, option: str) -> Any:
 
 def _ranks_of_a_host(group: dist.ProcessGroup) -> int | None:
     """Return the group's ranks per host, or None if the hosts have unequal or interleaved ranks. Collective."""
-    from relaxc.runtime.detection.liveness import machine
+    from relaxc.training.detection import machine
 
     machines: list[Any] = [None] * group.size()
     dist.all_gather_object(machines, machine(), group)
@@ -111,10 +111,10 @@ def advise_replicas(model: nn.Module) -> None:
 
 def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
     """Compare a replica of `shards` ranks on each host with one replica of all `ranks`."""
-    from relaxc.runtime.model.parameters import read_parameters
     from relaxc.schedule.mean_bytes import own_mean_bytes
     from relaxc.schedule.memory_use import count_memory
     from relaxc.schedule.plan_schedule import schedule_plan
+    from relaxc.training.model.parameters import read_parameters
 
     hosts, groups = ranks // shards, fsdp_groups(model)
     parts = [(p, p.to_local().numel(), groups[id(p)]) for p in model.parameters() if id(p) in groups]  # type: ignore[attr-defined]

@@ -1,4 +1,7 @@
-"""Keeps a plan attached to a wrapped model, with the optimizers and the GradScaler that the script uses at the time."""
+"""Keeps a plan attached to a wrapped model, with the optimizers and the GradScaler that the script uses at the time.
+
+The wrapper also makes some *plain* exchanges, as DDP does: without the plan, and over the script's own process group.
+"""
 
 from __future__ import annotations
 
@@ -12,34 +15,131 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch._compile import _disable_dynamo
+from torch.distributed.utils import _verify_param_shape_across_processes
 from torch.optim import Optimizer
 
-from relaxc.ddp import plain_exchanges
+from relaxc.ddp.arguments import ignored_names
 from relaxc.ddp.choice import Chooser
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
 from relaxc.manifest import ModelTrace
 from relaxc.run_environment import note_attached
-from relaxc.runtime.comm.averaging import checksum
-from relaxc.runtime.loop.checks.resumed_replica import CHECKSUM
-from relaxc.runtime.loop.hooks import unfrozen, weak_call
-from relaxc.runtime.loop.iteration import Sync
-from relaxc.runtime.loop.step_watchers import watch_steps
-from relaxc.runtime.model.plain_tensors import plain_parts
-from relaxc.runtime.model.registry import KeepAlive
-from relaxc.runtime.model.sharded_parameter import is_sharded, local_part
-from relaxc.runtime.plan import Plan
-from relaxc.runtime.remedies import WRAPPER_KEY
-from relaxc.runtime.session import AttachedPlan
-from relaxc.runtime.setup.sharding import process_group
-from relaxc.trace.batch import Sample
+from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import trace_model
+from relaxc.training.comm.collectives import checksum, checksums, differing, own_calls
+from relaxc.training.loop.hooks import after_backward, unfrozen, weak_call
+from relaxc.training.loop.iteration import Sync
+from relaxc.training.loop.replica_checks import CHECKSUM
+from relaxc.training.model.parameters import KeepAlive, plain_parts
+from relaxc.training.model.sharded_parameter import is_sharded, local_part
+from relaxc.training.model.step_watchers import watch_steps
+from relaxc.training.plan import Plan
+from relaxc.training.remedies import WRAPPER_KEY
+from relaxc.training.session import AttachedPlan
+from relaxc.training.setup.checks import process_group
+
+BROADCAST_BUCKET_BYTES = 250 << 20
+"""The size of the buckets in which DDP broadcasts tensors."""
 
 _trained_ids_by_plan: weakref.WeakKeyDictionary[AttachedPlan, list[int]] = weakref.WeakKeyDictionary()
 """The plans that wrappers have attached, with the ids of their parameters. A plan may outlive its wrapper."""
 
 NO_BATCH = ModelTrace(failure="the plan was attached before the first batch, and the wrapper got no `sample=`")
+
+
+def refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> None:
+    """Raises ExchangeError (RX0601) if a worker wraps its model in torch's class."""
+    # DDP begins with an all-gather of the number of parameters. relaxc sends -1 in it, as Gloo aborts if calls differ.
+    own = torch.tensor([-1], device=next(module.parameters()).device)
+    numbers = [torch.empty_like(own) for _ in range(group.size())]
+    dist.all_gather(numbers, own, group)
+    for rank in (rank for rank, number in enumerate(numbers) if number != own):
+        raise ExchangeError(
+            "RX0601", f"rank {rank} uses torch's DistributedDataParallel, and rank {group.rank()} uses relaxc",
+            "put `relaxc run` before the command on each machine",
+        )  # fmt: skip
+
+
+def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers: bool) -> int:
+    """Give all workers the weights of rank 0, and return the size of the broadcast in bytes.
+
+    Equal tensors are not sent, to save minutes on a slow link.
+    """
+    parameters, ignored = list(module.parameters()), ignored_names(module)
+    named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
+    tensors = [tensor for name, tensor in named if name not in ignored]
+
+    def gather(own: torch.Tensor) -> list[torch.Tensor]:
+        gathered = [torch.empty_like(own, device=parameters[0].device) for _ in range(group.size())]
+        dist.all_gather(gathered, own.to(parameters[0].device), group)
+        return gathered
+
+    sums = checksums(tensors)
+    if len({int(total) for total in gather(checksum([sums]).view(1))}) == 1:
+        return 0
+    _verify_param_shape_across_processes(group, [*parameters])
+    return _broadcast(differing(tensors, gather(sums)), group)
+
+
+def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> int:
+    """Give all workers the persistent buffers of rank 0, and return their size in bytes.
+
+    Other buffers are constants or caches, such as masks.
+    """
+    ignored, buffers = ignored_names(module), []
+    for name, buffer in module.named_buffers():
+        path, _, key = name.rpartition(".")
+        if name not in ignored and key not in module.get_submodule(path)._non_persistent_buffers_set:  # noqa: SLF001
+            buffers.append(buffer)
+    return _broadcast(buffers, group)
+
+
+def _broadcast(tensors: Sequence[torch.Tensor], group: dist.ProcessGroup) -> int:
+    """Give all workers the values of rank 0, and return their size in bytes."""
+    # Autograd must not see the write, since an earlier forward pass may have saved a buffer for its backward pass.
+    parts = [part for tensor in tensors for part in plain_parts(tensor)]
+    parts = [part.view(torch.uint8) if part.element_size() == 1 else part for part in parts]  # Gloo has no float8
+    if parts:
+        with own_calls(group):
+            dist._broadcast_coalesced(group, parts, BROADCAST_BUCKET_BYTES, 0)  # type: ignore[attr-defined]  # noqa: SLF001
+    return sum(part.nbytes for part in parts)
+
+
+class PlainAverage:
+    """Averages the gradients at the end of backward(), as long as no optimizer exists that a plan could follow."""
+
+    def __init__(self, module: nn.Module, group: dist.ProcessGroup) -> None:
+        self.require_backward_grad_sync = True
+        self.bytes_sent = 0
+        self._group = group
+        self._parameters = [p for p in module.parameters() if p.requires_grad]
+        hook = after_backward(self._average)
+        self._handles = [p.register_post_accumulate_grad_hook(hook) for p in self._parameters]  # type: ignore[no-untyped-call]
+
+    def detach(self) -> None:
+        for handle in self._handles:
+            handle.remove()
+
+    @torch.no_grad()
+    def _average(self) -> None:
+        if not self.require_backward_grad_sync:
+            return
+        self.require_backward_grad_sync = False  # each forward pass permits one exchange
+        if self._group.rank() == 0:
+            advise(
+                "no torch.optim.Optimizer has the model's parameters yet. Until one does, the spec has no effect, and "
+                "gradients are averaged in full precision"
+            )
+        gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in self._parameters]
+        used = torch.tensor([p.grad is not None for p in self._parameters], device=gradients[0].device)
+        flat = torch.cat([*(gradient.reshape(-1) for gradient in gradients), used]) / self._group.size()
+        dist.all_reduce(flat, group=self._group)
+        self.bytes_sent += 2 * flat.nbytes * (self._group.size() - 1) // self._group.size()
+        *means, shares = torch.split(flat, [*(gradient.numel() for gradient in gradients), len(used)])
+        for parameter, gradient, mean, share in zip(self._parameters, gradients, means, shares.tolist(), strict=True):
+            if share:
+                parameter.grad = gradient.copy_(mean.view_as(gradient))
 
 
 class _PassReached(BaseException):
@@ -59,7 +159,7 @@ class LazyAttachment:
         self._module, self._chooser, self._arguments, self._advises = module, Chooser(plan), dict(arguments), advises
         self._trainable_at_wrap = {id(p) for p in module.parameters() if p.requires_grad}
         self._relaxed: AttachedPlan | None = None
-        self._plain_average: plain_exchanges.PlainAverage | None = None
+        self._plain_average: PlainAverage | None = None
         self._optimizers: Sequence[Optimizer] = ()
         self._scaler: Any = None
         self._group_sizes: list[int] = []
@@ -107,7 +207,7 @@ class LazyAttachment:
 
     @property
     def _allows_plain_exchanges(self) -> bool:
-        """Whether the workers are fixed and have whole models, as plain_exchanges.py requires."""
+        """Whether the workers are fixed and have whole models, as the plain exchanges require."""
         return not self._has_membership and not any(map(is_sharded, self._module.parameters()))
 
     # --- methods for the wrapper
@@ -116,8 +216,8 @@ class LazyAttachment:
         """Detach the plan of an earlier wrapper, and give all workers the weights of rank 0."""
         self._detach_others()
         if sync_weights and self._allows_plain_exchanges:
-            plain_exchanges.refuse_workers_with_ddp(self._module, self.group)
-            self._uncounted_broadcasts += plain_exchanges.broadcast_weights(self._module, self.group, sync_buffers)
+            refuse_workers_with_ddp(self._module, self.group)
+            self._uncounted_broadcasts += broadcast_weights(self._module, self.group, sync_buffers)
 
     def before_training_pass(self, args: tuple[Any, ...], kwargs: dict[str, Any], is_in_join: bool = False) -> None:
         if self._stops_at_pass:
@@ -135,7 +235,7 @@ class LazyAttachment:
         if not optimizers and self.relaxed is None and self._allows_plain_exchanges:
             if self._plain_average is None:
                 with unfrozen(self.trainable()):
-                    self._plain_average = plain_exchanges.PlainAverage(self._module, self.group)
+                    self._plain_average = PlainAverage(self._module, self.group)
             return
         scaler = self._find_scaler()
         same_objects = optimizers == self._optimizers and scaler is self._scaler
@@ -187,7 +287,7 @@ class LazyAttachment:
         if not dist.is_initialized():  # A script may evaluate its model after destroy_process_group().
             return
         start = time.perf_counter()
-        size = plain_exchanges.broadcast_buffers(self._module, self.group)
+        size = broadcast_buffers(self._module, self.group)
         if self.relaxed is None:
             self._uncounted_broadcasts += size
         elif size:

@@ -12,10 +12,10 @@ import torch
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from relaxc.runtime.comm.user_calls import count_user_calls
-from relaxc.runtime.loop.attachment import Attachment
-from relaxc.runtime.loop.checks.first_steps import WATCHED_ITERATIONS, MasterWeights
-from relaxc.runtime.loop.hooks import Step, weak_call
+from relaxc.training.comm.collectives import count_user_calls
+from relaxc.training.loop.attachment import Attachment
+from relaxc.training.loop.hooks import Step, weak_call
+from relaxc.training.loop.misuse import WATCHED_ITERATIONS, MasterWeights
 
 SAMPLES = 8
 """The number of recent samples that a decision is based on. A sample has the times of one span (choice.py)."""

@@ -17,7 +17,7 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from relaxc.runtime.model.optimizer_groups import inner_optimizers
+from relaxc.training.model.training_objects import inner_optimizers
 
 _numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 """The optimizers and scalers that exist, numbered in the order of their construction.

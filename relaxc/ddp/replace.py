@@ -41,7 +41,7 @@ def replace_ddp(_torch: object) -> None:
 
 def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
     """Reach the store for init_process_group, and choose the network interface for the script's own Gloo groups."""
-    from relaxc.runtime.comm.process_groups import Rendezvous, find_interface
+    from relaxc.training.comm.process_groups import Rendezvous, find_interface
 
     for store, rank, workers in rendezvous(*args, **kwargs):
         with suppress(ExchangeError):

@@ -13,8 +13,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch import nn
 
 import relaxc
-from relaxc.integrations.training_run import TrainingRun, take_attach_arguments
-from relaxc.integrations.worker_files import remove_worker
+from relaxc.integrations.training_run import TrainingRun, remove_worker, take_attach_arguments
 
 
 class RelaxStrategy(DDPStrategy):

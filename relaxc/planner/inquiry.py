@@ -80,7 +80,7 @@ def answer(question: Question) -> BestRung:
     """Choose a rung. Workers that ask the same question get the same answer."""
     # The training process imports this module too, and may lack the dependencies of the compiler.
     from relaxc.planner import ladder
-    from relaxc.planner.cost.network import network_from_rates
+    from relaxc.planner.network import network_from_rates
     from relaxc.planner.profile.profile import estimated_profile
     from relaxc.units import format_seconds
 

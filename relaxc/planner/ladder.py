@@ -18,19 +18,18 @@ import msgspec
 
 from relaxc import pipeline
 from relaxc.manifest import Manifest, decode, encode
-from relaxc.planner.cost.network import Network
+from relaxc.planner import measurements
+from relaxc.planner.measurements import ALONE, DDP, source_of
+from relaxc.planner.network import Network
 from relaxc.planner.predict.forecast import Forecast, StepSeconds, parameters_of
-from relaxc.planner.predict.kernel_costs import CORES, processor_of
+from relaxc.planner.predict.machine import CORES, processor_of
 from relaxc.planner.profile.profile import Profile
-from relaxc.planner.search import measurements
-from relaxc.planner.search.measurements import ALONE, DDP, source_of
 from relaxc.protocol.parameters import Parameter
 from relaxc.resources import folder
 from relaxc.schedule.buckets import BUCKETS_IN_A_MODEL, GROWTH_WITH_THE_MODEL
-from relaxc.schedule.ddp import ddp_bytes
-from relaxc.schedule.mean_bytes import host_mean_bytes
+from relaxc.schedule.mean_bytes import ddp_bytes, host_mean_bytes
 from relaxc.schedule.memory_use import count_memory
-from relaxc.schedule.pieces import full_bytes
+from relaxc.schedule.routes import full_bytes
 from relaxc.units import format_bytes
 
 RATE_RANGE, BISECTIONS = 4096, 10

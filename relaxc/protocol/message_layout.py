@@ -1,4 +1,4 @@
-"""The bytes of encoded messages, and the order in which the elements of a block are added.
+"""The bytes of encoded messages, the order in which the elements of a block are added, and the owner of each block.
 
 A message consists of blocks without padding. A block of n elements holds the fields of its codec in the order of the
 spec: a field per block has one item, a field per element has n items. Numbers are little-endian.
@@ -17,6 +17,9 @@ byte.
 To add the elements of a block, element i goes to lane i % LANES. Each lane adds its elements in order, starting from 0.
 Then the lanes are added in halves: lane l += lane l + 16, + 8, + 4, + 2, + 1. A mean divides this sum by the number of
 elements, and a norm is the square root of the sum of squares. min and max are NaN if any element is NaN.
+
+The *owner* of a block is the rank that reduces it. The owner depends only on the parameter, the block and the number of
+workers. So buckets and pieces never change a result.
 """
 
 from __future__ import annotations
@@ -31,6 +34,10 @@ LARGEST_BLOCK = 1 << 20
 """Elements of a block. A block is encoded at once and should fit into the cache, and f32 must represent its length."""
 LARGE_FOR_THREAD_BLOCK = 1 << 18
 """One thread block of a GPU works on a block. With more elements, each of its 512 threads has more than 512."""
+
+
+CHUNK_BORDER = 512
+"""With a codec `per chunk`, the range of each rank begins at a multiple of this."""
 
 
 @dataclass(frozen=True)
@@ -151,3 +158,26 @@ EXACT = Layout(512, (Field("value", WireType("real"), True),))
 
 
 LANES = 32
+
+
+def shares(parameter: int, elements: int, layout: Layout, workers: int) -> list[tuple[int, int]]:
+    """The range of elements [first, end) that each rank owns in a parameter, for an exchange with this layout.
+
+    `parameter` is its number. With a codec `per tensor`, one rank owns the whole parameter.
+    """
+    block = {"block": layout.block, "tensor": max(elements, 1), "chunk": CHUNK_BORDER}[layout.unit]
+    return owned(parameter, elements, block, workers)
+
+
+def owned(parameter: int, elements: int, block: int, workers: int) -> list[tuple[int, int]]:
+    """The range of elements [first, end) that each rank owns, with borders at multiples of `block`.
+
+    The ranges differ by at most one block. The first range belongs to rank `parameter % workers`, so that the larger
+    ranges of many small parameters are spread over all ranks.
+    """
+    blocks = -(-elements // block)
+    ranges = [(0, 0)] * workers
+    for run in range(workers):
+        start, end = (blocks * k // workers * block for k in (run, run + 1))
+        ranges[(parameter + run) % workers] = (min(start, elements), min(end, elements))
+    return ranges

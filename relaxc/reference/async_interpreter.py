@@ -20,7 +20,7 @@ from typing import Protocol
 
 import numpy as np
 
-from relaxc.compiler.analysis.async_blocks import AsyncBlocks, async_blocks_of
+from relaxc.compiler.analysis.summary import AsyncBlocks, async_blocks_of
 from relaxc.compiler.ir.program import (
     After,
     Encode,
@@ -33,10 +33,9 @@ from relaxc.compiler.ir.program import (
     Statement,
     exchanges,
 )
-from relaxc.compiler.numerics.arithmetic import Evaluator
-from relaxc.compiler.numerics.functions import Array
+from relaxc.compiler.numerics.functions import Array, Evaluator
 from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.mixing_weights import self_weight
+from relaxc.protocol.topology.mixing import self_weight
 from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.async_schedule import (
     APPLY,

@@ -12,9 +12,9 @@ from typing import Any, Protocol
 
 from relaxc.compiler.ir.program import Exchange, Expression
 from relaxc.compiler.numerics.functions import Array
-from relaxc.protocol.collectives.routes import NEIGHBOURLY
 from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.mixing_weights import weights
+from relaxc.protocol.routes import NEIGHBOURLY
+from relaxc.protocol.topology.mixing import weights
 from relaxc.protocol.topology.registry import has_dynamic_pairs, neighbours, pair_row
 from relaxc.reference.exchange import Encoded, ExchangeInstance, Residuals, receive, run_exchange
 

@@ -1,19 +1,23 @@
-"""The values that the interpreter stores for a parameter, and the values that statements see in one iteration."""
+"""The values that the interpreter stores for a parameter, and the values that statements see in one iteration.
+
+Gradients are clipped as a training loop does it: between `backward()` and `optimizer.step()`, for the whole model.
+"""
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import numpy as np
 
-from relaxc.compiler.ir.program import Assign, Body
-from relaxc.compiler.numerics.arithmetic import keep_where_nonfinite
+from relaxc.compiler.analysis.summary import split_gradient_exchange
+from relaxc.compiler.ir.inference import replication_facts
+from relaxc.compiler.ir.program import Assign, Body, Statement, Step, flattened
 from relaxc.compiler.numerics.codecs import round_to
-from relaxc.compiler.numerics.functions import Array
+from relaxc.compiler.numerics.functions import Array, keep_where_nonfinite
 from relaxc.kinds import Shape
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.async_schedule import PendingBlock, PendingLet
@@ -24,6 +28,9 @@ Value = float | Array | Encoded
 
 Values = Any
 """A Value for each worker: a list, or an array with a row for each worker (reference/vectorized.py)."""
+
+EPSILON = 1e-6
+"""The number that `torch.nn.utils.clip_grad_norm_` adds to the norm."""
 
 
 class OptimizerModel(Protocol):
@@ -122,3 +129,38 @@ def keep_if_nonfinite(old: float | Array, new: float | Array) -> float | Array:
         number = float(new)
         return number if math.isfinite(number) else old
     return keep_where_nonfinite(old, new)
+
+
+def last_gradient_assignment(statements: tuple[Statement, ...]) -> Assign | None:
+    """Return the statement after which `backward()` returns, or None if it returns before the first statement."""
+    return next((s for s in reversed([*flattened(statements)]) if isinstance(s, Assign) and s.name == "grad"), None)
+
+
+def has_replicated_gradient(body: Body) -> bool:
+    """Whether `.grad` is equal on all workers when `backward()` returns."""
+    if split_gradient_exchange(body.statements)[0] is not None:
+        return True
+    steps = any(isinstance(s, Step) for s in body.statements)
+    assigns = last_gradient_assignment(body.statements) is not None
+    return steps and assigns and replication_facts(body).summary == "replicated"
+
+
+def clip_gradients(scopes: Sequence[Scope], replicated: Sequence[bool], max_norm: float) -> None:
+    """Scale each worker's gradients down so that their norm over all parameters is at most `max_norm`.
+
+    If only some gradients are replicated, each worker finds another norm. The replicated gradients are then averaged
+    again, as in training/loop/replicated_gradients.py.
+
+    Args:
+        scopes: The values of each parameter in this iteration. Their `grad` is changed.
+        replicated: For each parameter, whether its gradient is equal on all workers.
+        max_norm: The largest Euclidean norm.
+    """
+    members = list(scopes[0].members)
+    gradients = [np.stack([scope.grad[w] for w in members]) for scope in scopes]
+    norms = np.sqrt(np.sum([np.square(rows).sum(axis=1, dtype=np.float64) for rows in gradients], axis=0))
+    factors = np.minimum(1.0, max_norm / (norms + EPSILON))[:, None]
+    for scope, rows, is_replicated in zip(scopes, gradients, replicated, strict=True):
+        factor = factors.mean() if is_replicated and not all(replicated) else factors
+        for worker, row in zip(members, factor * rows, strict=True):
+            scope.grad[worker] = scope.stored(row)

@@ -26,7 +26,7 @@ bottom, each on all workers before the next one:
   (async_interpreter.py).
 
 With `max_norm`, the training loop clips the gradients when `backward()` returns, which is after the last assignment to
-`grad` (clipping.py). Clipping is the only step in which parameters influence each other.
+`grad` (environment.py). Clipping is the only step in which parameters influence each other.
 
 **Expressions.** Arithmetic works element by element. An exchange takes a value from each worker and gives one to each:
 `mean` and `sum` over all workers, `mix` and `push` over the neighbours in a topology, with weights (exchange.py has the
@@ -73,24 +73,25 @@ from relaxc.compiler.ir.program import (
     name_of,
     subexpressions,
 )
-from relaxc.compiler.numerics.arithmetic import Evaluator, host_number
 from relaxc.compiler.numerics.codecs import encode, round_to
-from relaxc.compiler.numerics.functions import Array
+from relaxc.compiler.numerics.functions import Array, Evaluator, host_number
 from relaxc.protocol.parameters import Parameter, assign, elements_before
 from relaxc.protocol.random_numbers import geometric, stagger_offset
-from relaxc.protocol.topology.mixing_weights import self_weight, weights
+from relaxc.protocol.topology.mixing import self_weight, weights
 from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.async_interpreter import AsyncInterpreter
 from relaxc.reference.async_schedule import RESULT, ArrivalModel, FixedDelay, Mailbox
-from relaxc.reference.clipping import clip_gradients, has_replicated_gradient, last_gradient_assignment
 from relaxc.reference.environment import (
     DelayedLets,
     OptimizerModel,
     ParameterState,
     Scope,
     Values,
+    clip_gradients,
     first_value,
+    has_replicated_gradient,
     keep_if_nonfinite,
+    last_gradient_assignment,
 )
 from relaxc.reference.exchange import (
     Encoded,
@@ -100,11 +101,11 @@ from relaxc.reference.exchange import (
     encoding_keys,
     real_type,
     run_exchange,
+    run_messages,
     scalar_of,
     shared_keys,
     store_residual,
 )
-from relaxc.reference.messages import run_messages
 
 Run = Iterator[None]
 """A generator that runs statements. Its first `yield` is where backward() returns; later ones are ignored."""
@@ -124,7 +125,7 @@ class Interpreter:
 
     `max_norm` is the norm to which the training loop clips each worker's gradients (default: no clipping).
 
-    With `messages`, exchanges run as the messages of their routes, which gives the same bits (messages.py).
+    With `messages`, exchanges run as the messages of their routes, which gives the same bits (exchange.py).
 
     `arrivals` decides when asynchronous exchanges arrive. `members` are the workers that this interpreter runs
     (default: all). Several interpreters with one member each, and with the same `mailbox`, `arrivals` and `residuals`,

@@ -20,8 +20,7 @@ from relaxc.manifest import Manifest, ProgramPlan
 from relaxc.protocol.parameters import ITEM_BYTES, Parameter
 from relaxc.protocol.random_numbers import stagger_offset
 from relaxc.protocol.scalar_expressions import evaluate
-from relaxc.schedule.pieces import full_bytes
-from relaxc.schedule.routes import is_gathered
+from relaxc.schedule.routes import full_bytes, is_gathered
 
 BUCKETS_IN_A_MODEL = 16
 """Encoded buckets grow with the model, so that it has about this many. Each costs a GPU three launches and two waits.

@@ -21,8 +21,7 @@ from relaxc.kinds import ActionKind
 from relaxc.manifest import Manifest
 from relaxc.protocol.topology.registry import has_dynamic_pairs, local_size_of, unsupported_size
 from relaxc.protocol.topology.topology import from_plain
-from relaxc.schedule.actions import Action, Area, Piece, aligned
-from relaxc.schedule.transfers import TransferSchedule
+from relaxc.schedule.transfers import Action, Area, Piece, TransferSchedule, aligned
 
 
 @dataclass(frozen=True)

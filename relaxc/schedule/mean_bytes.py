@@ -1,6 +1,8 @@
 """The bytes that a worker sends in an average iteration. The log, `explain`, `tune` and editors all show this count.
 
 Headers of the transport are not counted, and neither are blocks that are sent again after a decode check.
+
+Predictions, log lines and metrics compare this count with the traffic of DistributedDataParallel.
 """
 
 from __future__ import annotations
@@ -8,20 +10,19 @@ from __future__ import annotations
 import math
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache
 from typing import NamedTuple
 
 from relaxc.kinds import ControlKind
 from relaxc.manifest import ProgramPlan, predicates_of
+from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.protocol.topology.registry import base_period, has_dynamic_pairs, local_size_of, rows
 from relaxc.protocol.topology.topology import Topology, from_plain
-from relaxc.schedule.actions import Chunks
-from relaxc.schedule.peers import Peers, PeerSchedule
 from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket
-from relaxc.schedule.routes import is_gathered, pieces_of
-from relaxc.schedule.transfers import members_of
+from relaxc.schedule.routes import Peers, PeerSchedule, is_gathered, pieces_of
+from relaxc.schedule.transfers import Chunks, members_of
 
 
 class MeanBytes(NamedTuple):
@@ -164,3 +165,8 @@ def _bytes_with_equal_chunks(bucket: ScheduledBucket, number: int) -> float:
     owned = [chunk for piece in pieces_of(exchange, members, workers, piece_bytes=sys.maxsize) for chunk in piece]
     chunks = Chunks(owned, exchange.codec.layout, members[0].real_bytes)
     return 2 * (workers - 1) * sum(chunks.bytes()) / workers
+
+
+def ddp_bytes(parameters: Iterable[Parameter], workers: int) -> float:
+    """Return the bytes that a worker of DDP sends in an iteration: a ring all-reduce of all gradients."""
+    return 2 * (workers - 1) / workers * sum(p.bytes for p in parameters)

@@ -2,44 +2,107 @@
 
 `attach` compares this count with the free memory, and `relaxc explain` and the table of the library print it. It is the
 peak over all iterations, and doesn't include the rounding of torch's allocator.
+
+The count includes the *temporaries*, which are saved values and exchange buffers, only while they are needed.
+
+A worker with offload copies operands between the device and the host. The runtime (training/exchange/offload.py), the
+check of the host's memory and the planner share these rules.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass
 
-from relaxc.kinds import OperandKind, OperationKind, ResultPlan, Shape
+from relaxc.kinds import OperandKind, OperationKind, ResultPlan, Shape, Stage
 from relaxc.manifest import (
+    GRAD,
     SCRATCH_LIMIT,
     FusedKernelPlan,
     Manifest,
     Operand,
+    OperationPlan,
     PathPlan,
     ProgramPlan,
+    SavedValuePlan,
     TransferPlan,
     predicates_of,
 )
 from relaxc.protocol.low_rank import factors_of
 from relaxc.protocol.message_layout import EXACT
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.actions import Area
 from relaxc.schedule.buckets import Bucket, with_grown_buckets
+from relaxc.schedule.control_flow import ASYNC, DelayedEntry, LockstepParameters, early_operations, parts_of
 from relaxc.schedule.hosts import Placement, schedule_of_process
-from relaxc.schedule.message_memory import (
+from relaxc.schedule.plan_schedule import ScheduledBucket, govern, gradient_programs, plan_buckets
+from relaxc.schedule.routes import PeerSchedule, on_routes, residual_of
+from relaxc.schedule.transfers import (
+    Area,
+    dense_elements,
     messages_in_saved_value,
     reads_by_chunk,
+    schedule_transfer,
     stays_encoded,
     with_encoded_result,
     zero_copy_pieces,
 )
-from relaxc.schedule.peers import PeerSchedule
-from relaxc.schedule.plan_schedule import govern, gradient_programs, plan_buckets
-from relaxc.schedule.residuals import residual_of
-from relaxc.schedule.routes import on_routes
-from relaxc.schedule.stages import parts_of
-from relaxc.schedule.temporaries import saved_tensors, temporaries_of
-from relaxc.schedule.transfers import dense_elements, schedule_transfer
+
+Version = tuple[Operand, int]
+"""A temporary, and one of its copies."""
+
+ON_DEVICE = (OperandKind.WEIGHT, OperandKind.GRAD, OperandKind.OPTIMIZER)
+"""The kinds of operands that belong to the user's model or optimizer."""
+
+
+def temporaries_of(program: ProgramPlan) -> dict[Operand, SavedValuePlan | TransferPlan]:
+    """Return the plan of each temporary. A transfer is listed even if it has only messages and no exchange buffer."""
+    saved = {Operand.saved(number): plan for number, plan in enumerate(program.saved_values)}
+    return {**saved, **{Operand.buffer(number): plan for number, plan in enumerate(program.transfers)}}
+
+
+def outlives_iteration(program: ProgramPlan, operand: Operand) -> bool:
+    """Return whether a checkpoint must hold a temporary, because a later iteration reads it.
+
+    The temporaries of asynchronous exchanges don't count, since a checkpoint completes these exchanges first.
+    """
+    plan = temporaries_of(program)[operand]
+    if isinstance(plan, TransferPlan) and plan.is_gradient_exchange:
+        return plan.delay > 0
+    return plan.after >= 0 and not any(c.block == plan.after and c.delay == ASYNC for c in program.control)
+
+
+def versions_in_flight(
+    program: ProgramPlan, queues: Mapping[int, Sequence[DelayedEntry]], async_blocks: Iterable[int] = ()
+) -> set[Version]:
+    """Return the temporaries that `after` blocks have yet to read.
+
+    `queues` has the waiting rounds of each delayed block. `async_blocks` are the asynchronous blocks that are busy.
+    """
+    rounds = {block: [entry.rounds[block] for entry in queue] for block, queue in queues.items()}
+    rounds |= {block: [0] for block in async_blocks}
+    plans = temporaries_of(program).items()
+    return {(operand, round % plan.copies) for operand, plan in plans for round in rounds.get(plan.after, ())}
+
+
+def saved_tensors(
+    program: ProgramPlan, path: PathPlan, only_in: Sequence[OperationPlan] | None = None
+) -> list[Operand]:
+    """Return the tensors that a path saves for later kernels of the same iteration.
+
+    With `only_in`, return only the tensors that no operations outside of `only_in` use. A part of a stage runs bucket
+    by bucket, so only one bucket at a time needs memory for the tensors that only this part uses.
+    """
+    in_path = _uses(program, (operation for stage in path.stages.values() for operation in stage))
+    counted = in_path if only_in is None else _uses(program, only_in)
+    plans = {o: program.saved_values[o.number] for o, count in counted.items() if count == in_path[o]}
+    return [operand for operand, plan in plans.items() if plan.after < 0 and plan.shape == Shape.TENSOR]
+
+
+def _uses(program: ProgramPlan, operations: Iterable[OperationPlan]) -> Counter[Operand]:
+    """Count how many of the operations use each saved value."""
+    kernels = (program.fused_kernels[o.number].kernels[0] for o in operations if o.kind == OperationKind.COMPUTE)
+    return Counter(operand for kernel in kernels for operand in kernel.operands if operand.kind == OperandKind.SAVED)
 
 
 @dataclass(frozen=True)
@@ -95,7 +158,7 @@ def count_memory(
 
 @dataclass(frozen=True)
 class _MessageBytes:
-    """The bytes of the messages of one transfer of one bucket (message_memory.py)."""
+    """The bytes of the messages of one transfer of one bucket (transfers.py)."""
 
     kept: int = 0
     """The messages that have memory during the whole exchange."""
@@ -260,3 +323,40 @@ def _scratch(manifest: Manifest, body: int, members: Sequence[Parameter]) -> int
         blocks = sum(-(-n // (launch.per_block or max(n, 1))) for n in elements)
         most = max(most, block_bytes, min(blocks * block_bytes, SCRATCH_LIMIT))
     return most
+
+
+def kernel_operands(program: ProgramPlan, fused_kernels: Iterable[int]) -> list[Operand]:
+    """Return the operands on the device that the fused kernels with these numbers use."""
+    kernels = (program.fused_kernels[number].kernels[0] for number in fused_kernels)
+    return list(dict.fromkeys(o for kernel in kernels for o in kernel.operands if o.kind in ON_DEVICE))
+
+
+def bucket_operands(bucket: ScheduledBucket) -> list[Operand]:
+    """Return the operands of a bucket that need a copy in host memory."""
+    if bucket.holds_gradients:
+        return [GRAD]
+    return kernel_operands(bucket.program, range(len(bucket.program.fused_kernels)))
+
+
+def early_operands(group: LockstepParameters) -> list[Operand]:
+    """Return the operands that are fetched during the backward pass, for the exchange that starts there."""
+    return _operands(group.program, early_operations(group))
+
+
+def stage_operands(group: LockstepParameters, stage: Stage, has_started: bool = False) -> list[Operand]:
+    """Return the operands that are fetched when a stage begins.
+
+    `has_started` says that the first part of the stage has run during the backward pass, and has fetched its operands.
+    """
+    fetched = early_operands(group) if has_started else []
+    return [operand for operand in _operands(group.program, group.stage(stage)) if operand not in fetched]
+
+
+def stored_operands(program: ProgramPlan, operations: Iterable[OperationPlan]) -> set[Operand]:
+    """Return the operands that are copied to the device after these operations of a bucket."""
+    kernels = (program.fused_kernels[o.number] for o in operations if o.kind == OperationKind.COMPUTE)
+    return {operand for kernel in kernels for operand in kernel.writes if operand.kind in ON_DEVICE}
+
+
+def _operands(program: ProgramPlan, operations: Iterable[OperationPlan]) -> list[Operand]:
+    return kernel_operands(program, (o.number for o in operations if o.kind == OperationKind.COMPUTE))

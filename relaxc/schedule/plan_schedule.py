@@ -12,12 +12,16 @@ from dataclasses import dataclass
 from relaxc.errors import ModelError
 from relaxc.manifest import BodyPlan, Manifest, ProgramPlan, TransferPlan
 from relaxc.protocol.parameters import Parameter, assign, elements_before
-from relaxc.schedule.actions import Piece, used_parameters_piece
 from relaxc.schedule.buckets import Bucket, make_buckets, stagger_offsets, with_grown_buckets
-from relaxc.schedule.message_memory import stays_encoded, with_encoded_result
-from relaxc.schedule.peers import Peers, PeerSchedule
-from relaxc.schedule.routes import on_routes
-from relaxc.schedule.transfers import TransferSchedule, schedule_transfer
+from relaxc.schedule.routes import Peers, PeerSchedule, on_routes
+from relaxc.schedule.transfers import (
+    Piece,
+    TransferSchedule,
+    schedule_transfer,
+    stays_encoded,
+    used_parameters_piece,
+    with_encoded_result,
+)
 
 
 class ScheduledBucket:

@@ -1,28 +1,131 @@
-"""The route of an exchange for one bucket: its pieces, its phases, and which workers send to which."""
+"""Finds the route of an exchange for one bucket: its pieces, its phases, its peers, and who keeps which residuals.
+
+A large encoded bucket is divided into *pieces*, which pass through encoding, link and decoding one after the other.
+Most buckets are one piece. A bucket holds whole parameters, so it may be much larger than its limit, as with an
+embedding. Its pieces then keep the memory of messages small. Borders of pieces are borders of blocks, so they never
+change a result. A run that is one block (protocol/message_layout.py) is never divided.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import cache
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import cache, lru_cache
 
 from msgspec.structs import replace
 
 from relaxc.manifest import ExchangePlan, ProgramPlan
-from relaxc.protocol.collectives.operations import Phase
-from relaxc.protocol.collectives.routes import (
+from relaxc.protocol.message_layout import EXACT, Layout, shares
+from relaxc.protocol.parameters import ITEM_BYTES, Parameter
+from relaxc.protocol.routes import (
     NEIGHBOURLY,
     ROUTES,
+    Phase,
     gather_phases,
     gather_tags,
     gathers,
+    kernels_of,
     other_ranks,
     route_for,
 )
-from relaxc.protocol.message_layout import EXACT
-from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.registry import base_period, max_in_degree, rows
+from relaxc.protocol.topology.mixing import out_neighbours, weights
+from relaxc.protocol.topology.registry import base_period, changes, has_dynamic_pairs, max_in_degree, neighbours, rows
 from relaxc.protocol.topology.topology import Topology, from_plain
-from relaxc.schedule.pieces import Chunk, cut_apart, cut_pieces, cut_whole
+
+DEFAULT_BANDWIDTH = 10e9
+"""The bits per second for which the window is sized if nothing is known about the link."""
+SHARE_TO_SEND_APART = 1 / 32
+"""A parameter of at least this share of a piece is sent separately in `cut_apart`, which saves a copy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Range:
+    """The elements [first, first + elements) of a parameter. `first` is the border of a block."""
+
+    parameter: int
+    first: int
+    elements: int
+
+
+Chunk = tuple[Range, ...]
+"""The ranges of a piece that one rank owns."""
+
+
+def window_bytes(bandwidth: float, latency: float) -> int:
+    """Return the bytes that a worker sends before it waits for an answer: the rate times the round trip.
+
+    `bandwidth` is in bits per second, and `latency` is the one-way delay in seconds. The window never changes a result.
+    """
+    return int(bandwidth / 8 * 2 * latency)
+
+
+def pipeline_depth(window: int, sizes: Sequence[int]) -> int:
+    """Return how many pieces of an exchange fill the window, as runtime/engine/exchange_queue.cpp does."""
+    return 1 + window * len(sizes) // (1 + sum(sizes))
+
+
+def cut_pieces(
+    parameters: Sequence[Parameter], layout: Layout, workers: int, piece_bytes: int
+) -> tuple[tuple[Chunk, ...], ...]:
+    """The pieces of a bucket, each with one chunk per worker. `piece_bytes` counts the bytes of parameters."""
+    return _cut(_owned(parameters, layout, workers), parameters, layout, piece_bytes)
+
+
+def cut_whole(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int) -> tuple[tuple[Chunk, ...], ...]:
+    """The pieces of an exchange without owners, each with a single chunk."""
+    return _cut([[Range(p.number, 0, p.elements) for p in parameters]], parameters, layout, piece_bytes)
+
+
+def cut_apart(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int) -> tuple[tuple[Chunk, ...], ...]:
+    """As `cut_whole`, but a large parameter shares no piece with others. So its messages are contiguous in memory and
+    need not be copied."""
+    separate = [p for p in parameters if p.bytes >= SHARE_TO_SEND_APART * piece_bytes]
+    groups = [*([p] for p in separate), [p for p in parameters if p not in separate]]
+    return tuple(piece for group in groups for piece in cut_whole(group, layout, piece_bytes))
+
+
+def full_bytes(parameters: Sequence[Parameter]) -> int:
+    """The bytes of the whole parameters, also if they are sharded."""
+    return sum(p.full_elements * ITEM_BYTES[p.dtype] for p in parameters)
+
+
+def _owned(parameters: Sequence[Parameter], layout: Layout, workers: int) -> list[list[Range]]:
+    """The ranges that each rank owns."""
+    by_owner: list[list[Range]] = [[] for _ in range(workers)]
+    for p in parameters:
+        for ranges, (first, end) in zip(by_owner, shares(p.number, p.elements, layout, workers), strict=True):
+            if end > first:
+                ranges.append(Range(p.number, first, end - first))
+    return by_owner
+
+
+def _cut(
+    by_owner: Sequence[Sequence[Range]], parameters: Sequence[Parameter], layout: Layout, piece_bytes: int
+) -> tuple[tuple[Chunk, ...], ...]:
+    count = -(-full_bytes(parameters) // piece_bytes)
+    pieces = zip(*(_divide(ranges, layout, count) for ranges in by_owner), strict=True)
+    return tuple(chunks for chunks in pieces if any(chunks))
+
+
+def _divide(ranges: Sequence[Range], layout: Layout, count: int) -> list[Chunk]:
+    """Divide ranges into `count` chunks of about equal size. Some chunks are empty if there are few blocks."""
+    chunks: list[list[Range]] = [[] for _ in range(count)]
+    total, done = sum(r.elements for r in ranges), 0
+    for range_ in ranges:
+        first, end, block = range_.first, range_.first + range_.elements, layout.block_of(range_.elements)
+        while first < end:
+            number = done * count // total
+            room = -(-(number + 1) * total // count) - done
+            elements = min(end - first, -(-room // block) * block)
+            chunks[number].append(Range(range_.parameter, first, elements))
+            first, done = first + elements, done + elements
+    return [tuple(chunk) for chunk in chunks]
+
+
+def chunk_bytes(chunk: Chunk, layout: Layout, real_bytes: int) -> int:
+    counts = Counter(r.elements for r in chunk)
+    return sum(count * layout.bytes_of(elements, real_bytes) for elements, count in counts.items())
 
 
 def on_route(exchange: ExchangePlan, workers: int) -> ExchangePlan:
@@ -91,3 +194,129 @@ def receivers_by_round(topology: Topology | None, workers: int) -> tuple[tuple[f
                 receivers[peer] |= {rank} - {peer}
         rounds.append(tuple(map(frozenset, receivers)))
     return tuple(rounds)
+
+
+@dataclass(frozen=True, slots=True)
+class ResidualElements:
+    """The elements of residuals that a worker keeps for one parameter."""
+
+    worker: int
+    """The number of elements of the worker's own residual: all elements of the parameter, or 0."""
+    owner: tuple[int, int]
+    """The range of elements [first, end) of the residual that the worker keeps as an owner."""
+
+
+def residual_of(exchange: ExchangePlan, parameter: Parameter, workers: int, rank: int) -> ResidualElements:
+    """The residuals that an exchange needs for a parameter."""
+    if exchange.rank and exchange.feedback != "none":
+        return ResidualElements(parameter.elements, (0, 0))
+    if exchange.codec is None or exchange.feedback == "none":
+        return ResidualElements(0, (0, 0))
+    kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded)
+    as_worker = any(k.residual and not k.owner for k in kernels)
+    as_owner = any(k.residual and k.owner for k in kernels)
+    owned = shares(parameter.number, parameter.elements, exchange.codec.layout, workers)[rank]
+    return ResidualElements(parameter.elements if as_worker else 0, owned if as_owner else (0, 0))
+
+
+@dataclass(frozen=True)
+class Peers:
+    """The ranks that this worker sends to, and the ranks whose values it sums, itself included, in rank order.
+
+    `weights` belong to `receive_from`. All fields are empty for a mean or a sum over all workers.
+    """
+
+    send_to: tuple[int, ...] = ()
+    receive_from: tuple[int, ...] = ()
+    weights: tuple[float, ...] = ()
+
+
+ALL_RANKS = Peers()
+
+
+class PeerSchedule:
+    """The peers of one exchange in each round."""
+
+    def __init__(self, exchange: ExchangePlan, workers: int, rank: int, seed: int) -> None:
+        self.rank = rank
+        self._workers, self._seed = workers, seed
+        self._topology = None if exchange.topology is None else from_plain(exchange.topology)
+        self.changing = self._topology is not None and changes(self._topology)
+        """Whether the peers differ between rounds."""
+        self.candidates: tuple[int, ...] | None = None
+        """With `ready_pairs`, the neighbours of which any ready one becomes the peer. Otherwise None."""
+        if self._topology is not None and has_dynamic_pairs(self._topology):
+            self.candidates = neighbours(self._topology, workers, rank)
+
+    def round_of(self, round: int) -> int:
+        """`round`, or 0 if all rounds have the same peers."""
+        return round if self.changing else 0
+
+    def peers_at(self, round: int) -> Peers:
+        if self._topology is None:
+            return ALL_RANKS
+        return _peers(self._topology, self.round_of(round), self._workers, self.rank, self._seed)
+
+    @property
+    def encode_only(self) -> Peers:
+        """Peers for encoding a message before the real peers are known."""
+        return ALL_RANKS if self._topology is None else Peers((), (self.rank,), (1.0,))
+
+    def connected_peers(self, round: int) -> frozenset[int]:
+        """The ranks that must take part for this worker's exchange to complete: its peers, their peers, and so on."""
+        if self._topology is None:
+            return frozenset(range(self._workers))
+        return _connected_component(self._topology, self.round_of(round), self._workers, self.rank, self._seed)
+
+    def has_to_ask(self, rank: int, round: int, lost: Collection[int]) -> bool:
+        """Whether this worker has to find out if `rank` is alive.
+
+        Only the neighbours of `rank` do so, since other workers may have no route to it. If all its neighbours are
+        lost, every worker asks.
+        """
+        if self._topology is None or self.candidates is not None:
+            return True
+        peers = _peers(self._topology, self.round_of(round), self._workers, rank, self._seed)
+        left = {*peers.send_to, *peers.receive_from} - {rank, *lost}
+        return self.rank in left or not left
+
+    def peers_among(self, round: int, alive: Collection[int]) -> Peers | None:
+        """The peers of a round among the ranks that are alive. The weights of the others go to this worker itself.
+
+        Returns None if the exchange is a mean or a sum and a rank is lost. With `ready_pairs`, `alive` are the ranks
+        that were matched.
+        """
+        if self.candidates is not None:
+            matched = tuple(sorted({self.rank, *alive}))
+            return Peers(tuple(r for r in alive if r != self.rank), matched, (1 / len(matched),) * len(matched))
+        if self._topology is None:
+            return ALL_RANKS if len(alive) == self._workers else None
+        peers = self.peers_at(round)
+        weight_of = dict(zip(peers.receive_from, peers.weights, strict=True))
+        missing_weight = sum(weight for rank, weight in weight_of.items() if rank not in alive)
+        if missing_weight == 0 and set(peers.send_to) <= set(alive):
+            return peers
+        weight_of = {r: w + missing_weight * (r == self.rank) for r, w in weight_of.items() if r in alive}
+        return Peers(tuple(r for r in peers.send_to if r in alive), tuple(weight_of), tuple(weight_of.values()))
+
+
+@lru_cache(maxsize=1024)
+def _peers(topology: Topology, round: int, workers: int, rank: int, seed: int) -> Peers:
+    row = weights(topology, workers, round, seed, rank)
+    send_to = out_neighbours(topology, workers, round, seed, rank)
+    return Peers(send_to, tuple(peer for peer, _ in row), tuple(weight for _, weight in row))
+
+
+@lru_cache(maxsize=1024)
+def _connected_component(topology: Topology, round: int, workers: int, rank: int, seed: int) -> frozenset[int]:
+    neighbours_of: dict[int, set[int]] = {r: set() for r in range(workers)}
+    for r in range(workers):
+        for peer, _ in weights(topology, workers, round, seed, r):
+            neighbours_of[r].add(peer)
+            neighbours_of[peer].add(r)
+    component, unvisited = {rank}, [rank]
+    while unvisited:
+        new = neighbours_of[unvisited.pop()] - component
+        component |= new
+        unvisited += new
+    return frozenset(component)

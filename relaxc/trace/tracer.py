@@ -22,9 +22,7 @@ import torch
 from torch import nn
 
 from relaxc.manifest import ModelTrace
-from relaxc.trace.batch import Sample
-from relaxc.trace.export import OnCpu, export_model
-from relaxc.trace.graph import read_graph
+from relaxc.trace.graph import OnCpu, Sample, export_model, read_graph
 from relaxc.user_code import describe
 
 LIMIT = "RELAXC_TRACE_SECONDS"

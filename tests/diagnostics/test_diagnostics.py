@@ -13,8 +13,7 @@ from pathlib import Path
 import pytest
 
 from relaxc import pipeline
-from relaxc.compiler.syntax.diagnostics import Diagnostic, SpecError, render_text
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, SpecError, render_text
 
 HERE = Path(__file__).parent
 SPECS = sorted(HERE.glob("*.relax"))

@@ -6,8 +6,7 @@ import pytest
 
 from relaxc import pipeline
 from relaxc.compiler.passes.build_paths import to_paths
-from relaxc.compiler.syntax.diagnostics import SpecError, render_text
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source, SpecError, render_text
 
 BLOCKS = "".join(f"  every {n} {{ a += weight }}\n" for n in range(2, 9))
 SPEC = f"algorithm crowded() {{\n  state a = 0\n  step\n{BLOCKS}  weight = mean(a)\n}}\nrelax with crowded {{\n}}\n"

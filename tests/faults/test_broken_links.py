@@ -11,7 +11,7 @@ import pytest
 from member_runs import SILENT, Run, last_step, logs
 from worker_processes import NEVER, Worker
 
-from relaxc.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
+from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
 
 pytestmark = pytest.mark.slow
 STORE_HOST = 4

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from waiting import HANG
 
-from relaxc.hosts.hosts import Hosts, Link, Unavailable, end, linked_hosts
+from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, end, linked_hosts
 
 HOSTS = 3
 TORCHRUN = (

@@ -17,15 +17,14 @@ from relaxc.compiler.codegen.exchange_kernels import Kernels, native_exchange
 from relaxc.compiler.codegen.plan import emit
 from relaxc.compiler.codegen.program_kernels import build_fused_kernel
 from relaxc.compiler.ir.paths import PathBody, Paths
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.manifest import BodyPlan
 from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.mixing_weights import in_neighbours, out_neighbours
+from relaxc.protocol.topology.mixing import in_neighbours, out_neighbours
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.resources import folder
-from relaxc.schedule.actions import Piece
 from relaxc.schedule.plan_schedule import Schedule, schedule_plan
-from relaxc.schedule.transfers import schedule_transfer
+from relaxc.schedule.transfers import Piece, schedule_transfer
 
 HERE = Path(__file__).parent
 SPECS = sorted(path.stem for path in folder("specs").glob("*.relax"))

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from relaxc.build import cache
-from relaxc.build.progress import on_stderr
+from relaxc.build.cache import on_stderr
 from relaxc.build.runtime_library import Sources, parallel_jobs
 
 SOURCES = Path(__file__).with_name("stand_in")

@@ -14,14 +14,14 @@ from fixed_gradients import gradient
 from pool import Pool
 from same_members import end_view, same_members
 
-from relaxc.runtime.comm import averaging
-from relaxc.runtime.membership import agreement
+from relaxc.training.comm import collectives
+from relaxc.training.membership import agreement
 
 ELEMENTS = 20_000
 MESSAGE_BYTES = 2
 """The bytes for each parameter that a change may add. The timing decides how many messages have memory at the peak,
 but a second set of residuals or states would take more."""
-SMALL_PARTS = patch.object(averaging, "SMALLEST_PART", 1024)
+SMALL_PARTS = patch.object(collectives, "SMALLEST_PART", 1024)
 """A checksum reads this tiny model in parts, as it reads a real one."""
 
 

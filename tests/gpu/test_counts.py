@@ -12,7 +12,7 @@ from gpu_memory import NoUpdate, Weights
 from pool import Pool
 
 import relaxc
-from relaxc.planner.cost.memory_text import gpt2_parameters
+from relaxc.planner.traffic import gpt2_parameters
 
 pytestmark = gpu.only_stand_in
 
@@ -33,7 +33,7 @@ def count(rank: int, _workers: int, spec: str) -> tuple[float, float]:
             model(True).backward()
             optimizer.step()
 
-    with gpu.settings(skip_kernels=1), patch("relaxc.runtime.setup.kernel_choice._self_test"):
+    with gpu.settings(skip_kernels=1), patch("relaxc.training.setup.kernels._self_test"):
         relaxed = scaled.attach(model, optimizer, transport="gloo")
         two_steps()
         relaxed._attachment.connection.drain()

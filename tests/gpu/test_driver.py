@@ -12,13 +12,13 @@ from pool import Pool
 
 from relaxc import pipeline, plan_builder
 from relaxc.build import native, nvrtc
-from relaxc.build.targets import Targets
-from relaxc.compiler.syntax.source import Source
+from relaxc.build.kernels import Targets
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import RelaxError
 from relaxc.protocol.parameters import Parameter
-from relaxc.runtime.exchange import compression_error
-from relaxc.runtime.plan import open_plan
-from relaxc.runtime.setup.device_kernels import device_library
+from relaxc.training.exchange import kernel_calls
+from relaxc.training.plan import open_plan
+from relaxc.training.setup.kernels import device_library
 
 pytestmark = gpu.only_stand_in
 
@@ -124,7 +124,7 @@ def test_any_number_of_blocks_is_launched(elements: int, pool: Pool) -> None:
 
 def measure_error(rank: int, _workers: int, device: str) -> tuple[float | str, ...]:
     model = model_of(SHAPES).to(device)
-    with patch.object(compression_error, "ITERATIONS_BETWEEN_MEASUREMENTS", 1):
+    with patch.object(kernel_calls, "ITERATIONS_BETWEEN_MEASUREMENTS", 1):
         relaxed = plan_of(SPECS["bytegrad"], SHAPES).attach(model, torch.optim.SGD(model.parameters(), 0.1))
     backward(model, rank, 0)
     relaxed.detach()

@@ -15,7 +15,7 @@ from cuda_launcher import Device, Launched
 from kernel_cases import by_routes, by_specs, fused_kernels
 from kernel_inputs import compile_for_cpu
 
-from relaxc.build.cuda_kernels import build_cubin
+from relaxc.build.kernels import build_cubin
 from relaxc.compiler.codegen.cuda import emit_cuda
 
 ALL = [*by_routes(), *fused_kernels(), *by_specs()]

@@ -22,7 +22,7 @@ from waiting import HANG
 
 import relaxc
 from relaxc.errors import ExchangeError
-from relaxc.runtime.comm import nccl
+from relaxc.training.comm import transport as nccl
 
 SHAPES = {"a": (9, 37), "b": (1,), "c": (130,)}
 SPECS = {
@@ -120,7 +120,7 @@ def test_the_others_name_the_lost_worker_and_keep_their_weights(
 
 def connect_until_the_error(rank: int, _workers: int, how: str) -> str:
     model, optimizer, plan = prepared(rank, SPECS["exact"])
-    failing = patch("relaxc.runtime.comm.nccl._make_group", lambda *_: fail(how))
+    failing = patch("relaxc.training.comm.transport._make_group", lambda *_: fail(how))
     wait, limit = nccl._wait_until, timedelta(seconds=CONNECT_TIMEOUT if how == "hangs" else HANG)
     with (
         failing if rank == WORKERS - 1 else nullcontext(),

@@ -15,7 +15,7 @@ from pool import Pool
 import relaxc
 from relaxc import pipeline
 from relaxc.errors import ModelError
-from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
+from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 from relaxc.schedule.memory_use import count_memory
 
 MODEL = gpt2_parameters(layers=2, width=256, tokens=20_000, positions=256)

@@ -22,9 +22,9 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import relaxc
-from relaxc.runtime.comm import averaging
-from relaxc.runtime.comm.averaging import checksums
-from relaxc.runtime.loop.drift import make_sketch
+from relaxc.training.comm import collectives
+from relaxc.training.comm.collectives import checksums
+from relaxc.training.loop.metrics import make_sketch
 
 SHAPES = {"a": (9, 37), "b": (1,), "images": (4, 3, 2, 2), "empty": (0,), "sometimes": (130,)}
 BLOCK = 512
@@ -229,7 +229,7 @@ def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
             if offload and iteration == 2:
                 assert all(value.is_cpu for value in relaxed.state_dict().values() if isinstance(value, torch.Tensor))
                 relaxed.save(folder)
-                with patch.object(averaging, "checksums", lambda tensors: checksums([t.cpu() for t in tensors])):
+                with patch.object(collectives, "checksums", lambda tensors: checksums([t.cpu() for t in tensors])):
                     assert peak_of(partial(relaxed.resume, folder)) <= torch.cuda.memory_allocated() + 4 * BLOCK
         relaxed.detach()
         weights.append(sharded.full_weights(model))

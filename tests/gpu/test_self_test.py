@@ -18,10 +18,10 @@ from pool import Pool
 
 import relaxc
 from relaxc.build import nvrtc
-from relaxc.build.cuda_kernels import CUDA_SOURCE
+from relaxc.build.kernels import CUDA_SOURCE
 from relaxc.cli.doctor import examine
 from relaxc.cli.finding import Level
-from relaxc.runtime.setup.kernel_choice import KernelFiles
+from relaxc.training.setup.kernels import KernelFiles
 
 SHAPES = {"a": (9, 37), "b": (1,)}
 SPEC = "relax gradients { compress = 8bit }"

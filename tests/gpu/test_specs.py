@@ -13,8 +13,8 @@ from log_lines import warned
 from pool import Pool
 
 from relaxc.resources import folder
-from relaxc.runtime.plan import Plan
-from relaxc.runtime.setup.transport_vote import plan_obstacle
+from relaxc.training.plan import Plan
+from relaxc.training.setup.consistency import plan_obstacle
 
 NAMES = sorted(path.stem for path in folder("specs").glob("*.relax"))
 SHAPES = {"weight": (33, 37), "bias": (33,), "head": (5, 33), "scale": ()}

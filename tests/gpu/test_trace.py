@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from relaxc.trace.batch import Sample
+from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import trace_model
 
 

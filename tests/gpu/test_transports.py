@@ -20,7 +20,7 @@ from pool import Pool
 from pretended_hosts import on_host
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.comm import nccl
+from relaxc.training.comm import transport as nccl
 
 SHAPES = {"a": (9, 37), "b": (1,), "c": (130,)}
 COMPRESSED = "relax gradients { compress = 8bit }"

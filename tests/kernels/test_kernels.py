@@ -26,9 +26,8 @@ from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec, exchanges
 from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.spec import library
-from relaxc.compiler.syntax.source import Source
-from relaxc.protocol.collectives.operations import Kernel
-from relaxc.protocol.collectives.routes import gather_kernels
+from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.protocol.routes import Kernel, gather_kernels
 
 WORKERS = 3
 LENGTHS = (0, 1, 7, 511, 512, 513, 1511)

@@ -1,4 +1,4 @@
-"""Random fused kernels against compiler/numerics/arithmetic.py, which shares no code with code generation."""
+"""Random fused kernels against compiler/numerics/functions.py, which shares no code with code generation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.program_kernels import FusedKernelCode, build_fused_kernel
 from relaxc.compiler.ir.paths import FusedKernel, PathBody
 from relaxc.compiler.ir.program import Apply, Constant, Expression, Let, Read, Reduce
-from relaxc.compiler.numerics.arithmetic import Evaluator, keep_where_nonfinite
+from relaxc.compiler.numerics.functions import Evaluator, keep_where_nonfinite
 from relaxc.protocol.scalar_expressions import evaluate as number
 
 pytestmark = pytest.mark.slow

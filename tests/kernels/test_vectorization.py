@@ -19,10 +19,10 @@ from relaxc.build.compiler import find
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, native_exchange
 from relaxc.compiler.codegen.kernel_ir import DTYPES, BlockKernel
-from relaxc.compiler.codegen.program_plan import program_plan
+from relaxc.compiler.codegen.plan import program_plan
 from relaxc.compiler.ir.program import Encode, Program, expressions
-from relaxc.compiler.syntax.source import Source
-from relaxc.protocol.collectives.routes import ROUTES, gather_kernels
+from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.protocol.routes import ROUTES, gather_kernels
 from relaxc.resources import folder
 
 pytestmark = pytest.mark.skipif(

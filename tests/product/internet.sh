@@ -42,8 +42,8 @@ ip netns exec router1 nft add rule ip nat in iifname outside udp dport 51820 dna
 # The stranger holds a store on a public address, for the check of a machine without a tunnel.
 python -c "
 import signal
-from relaxc.cli import call_back
-store = call_back.listen('', 29500), call_back.serve('', 29500)
+from relaxc.cli import reachability
+store = reachability.listen('', 29500), reachability.serve('', 29500)
 open('stranger', 'w').close()
 signal.pause()" &
 

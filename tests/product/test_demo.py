@@ -10,11 +10,11 @@ from rich.console import Console
 from waiting import HANG
 from worker_processes import exists
 
-from relaxc.demo.session import run
+from relaxc.tools.demo.session import run
 
 pytestmark = pytest.mark.slow
 
-DEMO = "from relaxc.demo.session import run; import sys, signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
+DEMO = "from relaxc.tools.demo.session import run; import sys, signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
 
 
 def quick(*exchanges: str, steps: int = 8) -> tuple[int, str]:

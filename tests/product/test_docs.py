@@ -29,11 +29,11 @@ from waiting import HANG
 
 from relaxc import pipeline
 from relaxc.cli.main import status
-from relaxc.compiler.check.knobs import KNOBS
+from relaxc.compiler.check.statements import KNOBS
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import FUNCTIONS, Where, arity
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.formatter import expression
-from relaxc.compiler.syntax.source import Source
 from relaxc.compiler.syntax.tree import Algorithm
 from relaxc.protocol.topology.registry import TOPOLOGIES
 

@@ -12,7 +12,7 @@ import pytest
 from ports import free_port
 from torchrun import ROOT, output_of, start, torchrun
 
-from relaxc.runtime.membership.store import serve
+from relaxc.training.membership.store import serve
 
 EXAMPLES = ROOT / "examples"
 

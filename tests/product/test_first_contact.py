@@ -35,7 +35,7 @@ def same(model: nn.Module) -> bool:
 @pytest.mark.skipif(os.getuid() != 0, reason="chown")
 def test_a_fallback_cache_of_another_user_is_not_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from relaxc.build import cache
-    from relaxc.build.file_listing import write_listing
+    from relaxc.build.cache import write_listing
 
     monkeypatch.setattr(cache, "fallback_root", lambda: tmp_path / "relaxc-0")
     monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "mine"))

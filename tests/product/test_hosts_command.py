@@ -11,7 +11,7 @@ import pytest
 from waiting import HANG
 from worker_processes import exists
 
-from relaxc.hosts.hosts import Link, Unavailable, linked_hosts
+from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
 
 TRAIN = """
 import os

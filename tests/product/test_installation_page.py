@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from relaxc.build.torch_flags import OLDEST_TORCH
+from relaxc.build.runtime_library import OLDEST_TORCH
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "how-to" / "install.md").read_text()

@@ -20,8 +20,8 @@ import pytest
 from waiting import HANG
 
 import relaxc
-from relaxc.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
 from relaxc.resources import cache_folder
+from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from waiting import HANG
 
 import relaxc
 from relaxc.cli.main import status
-from relaxc.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
+from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
 
 SCRIPT = """
 import os, sys, torch, torch.distributed as dist
@@ -45,7 +45,7 @@ print("weights", model.module.weight.tolist(), flush=True)
 model.detach()
 """
 ON_DEBIAN = 'mount --bind "$0" /etc/hosts && unset GLOO_SOCKET_IFNAME && exec "$@"'
-HOLD_STORE = "import os, relaxc.runtime.membership.store as s; store = s.serve(int(os.environ['MASTER_PORT']))"
+HOLD_STORE = "import os, relaxc.training.membership.store as s; store = s.serve(int(os.environ['MASTER_PORT']))"
 
 
 @pytest.fixture

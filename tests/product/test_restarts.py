@@ -16,7 +16,7 @@ from torchrun import output_of
 from torchrun import start as start_python
 from waiting import HANG
 
-from relaxc.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
+from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
 
 pytestmark = pytest.mark.slow
 

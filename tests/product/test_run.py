@@ -288,7 +288,7 @@ time.sleep(rank)  # time for two more reads of the store
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["destroys", "exits"])
 def test_a_worker_that_outlives_the_store_ends_without_a_trace(end: str) -> None:
-    port, script = str(free_port()), f"import relaxc.runtime.comm.failure as f; f.ANNOUNCE_TIMEOUT = 10{ENDS_LATE}"
+    port, script = str(free_port()), f"import relaxc.training.comm.failure as f; f.ANNOUNCE_TIMEOUT = 10{ENDS_LATE}"
     first, second = (start("-c", script, rank, port, end) for rank in "01")
     assert "Traceback" not in output_of(first)
     Path("ended").touch()

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from torchrun import output_of, start
 
-from relaxc.hosts.hosts import Link, Unavailable, linked_hosts
+from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,8 @@ import pytest
 from waiting import HANG
 
 from relaxc.cli.main import status
-from relaxc.hosts.hosts import Hosts, Link, hosts_or_loopback
 from relaxc.planner import ladder
+from relaxc.tools.hosts.hosts import Hosts, Link, hosts_or_loopback
 
 pytestmark = pytest.mark.slow
 

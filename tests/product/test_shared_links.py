@@ -27,7 +27,7 @@ import json, os, sys
 import torch, torch._dynamo
 import torch.distributed as dist
 import relaxc
-from relaxc.hosts.hosts import interface_traffic
+from relaxc.tools.hosts.hosts import interface_traffic
 
 def train(plan, worker_per):
     torch.manual_seed(0)

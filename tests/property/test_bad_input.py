@@ -12,9 +12,8 @@ from hypothesis import strategies as st
 
 from relaxc import pipeline
 from relaxc.compiler.check.check import check
-from relaxc.compiler.syntax.diagnostics import SpecError
+from relaxc.compiler.syntax.diagnostics import Source, SpecError, decode
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source, decode
 
 
 @pytest.mark.parametrize("seed", range(short_or_full(1, 4)))

@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from relaxc.compiler.syntax import tree
+from relaxc.compiler.syntax.diagnostics import Source, Span
 from relaxc.compiler.syntax.formatter import format
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source, Span
 
 NOWHERE = Span(Source("", ""), 0, 0)
 KEYWORDS = {

@@ -12,8 +12,7 @@ from random_programs import bodies, check_agreement
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Body, Program
-from relaxc.compiler.syntax.diagnostics import SpecError
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 

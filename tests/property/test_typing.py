@@ -16,8 +16,7 @@ from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.verifier import verify
 from relaxc.compiler.numerics.functions import Array
-from relaxc.compiler.syntax.diagnostics import SpecError
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 

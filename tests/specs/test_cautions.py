@@ -8,7 +8,7 @@ from pool import Pool
 
 from relaxc import pipeline
 from relaxc.cli import main
-from relaxc.compiler.check.cautions import cautions_of
+from relaxc.compiler.check.check import cautions_of
 from relaxc.compiler.ir.program import PhaseBlock, Step, flattened
 from relaxc.compiler.spec import library
 

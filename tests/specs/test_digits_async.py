@@ -13,7 +13,7 @@ import pytest
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.async_schedule import FixedDelay
 from relaxc.reference.replay import Workers

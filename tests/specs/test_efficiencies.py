@@ -14,8 +14,8 @@ from benchmarks.quality.report import measured
 from benchmarks.quality.targets import targets
 from benchmarks.quality.training import ALONE, Outcome, Run
 from relaxc import pipeline
-from relaxc.compiler.check.cautions import cautions_of
-from relaxc.planner.search.measurements import Table, shipped
+from relaxc.compiler.check.check import cautions_of
+from relaxc.planner.measurements import Table, shipped
 from relaxc.resources import folder
 
 RUN = "run `make bench-quality` and commit what it writes"

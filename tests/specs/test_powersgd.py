@@ -14,7 +14,7 @@ from pool import Pool
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.ir.program import Assign, Exchange
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.low_rank import first_q
 from relaxc.resources import folder
 

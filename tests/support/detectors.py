@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relaxc.runtime.detection.liveness import LivenessSocket
+from relaxc.training.detection import LivenessSocket
 
 
 def silent_socket() -> LivenessSocket:

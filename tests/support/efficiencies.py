@@ -6,9 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from relaxc.planner import ladder
-from relaxc.planner.search import measurements
-from relaxc.planner.search.measurements import Measurement
+from relaxc.planner import ladder, measurements
+from relaxc.planner.measurements import Measurement
 
 FOUR_BITS = "relax gradients { compress = 4bit }"
 DELAYED = "relax gradients { delay = 1 }"

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 import relaxc
-from relaxc.runtime.membership import agreement
+from relaxc.training.membership import agreement
 
 FAMILIES = {
     "exact": "relax gradients",

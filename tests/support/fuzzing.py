@@ -12,10 +12,9 @@ from random import Random
 from relaxc import pipeline
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import FEEDBACKS, FUNCTIONS, QUANTITIES, TOPOLOGIES, Where
-from relaxc.compiler.syntax.diagnostics import SpecError, render_json, render_text
+from relaxc.compiler.syntax.diagnostics import Source, SpecError, render_json, render_text
 from relaxc.compiler.syntax.formatter import format
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 
 PIECES = [
     "relax",

@@ -18,7 +18,7 @@ from torch import nn
 
 import relaxc
 from relaxc.protocol.parameters import Parameter
-from relaxc.runtime.session import AttachedPlan
+from relaxc.training.session import AttachedPlan
 
 DDP = "DDP"
 FULL_STEPS = 3
@@ -59,7 +59,7 @@ def added_bytes(
     with ExitStack() as stack:
         if gpu.IS_STAND_IN:
             stack.enter_context(gpu.settings(skip_kernels=1))
-            stack.enter_context(patch("relaxc.runtime.setup.kernel_choice._self_test"))
+            stack.enter_context(patch("relaxc.training.setup.kernels._self_test"))
         trained: nn.Module = model
         attached = None
         if spec == DDP:

@@ -12,12 +12,11 @@ from fused_kernel_cases import modulo, per_tensor
 from relaxc import pipeline
 from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, native_exchange
 from relaxc.compiler.codegen.kernel_ir import DTYPES, BlockKernel
+from relaxc.compiler.codegen.plan import program_plan
 from relaxc.compiler.codegen.program_kernels import build_fused_kernel
-from relaxc.compiler.codegen.program_plan import program_plan
 from relaxc.compiler.ir.program import Codec
-from relaxc.compiler.syntax.source import Source
-from relaxc.protocol.collectives.operations import Kernel
-from relaxc.protocol.collectives.routes import gather_kernels
+from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.protocol.routes import Kernel, gather_kernels
 from relaxc.resources import folder
 
 ROUTES = [

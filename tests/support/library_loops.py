@@ -225,7 +225,7 @@ def features_of_accelerate(folder: str) -> dict[str, Any]:
     from torch.distributed.fsdp import fully_shard
 
     from relaxc.integrations.accelerate import prepare
-    from relaxc.runtime.loop.uneven.pace import Pace
+    from relaxc.training.loop.pace import Pace
 
     def prepared(spec: str | None, model: torch.nn.Module | None = None) -> Accelerator:
         accelerator, model = Accelerator(cpu=True, mixed_precision="bf16"), model or torch.nn.Linear(4, 4)

@@ -16,9 +16,9 @@ import torch
 from torch import nn
 
 import relaxc
-from relaxc.runtime.model import registry
-from relaxc.runtime.plan import Plan
-from relaxc.runtime.session import AttachedPlan
+from relaxc.training.model import parameters
+from relaxc.training.plan import Plan
+from relaxc.training.session import AttachedPlan
 
 Batch = tuple[torch.Tensor, torch.Tensor]
 Gradients = list[torch.Tensor | None]
@@ -89,7 +89,7 @@ def weights(model: nn.Module) -> list[torch.Tensor]:
 
 def holding_own_weights(model: nn.Module) -> AbstractContextManager[None]:
     """Give the model this worker's own weights in place of the result, if a plan is attached."""
-    plans = (m.__dict__[registry.KEY].plan for m in model.modules() if registry.KEY in m.__dict__)
+    plans = (m.__dict__[parameters.KEY].plan for m in model.modules() if parameters.KEY in m.__dict__)
     attachment = next(filter(None, plans), None)
     return nullcontext() if attachment is None else attachment.iteration.own_weights()
 

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from relaxc.protocol.low_rank import factors_of
-from relaxc.runtime.exchange.low_rank import _Matrix
+from relaxc.training.exchange.low_rank import _Matrix
 
 
 def matrix_on(device: str, rows: int = 30, columns: int = 20, rank: int = 3, scale: float = 1.0) -> Any:

@@ -39,15 +39,14 @@ from relaxc.compiler.ir.program import (
     name_of,
     subexpressions,
 )
-from relaxc.compiler.numerics.arithmetic import Evaluator, host_number, keep_where_nonfinite
 from relaxc.compiler.numerics.codecs import encode, round_to
-from relaxc.compiler.numerics.functions import Array
+from relaxc.compiler.numerics.functions import Array, Evaluator, host_number, keep_where_nonfinite
 from relaxc.kinds import OperandKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, Number, Operand, OperationPlan, PathPlan, predicates_of
 from relaxc.protocol.parameters import Parameter, assign, elements_before
 from relaxc.protocol.random_numbers import stagger_offset
 from relaxc.protocol.scalar_expressions import evaluate
-from relaxc.protocol.topology.mixing_weights import self_weight, weights
+from relaxc.protocol.topology.mixing import self_weight, weights
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.reference.async_schedule import ArrivalModel, AsyncRound, FixedDelay, Mailbox, Peers, possible_peers
 from relaxc.reference.environment import OptimizerModel

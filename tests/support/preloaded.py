@@ -5,10 +5,10 @@ import importlib
 
 import quick_kernels
 
-from relaxc.build.fingerprint import fingerprint
-from relaxc.compiler.syntax.source import Source
+from relaxc.build.cache import fingerprint
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.pipeline import manifest_of
-from relaxc.runtime.membership import agreement
+from relaxc.training.membership import agreement
 
 MODULES = (
     "loops",

@@ -16,12 +16,11 @@ from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.ir.program import Assign, Encode, Every, Exchange, Let, Program, flattened, subexpressions
 from relaxc.compiler.numerics.codecs import chosen
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.low_rank import first_q
-from relaxc.protocol.message_layout import Layout
-from relaxc.protocol.ownership import shares
+from relaxc.protocol.message_layout import Layout, shares
 from relaxc.protocol.random_numbers import ALL_RANKS, geometric, message_key, parameter_keys, shared_key, stagger_offset
-from relaxc.protocol.topology.mixing_weights import weights as mixing_weights
+from relaxc.protocol.topology.mixing import weights as mixing_weights
 from relaxc.resources import folder
 
 Weights = list[list[list[Any]]]

@@ -8,7 +8,7 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 
 from relaxc.compiler.ir.verifier import VerifyError
-from relaxc.protocol.collectives.operations import (
+from relaxc.protocol.routes import (
     Kernel,
     Message,
     Phase,
@@ -17,9 +17,11 @@ from relaxc.protocol.collectives.operations import (
     RouteOperation,
     Run,
     Send,
+    gather_kernels,
+    gather_phases,
+    gather_tags,
 )
-from relaxc.protocol.collectives.routes import gather_kernels, gather_phases, gather_tags
-from relaxc.protocol.topology.mixing_weights import in_neighbours, out_neighbours
+from relaxc.protocol.topology.mixing import in_neighbours, out_neighbours
 from relaxc.protocol.topology.registry import unsupported_size
 from relaxc.protocol.topology.topology import Topology
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import torch.distributed as dist
 
 import relaxc
-from relaxc.runtime.membership.store import serve
+from relaxc.training.membership.store import serve
 
 
 @contextmanager

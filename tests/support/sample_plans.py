@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import emit
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.manifest import Manifest
-from relaxc.planner.cost.network import LinearCost, Network
-from relaxc.planner.predict.kernel_costs import Processor
+from relaxc.planner.network import LinearCost, Network
+from relaxc.planner.predict.machine import Processor
 from relaxc.planner.profile.profile import ParameterTimes, Profile
 from relaxc.resources import folder
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from relaxc.cli import main, spec_commands
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.error_reference import ErrorEntry, read_entries
 from relaxc.resources import PACKAGE, folder
 

@@ -25,7 +25,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import relaxc
-from relaxc.runtime.membership.store import serve
+from relaxc.training.membership.store import serve
 
 RANK, STEPS = int(os.environ["RANK"]), 48
 TIMEOUT = timedelta(minutes=5)

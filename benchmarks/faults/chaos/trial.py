@@ -15,7 +15,7 @@ from benchmarks.faults.chaos import faults, invariants, task
 from benchmarks.faults.chaos.cluster import Cluster
 from benchmarks.faults.chaos.faults import Fault, Kind
 from benchmarks.faults.chaos.worker import EVALUATE_EVERY, Row, Settings
-from relaxc.hosts.hosts import Link, linked_hosts
+from relaxc.tools.hosts.hosts import Link, linked_hosts
 
 RECOVERY = 90.0
 """The seconds after a fault within which all members must train together again, with equal values."""

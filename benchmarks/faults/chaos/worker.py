@@ -20,8 +20,8 @@ from torch.distributed.tensor import DTensor
 
 import relaxc
 from benchmarks.faults.chaos import task
-from relaxc.hosts import in_host
-from relaxc.runtime.state.entries import entries
+from relaxc.tools.hosts import in_host
+from relaxc.training.state.entries import entries
 
 SAVE_EVERY, EVALUATE_EVERY = 200, 20
 
@@ -183,7 +183,7 @@ class Worker:
         def count(frame: FrameType, event: str, _: object) -> None:
             nonlocal remaining
             code = frame.f_code
-            if event != "call" or "relaxc/runtime" not in code.co_filename:
+            if event != "call" or "relaxc/training" not in code.co_filename:
                 return
             if remaining is None:
                 remaining = calls if code.co_qualname == first else None

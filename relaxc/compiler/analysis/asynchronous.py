@@ -12,14 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from relaxc.compiler.analysis.async_blocks import (
+from relaxc.compiler.analysis.summary import (
     AsyncBlocks,
+    TypedBody,
     async_blocks_of,
     async_statements,
     captured_expressions,
     outside_exchanges,
+    span_of,
+    values,
 )
-from relaxc.compiler.analysis.typed_body import TypedBody, span_of, values
 from relaxc.compiler.ir.program import (
     After,
     Assign,
@@ -37,7 +39,7 @@ from relaxc.compiler.ir.program import (
     nested,
     subexpressions,
 )
-from relaxc.compiler.syntax.collector import Collector
+from relaxc.compiler.syntax.diagnostics import Collector
 from relaxc.protocol.topology.registry import changes, directed, has_dynamic_pairs, inner_topologies
 from relaxc.protocol.topology.topology import Topology
 

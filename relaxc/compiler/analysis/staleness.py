@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from math import inf, isclose, pi, sin
 
-from relaxc.compiler.analysis.dependence import Dependence
-from relaxc.compiler.analysis.shares import Shares, linear_result
-from relaxc.compiler.analysis.summary import captured_lets
-from relaxc.compiler.analysis.typed_body import TypedBody, span_of
+from relaxc.compiler.analysis.summary import TypedBody, captured_lets, span_of
 from relaxc.compiler.ir.program import (
     After,
     Apply,
@@ -23,14 +20,124 @@ from relaxc.compiler.ir.program import (
     PhaseBlock,
     Read,
     Statement,
+    Step,
+    children,
     flattened,
+    nested,
     subexpressions,
 )
-from relaxc.compiler.syntax.collector import Collector
+from relaxc.compiler.syntax.diagnostics import Collector
 from relaxc.kinds import ExchangeKind
-from relaxc.protocol.collectives.routes import NEIGHBOURLY
+from relaxc.protocol.routes import NEIGHBOURLY
 from relaxc.protocol.topology.registry import max_laplacian_eigenvalue
 from relaxc.protocol.topology.topology import Topology
+
+Shares = Mapping[str, float]
+"""A linear combination: the coefficient of each term. The term `one` is the constant 1."""
+
+CANCELLED = 1e-12
+"""A coefficient below this size is the rounding error of terms that cancel."""
+
+
+def linear_result(function: str, arguments: list[Shares]) -> Shares | None:
+    """Apply an elementwise function. Return None if the result is not a linear combination."""
+    match function, arguments:
+        case "neg", [a]:
+            return _scaled(a, -1)
+        case "+", [a, b]:
+            return added(a, b)
+        case "-", [a, b]:
+            return subtracted(a, b)
+        case "*", [a, b] if _is_constant(a):
+            return _scaled(b, a.get("one", 0.0))
+        case "*", [a, b] if _is_constant(b):
+            return _scaled(a, b.get("one", 0.0))
+        case "/", [a, b] if _is_constant(b) and b.get("one", 0.0):
+            return _scaled(a, 1 / b["one"])
+    return None
+
+
+def added(a: Shares, b: Shares) -> Shares:
+    return {name: a.get(name, 0.0) + b.get(name, 0.0) for name in {**a, **b}}
+
+
+def subtracted(a: Shares, b: Shares) -> Shares:
+    return added(a, _scaled(b, -1))
+
+
+def _is_constant(shares: Shares) -> bool:
+    return set(shares) <= {"one"}
+
+
+def _scaled(shares: Shares, factor: float) -> Shares:
+    return {name: factor * share for name, share in shares.items()}
+
+
+class Dependence:
+    """The variables that the lets and the `after` blocks of a body depend on.
+
+    Reading a variable is not the same as depending on it. In `let before = weight step let moved = weight - before`,
+    the weights at the start cancel, and `moved` is only the optimizer's update. Values are therefore tracked as linear
+    combinations. The result of any other operation is a new term, which depends on everything that its operands depend
+    on.
+    """
+
+    def __init__(self, body: Body) -> None:
+        self._variables = ("weight", *(state.name for state in body.states))
+        self._variables_of_term = {name: frozenset({name}) for name in self._variables}
+        self._lets: dict[str, Shares] = {}
+        self._run(body.statements, {name: {name: 1.0} for name in self._variables})
+
+    def of_let(self, name: str) -> frozenset[str]:
+        """Return the variables that the let `name` depends on."""
+        return self._variables_of(self._lets[name])
+
+    def of_after(self, after: After) -> frozenset[str]:
+        """Return the variables whose old values, from the iteration that started `after`, affect its assignments."""
+        lets = dict(self._lets)
+        current = {name: self._new_term() for name in self._variables}
+        self._run(after.body, current)
+        self._lets = lets
+        return self._variables_of(*current.values())
+
+    def _run(self, statements: tuple[Statement, ...], current: dict[str, Shares]) -> None:
+        """Evaluate `statements`, and update the `current` values of the variables and of grad."""
+        for statement in statements:
+            match statement:
+                case Let(name=name, value=value):
+                    self._lets[name] = self._value(value, current)
+                case Assign(name=name, value=value):
+                    current[name] = self._value(value, current)
+                case Step():
+                    current["weight"] = added(current["weight"], self._new_term(current.get("grad", {})))
+                case _:
+                    self._run_block(nested(statement), current)
+
+    def _run_block(self, statements: tuple[Statement, ...], current: dict[str, Shares]) -> None:
+        """A block doesn't run in every iteration, so its changes can't cancel with anything outside of it."""
+        inside = dict(current)
+        self._run(statements, inside)
+        for name, value in inside.items():
+            before = current.get(name, {})
+            current[name] = added(before, self._new_term(subtracted(value, before)))
+
+    def _value(self, e: Expression, current: dict[str, Shares]) -> Shares:
+        if isinstance(e, Constant):
+            return {"one": e.value}
+        if isinstance(e, Read):
+            return current.get(e.name) or self._lets.get(e.name) or self._new_term()
+        operands = [self._value(operand, current) for operand in children(e)]
+        linear = linear_result(e.function, operands) if isinstance(e, Apply) else None
+        return self._new_term(*operands) if linear is None else linear
+
+    def _new_term(self, *operands: Shares) -> Shares:
+        term = str(len(self._variables_of_term))
+        self._variables_of_term[term] = self._variables_of(*operands)
+        return {term: 1.0}
+
+    def _variables_of(self, *values: Shares) -> frozenset[str]:
+        terms = (term for value in values for term, share in value.items() if abs(share) > CANCELLED)
+        return frozenset(name for term in terms for name in self._variables_of_term.get(term, ()))
 
 
 @dataclass(frozen=True)

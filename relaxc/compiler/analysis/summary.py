@@ -1,19 +1,24 @@
-"""Summarize a body: whether replicas stay equal, how stale results are when they are applied, and which exchange runs
-during backward."""
+"""Summarize a body: its types, the exchanges of its `after async` blocks, and the staleness of its results.
+
+All checks work on a `TypedBody`. The summary also says whether replicas stay equal, and which exchange runs during
+backward.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TypeGuard
 
 from relaxc.compiler.analysis.stability import min_stable_eigenvalue
+from relaxc.compiler.ir.inference import LOCAL, ReplicationFacts, ValueType, infer_types, replication_facts
 from relaxc.compiler.ir.program import (
     ASYNC,
     After,
     Apply,
     Assign,
     Body,
+    Encode,
     Every,
     Exchange,
     Expression,
@@ -22,13 +27,17 @@ from relaxc.compiler.ir.program import (
     PhaseBlock,
     Read,
     Statement,
+    children,
     expressions,
     flattened,
     reads,
     subexpressions,
 )
-from relaxc.compiler.ir.replication import LOCAL, replication_facts
-from relaxc.kinds import ExchangeKind, ResultPlan
+from relaxc.compiler.syntax.diagnostics import Source, Span
+from relaxc.kinds import ExchangeKind, ResultPlan, Shape
+
+NOWHERE = Span(Source("", ""), 0, 0)
+"""The span of expressions that don't come from a text."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +90,7 @@ def _only_averages_gradients(body: Body) -> bool:
 
 
 def result_plan(body: Body) -> ResultPlan | None:
-    """Return None if the body has no result, or if its result has neither of the two forms (result.py)."""
+    """Return None if the body has no result, or if its result has neither of the two forms (typecheck.py)."""
     copies = tuple(state.name for state in body.states if state.initial == Read("weight"))
     match body.result and body.result.value:
         case Read(name=state):
@@ -167,3 +176,174 @@ def is_mean_of_gradient(e: Expression) -> TypeGuard[Exchange]:
         and isinstance(e.value, Read)
         and e.value.name == "grad"
     )
+
+
+@dataclass(frozen=True)
+class AsyncBlocks:
+    """The exchanges and lets that belong to each `after async`, by the number of its block.
+
+    An asynchronous exchange starts only if the previous one of the same block has been applied. Each worker decides
+    this for itself, so nothing outside of the block may depend on the exchange (asynchronous.py checks that).
+    """
+
+    exchanges: dict[int, int] = field(default_factory=dict)
+    """The block of each exchange, by the exchange's encoding id."""
+    messages: dict[int, int] = field(default_factory=dict)
+    """Encoded messages that these exchanges send, by encoding id."""
+    encoded: dict[str, int] = field(default_factory=dict)
+    """Lets that depend on such an encoded message."""
+    awaited: dict[str, int] = field(default_factory=dict)
+    """Lets that depend on the result of such an exchange, so that they are known only when it is applied."""
+
+
+def async_blocks_of(statements: tuple[Statement, ...]) -> AsyncBlocks:
+    lets = lets_of_statements(statements)
+    blocks = AsyncBlocks()
+    for after in async_statements(statements):
+        for e in captured_expressions(after, lets):
+            if isinstance(e, Exchange):
+                _add_exchange(e, after.block, lets, blocks)
+    inside = {s.name for after in async_statements(statements) for s in flattened(after.body) if isinstance(s, Let)}
+    _add_lets((let for name, let in lets.items() if name not in inside), blocks)
+    return blocks
+
+
+def async_statements(statements: tuple[Statement, ...]) -> Iterator[After]:
+    return (s for s in flattened(statements) if isinstance(s, After) and s.asynchronous)
+
+
+def captured_expressions(after: After, lets: Mapping[str, Let]) -> Iterator[Expression]:
+    """All expressions outside of the block that its content depends on. Exchanges are included, the values that they
+    send are not."""
+    seen = set(captured_lets(after, lets))
+    pending: list[Expression] = [lets[name].value for name in sorted(seen)]
+    while pending:
+        e = pending.pop()
+        yield e
+        if isinstance(e, Read) and e.name in lets and e.name not in seen:
+            seen.add(e.name)
+            pending.append(lets[e.name].value)
+        pending += direct_operands(e)
+
+
+def direct_operands(e: Expression) -> tuple[Expression, ...]:
+    """The operands of `e`; none for an exchange, whose result is another value than the one that it sends."""
+    return () if isinstance(e, Exchange) else children(e)
+
+
+def outside_exchanges(e: Expression) -> Iterator[Expression]:
+    """`e` and its subexpressions, but for the values that exchanges send."""
+    yield e
+    for part in direct_operands(e):
+        yield from outside_exchanges(part)
+
+
+def _add_exchange(e: Exchange, block: int, lets: Mapping[str, Let], blocks: AsyncBlocks) -> None:
+    blocks.exchanges[e.encoding_id] = block
+    value = e.value
+    while isinstance(value, Read) and value.name in lets:
+        value = lets[value.name].value
+    if isinstance(value, Encode):
+        blocks.messages[value.encoding_id] = block
+
+
+def _add_lets(lets: Iterable[Let], blocks: AsyncBlocks) -> None:
+    """`lets` are in text order, so that each let comes after the lets that it reads."""
+    for let in lets:
+        for e in outside_exchanges(let.value):
+            match e:
+                case Exchange(encoding_id=encoding_id) if encoding_id in blocks.exchanges:
+                    blocks.awaited[let.name] = blocks.exchanges[encoding_id]
+                case Encode(encoding_id=encoding_id) if encoding_id in blocks.messages:
+                    blocks.encoded[let.name] = blocks.messages[encoding_id]
+                case Read(name=name):
+                    if name in blocks.awaited:
+                        blocks.awaited[let.name] = blocks.awaited[name]
+                    if name in blocks.encoded:
+                        blocks.encoded[let.name] = blocks.encoded[name]
+
+
+@dataclass(frozen=True)
+class TypedBody:
+    body: Body
+    types: dict[str, ValueType]
+    replication: ReplicationFacts
+    lets: dict[str, Let]
+
+    @property
+    def statements(self) -> list[Statement]:
+        """All statements in text order, including the statements inside blocks."""
+        return list(flattened(self.body.statements))
+
+    def in_phase_block(self, phase_block: str) -> list[Statement]:
+        """The statements that can run during one of the body's `phase` blocks."""
+        return [
+            inner
+            for statement in self.body.statements
+            if not isinstance(statement, PhaseBlock) or statement.name == phase_block
+            for inner in flattened((statement,))
+        ]
+
+    def is_code(self, e: Expression) -> bool:
+        """Whether `e` is an encoded message."""
+        return isinstance(e, Encode) or (isinstance(e, Read) and self.types[e.name].shape is Shape.MESSAGE)
+
+    def encode_of(self, e: Expression) -> Encode | None:
+        """The `encode(...)` that an encoded message comes from; None if `e` is none."""
+        if isinstance(e, Read) and e.name in self.lets:
+            e = self.lets[e.name].value
+        return e if isinstance(e, Encode) else None
+
+    def exchanges(self) -> Iterator[Exchange]:
+        return (e for e in self.expressions() if isinstance(e, Exchange))
+
+    def expressions(self) -> Iterator[Expression]:
+        """All expressions and subexpressions of the body, in text order."""
+        return (part for statement in self.statements for value in values(statement) for part in subexpressions(value))
+
+    def dependencies(self, e: Expression) -> Iterator[Expression]:
+        """`e` and all expressions that it is computed from, through lets and exchanges."""
+        return self._dependencies(e, children)
+
+    def names_behind(self, e: Expression) -> set[str]:
+        """The names that `e` is computed from, through lets and exchanges."""
+        return _names(self.dependencies(e))
+
+    def local_names_behind(self, e: Expression) -> set[str]:
+        """The names that `e` is computed from on the same worker, through lets but not through exchanges."""
+        return _names(self._dependencies(e, direct_operands))
+
+    def _dependencies(
+        self, e: Expression, operands: Callable[[Expression], Sequence[Expression]]
+    ) -> Iterator[Expression]:
+        seen: set[str] = set()
+        pending = [e]
+        while pending:
+            part = pending.pop()
+            yield part
+            pending += operands(part)
+            if isinstance(part, Read) and part.name in self.lets and part.name not in seen:
+                seen.add(part.name)
+                pending.append(self.lets[part.name].value)
+
+
+def _names(parts: Iterable[Expression]) -> set[str]:
+    return {part.name for part in parts if isinstance(part, Read)}
+
+
+def type_body(body: Body) -> TypedBody:
+    return TypedBody(body, infer_types(body), replication_facts(body), lets_of_statements(body.statements))
+
+
+def values(statement: Statement) -> tuple[Expression, ...]:
+    """The expressions of a statement, not including the statements in its block."""
+    match statement:
+        case Let(value=value) | Assign(value=value):
+            return (value,)
+        case Every(period=period):
+            return (period,)
+    return ()
+
+
+def span_of(node: Statement | Expression) -> Span:
+    return getattr(node, "span", None) or NOWHERE

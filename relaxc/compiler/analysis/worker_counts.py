@@ -8,20 +8,23 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from relaxc.compiler.analysis.disagreement import help_for, span_of_mix, warnings_for_any_number
-from relaxc.compiler.analysis.linear_recurrence import NonlinearBody, block_period, iteration
-from relaxc.compiler.analysis.mixing import adds_up_messages
-from relaxc.compiler.analysis.stability import accumulated_error, min_stable_eigenvalue
-from relaxc.compiler.analysis.typed_body import TypedBody, span_of, type_body
+from relaxc.compiler.analysis.mixing import adds_up_messages, help_for, span_of_mix, warnings_for_any_number
+from relaxc.compiler.analysis.stability import (
+    NonlinearBody,
+    accumulated_error,
+    block_period,
+    iteration,
+    min_stable_eigenvalue,
+)
+from relaxc.compiler.analysis.summary import TypedBody, span_of, type_body
+from relaxc.compiler.ir.inference import phase_blocks_of
 from relaxc.compiler.ir.program import Assign, Codec, Encode, Exchange, Program
-from relaxc.compiler.ir.replication import phase_blocks_of
-from relaxc.compiler.lowering.default_gamma import USE_ANOTHER_CODEC
+from relaxc.compiler.lowering.codecs import USE_ANOTHER_CODEC
 from relaxc.compiler.numerics.contraction import contraction, may_amplify_error
-from relaxc.compiler.syntax.collector import Collector
-from relaxc.compiler.syntax.diagnostics import Diagnostic
+from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic
 from relaxc.kinds import ExchangeKind
+from relaxc.protocol.topology.mixing import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE, LARGEST_GRAPH
 from relaxc.protocol.topology.registry import Rows, base_period, changes, directed, rows, unsupported_size
-from relaxc.protocol.topology.spectrum import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE, LARGEST_GRAPH
 from relaxc.protocol.topology.topology import Topology
 
 
@@ -55,7 +58,7 @@ def _check_single_worker(typed: TypedBody, workers: int, report: Collector) -> N
 
 
 def _check_topology(typed: TypedBody, topology: Topology, workers: int, report: Collector) -> None:
-    from relaxc.protocol.topology.spectrum import connected
+    from relaxc.protocol.topology.mixing import connected
 
     span = span_of_mix(typed, topology)
     if (reason := unsupported_size(topology, workers)) is not None:
@@ -101,7 +104,7 @@ def idle_workers(rounds: Sequence[Rows]) -> tuple[str, str, str] | None:
 
 def _check_eigenvalues(topology: Topology, workers: int, typed: TypedBody, report: Collector) -> None:
     """Compare the smallest eigenvalue of a symmetric, constant mixing matrix with the bound of the algorithm."""
-    from relaxc.protocol.topology.spectrum import smallest_eigenvalue
+    from relaxc.protocol.topology.mixing import smallest_eigenvalue
 
     bound = min_stable_eigenvalue(typed.body)
     bound = -1.0 if bound is None else bound

@@ -23,9 +23,7 @@ from relaxc.compiler.spec.builtins import (
 from relaxc.compiler.spec.codecs import MAX_FIELD_BITS
 from relaxc.compiler.spec.params import name_span, parameter_spans, subexpressions
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words, truncated
-from relaxc.compiler.syntax.diagnostics import Label
-from relaxc.compiler.syntax.source import Span
+from relaxc.compiler.syntax.diagnostics import Collector, Label, Span, did_you_mean, join_words, truncated
 
 NUMBER_TYPES = ("f32", "f16", "bf16", "real")
 INTEGER_TYPES = ("uint", "int")

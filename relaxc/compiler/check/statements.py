@@ -1,24 +1,252 @@
-"""Makes a Use of each `relax` statement: checks its selector and clauses, and gives the algorithm its arguments."""
+"""Makes a Use of each `relax` statement: checks its selector and clauses, and gives the algorithm its arguments.
+
+The algorithm's body is then checked with these arguments: whether its codecs, periods, delays and numbers are valid.
+
+The statements `relax gradients`, `weights`, `updates` and `momentum` each run an algorithm of specs/knobs/. A statement
+has knobs (`compress`, `every`, ...). They choose the algorithm, and set its parameters.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
-from relaxc.compiler.check.arguments import check_values
-from relaxc.compiler.check.definitions import AlgorithmDefinition, Definitions
-from relaxc.compiler.check.knobs import KNOBS, NOT_IN_ALGORITHM, Clauses, Knobs, is_asynchronous
+from relaxc.compiler.check.algorithm_bodies import AlgorithmDefinition, Definitions
 from relaxc.compiler.spec import library
-from relaxc.compiler.spec.builtins import QUANTITIES
+from relaxc.compiler.spec.builtins import FUNCTIONS, PERIODS, QUANTITIES, Where, arity
+from relaxc.compiler.spec.codecs import decodes_near
 from relaxc.compiler.spec.expression_reader import ValueReader
-from relaxc.compiler.spec.parameter_kinds import parameter_kinds
-from relaxc.compiler.spec.params import ParamTable
+from relaxc.compiler.spec.parameter_kinds import Site, expected_kinds, parameter_kinds, sites
+from relaxc.compiler.spec.params import ARITHMETIC, ParamTable, names_in, number_of, subexpressions
 from relaxc.compiler.spec.selectors import read_selector
-from relaxc.compiler.spec.spec import Argument, Feedback, FileNames, Use
+from relaxc.compiler.spec.spec import Argument, Async, Feedback, FileNames, Period, Use
 from relaxc.compiler.syntax import formatter, tree
-from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words, truncated
-from relaxc.compiler.syntax.diagnostics import Label
-from relaxc.compiler.syntax.source import Span
+from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Label, Span, did_you_mean, join_words, truncated
+from relaxc.compiler.syntax.formatter import short_text
+
+Clauses = Mapping[str, tree.Clause]
+"""The clauses of a statement by the name of the parameter that they set."""
+COMPENSATED_DELAY = "gradients_late"
+"""The algorithm of `relax gradients` with a delay and weight prediction."""
+
+
+def check_values(use: Use, report: Collector) -> None:
+    """Report the mistakes that these arguments cause in the body."""
+    by_name = {argument.name: argument for argument in use.arguments}
+    for site in sites(use.definition.body):
+        arguments = [by_name[name] for name in dict.fromkeys(names_in(site.value)) if name in by_name]
+        notes = tuple(f"`{a.name}` is {_text(a)} in `{truncated(use.title)}`" for a in arguments)
+        site_report = Collector(notes=notes)
+        _check_site(site, ValueReader(use.names, by_name, site_report))
+        for error in site_report.errors:
+            report.add_error(_at_argument(error, arguments, use))
+
+
+def _at_argument(error: Diagnostic, arguments: Sequence[Argument], use: Use) -> Diagnostic:
+    """An error in an algorithm of the library, moved to the user's argument that causes it."""
+    span = next((a.span for a in arguments if a.span.source is use.span.source), None)
+    if span is None or error.labels[0].span.source is use.span.source:
+        return error
+    return replace(error, labels=(Label(span, error.labels[0].text), *error.labels))
+
+
+def _check_site(site: Site, reader: ValueReader) -> None:
+    before = reader.report.error_count
+    for kind, name in expected_kinds(site):
+        if kind == "number":
+            _check_number(name, reader)
+    if reader.report.error_count > before or site.kind == "number":
+        return
+    if site.kind != "period":
+        reader.value(site.kind, site.value)
+    elif all(_is_constant(part, reader) for part in subexpressions(site.value)):  # others are known in training only
+        reader.period(site.value)
+
+
+def _check_number(name: tree.Name, reader: ValueReader) -> None:
+    """Report a param or parameter that stands in arithmetic and is not a number."""
+    argument, help_ = reader.arguments.get(name.name), None
+    if name.name in reader.constants:
+        value = reader.constants[name.name]
+        if value is None or number_of(value) is not None:
+            return
+        text = short_text(value)
+    elif argument is not None:
+        text = _text(argument)
+        if isinstance(argument.value, Async):
+            help_ = "give a number of iterations; `async` can't be used in arithmetic"
+    else:
+        return
+    message = f"`{name.name}` is {text}, which is not a number"
+    reader.report.error("RX0209", message, name.span, "arithmetic takes numbers", help_)
+
+
+def _text(argument: Argument) -> str:
+    value = argument.value
+    if isinstance(value, Period):
+        number = short_text(value.value)
+        return number if value.how == "number" else f"{value.how}({number})"
+    return "none" if value is None else truncated(str(value))
+
+
+def _is_constant(part: tree.Expression, reader: ValueReader) -> bool:
+    match part:
+        case tree.Name(name=name):
+            return name in reader.constants or name in reader.arguments
+        case tree.Call(function=function):
+            return function in PERIODS or (function in FUNCTIONS and arity(function, Where.CONSTANT) is not None)
+        case tree.Binary(operator=operator):
+            return operator in ARITHMETIC
+        case tree.Unary(operator=operator):
+            return operator == "-"
+    return not isinstance(part, tree.Attribute)
+
+
+@dataclass(frozen=True)
+class Interval:
+    """The numbers from `least` up to, but not including, `below`. If `open_`, `least` is not included either.
+    `reason` describes the effect of a number outside the range."""
+
+    least: float
+    below: float
+    reason: str
+    open_: bool = False
+
+    def __contains__(self, value: float) -> bool:
+        return (self.least < value if self.open_ else self.least <= value) and value < self.below
+
+    def __str__(self) -> str:
+        first = f"{'above' if self.open_ else 'from'} {self.least:g}"
+        return first if self.below == math.inf else f"{first}, below {self.below:g}"
+
+
+@dataclass(frozen=True)
+class Switch:
+    """A knob whose value is one of `words`; the first word is the default. `why_idle` returns the reason why the knob
+    has no effect beside the other clauses, or None if it has an effect."""
+
+    words: tuple[str, ...]
+    why_idle: Callable[[Clauses, FileNames], str | None]
+
+
+@dataclass(frozen=True)
+class Knobs:
+    """The knobs of one statement.
+
+    `parameters` maps each knob to the parameter that it sets. `choose_algorithm` gives the name of the file in
+    specs/knobs/; its algorithm may lack some of the parameters. `ignored` are knobs without effect, `synchronous_only`
+    are algorithms that can't be asynchronous, both with the reason. `ranges` are the valid values of parameters.
+    `switches` are knobs that only choose the algorithm, and are no parameters of it.
+    """
+
+    parameters: Mapping[str, str]
+    choose_algorithm: Callable[[Clauses, FileNames], str]
+    ignored: Mapping[str, str] = field(default_factory=dict)
+    synchronous_only: Mapping[str, str] = field(default_factory=dict)
+    ranges: Mapping[str, Interval] = field(default_factory=dict)
+    switches: Mapping[str, Switch] = field(default_factory=dict)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """One knob for each parameter."""
+        by_parameter: dict[str, str] = {}
+        for knob, parameter in self.parameters.items():
+            by_parameter.setdefault(parameter, knob)
+        return tuple(by_parameter.values())
+
+
+def _gradients(clauses: Clauses, names: FileNames) -> str:
+    """A delay is compensated, unless `compensate = none` asks for the plain delay."""
+    is_compensated = _delay_suffix(clauses, names) == "_late" and not _is_none(clauses.get("compensate"), names)
+    return COMPENSATED_DELAY if is_compensated else "gradients"
+
+
+def _without_delay(clauses: Clauses, names: FileNames) -> str | None:
+    return "there is no delay to compensate for" if _delay(clauses, names) == 0 else None
+
+
+def _weights(clauses: Clauses, names: FileNames) -> str:
+    """Without a codec, weights are mixed directly. With one, a direct mix would keep the compression error for ever:
+    then workers send their changes, or the codec decodes near the receiver's own value."""
+    clause = clauses.get("compress")
+    if clause is None or _is_none(clause, names):
+        return f"weights{_delay_suffix(clauses, names)}"
+    codec = ValueReader(names, {}, Collector()).codec(clause.value)
+    if codec is None or not decodes_near(codec):
+        return "weights_compressed"
+    return "weights_near_async" if is_asynchronous(clauses, names) else "weights_near"
+
+
+def _is_none(clause: tree.Clause | None, names: FileNames) -> bool:
+    """Whether the clause is given and its value is `none`, directly or through a param."""
+    if clause is None or not isinstance(clause.value, tree.Name):
+        return False
+    value = names.params.get(clause.value.name, clause.value)
+    return isinstance(value, tree.Name) and value.name == "none"
+
+
+def _updates(clauses: Clauses, names: FileNames) -> str:
+    return f"updates{_delay_suffix(clauses, names)}"
+
+
+def _momentum(clauses: Clauses, names: FileNames) -> str:
+    return "momentum"
+
+
+def _delay_suffix(clauses: Clauses, names: FileNames) -> str:
+    delay = _delay(clauses, names)
+    if isinstance(delay, Async):
+        return "_async"
+    return "" if delay == 0 else "_late"
+
+
+def _delay(clauses: Clauses, names: FileNames) -> int | Async | None:
+    """The delay of a statement. None after an error, which is reported when the argument is read again."""
+    clause = clauses.get("late")
+    return 0 if clause is None else ValueReader(names, {}, Collector()).delay(clause.value)
+
+
+def is_asynchronous(clauses: Clauses, names: FileNames) -> bool:
+    return isinstance(_delay(clauses, names), Async)
+
+
+MOMENTUM = Interval(0.0, 1.0, "the momentum would grow without bound, or change its sign in each step")
+NO_TOPOLOGY = "only a mix of weights has a topology; this is the mean of all workers"
+KNOBS = {
+    "gradients": Knobs(
+        {"compress": "compress", "feedback": "feedback", "delay": "late", "compensate": "compensate",
+         "route": "route", "topology": "route"},
+        _gradients,
+        switches={"compensate": Switch(("auto", "none"), _without_delay)},
+    ),
+    "weights": Knobs(
+        {"topology": "topology", "every": "period", "delay": "late", "compress": "compress", "gamma": "gamma"},
+        _weights,
+        {"route": "weights are sent to the neighbours in `topology`",
+         "feedback": "the algorithm corrects the compression error itself"},
+        {"weights_compressed": "each change builds on all earlier ones, so they must arrive in order"},
+    ),
+    "updates": Knobs(
+        {"every": "period", "compress": "compress", "rate": "rate", "momentum": "momentum", "ramp": "ramp",
+         "delay": "late", "feedback": "feedback", "route": "route"},
+        _updates,
+        {"topology": NO_TOPOLOGY},
+        ranges={"rate": Interval(0.0, math.inf, "the weights would not follow the mean update, or move away from it",
+                              open_=True),
+                "momentum": MOMENTUM,
+                "ramp": Interval(0.0, math.inf, "the momentum of the first rounds would be negative or undefined")},
+    ),
+    "momentum": Knobs(
+        {"warmup": "warmup", "compress": "compress", "feedback": "feedback", "b1": "b1", "b2": "b2", "eps": "eps"},
+        _momentum,
+        {"topology": NO_TOPOLOGY},
+        ranges={"b1": MOMENTUM, "b2": MOMENTUM, "eps": Interval(0.0, math.inf, "Adam divides by the root plus eps")},
+    ),
+}  # fmt: skip
+
+NOT_IN_ALGORITHM = {"gamma": "only a compressed mix of weights uses gamma"}
+"""Why a knob has no effect if the chosen algorithm lacks its parameter."""
 
 
 @dataclass(frozen=True)

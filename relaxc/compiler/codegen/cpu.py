@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from relaxc.compiler.codegen.kernel_ir import BLOCKWISE, BlockKernel, Section, Store, Value
-from relaxc.compiler.codegen.loops import Costs, Loop, choose_scratch
+from relaxc.compiler.codegen.kernel_ir import BLOCKWISE, BlockKernel, Costs, Loop, Section, Store, Value, choose_scratch
 from relaxc.compiler.codegen.templates import Array, Item, KernelView, SectionView, called_kernels, sections, template
 
 FREE = ("operand", "total", "constant", "near")

@@ -16,8 +16,17 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from relaxc.compiler.codegen.exchange_kernels import plain_field
-from relaxc.compiler.codegen.kernel_ir import BLOCKWISE, REDUCTIONS, BlockKernel, Section, Store, Value
-from relaxc.compiler.codegen.loops import Costs, Loop, choose_scratch
+from relaxc.compiler.codegen.kernel_ir import (
+    BLOCKWISE,
+    REDUCTIONS,
+    BlockKernel,
+    Costs,
+    Loop,
+    Section,
+    Store,
+    Value,
+    choose_scratch,
+)
 from relaxc.compiler.codegen.templates import Array, Item, KernelView, SectionView, called_kernels, template
 from relaxc.manifest import SCRATCH_ROUNDED, LaunchPlan
 

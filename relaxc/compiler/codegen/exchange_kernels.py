@@ -1,4 +1,4 @@
-"""The kernels of an exchange's route: encode, sum, decode, and the other kernels that protocol/collectives/routes.py
+"""The kernels of an exchange's route: encode, sum, decode, and the other kernels that protocol/routes.py
 asks for.
 
 `native_exchange` is for the gradient exchange, which works on `.grad` directly. `buffer_exchange` is for exchanges of a
@@ -11,15 +11,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
-from relaxc.compiler.codegen.codecs import (
-    accumulate_messages,
-    decoded,
-    encoded,
-    error_measurement,
-    failed_check,
-    load_residual,
-    store_residual,
-)
 from relaxc.compiler.codegen.kernel_ir import (
     BlockKernel,
     Builder,
@@ -29,12 +20,20 @@ from relaxc.compiler.codegen.kernel_ir import (
     TypedOperand,
     real_of,
 )
+from relaxc.compiler.codegen.values import (
+    accumulate_messages,
+    decoded,
+    encoded,
+    error_measurement,
+    failed_check,
+    load_residual,
+    store_residual,
+)
 from relaxc.compiler.ir.paths import Transfer
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange
 from relaxc.manifest import VALUE, CodecPlan, ExchangePlan, KernelPlan
-from relaxc.protocol.collectives.operations import Kernel
-from relaxc.protocol.collectives.routes import GATHER, kernels_of, replaced_kernels
 from relaxc.protocol.message_layout import CodecFormat, Field, Layout
+from relaxc.protocol.routes import GATHER, Kernel, kernels_of, replaced_kernels
 from relaxc.protocol.topology.topology import to_plain
 
 

@@ -5,16 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from relaxc.compiler.codegen.arithmetic import Arithmetic
-from relaxc.compiler.codegen.codecs import (
-    accumulate_messages,
-    decoded,
-    encoded,
-    error_measurement,
-    load_residual,
-    store_residual,
-    where_finite,
-)
 from relaxc.compiler.codegen.exchange_kernels import block_of
 from relaxc.compiler.codegen.kernel_ir import (
     BlockKernel,
@@ -25,13 +15,23 @@ from relaxc.compiler.codegen.kernel_ir import (
     TypedOperand,
     real_of,
 )
+from relaxc.compiler.codegen.values import (
+    Arithmetic,
+    accumulate_messages,
+    decoded,
+    encoded,
+    error_measurement,
+    load_residual,
+    store_residual,
+    where_finite,
+)
 from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, FusedStore, PathBody
 from relaxc.compiler.ir.program import EXACT, Apply, Codec, Constant, Exchange, Expression, Optimizer, Read, children
 from relaxc.compiler.ir.scalars import Scalar, literal, plain
 from relaxc.kinds import ExchangeKind, OperandKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, Operand
-from relaxc.protocol.collectives.routes import NEIGHBOURLY, gathers
 from relaxc.protocol.message_layout import Field
+from relaxc.protocol.routes import NEIGHBOURLY, gathers
 
 BLOCK = 512
 """Elements of a block in a kernel without a codec. The results don't depend on it."""

@@ -20,10 +20,18 @@ import jinja2
 from jinja2.bccache import Bucket
 
 from relaxc import checked_files, resources
-from relaxc.compiler.codegen.arithmetic import PLAIN, integral
 from relaxc.compiler.codegen.exchange_kernels import value_kernels
-from relaxc.compiler.codegen.kernel_ir import SCALAR_TYPES, BlockKernel, OperandType, Section, TypedOperand, Value
-from relaxc.compiler.codegen.loops import LoopNest, is_blockwise
+from relaxc.compiler.codegen.kernel_ir import (
+    SCALAR_TYPES,
+    BlockKernel,
+    LoopNest,
+    OperandType,
+    Section,
+    TypedOperand,
+    Value,
+    is_blockwise,
+)
+from relaxc.compiler.codegen.values import PLAIN, integral
 from relaxc.compiler.ir.program import Codec
 from relaxc.protocol.message_layout import Field
 from relaxc.version import __version__

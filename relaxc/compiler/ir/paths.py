@@ -6,7 +6,7 @@ a list of exchanges and of *fused kernels*, which do all arithmetic between two 
 
 compiler/passes/ makes the paths, in this order: specialize.py (one straight-line program for each combination of
 predicate values), fusion.py (groups of operations between exchanges), fused_kernels.py (a kernel for each group) and
-placement.py (the stage of the iteration in which it runs). tests/support/path_runner.py executes paths in numpy.
+build_paths.py (the stage of the iteration in which it runs). tests/support/path_runner.py executes paths in numpy.
 
 The records that need no expressions are defined in the manifest (relaxc/manifest.py). The expressions of a fused kernel
 read operands by the names in `PathBody.operands`. All other names (`lr`, `t`, `self_weight.N`, states that are host
@@ -24,7 +24,7 @@ from functools import cached_property
 from typing import Any
 
 from relaxc.compiler.ir.program import Exchange, Expression, GradientExchange, Let, Selector, State
-from relaxc.compiler.syntax.source import Span
+from relaxc.compiler.syntax.diagnostics import Span
 from relaxc.kinds import OperandKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, ControlPlan, Operand, PathPlan, SavedValuePlan, TransferOf
 

@@ -27,7 +27,7 @@ from relaxc.compiler.ir.program import (
     StochasticRound,
     Transform,
 )
-from relaxc.protocol.collectives.routes import NEIGHBOURLY
+from relaxc.protocol.routes import NEIGHBOURLY
 from relaxc.protocol.topology.topology import FROM_FILE, Topology, argument_text
 
 PRECEDENCE = {

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
-from relaxc.compiler.syntax.source import Span
+from relaxc.compiler.syntax.diagnostics import Span
 from relaxc.kinds import ExchangeKind, Shape
 from relaxc.protocol.message_layout import EXACT as EXACT_LAYOUT
 from relaxc.protocol.message_layout import CodecFormat
@@ -123,7 +123,7 @@ class Exchange:
     encoded message is sent as it is; `codec` is then None and `feedback` none. A scalar is not encoded.
 
     `feedback` is none, worker or both (see Feedback in compiler/spec/spec.py). `route` is the route of a mean or sum
-    (protocol/collectives/routes.py) and "" for other kinds. `encoding_id` numbers the encodings of a program, for
+    (protocol/routes.py) and "" for other kinds. `encoding_id` numbers the encodings of a program, for
     residuals and random numbers: each worker's own encoding has `encoding_id`, and the re-encoding of a sum by its
     owner has `encoding_id + 1`. With a `matrix_rank`, a mean or sum exchanges low-rank factors (PowerSGD,
     reference/exchange.py) and has no codec.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from relaxc.compiler.ir.inference import BUILT_IN_TYPES, ValueType, infer_types, type_of
 from relaxc.compiler.ir.program import (
     ASYNC,
     After,
@@ -26,9 +27,8 @@ from relaxc.compiler.ir.program import (
     reads,
     subexpressions,
 )
-from relaxc.compiler.ir.shapes import BUILT_IN_TYPES, ValueType, infer_types, type_of
 from relaxc.kinds import ExchangeKind, Shape
-from relaxc.protocol.collectives.routes import NEIGHBOURLY, ROUTES
+from relaxc.protocol.routes import NEIGHBOURLY, ROUTES
 
 FEEDBACKS = ("none", "worker", "both")
 

@@ -27,11 +27,9 @@ from relaxc.compiler.spec.codecs import rank_of
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.spec import Async, CodecUse, Feedback, Use
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Collector, did_you_mean
-from relaxc.compiler.syntax.diagnostics import SpecError
-from relaxc.compiler.syntax.source import Span
+from relaxc.compiler.syntax.diagnostics import Collector, Span, SpecError, did_you_mean
 from relaxc.kinds import ExchangeKind
-from relaxc.protocol.collectives.routes import DEFAULT_ROUTE, GATHER, NEIGHBOURLY
+from relaxc.protocol.routes import DEFAULT_ROUTE, GATHER, NEIGHBOURLY
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.protocol.topology.topology import Topology
 

@@ -1,22 +1,184 @@
-"""Spec -> Program: the body of each statement, with its arguments substituted."""
+"""Spec -> Program: the body of each statement, with its arguments substituted.
+
+Blocks are numbered in text order. A block that always runs disappears. `delay(e, k)` inside of a statement turns the
+statement into an `after`: `weight += delay(x, 2)` becomes
+
+    let fresh = x
+    after 2 { weight = weight + fresh }
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from relaxc.compiler.ir.program import Assign, Body, Program, Selector, State
-from relaxc.compiler.ir.shapes import infer_types
-from relaxc.compiler.lowering.default_gamma import with_automatic_numbers
-from relaxc.compiler.lowering.expressions import Codecs, EncodingIds, Expressions
-from relaxc.compiler.lowering.leading_mean import with_leading_mean
-from relaxc.compiler.lowering.statements import Statements
+from relaxc.compiler.ir.inference import infer_types
+from relaxc.compiler.ir.program import (
+    ASYNC,
+    After,
+    Apply,
+    Assign,
+    Body,
+    Constant,
+    Encode,
+    Every,
+    Expression,
+    Let,
+    PhaseBlock,
+    Program,
+    Read,
+    Selector,
+    State,
+    Statement,
+    Step,
+)
+from relaxc.compiler.lowering.codecs import with_automatic_numbers
+from relaxc.compiler.lowering.expressions import Codecs, DelayedValue, EncodingIds, Expressions
+from relaxc.compiler.lowering.leading_mean import simplified, with_leading_mean
 from relaxc.compiler.spec.builtins import RESULT
+from relaxc.compiler.spec.expression_reader import wrong_period
 from relaxc.compiler.spec.params import name_span
-from relaxc.compiler.spec.spec import Spec, Use
+from relaxc.compiler.spec.spec import Async, Period, Spec, Use
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Collector
+from relaxc.compiler.syntax.diagnostics import Collector, Span
 from relaxc.kinds import Shape
+
+
+class Statements:
+    """Lowers the statements of one use of an algorithm."""
+
+    def __init__(self, expressions: Expressions) -> None:
+        self.expressions = expressions
+        self.blocks = 0
+
+    def block(self, statements: Iterable[tree.Statement]) -> tuple[Statement, ...]:
+        """Lower the content of a block. All `phase` blocks in it follow one another in time."""
+        phase_blocks = _PhaseBlockTimes()
+        return tuple(lowered for statement in statements for lowered in self.statement(statement, phase_blocks))
+
+    def nested_block(self, statements: Iterable[tree.Statement]) -> tuple[Statement, ...]:
+        """Lower a block with a scope of its own."""
+        outer = self.expressions.names
+        self.expressions.names = outer.nested()
+        try:
+            return self.block(statements)
+        finally:
+            self.expressions.names = outer
+
+    def next_block(self) -> int:
+        self.blocks += 1
+        return self.blocks
+
+    def statement(self, s: tree.Statement, phase_blocks: _PhaseBlockTimes) -> Iterator[Statement]:
+        match s:
+            case tree.Let():
+                yield self.let(s)
+            case tree.Assign():
+                yield from self.assign(s)
+            case tree.Step():
+                yield Step(self.expressions.span_of(s))
+            case tree.Every():
+                yield from self.every(s)
+            case tree.After():
+                yield from self.after(s)
+            case tree.PhaseBlock():
+                yield from self.phase_block(s, phase_blocks)
+
+    def let(self, s: tree.Let) -> Statement:
+        value = self.expressions.expression(s.value)
+        name = self.expressions.names.bind(s.name)
+        if isinstance(value, Encode):
+            self.expressions.messages.add(name)
+        if isinstance(constant := simplified(value, self.expressions.constants), Constant):
+            self.expressions.constants[name] = constant
+        return Let(name, value, self.expressions.span_of(s))
+
+    def assign(self, s: tree.Assign) -> Iterator[Statement]:
+        value = self.expressions.expression(s.value)
+        delayed, self.expressions.delayed = self.expressions.delayed, []
+        name = self.expressions.names.find(s.name) or s.name
+        span = self.expressions.span_of(s)
+        if s.operator != "=":
+            value = Apply(s.operator[:-1], (Read(name, span), value), span)
+        if not delayed:
+            yield Assign(name, value, span)
+            return
+        yield from (Let(part.name, part.value, part.span) for part in delayed)
+        yield _after(self.next_block(), self.common_delay(delayed), (Assign(name, value, span),), span)
+
+    def common_delay(self, delayed: list[DelayedValue]) -> int | Async:
+        for other in delayed[1:]:
+            if other.delay != delayed[0].delay:
+                self.expressions.report.error("RX0321", "two delays of different length in one statement", other.span,
+                                              help="write a statement for each delay")  # fmt: skip
+        return delayed[0].delay
+
+    def every(self, s: tree.Every) -> Iterator[Statement]:
+        period = self.expressions.reader.written_period(s.period)
+        if period is None:  # an error, which is reported
+            yield from self.nested_block(s.body)
+            return
+        span = self.expressions.span_of(s.period)
+        value = self.period(period, span)
+        if value == Constant(1.0):
+            yield from self.always(s)
+            return
+        number = self.next_block()
+        yield Every(number, period.how, value, self.nested_block(s.body), span)
+
+    def always(self, s: tree.Every | tree.After) -> Iterator[Statement]:
+        """A block that always runs is replaced by its content, unless it has `phase` blocks. These would otherwise
+        follow the `phase` blocks of the enclosing block."""
+        if not any(isinstance(inner, tree.PhaseBlock) for inner in s.body):
+            yield from self.nested_block(s.body)
+            return
+        number = self.next_block()
+        yield Every(number, "number", Constant(1.0), self.nested_block(s.body), self.expressions.span_of(s))
+
+    def period(self, period: Period, span: Span) -> Expression:
+        value = self.expressions.expression(period.value)
+        reason = wrong_period(period.how, value.value) if isinstance(value, Constant) else None
+        if isinstance(value, Constant) and reason is not None:
+            self.expressions.report.error("RX0211", f"a period of {value.value:g} iterations", span, *reason)
+        return value
+
+    def after(self, s: tree.After) -> Iterator[Statement]:
+        delay = self.expressions.reader.delay(s.delay)
+        if not delay:
+            yield from self.always(s)
+            return
+        number = self.next_block()
+        yield _after(number, delay, self.nested_block(s.body), self.expressions.span_of(s))
+
+    def phase_block(self, s: tree.PhaseBlock, phase_blocks: _PhaseBlockTimes) -> Iterator[Statement]:
+        length = None if s.length is None else self.expressions.reader.length(s.length)
+        first, end = phase_blocks.interval(s.name, length)
+        if first == end:
+            return
+        number = self.next_block()
+        yield PhaseBlock(number, s.name, first, end, self.nested_block(s.body), self.expressions.span_of(s))
+
+
+def _after(block: int, delay: int | Async, body: tuple[Statement, ...], span: Span) -> After:
+    if isinstance(delay, Async):
+        return After(block, ASYNC, body, span, delay.max_staleness)
+    return After(block, delay, body, span)
+
+
+class _PhaseBlockTimes:
+    """When the `phase` blocks of a block begin and end, in runs of this block. Several `phase` statements with one name
+    count as one."""
+
+    def __init__(self) -> None:
+        self.next_start = 0
+        self.intervals: dict[str, tuple[int, int | None]] = {}
+
+    def interval(self, name: str, length: int | None) -> tuple[int, int | None]:
+        if name not in self.intervals:
+            end = None if length is None else self.next_start + length
+            self.intervals[name] = self.next_start, end
+            self.next_start = self.next_start if end is None else end
+        return self.intervals[name]
 
 
 def lower(spec: Spec) -> Program:

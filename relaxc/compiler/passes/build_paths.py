@@ -3,39 +3,328 @@
 For each body and each combination of predicate values, the passes make one path: the fused kernels and exchanges of an
 iteration, in stages.
 
-    normalize.py       exchanges, encodings and norms become items of their own
-    predicates.py      the predicates of the body, and their possible combinations; for each of these:
-    specialize.py        the body without blocks, every value assigned once
-    fusion.py            operations grouped into kernels, between starts and finishes of exchanges
-    rematerialize.py     values that a kernel can't read or compute again are saved by an earlier one
-    fused_kernels.py     the expressions of each kernel
-    placement.py         the stage of the iteration for each kernel, start and finish
-    overlap.py           whether the first exchange may start during the backward pass
-    verify_paths.py    checks the result
+    normalize               exchanges, encodings and norms become items of their own
+    reachable_combinations  the possible combinations of the body's predicates; for each of these:
+      specialize.py           the body without blocks, every value assigned once
+      fuse                    operations grouped into kernels, between starts and finishes of exchanges
+      rematerialize           values that a kernel can't read or compute again are saved by an earlier one
+      fused_kernel            the expressions of each kernel
+      assign_stages           the stage of the iteration for each kernel, start and finish
+      with_overlap            whether the first exchange may start during the backward pass
+    verify_paths            checks the result
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
+from msgspec import structs
+
 from relaxc.compiler.analysis.summary import split_gradient_exchange
-from relaxc.compiler.ir.paths import FusedKernel, PathBody, Paths, Transfer, expressions
-from relaxc.compiler.ir.program import EXACT, After, Body, Program, Step
+from relaxc.compiler.ir.paths import ARRIVED, CODED, OWN_CODED, FusedKernel, PathBody, Paths, Transfer, expressions
+from relaxc.compiler.ir.program import EXACT, After, Body, Program, Reduce, Step, reads, subexpressions
 from relaxc.compiler.ir.scalars import plain
-from relaxc.compiler.passes.fused_kernels import fused_kernel, initial_state_kernels
-from relaxc.compiler.passes.fusion import Entry, FusionGroup, fuse, has_decode_reference
-from relaxc.compiler.passes.normalize import NormalForm, normalize, spec_error
-from relaxc.compiler.passes.overlap import with_overlap
-from relaxc.compiler.passes.placement import assign_stages, reason
-from relaxc.compiler.passes.predicates import control_of, reachable_combinations
-from relaxc.compiler.passes.rematerialize import AvailableValues, rematerialize
-from relaxc.compiler.passes.specialize import ScalarNames, Specializer, StraightLine, scalar_reads
-from relaxc.compiler.passes.steps import BlockStep, ExchangeUse, all_items
-from relaxc.compiler.passes.verify_paths import verify_paths
-from relaxc.kinds import Endpoint, OperationKind, Shape, Stage
-from relaxc.manifest import Operand, OperationPlan, PathPlan, SavedValuePlan
-from relaxc.protocol.collectives.routes import DEFAULT_ROUTE, NEIGHBOURLY
+from relaxc.compiler.ir.verifier import VerifyError
+from relaxc.compiler.passes.fused_kernels import AvailableValues, fused_kernel, initial_state_kernels, rematerialize
+from relaxc.compiler.passes.fusion import Boundary, Entry, FusionGroup, fuse, has_decode_reference
+from relaxc.compiler.passes.normalize import BlockStep, ExchangeUse, NormalForm, all_items, normalize, spec_error
+from relaxc.compiler.passes.specialize import (
+    Origin,
+    ScalarNames,
+    Specializer,
+    StartExchange,
+    StraightLine,
+    control_of,
+    reachable_combinations,
+    scalar_reads,
+)
+from relaxc.kinds import ControlKind, Endpoint, OperandKind, OperationKind, Shape, Stage
+from relaxc.manifest import GRAD, WEIGHT, Operand, OperationPlan, PathPlan, SavedValuePlan, predicates_of
+from relaxc.protocol.routes import DEFAULT_ROUTE, NEIGHBOURLY
+
+BY_BUCKET = "overlaps with the backward pass, bucket by bucket"
+WITH_NEXT_FORWARD = "with `--overlap-forward` it overlaps with the next forward pass"
+
+
+def assign_stages(line: StraightLine, schedule: list[Entry]) -> Iterator[tuple[Stage, FusionGroup | OperationPlan]]:
+    """Yield each group, start and finish with its stage, in order."""
+    in_step = Stage.PRE_STEP if line.steps else Stage.POST_STEP
+    first = Stage.BACKWARD if Boundary.BACKWARD_RETURNED in schedule else in_step
+    next_stage = {
+        Boundary.EXCHANGES_STARTED: first,
+        Boundary.BACKWARD_RETURNED: in_step,
+        Boundary.OPTIMIZER_STEPPED: Stage.POST_STEP,
+        Boundary.DEFERRED: Stage.DEFERRED,
+    }
+    stage = Stage.START if Boundary.EXCHANGES_STARTED in schedule else first
+    for entry in schedule:
+        if isinstance(entry, Boundary):
+            stage = next_stage[entry]
+        else:
+            yield stage, entry
+
+
+def reason(stage: Stage, entry: FusionGroup | OperationPlan, line: StraightLine) -> str:
+    """Say in the user's words why `entry` stands in `stage`. `relaxc explain` prints this."""
+    if isinstance(entry, FusionGroup):
+        if entry.writes_scalars:
+            return "norms need whole parameters"
+        return _COMPUTE[stage] if line.steps or stage != Stage.POST_STEP else "there is no optimizer step to wait for"
+    if entry.delayed:
+        return "it was started in an earlier iteration and is applied here"
+    if entry.kind == OperationKind.FINISH:
+        return _FINISH[stage]
+    if stage == Stage.START:
+        return _reason_for_early_start(line, entry.number)
+    return _START[stage if line.steps or stage != Stage.POST_STEP else Stage.DEFERRED]
+
+
+def _reason_for_early_start(line: StraightLine, number: int) -> str:
+    value = next(e.value for e in line.events if isinstance(e, StartExchange) and e.number == number)
+    operands = line.operands(value, Origin.INITIAL)
+    kinds = [*(["weights"] if WEIGHT in operands else []), *(["states"] if operands - {WEIGHT} else [])]
+    return f"it needs only {' and '.join(kinds) or 'numbers'}, so it overlaps with forward and backward"
+
+
+_COMPUTE = {
+    Stage.START: "needs nothing that this iteration computes",
+    Stage.BACKWARD: "gradients must be ready when backward returns",
+    Stage.PRE_STEP: "the optimizer's step needs it",
+    Stage.POST_STEP: "needs the result of the optimizer's step",
+    Stage.DEFERRED: "weights are needed at the next forward",
+}
+_START = {
+    Stage.BACKWARD: "the gradients are ready",
+    Stage.PRE_STEP: "its value is known before the optimizer's step",
+    Stage.POST_STEP: "its value is known after the optimizer's step",
+    Stage.DEFERRED: "its value is known",
+}
+_FINISH = {
+    Stage.START: "its result is needed at once",
+    Stage.BACKWARD: "gradients must be ready when backward returns",
+    Stage.PRE_STEP: "its result is needed before the optimizer's step",
+    Stage.POST_STEP: "its result is needed after the optimizer's step",
+    Stage.DEFERRED: "weights are needed at the next forward",
+}
+
+
+@dataclass(frozen=True)
+class _FirstExchange:
+    """The first exchange after the forward pass. `before` are the operations between that pass and its start."""
+
+    number: int
+    before: Sequence[OperationPlan]
+
+
+def with_overlap(body: PathBody, path: PathPlan) -> PathPlan:
+    """Return the path with its first exchange marked, if that exchange may start during the backward pass.
+
+    Only the first exchange of the backward stage can start early, together with the kernels that compute its value
+    (relaxc/training/execution/executor.py). That stage uses the gradients as autograd makes them, whereas a later stage
+    must use them as the training loop leaves them.
+    """
+    first = _first_exchange(body, path)
+    if first is None or _obstacle(body, path, first.number):
+        return path
+    why = "the gradients of a bucket are ready"
+    operations = tuple(
+        structs.replace(o, why=why, is_early=True) if (o.kind, o.number) == (OperationKind.START, first.number) else o
+        for o in path.stage(Stage.BACKWARD)
+    )
+    return structs.replace(path, stages=path.stages | {Stage.BACKWARD: operations})
+
+
+def describe_overlap(body: PathBody, path: PathPlan, number: int, can_defer: bool) -> str:
+    """Say with which computation transfer `number` overlaps on this path, or why it can't, without naming it.
+
+    `can_defer` tells whether the plan can leave its deferred stage to the next forward pass.
+    """
+    transfer, obstacle = body.transfers[number], _obstacle(body, path, number)
+    started, finished = (_stage_of(path, kind, number) for kind in (OperationKind.START, OperationKind.FINISH))
+    if finished is None or transfer.asynchronous:
+        return "overlaps with the iterations until its result is applied"
+    if started == Stage.START and finished != Stage.START:
+        return "overlaps with the forward and the backward pass"
+    if obstacle:
+        later = f"; {WITH_NEXT_FORWARD}" if can_defer and finished == Stage.DEFERRED else ""
+        return f"can't overlap with the backward pass: {obstacle}{later}"
+    factor = " (the first factor only, since the second is computed from it)" if transfer.exchange.matrix_rank else ""
+    return f"{BY_BUCKET}{factor}"
+
+
+def _stage_of(path: PathPlan, kind: OperationKind, number: int) -> Stage | None:
+    """The stage that starts or finishes this iteration's run of a transfer."""
+    wanted = (kind, number, False)
+    return next(
+        (s for s, in_stage in path.stages.items() for o in in_stage if (o.kind, o.number, o.delayed) == wanted), None
+    )
+
+
+def _first_exchange(body: PathBody, path: PathPlan) -> _FirstExchange | None:
+    """Return the first exchange after the forward pass, or None if there is none.
+
+    A kernel sends the message that it encodes. So this exchange precedes other exchanges that the kernel prepares.
+    """
+    before: list[OperationPlan] = []
+    for stage in tuple(Stage)[1:]:
+        for operation in path.stage(stage):
+            if operation.kind == OperationKind.START:
+                return _FirstExchange(operation.number, before)
+            before.append(operation)
+            encodes = body.fused_kernels[operation.number].encodes if operation.kind == OperationKind.COMPUTE else None
+            if encodes is not None and body.transfers[encodes].sends_from == Endpoint.MESSAGE:
+                return _FirstExchange(encodes, before)
+    return None
+
+
+def _obstacle(body: PathBody, path: PathPlan, number: int) -> str:
+    """The reason why transfer `number` can't start during the backward pass, or "" if it can."""
+    stage, first = _stage_of(path, OperationKind.START, number), _first_exchange(body, path)
+    if stage == Stage.START:
+        return "another exchange needs its result before the forward pass"
+    if path.steps and stage in (Stage.POST_STEP, Stage.DEFERRED):
+        return "it follows the optimizer's step"
+    if body.gradient is not None:
+        return "it follows the gradient exchange, which completes at the end of the backward pass"
+    if first is None or first.number != number or any(o.kind == OperationKind.FINISH for o in first.before):
+        return "it follows another exchange"
+    kernels = [body.fused_kernels[operation.number] for operation in first.before]
+    if any(store.target == WEIGHT for kernel in kernels for store in kernel.stores):
+        return "it follows a change of the weights, which the backward pass still needs"
+    if any(transfer.asynchronous for transfer in body.transfers):
+        return "the program has an asynchronous exchange"
+    return "" if stage == Stage.BACKWARD else "it waits for the step, since the loop may clip the gradients"
+
+
+def verify_paths(paths: Paths) -> Paths:
+    """Return `paths`, or raise VerifyError.
+
+    A violation is a bug of relaxc, not of the user's spec. For example, every buffer is written before it is read,
+    every exchange is started before it is finished, and the first stage changes no state.
+    """
+    for body in paths.bodies:
+        for kernel in body.fused_kernels:
+            _verify_kernel(body, kernel)
+        for path in (*body.paths, *body.async_applies):
+            _PathVerifier(body, path).run()
+    return paths
+
+
+def _require(condition: bool, violation: str) -> None:
+    if not condition:
+        raise VerifyError(violation)
+
+
+def _operands(body: PathBody, kernel: FusedKernel) -> set[Operand]:
+    """The operands that `kernel` reads."""
+    return {body.operands[name] for e in expressions(kernel) for name in reads(e) if name in body.operands}
+
+
+def _verify_kernel(body: PathBody, kernel: FusedKernel) -> None:
+    _require(kernel.encodes is None or kernel.decodes is None, "a kernel encodes and decodes")
+    _require(
+        (kernel.encodes is None) == (kernel.value is None), "a kernel encodes without a value or without a transfer"
+    )
+    seen: set[str] = set()
+    for let in kernel.lets:
+        _require(let.name not in seen, f"let {let.name} is defined twice in a kernel")
+        later = {other.name for other in kernel.lets} - seen
+        _require(not later & reads(let.value), f"let {let.name} reads a later let")
+        seen.add(let.name)
+    targets = [store.target for store in kernel.stores]
+    delayed, operands = set(kernel.delayed_operands), _operands(body, kernel)
+    _require(len(set(targets)) == len(targets), "a kernel stores to one target twice")
+    _require(not delayed & set(targets), "a kernel uses one buffer for this and for an earlier iteration")
+    _require(delayed <= operands, "a delayed operand is not read")
+    for target in targets:
+        _require(target in body.shapes, f"a store to {target}, which doesn't exist")
+        is_scalar = body.shapes[target] == Shape.PARAMETER_SCALAR
+        _require(is_scalar == kernel.writes_scalars, f"{target} is stored by the wrong kind of kernel")
+    _require(ARRIVED not in operands or kernel.decodes is not None, "a kernel reads a result but decodes none")
+    _require(CODED not in operands or kernel.encodes is not None, "a kernel reads its message but encodes none")
+    _require(OWN_CODED not in operands or kernel.decodes is not None, "a kernel reads its own message but decodes none")
+    has_norm = any(isinstance(part, Reduce) for e in expressions(kernel) for part in subexpressions(e))
+    _require(kernel.writes_scalars or not has_norm, "a norm in a kernel for tensors")
+
+
+@dataclass
+class _PathVerifier:
+    """Follows one path through all stages."""
+
+    body: PathBody
+    path: PathPlan
+    started: set[int] = field(default_factory=set)
+    finished: set[int] = field(default_factory=set)
+    finished_delayed: set[int] = field(default_factory=set)
+    """Transfers of an earlier iteration."""
+    encoded: set[int] = field(default_factory=set)
+    written: set[Operand] = field(default_factory=set)
+
+    def run(self) -> None:
+        self.awaited_delayed = {o.number for stage in self.path.stages.values() for o in stage if o.delayed}
+        for stage, operations in self.path.stages.items():
+            for operation in operations:
+                match operation.kind:
+                    case OperationKind.COMPUTE:
+                        self.compute(stage, self.body.fused_kernels[operation.number])
+                    case OperationKind.START:
+                        self.start(operation.number)
+                    case OperationKind.FINISH:
+                        self.finish(operation)
+        for number in self.started - self.finished:
+            _require(self.body.transfers[number].after >= 0, f"transfer {number} is never finished")
+        self.scalars()
+
+    def compute(self, stage: Stage, kernel: FusedKernel) -> None:
+        delayed, operands = set(kernel.delayed_operands), _operands(self.body, kernel)
+        for name in (operand for operand in operands - delayed if operand.is_temporary):
+            available = name in self.written if name.kind == OperandKind.SAVED else name.number in self.finished
+            _require(available, f"{name} is read before it is written")
+        for name in delayed:
+            number, saved = name.number, name.kind == OperandKind.SAVED
+            after = self.body.saved_values[number].after if saved else self.body.transfers[number].after
+            _require(self.runs_after(after), f"{name} is read where its `after` doesn't run")
+            available = saved or number in self.finished_delayed or number not in self.awaited_delayed
+            _require(available, f"{name} is read before its exchange is finished")
+        if kernel.decodes is not None:
+            _require(kernel.decodes in self.finished, "a kernel decodes messages that have not arrived")
+        if kernel.encodes is not None:
+            _require(kernel.encodes not in self.encoded, "a transfer is encoded twice")
+            self.encoded.add(kernel.encodes)
+        targets = {store.target for store in kernel.stores}
+        self.written |= targets
+        _require(stage not in (Stage.START, Stage.DEFERRED) or GRAD not in operands, f"the stage {stage} reads grad")
+        _require(stage != Stage.START or all(t.is_temporary for t in targets), "the first stage changes a state")
+
+    def runs_after(self, block: int) -> bool:
+        """Whether the `after` block runs in this path."""
+        predicates = predicates_of(self.body.control)
+        return any(
+            value and predicate.kind == ControlKind.APPLY and predicate.block == block
+            for predicate, value in zip(predicates, self.path.predicate_values, strict=True)
+        )
+
+    def start(self, number: int) -> None:
+        _require(number not in self.started, f"transfer {number} starts twice")
+        encodes = self.body.transfers[number].sends_from == Endpoint.MESSAGE
+        available = number in self.encoded if encodes else Operand.buffer(number) in self.written
+        _require(available, f"transfer {number} starts without a value")
+        self.started.add(number)
+
+    def finish(self, operation: OperationPlan) -> None:
+        number, finished = operation.number, self.finished_delayed if operation.delayed else self.finished
+        _require(number not in finished, f"transfer {number} is finished twice")
+        _require(operation.delayed or number in self.started, f"transfer {number} is finished before it starts")
+        finished.add(number)
+
+    def scalars(self) -> None:
+        """Host scalars are defined once."""
+        names = [name for name, _ in self.path.numbers]
+        _require(len(set(names)) == len(names), "a host scalar is defined twice")
+        for state, name in self.path.states:
+            _require(name in names, f"state {state} has no last value")
 
 
 def to_paths(program: Program) -> Paths:

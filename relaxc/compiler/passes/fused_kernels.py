@@ -1,4 +1,4 @@
-"""Write the expressions of fused kernels.
+"""Write the expressions of fused kernels, and make every kernel able to compute its outputs (rematerialization).
 
 `fused_kernel` turns a FusionGroup, whose outputs are names of values, into a FusedKernel, whose expressions read
 memory. A value that is read several times becomes a let; any other definition is put in place of its name:
@@ -15,10 +15,20 @@ becomes
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 
-from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, FusedStore
+from relaxc.compiler.ir.paths import (
+    ARRIVED,
+    CODED,
+    FINITE,
+    MESSAGE_VALUES,
+    OWN_CODED,
+    STORED,
+    FusedKernel,
+    FusedStore,
+    Transfer,
+)
 from relaxc.compiler.ir.program import (
     Apply,
     Expression,
@@ -30,14 +40,218 @@ from relaxc.compiler.ir.program import (
     reads,
     subexpressions,
 )
-from relaxc.compiler.passes.fusion import FusionGroup
-from relaxc.compiler.passes.rematerialize import UNNUMBERED, Locations
+from relaxc.compiler.passes.fusion import Boundary, Entry, FusionGroup, needs_reference_buffer
+from relaxc.compiler.passes.normalize import decoded_name, result_name
 from relaxc.compiler.passes.specialize import Origin, StraightLine
-from relaxc.kinds import OperandKind, Shape
-from relaxc.manifest import GRAD, WEIGHT, Operand
+from relaxc.kinds import Endpoint, OperandKind, OperationKind, Shape
+from relaxc.manifest import GRAD, WEIGHT, Operand, OperationPlan
+
+UNNUMBERED = Operand(OperandKind.SAVED)
+"""The operand of a value that is saved within the path. build_paths.py assigns its number."""
+
+Locations = dict[str, Operand]
+"""For each value that a kernel can read, its operand."""
 
 MAX_INLINED = 12
 """The most definitions that are put into one another before one of them becomes a let."""
+
+
+class AvailableValues:
+    """The values that memory holds before each entry of a schedule."""
+
+    def __init__(self, line: StraightLine, transfers: tuple[Transfer, ...], schedule: list[Entry]) -> None:
+        self.line, self.transfers, self.schedule = line, transfers, schedule
+
+    def operands(self, group: FusionGroup) -> Locations:
+        """The values that the kernel of `group` can read."""
+        return self.readable(group, self.before(self.schedule.index(group)))
+
+    def before(self, position: int) -> Locations:
+        """The values in memory before the entry at `position`."""
+        inputs = self.line.inputs
+        memory = {operand: value for value, operand in inputs[Origin.INITIAL].items()}
+        """The current value of the weight, the gradient, the states and the tensors of the optimizer."""
+        has_gradient = Boundary.EXCHANGES_STARTED not in self.schedule  # the first stage runs before the forward pass
+        in_flight = {Operand.buffer(e.number) for e in self.schedule if isinstance(e, OperationPlan) and e.delayed}
+        operands: Locations = {}
+        for entry in self.schedule[:position]:
+            match entry:
+                case FusionGroup():
+                    memory.update((target, value) for target, value in entry.stores if not target.is_temporary)
+                    operands.update(dict.fromkeys(entry.saves, UNNUMBERED))
+                case Boundary.EXCHANGES_STARTED:
+                    has_gradient = True
+                case Boundary.BACKWARD_RETURNED:
+                    memory.update((operand, value) for value, operand in inputs[Origin.AFTER_BACKWARD].items())
+                case Boundary.OPTIMIZER_STEPPED:
+                    memory = {o: value for o, value in memory.items() if o.kind != OperandKind.OPTIMIZER}
+                    memory.update((operand, value) for value, operand in inputs[Origin.AFTER_STEP].items())
+                case Boundary.DEFERRED:
+                    has_gradient = False  # the user may call zero_grad() before the deferred stage
+                case OperationPlan(delayed=True):
+                    in_flight.remove(Operand.buffer(entry.number))
+                case OperationPlan(kind=OperationKind.FINISH, number=number):
+                    if self.transfers[number].receives_into == Endpoint.BUFFER:
+                        operands[result_name(number)] = Operand.buffer(number)
+        operands.update((value, operand) for operand, value in memory.items() if has_gradient or operand != GRAD)
+        return operands | {value: o for value, o in inputs[Origin.DELAYED].items() if o not in in_flight}
+
+    def readable(self, group: FusionGroup, operands: Locations) -> Locations:
+        """The `operands` that `group` can read, and the messages that its kernel itself encodes or decodes.
+
+        A buffer has one name for the value of this iteration and for the value of an earlier iteration. So the group
+        can use only one of the two values.
+        """
+        targets, inputs = {t for t, _ in group.stores}, self.line.inputs
+        readable = {
+            value: operand
+            for value, operand in operands.items()
+            if not (value in inputs[Origin.DELAYED] and operand in targets)
+            and not (value in inputs[Origin.RESULT] and operand in group.delayed_operands)
+        }
+        if group.decodes is not None:
+            readable[result_name(group.decodes)] = ARRIVED
+            if group.near is not None and needs_reference_buffer(self.transfers[group.decodes]):
+                readable[group.near] = Operand.buffer(group.decodes)
+        if group.own_message is not None:
+            readable[decoded_name(group.own_message)] = OWN_CODED
+        if group.message is not None:
+            readable[decoded_name(group.message)] = CODED
+        return readable
+
+
+def rematerialize(line: StraightLine, transfers: tuple[Transfer, ...], schedule: list[Entry]) -> list[Entry]:
+    """Return the schedule with all values saved that later groups need.
+
+    States are stored later as long as this reduces the number of saved values.
+
+    A kernel reads only memory. A value that an earlier kernel has computed is therefore read again, if memory still
+    holds it; or computed again from values that memory holds; or else an earlier kernel saves it (`saved.N`). For
+
+        let old = weight
+        step
+        weight = mix(2 * weight - old, ring)
+
+    the user's optimizer overwrites `weight`, so a kernel before the step saves `old`. A value also has to be saved when
+    a state is stored while its old value is still needed. Where possible, the state is then stored later instead.
+    """
+    best = _with_saves(line, transfers, schedule)
+    for _ in range(len(line.defined) + 1):
+        candidates = _with_later_store(line, transfers, schedule, best)
+        better = next((c for c in candidates if _count_saves(c[1]) < _count_saves(best)), None)
+        if better is None:
+            return best
+        schedule, best = better
+    return best
+
+
+class Rematerializer:
+    """Adds saves to `schedule`, in place."""
+
+    def __init__(self, line: StraightLine, transfers: tuple[Transfer, ...], schedule: list[Entry]) -> None:
+        self.line, self.schedule = line, schedule
+        self.available = AvailableValues(line, transfers, schedule)
+
+    def run(self) -> None:
+        for group in [entry for entry in self.schedule if isinstance(entry, FusionGroup)]:
+            for value in group.outputs():
+                self.provide(group, value)
+
+    def provide(self, group: FusionGroup, value: str) -> None:
+        """Make `value` computable in `group`. If several operands are missing, saving `value` itself is cheaper."""
+        missing = self.missing(group, value, self.available.operands(group))
+        if not missing or self.save(group, missing[0] if len(missing) == 1 else value):
+            return
+        if len(missing) == 1:
+            raise AssertionError(f"{missing[0]} is overwritten before it is used")
+        for operand in sorted(self.line.values(self.line.defined.get(value) or self.line.norms[value])):
+            self.provide(group, operand)
+
+    def missing(self, group: FusionGroup, value: str, operands: Locations) -> list[str]:
+        """The values that `value` is computed from and that `group` can neither read nor compute."""
+        missing: set[str] = set()
+        seen, pending = {value}, [value]
+        while pending:
+            name = pending.pop()
+            if name in operands:
+                continue
+            e = self.line.defined.get(name) or (self.line.norms.get(name) if name in group.norms else None)
+            if e is None:
+                missing.add(name)
+            else:
+                new = self.line.values(e) - seen
+                seen |= new
+                pending += new
+        return sorted(missing)
+
+    def save(self, group: FusionGroup, value: str) -> bool:
+        """Save `value` in the last group before `group` that can compute it, or in a new group. Return False if memory
+        never holds all that `value` needs."""
+        position = self.schedule.index(group)
+        is_scalar = self.line.shapes[value] == Shape.PARAMETER_SCALAR
+        for earlier in reversed(self.schedule[:position]):
+            if not isinstance(earlier, FusionGroup):
+                continue
+            if value in earlier.norms:
+                earlier.saves.append(value)
+                self.provide(earlier, value)
+                return True
+            operands = self.available.operands(earlier)
+            if earlier.writes_scalars == is_scalar and not self.missing(earlier, value, operands):
+                earlier.saves.append(value)
+                return True
+        for before in range(position, -1, -1):
+            saving = FusionGroup(saves=[value], writes_scalars=is_scalar)
+            if not self.missing(saving, value, self.available.readable(saving, self.available.before(before))):
+                self.schedule.insert(before, saving)
+                return True
+        return False
+
+
+def _count_saves(schedule: list[Entry]) -> int:
+    return sum(len(entry.saves) for entry in schedule if isinstance(entry, FusionGroup))
+
+
+def _with_saves(line: StraightLine, transfers: tuple[Transfer, ...], schedule: list[Entry]) -> list[Entry]:
+    copy = [_copy(entry) for entry in schedule]
+    Rematerializer(line, transfers, copy).run()
+    return [entry for entry in copy if not isinstance(entry, FusionGroup) or entry.has_effect]
+
+
+def _copy(entry: Entry) -> Entry:
+    if not isinstance(entry, FusionGroup):
+        return entry
+    return replace(entry, stores=list(entry.stores), saves=list(entry.saves), norms=list(entry.norms))
+
+
+def _with_later_store(
+    line: StraightLine, transfers: tuple[Transfer, ...], schedule: list[Entry], saved: list[Entry]
+) -> Iterator[tuple[list[Entry], list[Entry]]]:
+    """Store one state in a later group, for each state whose old value is saved in `saved`, and for each such group.
+
+    Yield the changed schedule without saves, and with the saves that it needs.
+    """
+    saved_values = {v for e in saved if isinstance(e, FusionGroup) for v in e.saves}
+    for position, entry in enumerate(schedule):
+        for target, value in entry.stores if isinstance(entry, FusionGroup) else ():
+            if target.kind != OperandKind.STATE or target.name not in saved_values:
+                continue
+            for later in range(position + 1, len(schedule)):
+                group = schedule[later]
+                if isinstance(group, FusionGroup) and group.writes_scalars == (
+                    line.shapes[value] == Shape.PARAMETER_SCALAR
+                ):
+                    moved = _with_store_moved(schedule, position, later, (target, value))
+                    yield moved, _with_saves(line, transfers, moved)
+
+
+def _with_store_moved(schedule: list[Entry], source: int, destination: int, store: tuple[Operand, str]) -> list[Entry]:
+    copy = [_copy(entry) for entry in schedule]
+    old, new = copy[source], copy[destination]
+    assert isinstance(old, FusionGroup) and isinstance(new, FusionGroup)
+    old.stores.remove(store)
+    new.stores.append(store)
+    return copy
 
 
 def fused_kernel(

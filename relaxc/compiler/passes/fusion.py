@@ -24,7 +24,7 @@ from enum import Enum, auto
 
 from relaxc.compiler.ir.paths import Transfer
 from relaxc.compiler.ir.program import Exchange
-from relaxc.compiler.passes.normalize import spec_error
+from relaxc.compiler.passes.normalize import ExchangeUse, spec_error
 from relaxc.compiler.passes.specialize import (
     BackwardReturned,
     EnterDelayed,
@@ -36,10 +36,9 @@ from relaxc.compiler.passes.specialize import (
     StoreEvent,
     StraightLine,
 )
-from relaxc.compiler.passes.steps import ExchangeUse
 from relaxc.kinds import Endpoint, OperandKind, OperationKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, Operand, OperationPlan
-from relaxc.protocol.collectives.routes import gathers
+from relaxc.protocol.routes import gathers
 
 
 @dataclass(eq=False)
@@ -49,7 +48,7 @@ class FusionGroup:
     stores: list[tuple[Operand, str]] = field(default_factory=list)
     """Target and value."""
     saves: list[str] = field(default_factory=list)
-    """Values that later groups of the path need (rematerialize.py)."""
+    """Values that later groups of the path need (fused_kernels.py)."""
     encodes: int | None = None
     """The transfer whose messages the kernel encodes."""
     value: str | None = None

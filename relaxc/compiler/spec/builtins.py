@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from relaxc.protocol.collectives.routes import ROUTES
+from relaxc.protocol.routes import ROUTES
 from relaxc.protocol.topology import registry
 
 
@@ -71,7 +71,7 @@ ELEMENTWISE = {name: f.arities[Where.HEADER][0] for name, f in FUNCTIONS.items()
 """The elementwise functions with their number of arguments.
 
 A new one is also defined in protocol/scalar_expressions.py, compiler/numerics/functions.py,
-compiler/codegen/arithmetic.py and relaxrt/arithmetic.h; tests compare these. If it is slower than an addition, give its
+compiler/codegen/values.py and relaxrt/arithmetic.h; tests compare these. If it is slower than an addition, give its
 cost in EXPENSIVE of compiler/codegen/cpu.py and compiler/codegen/cuda.py.
 """
 

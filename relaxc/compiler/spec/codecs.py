@@ -6,13 +6,11 @@ from collections.abc import Callable, Iterator, Mapping
 
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import AUTO, CHOSEN, ROUNDINGS, TOP, TOPOLOGIES, TRANSFORMS
-from relaxc.compiler.spec.constants import fold, int_if_whole, number_of, value_of
-from relaxc.compiler.spec.params import subexpressions
+from relaxc.compiler.spec.params import fold, int_if_whole, number_of, subexpressions, value_of
 from relaxc.compiler.spec.spec import CodecUse, FileNames, Value
 from relaxc.compiler.syntax import formatter, tree
-from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words, truncated
+from relaxc.compiler.syntax.diagnostics import Collector, Source, Span, did_you_mean, join_words, truncated
 from relaxc.compiler.syntax.formatter import short_text
-from relaxc.compiler.syntax.source import Source, Span
 from relaxc.protocol.message_layout import LARGEST_BLOCK
 
 LOWRANK, RANK = "lowrank", "rank"

@@ -1,23 +1,31 @@
 """Reads an expression as a codec, a topology, a route, a feedback, a period, a delay or a number.
 
 The same reader serves the clauses of statements and the bodies of algorithms.
+
+relaxc/protocol/topology/ checks later if a topology fits the number of workers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
-from relaxc.compiler.spec import topologies
 from relaxc.compiler.spec.builtins import AUTO, FEEDBACKS, PERIODS, ROUTE_NAMES, TOPOLOGIES, WRAPPERS
 from relaxc.compiler.spec.codecs import read_codec
-from relaxc.compiler.spec.constants import ParamValues, fold, int_if_whole, number_node, number_of
+from relaxc.compiler.spec.params import ParamValues, fold, int_if_whole, number_node, number_of
 from relaxc.compiler.spec.spec import Argument, ArgumentValue, Async, CodecUse, Feedback, FileNames, Period, Use
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words
+from relaxc.compiler.syntax.diagnostics import Collector, Source, Span, decode, did_you_mean, join_words, truncated
 from relaxc.compiler.syntax.formatter import short_text
-from relaxc.compiler.syntax.source import Span
-from relaxc.protocol.topology.topology import Topology
+from relaxc.protocol.routes import ROUTES
+from relaxc.protocol.topology.topology import FROM_FILE, Topology
+
+LINE_FORMATS = {
+    "edges": "write one edge on each line, with an optional weight: 0 1 0.25",
+    "arrows": "write sender, receiver and an optional weight of the sender on each line: 0 1 0.25",
+}
+EXAMPLE = "write a topology such as ring, torus or lazy(ring)"
 
 MAX_DELAY = 1000
 MAX_PERIOD = 10**9
@@ -25,6 +33,85 @@ ASYNC = "async"
 HIERARCHY = "hierarchy"
 PLACEHOLDER_FOR_AUTO = 0.5
 """The value of a number that is `auto` while a spec is checked. Lowering computes the real one from the codec."""
+
+
+def read_topology(e: tree.Expression, report: Collector) -> Topology | None:
+    """The topology that a folded expression names, except for WRAPPERS. Report an error and return None if it names
+    none.
+    """
+    if not isinstance(e, tree.Name | tree.Call):
+        report.error("RX0212", f"`{short_text(e)}` is not a topology", e.span, help=EXAMPLE)
+        return None
+    if not is_known(e, report):
+        return None
+    if name_of(e) in FROM_FILE:
+        return _from_file(e, report)
+    if isinstance(e, tree.Call) and (e.arguments or e.keywords):
+        report.error("RX0107", f"too many arguments for {e.function}", e.span, f"{e.function} takes no arguments")
+        return None
+    return Topology(name_of(e))
+
+
+def name_of(e: tree.Name | tree.Call) -> str:
+    return e.name if isinstance(e, tree.Name) else e.function
+
+
+def is_known(e: tree.Name | tree.Call, report: Collector) -> bool:
+    """Whether `e` names a topology. Report an error if not."""
+    name = name_of(e)
+    if name in TOPOLOGIES:
+        return True
+    label = "this is a route; means have routes, mixes have topologies" if name in ROUTES else ""
+    help_ = did_you_mean(name, TOPOLOGIES) or f"topologies are {join_words(TOPOLOGIES, 'and')}"
+    report.error("RX0212", f"no topology `{truncated(name)}`", e.span, label, help_)
+    return False
+
+
+def wrapped_topology(e: tree.Name | tree.Call, report: Collector) -> tree.Expression | None:
+    """The argument of one of WRAPPERS: `ring` of lazy(ring). Report an error and return None if there isn't exactly
+    one."""
+    if isinstance(e, tree.Call) and len(e.arguments) == 1 and not e.keywords:
+        return e.arguments[0]
+    message = f"`{name_of(e)}` takes another topology as its argument"
+    report.error("RX0107", message, e.span, help=f"write {name_of(e)}(ring)")
+    return None
+
+
+# --- a file of edges or arrows
+
+
+def _from_file(e: tree.Name | tree.Call, report: Collector) -> Topology | None:
+    arguments = e.arguments if isinstance(e, tree.Call) and not e.keywords else ()
+    if len(arguments) != 1 or not isinstance(arguments[0], tree.String):
+        name = name_of(e)
+        report.error("RX0107", f"`{name}` takes the name of a file", e.span, help=f'write {name}("links.txt")')
+        return None
+    text = _read_file(name_of(e), arguments[0], e.span.source, report)
+    return None if text is None else _parse_edges(name_of(e), text, arguments[0], report)
+
+
+def _read_file(kind: str, name: tree.String, source: Source, report: Collector) -> str | None:
+    path = Path(source.name).parent / name.value
+    try:
+        if path.is_file() or not path.exists():
+            return decode(path.read_bytes())
+        reason = "not a file"  # reading a device may never end
+    except (OSError, ValueError) as error:
+        reason = (error.strerror if isinstance(error, OSError) and error.strerror else str(error)).lower()
+    report.error("RX0213", f"can't read the {kind} in {truncated(name.value)!r}: {reason}", name.span,
+                 help="the name is relative to the folder of the spec")  # fmt: skip
+    return None
+
+
+def _parse_edges(kind: str, text: str, name: tree.String, report: Collector) -> Topology | None:
+    from relaxc.protocol.topology.edge_files import EdgesError, arrows_of_text, edges_of_text
+
+    try:
+        return Topology(kind, edges_of_text(text) if kind == "edges" else arrows_of_text(text))
+    except EdgesError as error:
+        message = f"line {error.line} of {truncated(name.value)!r}: {truncated(error.message, 100)}"
+        report.error("RX0213", message, name.span, help=LINE_FORMATS[kind])
+        return None
 
 
 @dataclass(slots=True)
@@ -79,23 +166,23 @@ class ValueReader:
             param = self.names.params.get(e.name)
             if param is not None:
                 return self.topology(replace(param, span=e.span))
-        if isinstance(e, tree.Name | tree.Call) and topologies.name_of(e) in WRAPPERS:
+        if isinstance(e, tree.Name | tree.Call) and name_of(e) in WRAPPERS:
             return self._wrapper(e)
         value = self._folded(e)
-        return None if value is None else topologies.read_topology(value, self.report)
+        return None if value is None else read_topology(value, self.report)
 
     def _wrapper(self, e: tree.Name | tree.Call) -> Topology | None:
         """A topology of another one, such as lazy(ring)."""
-        if topologies.name_of(e) == HIERARCHY:
+        if name_of(e) == HIERARCHY:
             return self._hierarchy(e)
-        if (argument := topologies.wrapped_topology(e, self.report)) is None:
+        if (argument := wrapped_topology(e, self.report)) is None:
             return None
         inner = self.topology(argument)
         if inner is not None and inner.name == HIERARCHY:
             help_ = "put hierarchy outside: hierarchy(lazy(ring), inner = 4)"
             self.report.error("RX0360", f"`{short_text(e)}` would split the workers of a node", e.span, help=help_)
             return None
-        return None if inner is None else Topology(topologies.name_of(e), (inner,))
+        return None if inner is None else Topology(name_of(e), (inner,))
 
     def _hierarchy(self, e: tree.Name | tree.Call) -> Topology | None:
         """hierarchy(T, inner = n), where the n workers of a node average and nodes mix along T."""
@@ -195,7 +282,7 @@ class ValueReader:
         if argument is not None and isinstance(argument.value, Async):
             return argument.value
         value = self._folded(e)
-        if isinstance(value, tree.Name | tree.Call) and topologies.name_of(value) == ASYNC:
+        if isinstance(value, tree.Name | tree.Call) and name_of(value) == ASYNC:
             return self._async(value)
         return None if value is None else self._iterations(value)
 
@@ -319,7 +406,7 @@ def _as_number(argument: Argument) -> tree.Expression | None:
 
 
 def _kind_label(e: tree.Expression, names: FileNames) -> str:
-    name = topologies.name_of(e) if isinstance(e, tree.Name | tree.Call) else ""
+    name = name_of(e) if isinstance(e, tree.Name | tree.Call) else ""
     if name in TOPOLOGIES:
         return "this is a topology"
     return "this is a codec" if name in names.codecs else ""

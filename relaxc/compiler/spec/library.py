@@ -10,8 +10,8 @@ from pathlib import Path
 
 from relaxc import resources
 from relaxc.compiler.syntax import tree
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 
 
 @cache

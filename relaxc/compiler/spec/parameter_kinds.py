@@ -12,9 +12,7 @@ from typing import NamedTuple
 
 from relaxc.compiler.spec.builtins import EXCHANGES, PERIODS, WRAPPERS
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Collector
-from relaxc.compiler.syntax.diagnostics import Label
-from relaxc.compiler.syntax.source import Span
+from relaxc.compiler.syntax.diagnostics import Collector, Label, Span
 
 
 class Site(NamedTuple):

@@ -1,22 +1,167 @@
-"""`param` statements: their values, from the file or from `--set`. Also functions for the names in a syntax tree."""
+"""Evaluates the constants of a spec: `param` statements, from the file or from `--set`, and the clauses of `cluster`.
+
+Constant folding replaces the names of params by their values, and evaluates arithmetic while a spec is checked.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
+from relaxc import units
 from relaxc.compiler.spec import library
-from relaxc.compiler.spec.builtins import BUILT_IN
-from relaxc.compiler.spec.constants import fold, value_of
+from relaxc.compiler.spec.builtins import BUILT_IN, FIELDS, FUNCTIONS, SCOPE, Where, arguments_text, arity
 from relaxc.compiler.spec.spec import Value
-from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words
-from relaxc.compiler.syntax.diagnostics import Label, SpecError
+from relaxc.compiler.syntax import formatter, tree
+from relaxc.compiler.syntax.diagnostics import Collector, Label, Source, Span, SpecError, did_you_mean, join_words
 from relaxc.compiler.syntax.formatter import short_text
 from relaxc.compiler.syntax.parser import parse, parse_expression
-from relaxc.compiler.syntax.source import Source, Span
+from relaxc.protocol.scalar_expressions import evaluate
+
+ARITHMETIC = ("+", "-", "*", "/", "^")
+
+PERCENT = 100
+MAX_EXACT_INTEGER = 2**53
+
+ParamValues = Mapping[str, tree.Expression | None]
+"""The values of the params defined so far. None stands for a param whose definition has an error, which is reported."""
 
 Named = tree.Algorithm | tree.Codec | tree.State | tree.Let | tree.SendField | tree.PhaseBlock | tree.Param
+
+LIMITS = {"workers": units.MAX_WORKERS, "connections": 16}
+"""The largest value of each count. Each TCP connection needs two threads in both workers."""
+KEYS = (*LIMITS, "bandwidth")
+
+
+def fold(e: tree.Expression, params: ParamValues, report: Collector) -> tree.Expression | None:
+    """`e` with the values of its params and evaluated arithmetic. Report an error and return None if that fails.
+
+    Names that are no params, comparisons, `and`, `or`, `not` and calls of codecs stay as they are.
+    """
+    match e:
+        case tree.Name():
+            return _param(e, params)
+        case tree.Unary():
+            return _unary(e, fold(e.operand, params, report), params, report)
+        case tree.Binary():
+            return _binary(e, fold(e.left, params, report), fold(e.right, params, report), params, report)
+        case tree.Call():
+            return _call(e, params, report)
+        case tree.Attribute():
+            help_ = "use constants and params in a clause"
+            report.error("RX0209", f"`{formatter.expression(e)}` is not known before training", e.span, help=help_)
+            return None
+        case _:
+            return e
+
+
+def number_of(e: tree.Expression) -> float | None:
+    """The number of a literal: 0.01 for 1%, 8 for 8bit, 2 for 2steps. None for any other expression."""
+    match e:
+        case tree.Number(value=value) | tree.Quantity(value=value, unit="bit" | "step"):
+            return value
+        case tree.Quantity(value=value, unit="%"):
+            return value / PERCENT
+    return None
+
+
+def value_of(e: tree.Expression) -> Value:
+    """The value of a number without a unit, and the text of any other constant."""
+    return int_if_whole(e.value) if isinstance(e, tree.Number) else formatter.expression(e)
+
+
+def int_if_whole(value: float) -> int | float:
+    return int(value) if value.is_integer() and abs(value) < MAX_EXACT_INTEGER else value
+
+
+def number_node(value: float, span: Span) -> tree.Number:
+    return tree.Number(span, value, formatter.number(value))
+
+
+def _param(e: tree.Name, params: ParamValues) -> tree.Expression | None:
+    """The value of a param with the span of its name, so that errors point to the use."""
+    value = params.get(e.name, e)
+    return None if value is None else replace(value, span=e.span)
+
+
+def _unary(
+    e: tree.Unary, operand: tree.Expression | None, params: ParamValues, report: Collector
+) -> tree.Expression | None:
+    if operand is None:
+        return None
+    if e.operator == "not":
+        return replace(e, operand=operand)
+    if isinstance(operand, tree.Quantity):
+        return replace(operand, value=-operand.value, span=e.span)
+    number = _number(operand, params, report)
+    return None if number is None else number_node(-number.value, e.span)
+
+
+def _binary(
+    e: tree.Binary, left: tree.Expression | None, right: tree.Expression | None, params: ParamValues, report: Collector
+) -> tree.Expression | None:
+    if left is None or right is None:
+        return None
+    if e.operator not in ARITHMETIC:
+        return replace(e, left=left, right=right)
+    return _evaluated(e.operator, [left, right], e, params, report)
+
+
+def _call(e: tree.Call, params: ParamValues, report: Collector) -> tree.Expression | None:
+    arguments = [value for a in e.arguments if (value := fold(a, params, report)) is not None]
+    keywords = [replace(k, value=value) for k in e.keywords if (value := fold(k.value, params, report)) is not None]
+    if len(arguments) + len(keywords) < len(e.arguments) + len(e.keywords):
+        return None
+    count = arity(e.function, Where.CONSTANT) if e.function in FUNCTIONS else None
+    if count is None:
+        return replace(e, arguments=tuple(arguments), keywords=tuple(keywords))
+    if len(arguments) != count[0] or keywords:
+        message = f"`{e.function}` takes {arguments_text(*count)}"
+        report.error("RX0107", message, e.span, f"{len(arguments) + len(keywords)} given")
+        return None
+    return _evaluated(e.function, arguments, e, params, report)
+
+
+def _evaluated(
+    function: str, arguments: list[tree.Expression], e: tree.Expression, params: ParamValues, report: Collector
+) -> tree.Number | None:
+    """The value of an operator or function, as a number at the span of `e`."""
+    numbers = [number.value for a in arguments if (number := _number(a, params, report)) is not None]
+    if len(numbers) < len(arguments):
+        return None
+    if function in ("/", "mod") and numbers[1] == 0:
+        report.error("RX0208", "division by zero", e.span)
+        return None
+    value = evaluate((function, *numbers), {})
+    if not math.isfinite(value):
+        report.error("RX0208", f"`{short_text(e)}` has no finite value", e.span)
+        return None
+    return number_node(value, e.span)
+
+
+def _number(e: tree.Expression, params: ParamValues, report: Collector) -> tree.Number | None:
+    """`e` as an operand of arithmetic: a number, or a percentage (1% is 0.01). Report anything else."""
+    if isinstance(e, tree.Quantity) and e.unit == "%":
+        return number_node(e.value / PERCENT, e.span)
+    if isinstance(e, tree.Number):
+        return e
+    _report_not_a_number(e, params, report)
+    return None
+
+
+def _report_not_a_number(e: tree.Expression, params: ParamValues, report: Collector) -> None:
+    text = short_text(e)
+    if text in FIELDS:
+        help_ = f"compare it with a constant: {text} < 2"
+        report.error("RX0209", f"`{text}` can't be used in arithmetic", e.span, help=help_)
+    elif text in SCOPE:
+        report.error("RX0209", f"`{text}` is not known before training", e.span, help="use constants and params")
+    elif isinstance(e, tree.Name):
+        report.error("RX0105", f"no param `{text}`", e.span, "arithmetic takes numbers and params",
+                     did_you_mean(text, params) or f"define it above: param {text} = ...")  # fmt: skip
+    else:
+        report.error("RX0209", f"`{text}` is not a plain number", e.span, "arithmetic takes numbers without a unit")
 
 
 def name_span(node: Named, keyword: str) -> Span:
@@ -175,3 +320,51 @@ def with_settings(source: Source, settings: Mapping[str, str]) -> str:
         if isinstance(item, tree.Param) and item.name in settings:
             text = text[: item.value.span.start] + settings[item.name].strip() + text[item.value.span.end :]
     return text
+
+
+def read_cluster(file: tree.File, params: ParamTable, report: Collector) -> tuple[dict[str, int], float | None]:
+    """Return the counts in the file's `cluster` by their keys, and its bandwidth. Wrong values are reported."""
+    items = [item for item in file.items if isinstance(item, tree.Cluster)]
+    for again in items[1:]:
+        first = Label(_keyword_span(items[0]), "first described here")
+        report.error("RX0106", "the cluster is described twice", _keyword_span(again), "again", "delete one", [first])
+    clauses = _clauses_by_key(items[0], report) if items else {}
+    values = {key: value for key, clause in clauses.items() if (value := _cluster_value(clause, params, report))}
+    return {key: int(values[key]) for key in LIMITS if key in values}, values.get("bandwidth")
+
+
+def _keyword_span(item: tree.Cluster) -> Span:
+    return Span(item.span.source, item.span.start, item.span.start + len("cluster"))
+
+
+def _clauses_by_key(item: tree.Cluster, report: Collector) -> dict[str, tree.Clause]:
+    clauses: dict[str, tree.Clause] = {}
+    for clause in item.clauses:
+        if clause.key not in KEYS:
+            help_ = did_you_mean(clause.key, KEYS) or f"a cluster has {join_words(KEYS, 'and')}"
+            report.error("RX0101", f"`{clause.key}` is not a property of a cluster", clause.key_span, help=help_)
+        elif clause.key in clauses:
+            first = Label(clauses[clause.key].key_span, "first given here")
+            report.error("RX0102", f"`{clause.key}` is given twice", clause.key_span, "given again",
+                         "delete one of the two", [first])  # fmt: skip
+        else:
+            clauses[clause.key] = clause
+    return clauses
+
+
+def _cluster_value(clause: tree.Clause, params: ParamTable, report: Collector) -> float | None:
+    with report.with_notes(params.mark_used(clause.value)):
+        value = fold(clause.value, params.values, report)
+        if value is None:
+            return None
+        if limit := LIMITS.get(clause.key):
+            number = number_of(value) if isinstance(value, tree.Number) else None
+            is_right = number is not None and 1 <= number <= limit and number == int(number)
+        else:
+            number = units.rate(value.value, value.unit) if isinstance(value, tree.Quantity) else None
+            is_right = number is not None and units.wrong_rate(number) is None
+        if is_right:
+            return number
+        wanted = f"a whole number from 1 to {limit}" if limit else "a rate such as 100Mbps or 10Gbps"
+        report.error("RX0241", f"`{clause.key}` can't be {short_text(value)}", value.span, help=f"write {wanted}")
+        return None

@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from relaxc.compiler.spec.builtins import DTYPES, FIELDS
-from relaxc.compiler.spec.constants import ParamValues, fold
+from relaxc.compiler.spec.params import ParamValues, fold
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import Collector, did_you_mean, join_words
+from relaxc.compiler.syntax.diagnostics import Collector, did_you_mean, join_words
 from relaxc.compiler.syntax.formatter import short_text
 
 MIRRORED = {"<": ">", "<=": ">=", ">": "<", ">=": "<=", "==": "==", "!=": "!="}

@@ -7,8 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.diagnostics import Diagnostic
-from relaxc.compiler.syntax.source import Source, Span
+from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, Span
 from relaxc.protocol.topology.topology import Topology
 
 
@@ -77,7 +76,7 @@ class Argument:
 
     `kind` says how the body uses the parameter, and tells the type of `value`: number (int or float), codec
     (CodecUse, or None for `none`), topology, feedback, route (a string: auto or a name of
-    protocol/collectives/routes.py), period, or delay (an int of iterations, or Async).
+    protocol/routes.py), period, or delay (an int of iterations, or Async).
     """
 
     name: str

@@ -11,8 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.collector import truncated
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source, truncated
 
 WIDTH = 100
 """A longer statement gets one line for each clause."""

@@ -8,9 +8,7 @@ from dataclasses import dataclass
 from math import isinf
 from typing import NamedTuple
 
-from relaxc.compiler.syntax.collector import MAX_SHOWN, truncated
-from relaxc.compiler.syntax.diagnostics import Diagnostic, Label
-from relaxc.compiler.syntax.source import Source, Span
+from relaxc.compiler.syntax.diagnostics import MAX_SHOWN, Diagnostic, Label, Source, Span, truncated
 from relaxc.compiler.syntax.tree import Comment
 
 FORBIDDEN = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ufeff\ufffd\ud800-\udfff]+")

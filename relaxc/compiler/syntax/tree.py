@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from relaxc.compiler.syntax.source import Source, Span
+from relaxc.compiler.syntax.diagnostics import Source, Span
 
 
 @dataclass(frozen=True)

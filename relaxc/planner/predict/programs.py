@@ -8,16 +8,21 @@ from dataclasses import dataclass, field
 
 from relaxc.kinds import ControlKind, OperationKind, Shape, Stage
 from relaxc.manifest import FusedKernelPlan, OperationPlan, PathPlan, ProgramPlan
-from relaxc.planner.predict.events import Compute, Simulator, Thread
-from relaxc.planner.predict.kernel_costs import KernelCosts
-from relaxc.planner.predict.queue import Queue, Work, queued_pieces
+from relaxc.planner.predict.machine import Compute, KernelCosts, Queue, Simulator, Thread, Work, queued_pieces
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.schedule.buckets import StaggerOffsets
-from relaxc.schedule.control_flow import Control, IterationControl, LazyScalars, set_finite
-from relaxc.schedule.copies import early_operands, stage_operands, stored_operands
-from relaxc.schedule.peers import Peers, PeerSchedule
+from relaxc.schedule.control_flow import (
+    Control,
+    IterationControl,
+    LazyScalars,
+    StagePart,
+    early_parts,
+    set_finite,
+    stage_parts,
+)
+from relaxc.schedule.memory_use import early_operands, stage_operands, stored_operands
 from relaxc.schedule.plan_schedule import ScheduledBucket
-from relaxc.schedule.stages import StagePart, early_parts, stage_parts
+from relaxc.schedule.routes import Peers, PeerSchedule
 from relaxc.schedule.transfers import MessageCall, TransferSchedule
 
 UNKNOWN_SETTING = 1.0
@@ -166,7 +171,7 @@ def groups_of(buckets: Sequence[ScheduledBucket], seed: int, make_queue: Callabl
 
 
 class Programs:
-    """Runs the stages of all lockstep groups, as runtime/execution/executor.py does."""
+    """Runs the stages of all lockstep groups, as training/execution/executor.py does."""
 
     def __init__(
         self, simulator: Simulator, costs: KernelCosts, queue: Queue, schedules: Schedules,

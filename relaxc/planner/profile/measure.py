@@ -1,28 +1,158 @@
-"""Profiles a model. Timed iterations give the seconds of the passes, and the FX graph gives the shares within them."""
+"""Profiles a model. Timed iterations give the seconds of the passes, and the FX graph gives the shares within them.
+
+A *sample* has the arguments that the model is profiled with, given as tensors, as shapes or as a function. Afterwards
+the model is restored to its earlier state.
+"""
 
 from __future__ import annotations
 
+import random
+import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 from statistics import median
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 from torch.utils._pytree import tree_map_only
 
 from relaxc.errors import ModelError
-from relaxc.planner.profile.model_state import preserve_model
 from relaxc.planner.profile.profile import Profile, in_order_of_registration, times_of
-from relaxc.planner.profile.sample import name_of
 from relaxc.protocol.parameters import plain_name
-from relaxc.trace.batch import Sample, as_sample, tensors_in
-from relaxc.trace.graph import BYTES_PER_SECOND
+from relaxc.trace.graph import BYTES_PER_SECOND, Sample, as_sample, tensors_in
 from relaxc.trace.tracer import trace_model
-from relaxc.user_code import describe
+from relaxc.user_code import NAMED, describe, import_object
+
+DTYPES = {
+    "f32": torch.float32, "f16": torch.float16, "bf16": torch.bfloat16, "f64": torch.float64,
+    "i64": torch.int64, "i32": torch.int32, "i16": torch.int16, "i8": torch.int8, "u8": torch.uint8,
+    "bool": torch.bool,
+}  # fmt: skip
+_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 
 Loss = Callable[[Any], torch.Tensor]
+
+
+@contextmanager
+def preserve_model(model: nn.Module) -> Iterator[None]:
+    """Within this context the model may be run; it starts with `.grad` None.
+
+    Afterwards parameters, buffers, gradients, training modes, random number generators and the attributes of all
+    modules are as before. Changes inside of an attribute's value, such as a list, are not undone.
+    """
+    devices = {p.device for p in model.parameters() if p.is_cuda}
+    with ExitStack() as undo, torch.random.fork_rng(devices), torch.enable_grad():
+        undo.callback(random.setstate, random.getstate())
+        undo.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002 - the model may use this generator
+        for module in model.modules():
+            if not isinstance(module, torch.jit.ScriptModule):  # scripted modules keep their attributes in C++
+                for entries in (vars(module), *(vars(module)[n] for n in ("_parameters", "_buffers", "_modules"))):
+                    undo.callback(_restore_entries, entries, dict(entries))
+        for tensor in (*model.parameters(), *model.buffers()):
+            undo.callback(_restore_values, tensor, tensor.detach().clone())
+        for parameter in model.parameters():
+            undo.callback(setattr, parameter, "grad", parameter.grad)
+            parameter.grad = None
+        yield
+
+
+def _restore_entries(entries: dict[str, Any], before: dict[str, Any]) -> None:
+    entries.clear()
+    entries.update(before)
+
+
+@torch.no_grad()
+def _restore_values(tensor: torch.Tensor, before: torch.Tensor) -> None:
+    if not tensor.is_meta and not torch.equal(tensor, before):
+        tensor.copy_(before)
+
+
+def name_of(dtype: torch.dtype) -> str:
+    return _NAMES.get(dtype, str(dtype).removeprefix("torch."))
+
+
+_TENSOR = re.compile(r"\s*([a-z]+\d*)\[([\d,\s]*)\]\s*(?:<\s*(\d+))?\s*")
+_FORMS = 'give shapes, such as "f32[8,3,32,32]" or "i64[8,128]<1000" (integers below 1000), or package.module:batch'
+_MAX_ELEMENTS = 2**34
+"""A tensor with more elements is taken for a typing mistake."""
+
+
+def parse_sample(text: str) -> Sample:
+    """Make a sample from text, in one of two forms.
+
+    `f32[8,3,32,32], i64[8]<10` gives a dtype and a shape for each argument. Floating point tensors hold normal random
+    numbers; integer tensors hold numbers from 0 to below the bound, which is 2 by default. The numbers are the same
+    each time. `package.module:batch` names the arguments, or a function that returns them.
+
+    Raises ModelError: RX0421 where the named object fails, RX0423 where the text has neither form.
+    """
+    if NAMED.fullmatch(text.strip()):
+        return as_sample(_import_sample(text.strip()))
+    generator = torch.Generator().manual_seed(0)
+    tensors = list(_parse_tensors(text))
+    if all(0 in shape for _, shape, _ in tensors):  # an empty batch has no time to measure
+        raise _error(f"{text!r} has no elements", "give the shape of one batch")
+    return Sample(tuple(_random_tensor(*tensor, generator) for tensor in tensors))
+
+
+def _import_sample(option: str) -> Any:
+    try:
+        sample = import_object(option)
+        return sample() if callable(sample) else sample
+    except (Exception, SystemExit) as error:
+        raise ModelError(
+            "RX0421", f"the sample {option} failed: {describe(error)}",
+            "check that it can be imported and, if it is a function, called without arguments",
+        ) from error  # fmt: skip
+
+
+def _parse_tensors(text: str) -> Iterator[tuple[torch.dtype, tuple[int, ...], int | None]]:
+    """Yield the dtype, shape and bound of each tensor."""
+    position = 0
+    while True:
+        matched = _TENSOR.match(text, position)
+        if matched is None:
+            raise _error(f"{text!r} is not a sample", _FORMS)
+        yield _parse_tensor(*matched.groups())
+        position = matched.end()
+        if position == len(text):
+            return
+        if text[position] != ",":
+            raise _error(f"{text!r} is not a sample", _FORMS)
+        position += 1
+
+
+def _parse_tensor(dtype: str, sides: str, bound: str | None) -> tuple[torch.dtype, tuple[int, ...], int | None]:
+    if dtype not in DTYPES:
+        raise _error(f"{dtype} is not a dtype of samples", f"use {', '.join(DTYPES)}")
+    sizes = [side.strip() for side in sides.split(",")] if sides.strip() else []
+    if not all(side.isdecimal() for side in sizes):
+        raise _error(f"[{sides}] is not a shape", _FORMS)
+    torch_dtype = DTYPES[dtype]
+    if bound is not None and (torch_dtype.is_floating_point or torch_dtype == torch.bool or int(bound) < 1):
+        raise _error(f"{dtype} can't have the bound <{bound}", "only integers have a bound, from 1 up")
+    if bound is not None and int(bound) - 1 > torch.iinfo(torch_dtype).max:
+        raise _error(f"the bound <{bound} is too large for {dtype}", "give a smaller bound, or use i64")
+    shape = tuple(map(int, sizes))
+    if torch.Size(shape).numel() > _MAX_ELEMENTS:
+        raise _error(f"[{sides}] is too large", "give the shape of one batch")
+    return torch_dtype, shape, None if bound is None else int(bound)
+
+
+def _random_tensor(
+    dtype: torch.dtype, shape: tuple[int, ...], bound: int | None, generator: torch.Generator
+) -> torch.Tensor:
+    if dtype.is_floating_point:
+        return torch.randn(shape, generator=generator).to(dtype)
+    return torch.randint(2 if bound is None else bound, shape, generator=generator).to(dtype)
+
+
+def _error(message: str, help: str) -> ModelError:
+    return ModelError("RX0423", message, help)
 
 
 def profile_model(model: nn.Module, sample: Any, *, loss: Loss | None = None, runs: int = 7) -> Profile:

@@ -1,4 +1,4 @@
-"""The table of topologies: the mixing matrix W of each round, its period, and the supported numbers of workers.
+"""The table of topologies: the edges and the mixing matrix W of each round, the period, and the numbers of workers.
 
 In a mix, worker i computes the sum of W[i, j] * value_j. All matrices are column stochastic, and all are doubly
 stochastic, except with `arrows`. The weights are
@@ -8,22 +8,30 @@ stochastic, except with `arrows`. The weights are
 - Metropolis-Hastings weights otherwise: W[i, j] = 1 / (1 + max(degree i, degree j)), so 1/2 for a pair.
 
 `ready_pairs` matches its pairs at run time. Its matrix here belongs to the graph whose neighbours may be matched.
+
+An edge (i, j) with i < j is undirected. An arrow (i, j) is directed: worker i receives from worker j. A worker without
+an edge keeps its own value. The exponential graphs come from Ying et al. 2021; shift_one comes from Bagua.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import lru_cache
-from math import fsum, prod
+from itertools import combinations
+from math import fsum, isqrt, prod
 from typing import Any, cast
 
 from relaxc.protocol.random_numbers import permutation
-from relaxc.protocol.topology import graphs
-from relaxc.protocol.topology.graphs import Edge, Edges
 from relaxc.protocol.topology.topology import Topology
+
+Edge = tuple[int, int]
+Edges = tuple[Edge, ...]
+
+PAIRS = 1
+"""Separates the random numbers of `random_pairs` from others with the same seed."""
 
 Row = tuple[tuple[int, float], ...]
 """The nonzero entries of a row of W, as (rank, weight) in rank order. The worker itself is always included."""
@@ -35,6 +43,82 @@ TOLERANCE = 1e-9
 """How far the sum of written weights may be from 1, because of their rounding."""
 SHUFFLE = 2
 """Separates the random numbers of `shuffled` from others with the same seed."""
+
+
+def ring(workers: int) -> Edges:
+    return simple((r, (r + 1) % workers) for r in range(workers))
+
+
+def chain(workers: int) -> Edges:
+    return tuple((r, r + 1) for r in range(workers - 1))
+
+
+def star(workers: int) -> Edges:
+    """All workers are connected to worker 0."""
+    return tuple((0, r) for r in range(1, workers))
+
+
+def torus_shape(workers: int) -> tuple[int, int]:
+    """The rows and columns of the torus that is nearest to a square; (1, workers) for a prime."""
+    rows = next(r for r in range(isqrt(workers), 0, -1) if workers % r == 0)
+    return rows, workers // rows
+
+
+def torus(workers: int) -> Edges:
+    """Ranks are numbered row by row. In a row or column of two workers there is one edge, not two."""
+    rows, columns = torus_shape(workers)
+    cells = [(row, column) for row in range(rows) for column in range(columns)]
+    right = ((row * columns + column, row * columns + (column + 1) % columns) for row, column in cells)
+    below = ((row * columns + column, (row + 1) % rows * columns + column) for row, column in cells)
+    return simple((*right, *below))
+
+
+def hypercube(workers: int) -> Edges:
+    """Connects ranks that differ in one bit. `workers` is a power of two."""
+    return simple((r, r ^ 1 << bit) for r in range(workers) for bit in range(hops(workers)))
+
+
+def complete(workers: int) -> Edges:
+    return tuple(combinations(range(workers), 2))
+
+
+def hops(workers: int) -> int:
+    """The number of powers of two below `workers`: ceil(log2(workers))."""
+    return (workers - 1).bit_length()
+
+
+def exponential(workers: int) -> Edges:
+    """Arrows: rank r receives from r + 1, r + 2, r + 4, ... modulo `workers`."""
+    return tuple((r, (r + (1 << hop)) % workers) for r in range(workers) for hop in range(hops(workers)))
+
+
+def one_peer_exponential(workers: int, round: int) -> Edges:
+    """Arrows: in each round all workers use one distance of the exponential graph, in turn."""
+    if workers == 1:
+        return ()
+    hop = 1 << round % hops(workers)
+    return tuple((r, (r + hop) % workers) for r in range(workers))
+
+
+def shift_one(workers: int, round: int) -> Edges:
+    """Pairs worker r of the first half with worker r + round of the second half.
+
+    With an odd number the first half has one worker more, and one worker is alone in each round.
+    """
+    half = (workers + 1) // 2
+    pairs = ((r, half + (r + round) % half) for r in range(half))
+    return tuple(pair for pair in pairs if pair[1] < workers)
+
+
+def random_pairs(workers: int, round: int, seed: int) -> Edges:
+    """Draws a matching from the seed and the round; all are equally likely. With an odd number one worker is alone."""
+    order = permutation(workers, seed, PAIRS, round)
+    return simple(zip(order[::2], order[1::2], strict=False))
+
+
+def simple(pairs: Iterable[Edge]) -> Edges:
+    """Remove duplicate pairs and pairs of a worker with itself."""
+    return tuple(sorted({(min(pair), max(pair)) for pair in pairs if pair[0] != pair[1]}))
 
 
 @dataclass(frozen=True)
@@ -132,7 +216,7 @@ def _remainder(weights: dict[int, float]) -> float:
 def _edges(edges: Arguments, workers: int, round: int, seed: int) -> Rows:
     if edges and len(edges[0]) == 3:
         return edge_weights(edges, workers)
-    return metropolis(graphs.simple(cast("tuple[Edge, ...]", edges)), workers)
+    return metropolis(simple(cast("tuple[Edge, ...]", edges)), workers)
 
 
 def _edges_unsupported_size(edges: Arguments, workers: int) -> str | None:
@@ -225,15 +309,15 @@ def _ready_pairs(arguments: Arguments, workers: int, round: int, seed: int) -> R
 def _hypercube_unsupported_size(arguments: Arguments, workers: int) -> str | None:
     if workers & (workers - 1) == 0:
         return None
-    above = 1 << graphs.hops(workers)
+    above = 1 << hops(workers)
     return f"a hypercube needs a power of two as the number of workers, such as {above // 2} or {above}, not {workers}"
 
 
 def _torus_unsupported_size(arguments: Arguments, workers: int) -> str | None:
-    if workers == 1 or graphs.torus_shape(workers)[0] > 1:
+    if workers == 1 or torus_shape(workers)[0] > 1:
         return None
     nearest = [n for n in (workers - 1, workers + 1) if n > 3] or [4]
-    examples = " or ".join("{} = {} x {}".format(n, *graphs.torus_shape(n)) for n in nearest)
+    examples = " or ".join("{} = {} x {}".format(n, *torus_shape(n)) for n in nearest)
     return f"a torus needs at least two rows and two columns, such as {examples}, not {workers}"
 
 
@@ -255,26 +339,26 @@ def _changing(graph: Callable[[int, int], Edges], weigh: Weigh = metropolis, **p
 
 
 def _random_pairs(arguments: Arguments, workers: int, round: int, seed: int) -> Rows:
-    return metropolis(graphs.random_pairs(workers, round, seed), workers)
+    return metropolis(random_pairs(workers, round, seed), workers)
 
 
 TOPOLOGIES: dict[str, TopologyKind] = {
-    "ring": _static(graphs.ring, max_laplacian_eigenvalue=4 / 3),
-    "chain": _static(graphs.chain, max_laplacian_eigenvalue=4 / 3),
-    "star": _static(graphs.star, max_laplacian_eigenvalue=1.0),
-    "torus": _static(graphs.torus, unsupported_size=_torus_unsupported_size, max_laplacian_eigenvalue=8 / 5),
-    "hypercube": _static(graphs.hypercube, unsupported_size=_hypercube_unsupported_size),
-    "complete": _static(graphs.complete, max_laplacian_eigenvalue=1.0),
-    "exponential": _static(graphs.exponential, uniform, directed=True, max_laplacian_eigenvalue=3 / 2),
+    "ring": _static(ring, max_laplacian_eigenvalue=4 / 3),
+    "chain": _static(chain, max_laplacian_eigenvalue=4 / 3),
+    "star": _static(star, max_laplacian_eigenvalue=1.0),
+    "torus": _static(torus, unsupported_size=_torus_unsupported_size, max_laplacian_eigenvalue=8 / 5),
+    "hypercube": _static(hypercube, unsupported_size=_hypercube_unsupported_size),
+    "complete": _static(complete, max_laplacian_eigenvalue=1.0),
+    "exponential": _static(exponential, uniform, directed=True, max_laplacian_eigenvalue=3 / 2),
     "one_peer_exponential": _changing(
-        graphs.one_peer_exponential,
+        one_peer_exponential,
         uniform,
-        base_period=lambda arguments, workers: max(1, graphs.hops(workers)),
+        base_period=lambda arguments, workers: max(1, hops(workers)),
         directed=True,
         max_laplacian_eigenvalue=1.0,
     ),
     "shift_one": _changing(
-        graphs.shift_one, base_period=lambda arguments, workers: (workers + 1) // 2, max_laplacian_eigenvalue=1.0
+        shift_one, base_period=lambda arguments, workers: (workers + 1) // 2, max_laplacian_eigenvalue=1.0
     ),
     "random_pairs": TopologyKind(_random_pairs, changes=True, random=True, max_laplacian_eigenvalue=1.0),
     "edges": TopologyKind(_edges, unsupported_size=_edges_unsupported_size),

@@ -29,9 +29,9 @@ from torch import nn
 from waiting import until
 from worker_processes import NEVER
 
-from relaxc.hosts import in_host
-from relaxc.runtime.comm import process_groups
-from relaxc.runtime.membership.store import serve
+from relaxc.tools.hosts import in_host
+from relaxc.training.comm import process_groups
+from relaxc.training.membership.store import serve
 
 
 def run(job):
@@ -94,7 +94,7 @@ def train(job, log):
     """
     join(job)
     is_ready = False
-    on_wait = "relaxc.runtime.comm.failure.FailureMonitor.on_wait"
+    on_wait = "relaxc.training.comm.failure.FailureMonitor.on_wait"
     control.call_before(on_wait, lambda: log("waiting"), lambda: is_ready)
     model, optimizer, relaxed = attach(job)
     for _ in range(3):
@@ -120,7 +120,7 @@ def arrive(job, log):
     join(job)
     if job.get("late"):
         log.wait_for("go")
-    control.call_before("relaxc.runtime.detection.waits.WaitLog.update", lambda: log("waiting"), lambda: True)
+    control.call_before("relaxc.training.detection.WaitLog.update", lambda: log("waiting"), lambda: True)
     model, optimizer, relaxed = attach(job, timeout=job.get("timeout", NEVER))
     step(model, optimizer, job["rank"])
     relaxed.detach()
@@ -287,7 +287,7 @@ def elastic(job, log):
     if "fault" in job:
         FAULTS[job["fault"]](log, membership)
     if job.get("holds_state"):
-        control.call_before("relaxc.runtime.state.handover_messages.send", lambda: log.wait_for("send"), lambda: True)
+        control.call_before("relaxc.training.state.handover_messages.send", lambda: log.wait_for("send"), lambda: True)
     relaxed = job["plan"].attach(model, optimizer, membership=membership, state=[scheduler])
     log("attached", iteration=relaxed.iterations)
     view = 0
@@ -342,7 +342,7 @@ def store(job, log):
 
 def die_amid_a_round(_log, membership):
     """End when the first bucket of a program's exchange has been sent, and before the others are."""
-    from relaxc.runtime.exchange.transfers import TransferCache
+    from relaxc.training.exchange.transfers import TransferCache
 
     send_bucket = TransferCache.send_bucket
 
@@ -357,8 +357,8 @@ def die_amid_a_round(_log, membership):
 
 def leave_a_round(log, membership):
     """End this worker's wait for the first bucket of one round, as a failure elsewhere may do."""
-    from relaxc.runtime.exchange.transfers import TransferCache
-    from relaxc.runtime.membership.view_monitor import ViewMonitor
+    from relaxc.training.exchange.transfers import TransferCache
+    from relaxc.training.membership.member import ViewMonitor
 
     monitors, connect, wait = [], ViewMonitor.__init__, TransferCache.wait
 
@@ -379,7 +379,7 @@ def leave_a_round(log, membership):
 
 def die_as_donor(_log, membership):
     """End when another worker asks for this one's state."""
-    control.call_before("relaxc.runtime.state.handover_messages._send", die, lambda: membership.workers == 3)
+    control.call_before("relaxc.training.state.handover_messages._send", die, lambda: membership.workers == 3)
 
 
 FAULTS = {"dies amid a round": die_amid_a_round, "leaves a round": leave_a_round, "dies as donor": die_as_donor}

@@ -14,7 +14,7 @@ from waiting import until
 from worker_processes import NEVER
 
 import relaxc
-from relaxc.runtime.comm import process_groups
+from relaxc.training.comm import process_groups
 
 
 class Log:
@@ -120,7 +120,7 @@ class Limits:
 def join_run(job, log, min_workers, **options):
     """Return a membership whose limits follow `Run.limit`."""
     patch(
-        {"relaxc.runtime.membership.membership.Limits": Limits, "relaxc.runtime.membership.store.CALL_TIMEOUT": NEVER}
+        {"relaxc.training.membership.membership.Limits": Limits, "relaxc.training.membership.store.CALL_TIMEOUT": NEVER}
     )
     membership = relaxc.membership(
         job["address"], min_workers=job.get("min_workers", min_workers), silent=NEVER, timeout=NEVER, **options

@@ -14,19 +14,19 @@ import torch
 from torch import nn
 from waiting import until
 
-from relaxc.hosts import in_host
-from relaxc.runtime.comm import objects
-from relaxc.runtime.state.entries import entries
+from relaxc.tools.hosts import in_host
+from relaxc.training.comm import collectives
+from relaxc.training.state.entries import entries
 
 PLACES = {
     "step": "torch.optim.Adam.zero_grad",
-    "agreeing": "relaxc.runtime.membership.membership.Membership._agree",
-    "connecting": "relaxc.runtime.comm.group_addresses._read_all",
-    "handover": "relaxc.runtime.state.handover.broadcast_object",
-    "every": "relaxc.runtime.session.AttachedPlan.every",
-    "consensus": "relaxc.runtime.loop.attachment.Attachment.consensus",
-    "clipping": "relaxc.runtime.loop.replicated_gradients.average",
-    "detach": "relaxc.runtime.session.AttachedPlan.detach",
+    "agreeing": "relaxc.training.membership.membership.Membership._agree",
+    "connecting": "relaxc.training.comm.group_addresses._read_all",
+    "handover": "relaxc.training.state.handover.broadcast_object",
+    "every": "relaxc.training.session.AttachedPlan.every",
+    "consensus": "relaxc.training.loop.attachment.Attachment.consensus",
+    "clipping": "relaxc.training.loop.replicated_gradients.average",
+    "detach": "relaxc.training.session.AttachedPlan.detach",
 }
 """The functions before which a worker can send itself a signal."""
 
@@ -46,18 +46,20 @@ def differing(respect, plan, model):
 
 def send_once(what, armed):
     """As a donor, send one bad message in place of the description of the state."""
-    from relaxc.runtime.state import handover_messages
+    from relaxc.training.state import handover_messages
 
     def send_object(value, rank, groups):
         if not armed.exists() or not isinstance(value, dict):
-            return objects.send_object(value, rank, groups)
+            return collectives.send_object(value, rank, groups)
         armed.unlink()
         if what == "shapes":
-            return objects.send_object(value | {"trained": [t.reshape(1, -1) for t in value["trained"]]}, rank, groups)
+            return collectives.send_object(
+                value | {"trained": [t.reshape(1, -1) for t in value["trained"]]}, rank, groups
+            )
         if what == "large tensor":
-            return objects.send_object([torch.empty(1 << 60, dtype=torch.uint8, device="meta")], rank, groups)
-        objects.send(torch.tensor([1 << 60 if what == "large object" else 9]), rank, groups, objects.SIZE_TAG)
-        return objects.send(torch.ones(9, dtype=torch.uint8), rank, groups)
+            return collectives.send_object([torch.empty(1 << 60, dtype=torch.uint8, device="meta")], rank, groups)
+        collectives.send(torch.tensor([1 << 60 if what == "large object" else 9]), rank, groups, collectives.SIZE_TAG)
+        return collectives.send(torch.ones(9, dtype=torch.uint8), rank, groups)
 
     handover_messages.send_object = send_object
 

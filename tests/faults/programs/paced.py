@@ -7,7 +7,7 @@ import time
 import control
 import torch
 
-from relaxc.runtime.loop.uneven.pace import Pace
+from relaxc.training.loop.pace import Pace
 
 
 def paced(job, log):

@@ -14,8 +14,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import relaxc
-from relaxc.runtime.membership.current_view import StaleViewError
-from relaxc.runtime.setup import next_view
+from relaxc.training.membership.store import StaleViewError
+from relaxc.training.setup import next_view
 
 
 class Net(nn.Module):

@@ -13,22 +13,23 @@ from torch import nn
 
 import relaxc
 from relaxc import pipeline, plan_builder
-from relaxc.build import compiler, cuda_kernels, nvrtc
+from relaxc.build import compiler, nvrtc
+from relaxc.build import kernels as cuda_kernels
+from relaxc.build.kernels import Targets
 from relaxc.build.plan_directory import usable_library
 from relaxc.build.runtime_library import load_runtime
-from relaxc.build.targets import Targets
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import Kernels
-from relaxc.compiler.codegen.program_plan import program_plan
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.codegen.plan import program_plan
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import BuildError, ModelError, RelaxError
 from relaxc.protocol.message_layout import Field
 from relaxc.protocol.parameters import Parameter
 from relaxc.resources import folder
-from relaxc.runtime.model.parameters import read_parameters
-from relaxc.runtime.plan import Plan, open_plan
-from relaxc.runtime.setup import device_kernels as devices
-from relaxc.runtime.setup import memory_check
+from relaxc.training.model.parameters import read_parameters
+from relaxc.training.plan import Plan, open_plan
+from relaxc.training.setup import kernels as devices
+from relaxc.training.setup import memory_check
 
 CUDA0 = torch.device("cuda", 0)
 CODED = "relax gradients { compress = 8bit }\n"
@@ -80,7 +81,7 @@ def test_kernels_for_a_newer_gpu_are_compiled_and_cached(monkeypatch: pytest.Mon
     assert plan.folder is not None
     assert cuda_kernels.usable_cubin(plan.folder, plan.manifest, (8, 6)) == plan.folder / "kernels.sm_80.cubin"
     made = cuda_kernels.usable_cubin(plan.folder, plan.manifest, (12, 0))
-    assert made.parent.parent.name == cuda_kernels.KIND
+    assert made.parent.parent.name == cuda_kernels.CUBIN_KIND
     monkeypatch.setattr(nvrtc, "compile_source", None)
     assert cuda_kernels.usable_cubin(plan.folder, plan.manifest, (12, 0)) == made
 

@@ -21,7 +21,7 @@ from relaxc import pipeline
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec, exchanges
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 
 OF_ROUTES = by_routes()
 ALL = [*OF_ROUTES, *fused_kernels(), *by_specs()] if all_cases() else []  # only a slow test needs them

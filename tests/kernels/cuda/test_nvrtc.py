@@ -14,11 +14,11 @@ from cases import pairs
 from waiting import HANG
 
 from relaxc import pipeline
-from relaxc.build import cuda_kernels, nvrtc
+from relaxc.build import kernels, nvrtc
 from relaxc.build.nvrtc import Compiled
 from relaxc.cli import main
 from relaxc.compiler.codegen.plan import PlanSources, emit
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import BuildError
 from relaxc.protocol.parameters import Parameter
 from relaxc.resources import folder
@@ -73,16 +73,16 @@ def symbols(made_of: dict[str, PlanSources]) -> dict[str, set[str]]:
 
 
 def compiled(source: str, architecture: str, log: Path) -> Compiled:
-    return cuda_kernels.compile_for(nvrtc.find(), source, architecture, log)
+    return kernels.compile_for(nvrtc.find(), source, architecture, log)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "architecture"), pairs(list(SAMPLE), cuda_kernels.ARCHITECTURES))
+@pytest.mark.parametrize(("name", "architecture"), pairs(list(SAMPLE), kernels.ARCHITECTURES))
 def test_every_kernel_compiles_without_spills(
     name: str, architecture: str, sources: dict[str, str], symbols: dict[str, set[str]], tmp_path: Path
 ) -> None:
     made = compiled(sources[name], architecture, tmp_path / "log")
-    uses = list(cuda_kernels.resources_in(made.log))
+    uses = list(kernels.resources_in(made.log))
     assert {u.kernel for u in uses} == symbols[name]
     assert made.cubin[:4] == b"\x7fELF"
     assert not [u for u in uses if u.spills or u.local]
@@ -98,7 +98,7 @@ def test_the_patterns_find_inexact_instructions() -> None:
     options = ["--gpu-architecture=sm_80", "--use_fast_math"]
     fast = nvrtc.compile_source(nvrtc.find(), text, "fast.cu", options).ptx
     assert FUSED.search(fast) and ROUGH.search(fast)
-    slow = nvrtc.compile_source(nvrtc.find(), text, "slow.cu", [*cuda_kernels.FLAGS, options[0]]).ptx
+    slow = nvrtc.compile_source(nvrtc.find(), text, "slow.cu", [*kernels.FLAGS, options[0]]).ptx
     assert not FUSED.search(slow) and not ROUGH.search(slow)
     assert "div.rn.f32" in slow and "sqrt.rn.f32" in slow
 
@@ -123,7 +123,7 @@ def test_nvcc_compiles_the_same_source(sources: dict[str, str], tmp_path: Path) 
     ]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG, check=False)
     assert done.returncode == 0, done.stderr[:2000]
-    assert not [u for u in cuda_kernels.resources_in(done.stderr) if u.spills or u.local]
+    assert not [u for u in kernels.resources_in(done.stderr) if u.spills or u.local]
 
 
 # --- the cache and errors
@@ -132,12 +132,12 @@ PLAIN = 'extern "C" __global__ void f(float* a) { a[threadIdx.x] += 1; }\n'
 
 
 def test_a_cubin_is_compiled_once_for_each_architecture(own_cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    first = cuda_kernels.build_cubin(PLAIN, "sm_80")
+    first = kernels.build_cubin(PLAIN, "sm_80")
     assert first.is_relative_to(own_cache)
-    assert cuda_kernels.build_cubin(PLAIN, "sm_90") != first
-    assert cuda_kernels.build_cubin(PLAIN + "\n", "sm_80") != first
+    assert kernels.build_cubin(PLAIN, "sm_90") != first
+    assert kernels.build_cubin(PLAIN + "\n", "sm_80") != first
     monkeypatch.setattr(nvrtc, "compile_source", None)
-    assert cuda_kernels.build_cubin(PLAIN, "sm_80") == first
+    assert kernels.build_cubin(PLAIN, "sm_80") == first
 
 
 def refused(call: Any) -> BuildError:
@@ -147,7 +147,7 @@ def refused(call: Any) -> BuildError:
 
 
 def test_a_compiler_error_names_its_line_and_a_log(own_cache: Path) -> None:
-    error = refused(lambda: cuda_kernels.build_cubin('#include "relaxrt/nothing.h"\n', "sm_80"))
+    error = refused(lambda: kernels.build_cubin('#include "relaxrt/nothing.h"\n', "sm_80"))
     assert error.code == "RX0532"
     assert "kernels.cu(1)" in error.message and "relaxrt/nothing.h" in error.message
     log = Path((error.help or "").rpartition(" ")[2])
@@ -156,7 +156,7 @@ def test_a_compiler_error_names_its_line_and_a_log(own_cache: Path) -> None:
 
 def test_an_unknown_architecture(own_cache: Path) -> None:
     for name in ("sm_81", "sm_7", "hopper", "sm_80a", "sm_080", "sm_٨٠", ""):
-        error = refused(lambda name=name: cuda_kernels.build_cubin(PLAIN, name))
+        error = refused(lambda name=name: kernels.build_cubin(PLAIN, name))
         assert error.code == "RX0531"
         assert f"does not compile for {name}" in error.message
         assert "sm_80" in (error.help or "") and "sm_100" in (error.help or "")
@@ -164,7 +164,7 @@ def test_an_unknown_architecture(own_cache: Path) -> None:
 
 def test_without_nvrtc(own_cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nvrtc, "_candidates", lambda: iter(["/nowhere/libnvrtc.so.13"]))
-    error = refused(lambda: cuda_kernels.build_cubin(PLAIN, "sm_80"))
+    error = refused(lambda: kernels.build_cubin(PLAIN, "sm_80"))
     assert (error.code, error.help) == ("RX0530", nvrtc.INSTALL)
     assert "relaxc[cuda]" in nvrtc.INSTALL
 

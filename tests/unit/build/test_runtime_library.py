@@ -14,7 +14,7 @@ from queue import SimpleQueue
 import pytest
 from waiting import HANG
 
-from relaxc.build import cache, compiler, runtime_library, torch_flags
+from relaxc.build import cache, compiler, runtime_library
 from relaxc.errors import BuildError
 
 pytestmark = pytest.mark.skipif(not shutil.which("g++"), reason="no g++ on this machine")
@@ -155,9 +155,9 @@ def test_a_library_that_does_not_load(tmp_path: Path, unloaded: None) -> None:
 
 
 def test_no_python_headers(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(torch_flags.sysconfig, "get_path", lambda name: str(tmp_path))
+    monkeypatch.setattr(runtime_library.sysconfig, "get_path", lambda name: str(tmp_path))
     with pytest.raises(BuildError, match="headers of Python") as caught:
-        torch_flags.python_include()
+        runtime_library.python_include()
     assert "python3-dev" in (caught.value.help or "")
 
 
@@ -176,38 +176,38 @@ def test_no_torch_or_a_broken_one(tmp_path: Path, module: str, message: str) -> 
     assert message in done.stderr
 
 
-@pytest.mark.parametrize("header", torch_flags.HEADERS)
+@pytest.mark.parametrize("header", runtime_library.HEADERS)
 def test_the_headers_of_condas_torch_are_in_its_environment(
     header: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     package = tmp_path / "lib" / "python3.13" / "site-packages" / "torch"
-    for name in torch_flags.HEADERS:
+    for name in runtime_library.HEADERS:
         path = (tmp_path if name == header else package) / name
         path.parent.mkdir(parents=True)
         path.touch()
     monkeypatch.setattr("torch.__path__", [str(package)])
-    flags = torch_flags.torch_flags()
+    flags = runtime_library.torch_flags()
     assert f"-isystem{tmp_path}/include" in flags.includes and f"-L{tmp_path}/lib" in flags.link
 
 
 def test_an_older_torch_passes_on_the_names_of_its_pybind11(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torch._C._PYBIND11_BUILD_ABI", "_cxxabi1016", raising=False)
-    assert '-DPYBIND11_BUILD_ABI="_cxxabi1016"' in torch_flags.torch_flags().defines
+    assert '-DPYBIND11_BUILD_ABI="_cxxabi1016"' in runtime_library.torch_flags().defines
 
 
 def test_a_torch_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     for version in ("2.7.0+cu126", "2.10.0a0+git1234", "3.0"):
         monkeypatch.setattr("torch.__version__", version)
-        assert torch_flags.torch_flags().version == version
+        assert runtime_library.torch_flags().version == version
     monkeypatch.setattr("torch.__version__", "2.6.0+cu124")
     with pytest.raises(BuildError, match=r"RX0569: torch 2\.6\.0\+cu124 is installed"):
-        torch_flags.torch_flags()
+        runtime_library.torch_flags()
 
 
 def test_the_cxx_standard_is_that_of_torch() -> None:
-    assert torch_flags._cxx_standard("  - C++ Version: 202002\n") == "c++20"
-    assert torch_flags._cxx_standard("  - C++ Version: 201703\n") == "c++17"
-    assert torch_flags._cxx_standard("") == "c++17"
+    assert runtime_library._cxx_standard("  - C++ Version: 202002\n") == "c++20"
+    assert runtime_library._cxx_standard("  - C++ Version: 201703\n") == "c++17"
+    assert runtime_library._cxx_standard("") == "c++17"
 
 
 @pytest.mark.parametrize(("version", "flags"), [("gcc 12.2.0", ["-fopenmp"]), ("clang 15.0.6", [])])

@@ -11,7 +11,7 @@ from relaxc import pipeline
 from relaxc.cli.explain import explain
 from relaxc.cli.main import status
 from relaxc.compiler.spec import library
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 
 
 def explained(text: str, workers: tuple[int, ...] = (4,), analyzed: tuple[int, ...] = ()) -> str:
@@ -129,7 +129,7 @@ def test_states_and_the_timing_of_exchanges_are_listed() -> None:
 def test_explain_imports_no_torch() -> None:
     program = (
         "import sys\nfrom relaxc import pipeline\nfrom relaxc.cli.explain import explain\n"
-        "from relaxc.compiler.syntax.source import Source\n"
+        "from relaxc.compiler.syntax.diagnostics import Source\n"
         "t = pipeline.to_checked(pipeline.to_spec(Source('s', 'relax weights'), {}))\n"
         "explain(t.program, pipeline.to_paths(t.program), t.facts, [4])\n"
         "print({'torch'} & set(sys.modules))"

@@ -14,7 +14,7 @@ from efficiencies import FOUR_BITS, invent
 from sample_plans import profile_of
 
 from relaxc.cli import main, predict
-from relaxc.planner.report.svg import LEFT, WIDTH
+from relaxc.tools.page import LEFT, WIDTH
 
 FAMILIES = {
     "exact": "allreduce",

@@ -13,7 +13,7 @@ from efficiencies import invent
 from relaxc.cli import main
 from relaxc.planner.profile import measure
 from relaxc.planner.profile.profile import estimated_profile
-from relaxc.simulate.tasks import load_task
+from relaxc.tools.simulate.tasks import load_task
 from relaxc.units import format_seconds
 
 MODEL = """

@@ -9,22 +9,22 @@ from collections.abc import Iterator
 import pytest
 from waiting import HANG
 
-from relaxc.cli import call_back
+from relaxc.cli import reachability
 from relaxc.cli.main import status
-from relaxc.runtime.membership.store import serve
+from relaxc.training.membership.store import serve
 
 
 @pytest.fixture
 def port(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     """The port of a store whose next port has the service that calls back."""
-    monkeypatch.setattr(call_back, "TIMEOUT", HANG)
-    with call_back.serve("127.0.0.1", -1) as service:
+    monkeypatch.setattr(reachability, "TIMEOUT", HANG)
+    with reachability.serve("127.0.0.1", -1) as service:
         yield service.getsockname()[1] - 1
         service.shutdown(socket.SHUT_RDWR)
 
 
 def test_a_bound_store_listens_on_no_other_address() -> None:
-    store = serve(0, call_back.listen("127.0.0.2", 0))
+    store = serve(0, reachability.listen("127.0.0.2", 0))
     store.set("key", "value")
     socket.create_connection(("127.0.0.2", store.port)).close()
     with pytest.raises(ConnectionRefusedError):
@@ -37,18 +37,18 @@ def test_an_address_of_another_host_is_refused(capsys: pytest.CaptureFixture[str
 
 
 def test_the_store_calls_back_the_host_that_asks(port: int) -> None:
-    with call_back.listen("127.0.0.5", 0) as listener:
-        assert call_back.ask("127.0.0.1", port, listener) == ("127.0.0.5", True)
+    with reachability.listen("127.0.0.5", 0) as listener:
+        assert reachability.ask("127.0.0.1", port, listener) == ("127.0.0.5", True)
 
 
 @pytest.mark.parametrize("question", ["{port}", "127.0.0.6:{port}", "127.0.0.6 {port}", "99999999999999999999", ""])
 def test_the_store_calls_no_third_host(port: int, question: str) -> None:
-    with call_back.listen("127.0.0.6", 0) as third:
+    with reachability.listen("127.0.0.6", 0) as third:
         with socket.create_connection(("127.0.0.1", port + 1), HANG, ("127.0.0.5", 0)) as connection:
             connection.sendall(f"{question}\n".format(port=third.getsockname()[1]).encode())
             assert connection.makefile().read() == "relaxc sees 127.0.0.5\n"
         assert not select.select([third], [], [], 0)[0]
-        assert call_back.ask("127.0.0.1", port, third).has_arrived, "a bad question doesn't end the service"
+        assert reachability.ask("127.0.0.1", port, third).has_arrived, "a bad question doesn't end the service"
 
 
 def test_doctor_says_that_there_is_no_store(capsys: pytest.CaptureFixture[str]) -> None:
@@ -63,6 +63,6 @@ def test_doctor_names_an_interface_that_does_not_exist(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "absent0")
-    with call_back.listen("127.0.0.1", 0) as store:
+    with reachability.listen("127.0.0.1", 0) as store:
         assert status(["doctor", "--store", f"127.0.0.1:{store.getsockname()[1]}"]) == 1
     assert "the interface absent0 has no address" in capsys.readouterr().out

@@ -15,12 +15,12 @@ from efficiencies import DELAYED, invent, measurement
 
 from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.planner import ladder
-from relaxc.planner.cost.memory_text import gpt2_parameters
-from relaxc.planner.cost.network import network_from_rates
-from relaxc.planner.cost.network_text import parse_network
 from relaxc.planner.ladder import Target, choose, efficiency_of, link_rate, manifest_of, predict_rung
+from relaxc.planner.network import network_from_rates
+from relaxc.planner.network_text import parse_network
 from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.profile.profile import estimated_profile, in_order_of_registration
+from relaxc.planner.traffic import gpt2_parameters
 from relaxc.protocol.parameters import Parameter
 
 GPT2 = gpt2_parameters()
@@ -123,10 +123,9 @@ def test_predictions_hold_against_measured_steps(row: dict) -> None:
 def test_the_choice_needs_no_torch_and_is_the_same_in_each_process() -> None:
     program = """
 import sys
-from relaxc.planner import ladder
-from relaxc.planner.cost import memory_text, network_text
+from relaxc.planner import ladder, network_text, traffic
 from relaxc.planner.profile.profile import estimated_profile
-profile = estimated_profile(memory_text.gpt2_parameters(), 0.5, "cuda")
+profile = estimated_profile(traffic.gpt2_parameters(), 0.5, "cuda")
 print(ladder.choose(ladder.Target(profile, network_text.parse_network("1Gbps"), 4)))
 assert "torch" not in sys.modules
 """

@@ -13,10 +13,17 @@ from relaxc.compiler.ir.program import Codec, Exchange, Read
 from relaxc.compiler.numerics.codecs import decode, encode, passes_check, round_to
 from relaxc.protocol.message_layout import Layout
 from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.mixing_weights import weights
+from relaxc.protocol.topology.mixing import weights
 from relaxc.protocol.topology.topology import Topology
-from relaxc.reference.exchange import Encoded, ExchangeInstance, Residuals, Row, encoding_keys, run_exchange
-from relaxc.reference.messages import run_messages
+from relaxc.reference.exchange import (
+    Encoded,
+    ExchangeInstance,
+    Residuals,
+    Row,
+    encoding_keys,
+    run_exchange,
+    run_messages,
+)
 
 Array = np.ndarray[Any, Any]
 

@@ -13,10 +13,10 @@ from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.numerics.codecs import round_to
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.random_numbers import geometric
-from relaxc.protocol.topology.mixing_weights import matrix, weights
+from relaxc.protocol.topology.mixing import matrix, weights
 from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.interpreter import Interpreter
 

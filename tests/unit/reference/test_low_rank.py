@@ -8,7 +8,7 @@ from path_runner import PathRunner
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.low_rank import Factors, factors_of, first_q
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter

@@ -13,10 +13,10 @@ import references.asynchronous as reference
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.random_numbers import message_key, parameter_keys
-from relaxc.protocol.topology.mixing_weights import weights
+from relaxc.protocol.topology.mixing import weights
 from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.async_schedule import APPLY, WAIT, AsyncRound, FixedDelay, Peers
 from relaxc.reference.interpreter import Interpreter

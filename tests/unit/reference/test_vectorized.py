@@ -11,7 +11,7 @@ from cases import one_in
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 from relaxc.reference.vectorized import VectorizedInterpreter, runs_in_lockstep

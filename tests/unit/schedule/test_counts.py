@@ -9,11 +9,10 @@ import pytest
 from sample_plans import manifest_of
 
 from relaxc.kinds import ActionKind
-from relaxc.planner.cost.memory_text import gpt2_parameters
+from relaxc.planner.traffic import gpt2_parameters
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.peers import ALL_RANKS
-from relaxc.schedule.pieces import pipeline_depth, window_bytes
 from relaxc.schedule.plan_schedule import Schedule, schedule_plan
+from relaxc.schedule.routes import ALL_RANKS, pipeline_depth, window_bytes
 
 GPT2 = gpt2_parameters()
 WAITS = (ActionKind.TO_HOST, ActionKind.READ_SUM, ActionKind.WRITE_SUM)

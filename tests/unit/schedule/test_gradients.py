@@ -11,9 +11,8 @@ from relaxc.errors import ModelError
 from relaxc.manifest import CodecPlan, Manifest
 from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.buckets import buckets_by_size
-from relaxc.schedule.pieces import chunk_bytes, cut_pieces, cut_whole
 from relaxc.schedule.plan_schedule import govern, schedule_plan, unused_bodies
-from relaxc.schedule.residuals import residual_of
+from relaxc.schedule.routes import chunk_bytes, cut_pieces, cut_whole, residual_of
 
 KIB = 1024
 MATRICES = (">=", "ndim", 2)

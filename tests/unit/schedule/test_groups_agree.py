@@ -18,10 +18,9 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.registry import unsupported_size
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.resources import folder
-from relaxc.schedule.actions import Piece
-from relaxc.schedule.peers import PeerSchedule
 from relaxc.schedule.plan_schedule import schedule_plan
-from relaxc.schedule.transfers import schedule_transfer
+from relaxc.schedule.routes import PeerSchedule
+from relaxc.schedule.transfers import Piece, schedule_transfer
 
 SPECS = sorted(path.stem for path in folder("specs").glob("*.relax"))
 PARAMETERS = [

@@ -8,7 +8,7 @@ from cases import one_in, pairs
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import emit
 from relaxc.compiler.spec import library
-from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
+from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 
 GPT2 = gpt2_parameters()
 EMBEDDING = GPT2[0].elements / sum(p.elements for p in GPT2)

@@ -10,9 +10,8 @@ import pytest
 
 from relaxc.manifest import TransferPlan
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.actions import Piece
-from relaxc.schedule.pieces import Range
-from relaxc.schedule.transfers import TransferSchedule, schedule_transfer
+from relaxc.schedule.routes import Range
+from relaxc.schedule.transfers import Piece, TransferSchedule, schedule_transfer
 
 MEMBERS = [Parameter(2, "c", (1100,), "f32"), Parameter(1, "b", (3,), "f32"), Parameter(0, "a", (0,), "f32")]
 PIECE_BYTES = 600

@@ -19,7 +19,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.utils.checkpoint import checkpoint
 
 from relaxc.manifest import ModelTrace
-from relaxc.trace.batch import Sample
+from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import LIMIT, trace_model
 
 X = torch.ones(2, 4)

@@ -194,7 +194,7 @@ relax with both"""
 def applies_late(rank: int, workers: int) -> int:
     """The exchange of rank 1 is applied two iterations late, so its next one starts two iterations after that of rank
     0."""
-    from relaxc.runtime.asynchronous.async_exchange import AsyncExchange
+    from relaxc.training.asynchronous.async_exchange import AsyncExchange
 
     weights, optimizer, relaxed = start(rank, IN_STEP)
     (exchange,) = relaxed._programs.async_exchanges.exchanges

@@ -15,7 +15,7 @@ from pool import Pool
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.replay import read_record, replay
 

@@ -17,11 +17,10 @@ from detectors import answering_socket, silent_socket
 from torch._C._distributed_c10d import PrefixStore
 from waiting import HANG, until
 
-from relaxc.runtime.asynchronous import barrier, matchmaking
-from relaxc.runtime.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
-from relaxc.runtime.comm.failure import FailureLog
-from relaxc.runtime.detection.detector import FailureDetector
-from relaxc.runtime.detection.tracker import Tracker
+from relaxc.training.asynchronous import matchmaking
+from relaxc.training.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
+from relaxc.training.comm.failure import FailureLog
+from relaxc.training.detection import FailureDetector, Tracker
 
 
 @pytest.fixture(params=one_in(3, ["tcp", "file", "hash"]))
@@ -265,7 +264,7 @@ def test_a_barrier_returns_the_members_that_are_alive(stores) -> None:
 def test_a_barrier_waits_beyond_its_timeout_for_a_worker_that_trains(stores, monkeypatch) -> None:
     """The barrier's clock is ahead by three times the timeout."""
     ahead = SimpleNamespace(monotonic=lambda: time.monotonic() + 3 * HANG, sleep=time.sleep)
-    monkeypatch.setattr(barrier, "time", ahead)
+    monkeypatch.setattr(matchmaking, "time", ahead)
     with Team(stores(2)) as team:
         waiting, other = team.makers
         team.sockets[1].record_event(7)

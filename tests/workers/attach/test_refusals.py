@@ -149,7 +149,7 @@ def test_a_tensor_that_is_too_large_to_be_one_block(spec: str) -> None:
 
     from relaxc.errors import ModelError
     from relaxc.protocol.parameters import Parameter
-    from relaxc.runtime.setup import scheduling
+    from relaxc.training.setup import scheduling
 
     def fit(text: str, elements: int) -> None:
         manifest, read = loops.plan(text).manifest, SimpleNamespace(parameters=[Parameter(0, "w", (elements,), "bf16")])

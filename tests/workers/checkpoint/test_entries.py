@@ -7,7 +7,7 @@ import pytest
 import torch
 from pool import Pool
 
-from relaxc.runtime.state.entries import entries
+from relaxc.training.state.entries import entries
 
 pytestmark = pytest.mark.slow
 

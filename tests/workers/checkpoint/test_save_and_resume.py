@@ -23,8 +23,8 @@ from ports import free_port
 from waiting import HANG
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.comm.process_groups import ProcessGroups
-from relaxc.runtime.detection.liveness import LivenessSocket
+from relaxc.training.comm.process_groups import ProcessGroups
+from relaxc.training.detection import LivenessSocket
 
 SAVED, END = 9, 14
 """The save comes between two rounds, while the delayed results of some plans are in flight."""

@@ -10,8 +10,7 @@ import torch
 from pool import Pool, WorkerError
 
 import relaxc
-from relaxc.integrations.training_run import TrainingRun
-from relaxc.integrations.worker_files import load_worker, save_worker
+from relaxc.integrations.training_run import TrainingRun, load_worker, save_worker
 
 FROZEN_BYTES = 1 << 20
 

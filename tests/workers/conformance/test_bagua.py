@@ -17,7 +17,7 @@ from relaxc import pipeline
 from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics.codecs import decode, encode
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.resources import folder
 
 pytestmark = pytest.mark.slow

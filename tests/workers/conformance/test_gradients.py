@@ -14,7 +14,7 @@ from relaxc import pipeline
 from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.ir.program import Exchange
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 from relaxc.resources import folder
@@ -179,7 +179,7 @@ def same_gradient(found: Any, wanted: Any, exact: bool, where: str) -> None:
 
 
 def same_residuals(state: dict[str, Any], interpreter: Interpreter, rank: int, workers: int) -> None:
-    from relaxc.protocol.ownership import shares
+    from relaxc.protocol.message_layout import shares
 
     for (_place, number), losses in interpreter.residuals.items():
         name = PARAMETERS[number].name

@@ -13,7 +13,7 @@ from pool import Pool
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 
@@ -179,7 +179,7 @@ def test_the_host_reads_no_value_of_a_device() -> None:
 
 @pytest.mark.parametrize("scale", [1.0, 1e-25, 1e15])
 def test_results_do_not_depend_on_the_check_for_huge_values(scale: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    from relaxc.runtime.exchange import low_rank
+    from relaxc.training.exchange import low_rank
 
     looked_at = exchanged(matrix_on("cpu", scale=scale))
     monkeypatch.setattr(low_rank, "SAFE", 0.0)

@@ -15,7 +15,7 @@ from pool import Pool
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 from relaxc.resources import folder

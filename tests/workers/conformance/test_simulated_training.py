@@ -15,11 +15,10 @@ from pool import Pool
 import relaxc
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
-from relaxc.simulate.optimizer import warm_up_and_cosine
-from relaxc.simulate.tasks import LoadedTask
-from relaxc.simulate.training import weights_by_iteration
+from relaxc.tools.simulate.tasks import LoadedTask, warm_up_and_cosine
+from relaxc.tools.simulate.training import weights_by_iteration
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from torch import nn
 
 import relaxc
 from relaxc.manifest import ModelTrace, WeightUse
-from relaxc.runtime.plan import Plan
+from relaxc.training.plan import Plan
 
 pytestmark = pytest.mark.slow
 

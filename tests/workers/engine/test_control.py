@@ -20,10 +20,9 @@ from relaxc.manifest import (
     StatePlan,
 )
 from relaxc.protocol.random_numbers import geometric
-from relaxc.runtime.execution.lockstep_group import LockstepGroup, Worker
-from relaxc.runtime.execution.snapshot import flatten, restore, take_snapshot
 from relaxc.schedule.control_flow import Control, IterationControl, LazyScalars
-from relaxc.schedule.peers import PeerSchedule
+from relaxc.schedule.routes import PeerSchedule
+from relaxc.training.execution.lockstep_group import LockstepGroup, Worker, flatten, restore, take_snapshot
 
 SEED = 99
 

@@ -13,8 +13,8 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from waiting import HANG, until
 
 from relaxc.build import native
-from relaxc.runtime.comm.process_groups import make_groups, rendezvous_of
-from relaxc.schedule.actions import ActionKind
+from relaxc.schedule.transfers import ActionKind
+from relaxc.training.comm.process_groups import make_groups, rendezvous_of
 
 
 def start(engine: native.Engine, round: int, *actions: tuple[ActionKind, int]) -> tuple[Any, StorageWeakRef]:

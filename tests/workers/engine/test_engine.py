@@ -12,13 +12,12 @@ from pool import Pool
 
 from relaxc.build.runtime_library import load_runtime
 from relaxc.manifest import Manifest
-from relaxc.runtime.attach_results import CheckedModel, LoadedKernels
-from relaxc.runtime.comm.process_groups import make_groups, rendezvous_of
-from relaxc.runtime.exchange.reducer import make_reducer
-from relaxc.runtime.exchange.transfers import TransferCache
-from relaxc.runtime.model.parameters import read_parameters
-from relaxc.runtime.setup.binding import bind_bucket, make_engine
 from relaxc.schedule.plan_schedule import Schedule, schedule_plan
+from relaxc.training.attach_results import CheckedModel, LoadedKernels
+from relaxc.training.comm.process_groups import make_groups, rendezvous_of
+from relaxc.training.exchange.transfers import TransferCache, make_reducer
+from relaxc.training.model.parameters import read_parameters
+from relaxc.training.setup.binding import bind_bucket, make_engine
 
 MATRICES = (">=", "ndim", 2)
 

@@ -11,8 +11,8 @@ import torch
 from cases import one_in
 from pool import Pool
 
-from relaxc.runtime.exchange import on_demand
-from relaxc.schedule import message_memory
+from relaxc.schedule import transfers
+from relaxc.training.exchange import buffers
 
 SHAPES = {"a": (33, 37), "unused": (700,), "c": (513,), "d": (40, 33)}
 LATE = "delay = 2, compensate = none"
@@ -48,7 +48,7 @@ def attach(spec: str, shapes: dict[str, tuple[int, ...]], is_on_demand: bool) ->
     model = fixed_gradients.model_of(shapes)
     optimizer = torch.optim.SGD(model.parameters(), lr=2.0**-6)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(on_demand, "allocates_on_demand", lambda _device: is_on_demand)
+        patch.setattr(buffers, "allocates_on_demand", lambda _device: is_on_demand)
         return model, optimizer, fixed_gradients.plan_of(spec, shapes).attach(model, optimizer)
 
 
@@ -78,7 +78,7 @@ def train(rank: int, spec: str, is_on_demand: bool) -> list[torch.Tensor]:
 
 def same_bits(rank: int, workers: int, spec: str) -> None:
     with pytest.MonkeyPatch.context() as patch:  # rank 0 decodes whole buckets, and the others decode chunks
-        patch.setattr(message_memory, "LARGEST_DECODED", 0 if rank else 1 << 22)
+        patch.setattr(transfers, "LARGEST_DECODED", 0 if rank else 1 << 22)
         loops.same(train(rank, spec, True), train(rank, spec, False))
 
 
@@ -110,7 +110,7 @@ def buffers_in_use(rank: int, workers: int) -> list[int]:
         connection = relaxed._attachment.connection
         connection.drain()
         connection.programs.transfers.release_retired()
-        counts.append(sum(on_demand.is_allocated(b.memory.exchange_buffers[0][0].tensor) for b in connection.buckets))
+        counts.append(sum(buffers.is_allocated(b.memory.exchange_buffers[0][0].tensor) for b in connection.buckets))
     relaxed.detach()
     return counts
 

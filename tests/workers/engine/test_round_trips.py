@@ -12,7 +12,7 @@ import torch
 from pool import Pool
 from torch import nn
 
-from relaxc.runtime.comm.process_groups import ProcessGroups
+from relaxc.training.comm.process_groups import ProcessGroups
 
 pytestmark = pytest.mark.slow
 

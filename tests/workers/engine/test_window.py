@@ -18,8 +18,8 @@ from pool import Pool
 from waiting import until
 
 from relaxc.build import native
-from relaxc.runtime.comm import process_groups
-from relaxc.runtime.detection import interface
+from relaxc.training import network_interface
+from relaxc.training.comm import process_groups
 
 SHAPES = {**dict.fromkeys("abcd", (140, 140)), "e": (50,), "f": (3,), "g": (700,)}
 SMALL = {"piece_bytes": 4000, "first_bucket_bytes": 1, "coded_bucket_bytes": 250, "bucket_bytes": 1}
@@ -93,8 +93,8 @@ def test_on_a_long_or_fast_link_all_pieces_are_sent_before_the_first_answer(
 def window_in_mbit(rank: int, _workers: int, folder: Path, spec: str, bandwidths: list[Any]) -> float:
     """Return the window of the engine for a round trip of one second. `folder` stands for /sys/class/net."""
     with (
-        patch.dict(os.environ, {interface.GLOO_INTERFACE: "lo"}),
-        patch.object(interface, "INTERFACES", folder),
+        patch.dict(os.environ, {network_interface.GLOO_INTERFACE: "lo"}),
+        patch.object(network_interface, "INTERFACES", folder),
         patch.object(native, "Channel", wraps=native.Channel) as channel,
     ):
         attach(loops.mlp(), spec, {}, 0.5, bandwidth=bandwidths[rank])[0].detach()

@@ -25,7 +25,7 @@ from torch import nn
 import relaxc
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
-from relaxc.runtime.comm.averaging import checksum
+from relaxc.training.comm.collectives import checksum
 
 STEPS = 9
 slow = pytest.mark.slow

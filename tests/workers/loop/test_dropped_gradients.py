@@ -12,7 +12,7 @@ from ports import free_port
 from torch import nn
 
 import relaxc
-from relaxc.runtime.exchange import on_demand
+from relaxc.training.exchange import buffers
 
 LATE = "relax gradients { delay = 1, compensate = none }"
 LATE_AND_CODED = "relax gradients { compress = 4bit, feedback = both, delay = 2, compensate = none }"
@@ -133,7 +133,7 @@ def in_turns(rank: int, is_on_demand: bool, resumes: bool) -> list[torch.Tensor]
     optimizers = [loops.sgd(model[:2]), loops.sgd(model[2:])]
     spec = "relax gradients { compress = 8bit, feedback = none, delay = 2, compensate = none }"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(on_demand, "allocates_on_demand", lambda _device: is_on_demand)
+        patch.setattr(buffers, "allocates_on_demand", lambda _device: is_on_demand)
         relaxed = loops.plan(spec).attach(model, optimizers)
     for t in range(16):
         model.zero_grad()

@@ -46,9 +46,9 @@ def test_grad_is_the_mean_when_backward_returns(pool: Pool, workers: int) -> Non
 
 def coded_as_interpreted(rank: int, workers: int) -> None:
     from relaxc import pipeline
-    from relaxc.compiler.syntax.source import Source
+    from relaxc.compiler.syntax.diagnostics import Source
     from relaxc.reference.interpreter import Interpreter
-    from relaxc.runtime.model.parameters import read_parameters
+    from relaxc.training.model.parameters import read_parameters
 
     program = pipeline.to_program(pipeline.to_spec(Source("spec", loops.CODED), {}))
     model = loops.mlp()

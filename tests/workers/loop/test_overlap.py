@@ -19,7 +19,7 @@ from torch.utils.checkpoint import checkpoint
 from waiting import until
 
 from relaxc.manifest import PathPlan
-from relaxc.runtime.session import AttachedPlan
+from relaxc.training.session import AttachedPlan
 
 SPECS = {
     "powersgd": "powersgd",

@@ -16,8 +16,8 @@ from pool import Pool
 from ports import free_port
 
 from relaxc.errors import ExchangeError
-from relaxc.runtime.state import handover_messages
-from relaxc.runtime.state.entries import entries
+from relaxc.training.state import handover_messages
+from relaxc.training.state.entries import entries
 
 
 def flip_bit(training: Training) -> None:

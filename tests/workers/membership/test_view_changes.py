@@ -20,8 +20,8 @@ from same_members import end_view, same_members
 
 from relaxc import Membership
 from relaxc.errors import ExchangeError, WorkerLost
-from relaxc.runtime.comm.objects import encode
-from relaxc.runtime.exchange.transfers import TransferCache
+from relaxc.training.comm.collectives import encode
+from relaxc.training.exchange.transfers import TransferCache
 
 SPECS = ["relax gradients { compress = 8bit }", "relax gradients", "relax updates { every = 2 }"]
 Loss = Callable[[], torch.Tensor]

@@ -17,8 +17,8 @@ import torch.distributed as dist
 from pool import Pool
 from waiting import until, while_waiting
 
-from relaxc.runtime.comm.process_groups import ProcessGroups
-from relaxc.runtime.loop import drift
+from relaxc.training.comm.process_groups import ProcessGroups
+from relaxc.training.loop.metrics import SECONDS_BETWEEN_SKETCHES, make_sketch, relative_drift
 
 DILOCO = "relax with diloco { period = 3 }"
 LOCAL = "relax with local_sgd { period = 2 }"
@@ -132,14 +132,14 @@ def test_drift_is_the_distance_of_the_replicas_before_an_exchange(pool: Pool, sp
 def asynchronous(rank: int, workers: int, folder: str) -> None:
     """The workers make different numbers of steps. Then the clock reaches the next interval."""
     run = Run(ASYNCHRONOUS, rank, width=500)
-    with patch.object(drift, "time") as clock, run.relaxed.record(folder):
+    with patch("relaxc.training.loop.metrics.time", wraps=time) as clock, run.relaxed.record(folder):
         clock.time.return_value = 0
         for _ in range(20 + 10 * rank):
             run.train(1)
             time.sleep(0.005)
         with run.relaxed.consensus():  # applies a result for certain
             dist.barrier()
-        clock.time.return_value = drift.SECONDS_BETWEEN_SKETCHES
+        clock.time.return_value = SECONDS_BETWEEN_SKETCHES
         run.train(1)
         staleness = run.relaxed.metrics()["staleness"]
     assert run.drift() == pytest.approx(true_drift(run.stepped, workers), rel=0.2)
@@ -157,8 +157,8 @@ def test_drift_and_staleness_of_an_asynchronous_plan(pool: Pool, tmp_path: Path)
 def test_a_few_of_many_workers_estimate_the_drift_of_all() -> None:
     torch.manual_seed(0)
     replicas = torch.randn(1, 30_000) + 0.01 * torch.randn(64, 30_000)
-    sketches = [drift.make_sketch([replica.bfloat16()], moment=1) for replica in replicas[::8]]
-    assert drift.relative_drift(sketches, 64) == pytest.approx(0.01, rel=0.1)
+    sketches = [make_sketch([replica.bfloat16()], moment=1) for replica in replicas[::8]]
+    assert relative_drift(sketches, 64) == pytest.approx(0.01, rel=0.1)
 
 
 # --- bytes

@@ -17,7 +17,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionP
 from torch.distributed.tensor import Shard
 from torch.utils.checkpoint import checkpoint
 
-from relaxc.runtime.session import AttachedPlan
+from relaxc.training.session import AttachedPlan
 
 
 class Tied(nn.Module):

@@ -17,7 +17,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 import relaxc
-from relaxc.runtime.session import AttachedPlan
+from relaxc.training.session import AttachedPlan
 
 pytestmark = pytest.mark.slow
 

@@ -23,7 +23,7 @@ from torch.distributed.tensor.parallel import (
 from waiting import HANG
 
 from relaxc.errors import ModelError
-from relaxc.runtime.session import AttachedPlan
+from relaxc.training.session import AttachedPlan
 
 pytestmark = pytest.mark.slow
 

@@ -22,15 +22,14 @@ from waiting import until
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.integrations.training_run import take_attach_arguments
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
-from relaxc.runtime.loop.uneven import paced_loop
-from relaxc.runtime.loop.uneven.pace import Pace
-from relaxc.runtime.loop.uneven.refusals import check_plan
-from relaxc.runtime.loop.uneven.step_times import StepTimes
+from relaxc.training.loop import paced_loop
+from relaxc.training.loop.pace import Pace, StepTimes
+from relaxc.training.loop.paced_loop import check_plan
 
 UPDATES = "relax updates { every = 3, compress = 8bit, rate = 0.7, momentum = 0.5 }"
 SLOWMO = "relax with slowmo { period = 3 }"

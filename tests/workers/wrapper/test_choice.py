@@ -27,7 +27,7 @@ from waiting import until
 
 import relaxc
 from relaxc.ddp.observation import SAMPLES, StepTimer
-from relaxc.integrations.worker_files import load_worker, save_worker
+from relaxc.integrations.training_run import load_worker, save_worker
 from relaxc.planner import ladder
 from relaxc.planner.inquiry import FASTEST_LINK, BestRung, Question, answer
 
@@ -314,7 +314,7 @@ def test_steps_that_a_scaler_skips_show_no_habits(pool: Pool) -> None:
 
 
 def with_memory(rank: int, workers: int, available: int) -> Question:
-    free = patch("relaxc.runtime.setup.memory_check.available_bytes", lambda: available if rank else 1 << 40)
+    free = patch("relaxc.training.setup.memory_check.available_bytes", lambda: available if rank else 1 << 40)
     with on_host("ab", rank), free, measuring(lambda _: SLOW_LINK), answering(in_turn(["allreduce"]), 99) as questions:
         model = relaxc.DistributedDataParallel(linear_model())
         optimizer = loops.sgd(model)

@@ -14,8 +14,8 @@ from waiting import until
 
 import relaxc
 from relaxc.errors import ExchangeError
-from relaxc.runtime.comm import process_groups
-from relaxc.runtime.detection.liveness import own_socket
+from relaxc.training.comm import process_groups
+from relaxc.training.detection import own_socket
 
 
 def one_worker_with_ddp(rank: int, _workers: int) -> None:

@@ -8,12 +8,12 @@ import pytest
 
 from relaxc import pipeline
 from relaxc.cli.main import status
-from relaxc.compiler.analysis import large_blocks
+from relaxc.compiler.analysis import encodings
 from relaxc.error_reference import find_entry
-from relaxc.planner.cost.memory_text import bytes_per_parameter, gpt2_parameters
+from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 from relaxc.protocol.parameters import Parameter
-from relaxc.runtime.setup.large_blocks import large_block_warnings
 from relaxc.schedule.plan_schedule import schedule_plan
+from relaxc.training.setup.kernels import large_block_warnings
 
 TOPK = "relax gradients {} {{ compress = topk(1%) }}\n"
 
@@ -21,7 +21,7 @@ TOPK = "relax gradients {} {{ compress = topk(1%) }}\n"
 def by_check(spec: str) -> list[str]:
     checked = pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(spec), {}))
     assert "RX0384" not in [warning.code for warning in checked.warnings]  # compiling for a CPU shows these
-    return [warning.message for warning in large_blocks.large_block_warnings(checked.program)]
+    return [warning.message for warning in encodings.large_block_warnings(checked.program)]
 
 
 def at_attach(spec: str, elements: int) -> list[str]:

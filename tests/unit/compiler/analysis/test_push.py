@@ -12,8 +12,7 @@ from relaxc import pipeline
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.passes.build_paths import to_paths
-from relaxc.compiler.syntax.diagnostics import Diagnostic, SpecError
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, SpecError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 

@@ -10,8 +10,8 @@ from relaxc import pipeline
 from relaxc.compiler.analysis.stability import BELOW_ALL, Stability, accumulated_error, min_stable_eigenvalue, stability
 from relaxc.compiler.ir.program import Body, Encode, Let, flattened
 from relaxc.compiler.lowering.lower import lower
-from relaxc.compiler.syntax.source import Source
-from relaxc.protocol.topology.mixing_weights import matrix
+from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.protocol.topology.mixing import matrix
 from relaxc.protocol.topology.topology import Topology
 
 D2 = "relax with d2"

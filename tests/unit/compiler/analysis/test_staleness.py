@@ -2,7 +2,7 @@
 
 import pytest
 
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.pipeline import to_checked, to_spec
 
 OWN_UPDATE = "let before = weight  step  let moved = weight - before"

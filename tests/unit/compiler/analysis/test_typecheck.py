@@ -8,6 +8,7 @@ from relaxc import pipeline
 from relaxc.compiler.analysis.staleness import stability_limit
 from relaxc.compiler.analysis.summary import summarize
 from relaxc.compiler.analysis.typecheck import check_program
+from relaxc.compiler.ir.inference import Replication, ValueType, infer_types, replication_facts, replication_of, type_of
 from relaxc.compiler.ir.program import (
     Apply,
     Body,
@@ -23,16 +24,13 @@ from relaxc.compiler.ir.program import (
     SelfWeight,
     State,
 )
-from relaxc.compiler.ir.replication import Replication, replication_facts, replication_of
-from relaxc.compiler.ir.shapes import ValueType, infer_types, type_of
 from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.spec import library
-from relaxc.compiler.syntax.diagnostics import SpecError
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.kinds import Shape
 from relaxc.protocol.message_layout import Field, Layout, WireType
+from relaxc.protocol.topology.mixing import smallest_eigenvalue
 from relaxc.protocol.topology.registry import TOPOLOGIES, max_laplacian_eigenvalue, unsupported_size
-from relaxc.protocol.topology.spectrum import smallest_eigenvalue
 from relaxc.protocol.topology.topology import Topology
 
 STATIC, REPLICATED, LOCAL = Replication

@@ -10,15 +10,12 @@ import pytest
 from relaxc import pipeline
 from relaxc.cli import main
 from relaxc.compiler.analysis.mixing import check_asynchronous_sums
-from relaxc.compiler.analysis.typed_body import type_body
+from relaxc.compiler.analysis.summary import type_body
 from relaxc.compiler.analysis.worker_counts import check_worker_counts, idle_workers
 from relaxc.compiler.ir.program import ASYNC, After, Body
 from relaxc.compiler.spec import library
-from relaxc.compiler.syntax.collector import Collector
-from relaxc.compiler.syntax.diagnostics import Diagnostic, SpecError
-from relaxc.compiler.syntax.source import Source
-from relaxc.protocol.topology.graphs import Edges
-from relaxc.protocol.topology.registry import metropolis
+from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Source, SpecError
+from relaxc.protocol.topology.registry import Edges, metropolis
 
 D2 = "relax with d2"
 KNOBS = [

@@ -8,10 +8,9 @@ from relaxc.compiler.check.check import check
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.spec import CodecUse, Feedback, Spec, Use
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.diagnostics import SpecError
+from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.formatter import expression
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 
 
 def spec(text: str, **settings: str) -> Spec:

@@ -9,9 +9,8 @@ from relaxc.compiler.spec import library
 from relaxc.compiler.spec.parameter_kinds import parameter_kinds
 from relaxc.compiler.spec.spec import Period, Spec, Use
 from relaxc.compiler.syntax import formatter, tree
-from relaxc.compiler.syntax.diagnostics import SpecError
+from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 from relaxc.protocol.topology.topology import Topology
 
 

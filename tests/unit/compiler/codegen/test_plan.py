@@ -19,7 +19,7 @@ from relaxc.compiler.ir.paths import (
     Paths,
 )
 from relaxc.compiler.ir.program import Exchange, GradientExchange, Optimizer, Program, Read, State
-from relaxc.compiler.syntax.source import Source, Span
+from relaxc.compiler.syntax.diagnostics import Source, Span
 from relaxc.manifest import ControlPlan, OperationPlan, PathPlan, SavedValuePlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.topology import Topology

@@ -8,7 +8,7 @@ import pytest
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import emit
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 
 
 def sources(text: str) -> tuple[str, str]:

@@ -16,12 +16,10 @@ from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.program import Apply, Constant, Program, Read
 from relaxc.compiler.ir.verifier import VerifyError
 from relaxc.compiler.lowering.lower import lower
-from relaxc.compiler.passes.build_paths import to_paths
-from relaxc.compiler.passes.verify_paths import verify_paths
+from relaxc.compiler.passes.build_paths import to_paths, verify_paths
 from relaxc.compiler.spec import library
-from relaxc.compiler.syntax.diagnostics import SpecError
+from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 from relaxc.manifest import OperationPlan, SavedValuePlan
 from relaxc.protocol.parameters import Parameter
 

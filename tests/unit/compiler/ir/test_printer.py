@@ -12,7 +12,7 @@ from relaxc import pipeline
 from relaxc.compiler.ir.printer import PRECEDENCE, print_expression, print_program, print_selector, print_topology
 from relaxc.compiler.ir.program import Apply, Assign, Constant, Expression, Program, Read
 from relaxc.compiler.spec.builtins import ELEMENTWISE
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.topology.topology import Topology
 
 WRITTEN = [

@@ -24,7 +24,7 @@ from relaxc.compiler.ir.program import (
     Step,
 )
 from relaxc.compiler.ir.verifier import VerifyError, verify
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.topology.topology import Topology
 
 

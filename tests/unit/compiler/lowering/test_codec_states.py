@@ -15,9 +15,8 @@ from relaxc.compiler.lowering.codecs import lower_codec
 from relaxc.compiler.numerics.codecs import States, decode, decode_reference, encode, passes_check, update_states
 from relaxc.compiler.spec.spec import CodecUse
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.diagnostics import SpecError
+from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 
 
 def lowered(text: str, **arguments: Any) -> Codec:

@@ -5,13 +5,11 @@ import pytest
 
 from relaxc import resources
 from relaxc.compiler.ir.program import EXACT, Codec, Constant, Read, SendField
-from relaxc.compiler.lowering.codec_expressions import fold
-from relaxc.compiler.lowering.codecs import lower_codec
+from relaxc.compiler.lowering.codecs import fold, lower_codec
 from relaxc.compiler.spec.spec import CodecUse
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.diagnostics import SpecError
+from relaxc.compiler.syntax.diagnostics import Source, Span, SpecError
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source, Span
 from relaxc.protocol.message_layout import Field, Layout, WireType
 
 

@@ -8,7 +8,7 @@ from relaxc import pipeline
 from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import Program
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 
 
 def program(statements: str) -> Program:

@@ -27,9 +27,8 @@ from relaxc.compiler.ir.program import (
 )
 from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.spec import library
-from relaxc.compiler.syntax.diagnostics import SpecError
+from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 from relaxc.protocol.topology.topology import Topology
 
 

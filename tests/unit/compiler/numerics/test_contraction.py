@@ -12,7 +12,7 @@ from relaxc import pipeline
 from relaxc.compiler.ir.program import EXACT, Apply, Assign, Codec, Constant, Encode, Let, Program, flattened
 from relaxc.compiler.numerics.contraction import contraction, may_amplify_error
 from relaxc.compiler.spec import library
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 

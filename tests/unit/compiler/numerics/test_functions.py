@@ -14,19 +14,19 @@ from kernel_calls import Part, Segment, call, expected, measured
 from operands import store_to
 
 from relaxc.build.kernels import build_kernels
-from relaxc.compiler.codegen.arithmetic import PLAIN
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.program_kernels import FusedKernelCode, build_fused_kernel
+from relaxc.compiler.codegen.values import PLAIN
 from relaxc.compiler.ir.paths import FusedKernel
 from relaxc.compiler.ir.program import Apply, Codec, Expression, Read, SendField
 from relaxc.compiler.numerics import functions
-from relaxc.compiler.numerics.arithmetic import Evaluator
+from relaxc.compiler.numerics.functions import Evaluator
 from relaxc.compiler.spec.builtins import ELEMENTWISE
-from relaxc.compiler.spec.constants import ARITHMETIC
+from relaxc.compiler.spec.params import ARITHMETIC
 from relaxc.protocol import scalar_expressions
-from relaxc.protocol.collectives.routes import ROUTES
 from relaxc.protocol.message_layout import Field, Layout, WireType
+from relaxc.protocol.routes import ROUTES
 
 OPERATORS = {
     **dict.fromkeys((*ARITHMETIC, "<", "<=", ">", ">=", "==", "!=", "and", "or"), 2),
@@ -35,7 +35,7 @@ OPERATORS = {
 }
 ALL = {**OPERATORS, **ELEMENTWISE}
 MADE_OF_SEVERAL = {"and", "or", "not", "where", "^", "/", "clamp", "mod", "wrap"}
-"""Functions that take several operations in compiler/codegen/arithmetic.py."""
+"""Functions that take several operations in compiler/codegen/values.py."""
 POWER = {"^"}
 """The power depends on whether the exponent is a constant, so it has a function of its own."""
 NAMES = ("a", "b", "c")

@@ -15,7 +15,7 @@ from relaxc import pipeline
 from relaxc.compiler.ir.program import Codec, exchanges
 from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.numerics.contraction import heavy_tailed_sample
-from relaxc.compiler.syntax.source import Source
+from relaxc.compiler.syntax.diagnostics import Source
 
 HEAVY_TAILED = torch.from_numpy(heavy_tailed_sample())
 

@@ -10,8 +10,8 @@ from relaxc.compiler.ir.program import Apply, Constant, Expression, Let, Optimiz
 from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.passes.fused_kernels import initial_state_kernels
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 from relaxc.manifest import PathPlan
 
 WEIGHT, GRAD, ARRIVED, CODED = Read("weight"), Read("grad"), Read("arrived"), Read("coded")

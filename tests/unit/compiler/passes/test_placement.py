@@ -8,8 +8,8 @@ from relaxc.compiler.check.check import check
 from relaxc.compiler.ir.paths import PathBody
 from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.passes.build_paths import to_paths
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 from relaxc.manifest import PathPlan
 
 

@@ -10,10 +10,8 @@ from relaxc.compiler.check.check import check
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.spec import Feedback, Use
 from relaxc.compiler.syntax import formatter, tree
-from relaxc.compiler.syntax.collector import Collector
-from relaxc.compiler.syntax.diagnostics import SpecError
+from relaxc.compiler.syntax.diagnostics import Collector, Source, SpecError
 from relaxc.compiler.syntax.parser import parse, parse_expression
-from relaxc.compiler.syntax.source import Source
 from relaxc.protocol.topology.topology import Topology
 
 TEXT = """

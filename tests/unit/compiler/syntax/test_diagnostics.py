@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 
-from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, Severity, render_json, render_text
-from relaxc.compiler.syntax.source import Source, Span
+from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, Severity, Source, Span, render_json, render_text
 
 
 def mark(text: str, word: str, label: str = "", *, name: str = "a.relax") -> Label:

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from relaxc import resources
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.formatter import format
 from relaxc.compiler.syntax.parser import parse
-from relaxc.compiler.syntax.source import Source
 
 
 def formatted(text: str) -> str:

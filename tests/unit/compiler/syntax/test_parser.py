@@ -10,9 +10,8 @@ import pytest
 from relaxc import checked_files, pipeline, resources
 from relaxc.compiler.syntax import parser as module
 from relaxc.compiler.syntax import tree as syntax
-from relaxc.compiler.syntax.diagnostics import SpecError
+from relaxc.compiler.syntax.diagnostics import Source, SpecError, decode
 from relaxc.compiler.syntax.parser import parse, parse_expression
-from relaxc.compiler.syntax.source import Source, decode
 
 
 def tree(text: str) -> syntax.File:

@@ -10,11 +10,10 @@ from cases import one_in
 from sample_plans import FREE, manifest_of, network_with, profile_of
 
 from relaxc.manifest import Manifest
-from relaxc.planner.cost.network import LinearCost, Network
-from relaxc.planner.predict import queue
-from relaxc.planner.predict.events import Compute, SimulatedEvent, Simulator
+from relaxc.planner.network import LinearCost, Network
+from relaxc.planner.predict import machine
 from relaxc.planner.predict.forecast import Forecast
-from relaxc.planner.predict.kernel_costs import Processor
+from relaxc.planner.predict.machine import Compute, Processor, SimulatedEvent, Simulator
 from relaxc.planner.profile.profile import Profile, with_shards
 from relaxc.resources import folder
 from relaxc.schedule.timeline import Timeline, busy
@@ -259,7 +258,7 @@ def test_the_prediction_does_not_depend_on_memory_addresses(monkeypatch: pytest.
     small = replace_buckets(manifest_of("relax gradients { compress = 4bit }"), 1024)
     network = Network(LinearCost(0.0, 8e-7))
     found = predict(small, profile, network, 5, cores=1).iteration
-    monkeypatch.setattr(queue, "id", lambda of: 0, raising=False)
+    monkeypatch.setattr(machine, "id", lambda of: 0, raising=False)
     assert predict(small, profile, network, 5, cores=1).iteration == found
 
 

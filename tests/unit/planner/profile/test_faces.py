@@ -124,7 +124,7 @@ def test_compile_in_python_prints_the_profile(capsys: pytest.CaptureFixture[str]
 
 def test_plans_with_different_traces_are_cached_apart(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     from relaxc import pipeline, plan_builder
-    from relaxc.compiler.syntax.source import Source
+    from relaxc.compiler.syntax.diagnostics import Source
 
     monkeypatch.setenv("RELAXC_CACHE", str(tmp_path))
     spec = pipeline.to_spec(Source("<text>", SPEC), {})

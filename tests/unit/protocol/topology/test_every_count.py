@@ -8,15 +8,17 @@ import numpy as np
 import pytest
 from cases import one_in
 
-from relaxc.protocol.topology.mixing_weights import in_neighbours, matrix, out_neighbours
-from relaxc.protocol.topology.registry import TOPOLOGIES, base_period, changes, directed, period, unsupported_size
-from relaxc.protocol.topology.spectrum import (
+from relaxc.protocol.topology.mixing import (
     connected,
     disagreement_after_period,
     exact,
+    in_neighbours,
+    matrix,
+    out_neighbours,
     smallest_eigenvalue,
     spectral_gap,
 )
+from relaxc.protocol.topology.registry import TOPOLOGIES, base_period, changes, directed, period, unsupported_size
 from relaxc.protocol.topology.topology import Topology
 
 pytestmark = pytest.mark.slow

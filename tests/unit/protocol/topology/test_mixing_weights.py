@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from relaxc.protocol.topology.mixing_weights import in_neighbours, matrix, self_weight, weights
+from relaxc.protocol.topology.mixing import in_neighbours, matrix, self_weight, weights
 from relaxc.protocol.topology.registry import (
     TOPOLOGIES,
     base_period,

@@ -8,8 +8,7 @@ import numpy as np
 import pytest
 from cases import pairs
 
-from relaxc.protocol.topology.mixing_weights import matrix
-from relaxc.protocol.topology.spectrum import connected, smallest_eigenvalue, spectral_gap
+from relaxc.protocol.topology.mixing import connected, matrix, smallest_eigenvalue, spectral_gap
 from relaxc.protocol.topology.topology import Topology
 
 CLOSE = pytest.approx

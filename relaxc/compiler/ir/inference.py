@@ -1,0 +1,301 @@
+"""Infers the shape of each value, and whether it is equal on all workers.
+
+A value is one number on the host, one number for each parameter, a tensor or a message.
+
+The replication is ordered: static < replicated < local. A static value is known from the spec and the iteration; a
+replicated one is equal on all workers; a local one may differ. Each name starts with its value at attach, and the
+statements of a body are followed until nothing changes any more. `phase` blocks run one after the other, so each
+`phase` block starts with the result of the one before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from enum import IntEnum
+
+from relaxc.compiler.ir.program import (
+    After,
+    Apply,
+    Assign,
+    Body,
+    Decode,
+    Encode,
+    Every,
+    Exchange,
+    Expression,
+    Let,
+    Optimizer,
+    PhaseBlock,
+    Read,
+    Reduce,
+    SelfWeight,
+    Statement,
+    Step,
+    StochasticRound,
+    flattened,
+    subexpressions,
+)
+from relaxc.compiler.spec.builtins import READABLE
+from relaxc.kinds import Shape, largest
+from relaxc.protocol.routes import NEIGHBOURLY
+
+
+@dataclass(frozen=True)
+class ValueType:
+    """`known_at_step` tells that the value is not known before optimizer.step(): it depends on the learning rate, or on
+    a setting or state of the user's optimizer."""
+
+    shape: Shape
+    known_at_step: bool = False
+
+    def join(self, other: ValueType) -> ValueType:
+        return ValueType(largest(self.shape, other.shape), self.known_at_step or other.known_at_step)
+
+
+HOST_SCALAR, PARAMETER_SCALAR, TENSOR, MESSAGE = (ValueType(shape) for shape in Shape)
+
+BUILT_IN_TYPES = {
+    name: {"weight": TENSOR, "grad": TENSOR, "lr": ValueType(Shape.HOST_SCALAR, known_at_step=True)}.get(
+        name, HOST_SCALAR
+    )
+    for name in READABLE
+}
+"""The types of the names that any algorithm can read."""
+
+Types = Mapping[str, ValueType]
+
+
+def infer_types(body: Body) -> dict[str, ValueType]:
+    """The type of each name of a body. A state has the largest type of all values that are assigned to it, also below
+    the statement that reads it."""
+    types = dict(BUILT_IN_TYPES)
+    for state in body.states:
+        types[state.name] = type_of(state.initial, types)
+    definitions = [s for s in flattened(body.statements) if isinstance(s, Let | Assign)]
+    readers: dict[str, list[Let | Assign]] = {}
+    for statement in definitions:
+        for part in subexpressions(statement.value):
+            if isinstance(part, Read):
+                readers.setdefault(part.name, []).append(statement)
+    pending = definitions[::-1]
+    while pending:
+        statement = pending.pop()
+        new = _type_after(statement, types)
+        if new != types.get(statement.name):
+            types[statement.name] = new
+            pending += readers.get(statement.name, ())
+    return types
+
+
+def _type_after(statement: Let | Assign, types: Types) -> ValueType:
+    new = type_of(statement.value, types)
+    if isinstance(statement, Let) or statement.name not in types:
+        return new
+    return types[statement.name].join(_tensor_for_message(new))
+
+
+def type_of(e: Expression, types: Types) -> ValueType:
+    """The type of `e`. A name that has no type yet counts as a host scalar, the smallest type."""
+    match e:
+        case Read(name=name):
+            return types.get(name, HOST_SCALAR)
+        case Optimizer(tensor=tensor):
+            return ValueType(Shape.TENSOR if tensor else Shape.HOST_SCALAR, known_at_step=True)
+        case Apply(arguments=arguments):
+            joined = HOST_SCALAR
+            for argument in arguments:
+                joined = joined.join(_tensor_for_message(type_of(argument, types)))
+            return joined
+        case Reduce(argument=argument):
+            return ValueType(Shape.PARAMETER_SCALAR, type_of(argument, types).known_at_step)
+        case StochasticRound(argument=argument):
+            return type_of(argument, types)
+        case Encode(value=value):
+            return ValueType(Shape.MESSAGE, type_of(value, types).known_at_step)
+        case Decode(message=message):
+            return ValueType(Shape.TENSOR, type_of(message, types).known_at_step)
+        case Exchange(value=value):
+            return PARAMETER_SCALAR.join(_tensor_for_message(type_of(value, types)))
+    return HOST_SCALAR
+
+
+def _tensor_for_message(value: ValueType) -> ValueType:
+    """A message in arithmetic counts as a tensor. It is an error that another check reports, and must not spread."""
+    return replace(value, shape=Shape.TENSOR) if value.shape == Shape.MESSAGE else value
+
+
+class Replication(IntEnum):
+    STATIC = 0
+    REPLICATED = 1
+    LOCAL = 2
+
+    def __str__(self) -> str:
+        return self.name.lower()
+
+
+STATIC, REPLICATED, LOCAL = Replication
+
+AT_ATTACH = {
+    "weight": REPLICATED, "optimizer": REPLICATED, "grad": LOCAL, "lr": REPLICATED, "t": STATIC, "workers": STATIC,
+    "rank": LOCAL,
+}  # fmt: skip
+"""`optimizer` stands for the states of the user's optimizer."""
+
+Names = dict[str, Replication]
+
+
+@dataclass(slots=True)
+class ReplicationFacts:
+    """`weight` is the replication of the weights at the end of an iteration, by `phase` block of the body ("" for
+    none).
+
+    `replicated_after_block` tells that the weights are equal at least each time some block has run. `periods` is the
+    replication of the period of each `every`, by block number. `states` is the replication of each state in the worst
+    `phase` block.
+    """
+
+    weight: dict[str, Replication] = field(default_factory=dict)
+    replicated_after_block: bool = False
+    periods: dict[int, Replication] = field(default_factory=dict)
+    states: Names = field(default_factory=dict)
+
+    @property
+    def summary(self) -> str:
+        """When the weights of the workers are equal: after each iteration (replicated), after the runs of some block
+        (runs), or never for sure (local)."""
+        if max(self.weight.values()) < LOCAL:
+            return "replicated"
+        return "runs" if self.replicated_after_block else "local"
+
+
+def replication_facts(body: Body) -> ReplicationFacts:
+    facts = ReplicationFacts()
+    names: Names = dict(AT_ATTACH)
+    for state in body.states:
+        names[state.name] = replication_of(state.initial, names)
+    for phase_block in phase_blocks_of(body.statements):
+        names = _after_phase_block(body, phase_block, names, facts)
+    facts.states = {state.name: names[state.name] for state in body.states}
+    return facts
+
+
+def phase_blocks_of(statements: tuple[Statement, ...]) -> tuple[str, ...]:
+    """The `phase` blocks of a body in order. "" stands for the time after the last one, or for a body without `phase`
+    blocks."""
+    phase_blocks = {s.name: s.end for s in statements if isinstance(s, PhaseBlock)}
+    return tuple(phase_blocks) if None in phase_blocks.values() else (*phase_blocks, "")
+
+
+def _after_phase_block(body: Body, phase_block: str, names: Names, facts: ReplicationFacts) -> Names:
+    """The replication of each name after any number of iterations in `phase_block`, which begins with `names`.
+
+    In the first passes, names that are local may still count as replicated; so `replicated_after_block` is taken from
+    the last pass.
+    """
+    earlier = facts.replicated_after_block
+    while True:
+        facts.replicated_after_block = earlier
+        iteration = _Iteration(phase_block, dict(names), facts)
+        iteration.names["grad"] = LOCAL
+        iteration.statements(body.statements, STATIC, top_level=True)
+        joined = {name: max(replication, iteration.names[name]) for name, replication in names.items()}
+        if joined == names:
+            facts.weight[phase_block] = iteration.names["weight"]
+            return joined
+        names = joined
+
+
+@dataclass(slots=True)
+class _Iteration:
+    """Follows the statements of one iteration in one `phase` block.
+
+    `condition` is the replication of the decision that the statement runs. `changed` has, for each open block, the
+    names that it has changed with their replication before the block.
+    """
+
+    phase_block: str
+    names: Names
+    facts: ReplicationFacts
+    changed: list[dict[str, Replication | None]] = field(default_factory=list)
+
+    def assign(self, name: str, replication: Replication) -> None:
+        if self.changed:
+            self.changed[-1].setdefault(name, self.names.get(name))
+        self.names[name] = replication
+
+    def statements(self, statements: tuple[Statement, ...], condition: Replication, top_level: bool = False) -> None:
+        for statement in statements:
+            self.statement(statement, condition, top_level)
+
+    def statement(self, statement: Statement, condition: Replication, top_level: bool) -> None:
+        match statement:
+            case Let(name=name, value=value):
+                self.assign(name, replication_of(value, self.names))
+            case Assign(name=name, value=value):
+                self.assign(name, max(replication_of(value, self.names), condition))
+            case Step():
+                self.step(condition)
+            case Every(body=body):
+                self.conditional(body, max(condition, self.is_due(statement)))
+            case After(body=body):
+                arrival = LOCAL if statement.asynchronous else condition
+                self.conditional(body, arrival, delayed=True)
+            case PhaseBlock(name=name, body=body) if top_level:
+                self.statements(body if name == self.phase_block else (), condition)
+            case PhaseBlock(body=body):
+                self.conditional(body, condition)
+
+    def step(self, condition: Replication) -> None:
+        names = self.names
+        self.assign("weight", max(names["weight"], names["grad"], names["optimizer"], condition, REPLICATED))
+        self.assign("optimizer", max(names["optimizer"], names["grad"], names["weight"]))
+
+    def is_due(self, every: Every) -> Replication:
+        """The replication of the decision whether a block runs."""
+        random = REPLICATED if every.how == "geometric" else STATIC
+        due = max(replication_of(every.period, self.names), random)
+        self.facts.periods[every.block] = max(due, self.facts.periods.get(every.block, STATIC))
+        return due
+
+    def conditional(self, body: tuple[Statement, ...], condition: Replication, delayed: bool = False) -> None:
+        """A block that runs in some iterations only: a name that it changes is as before, or as after the block.
+
+        A delayed gradient always has its value from the block, because `step` waits for it.
+        """
+        self.changed.append({})
+        self.statements(body, condition)
+        before = self.changed.pop()
+        self.facts.replicated_after_block |= "weight" in before and self.names["weight"] < LOCAL
+        if delayed:
+            before.pop("grad", None)
+        for name, replication in before.items():
+            if self.changed:
+                self.changed[-1].setdefault(name, replication)
+            if replication is not None:
+                self.names[name] = max(self.names[name], replication)
+
+
+def replication_of(e: Expression, names: Mapping[str, Replication]) -> Replication:
+    match e:
+        case Read(name=name):
+            return names.get(name, STATIC)
+        case Optimizer(tensor=tensor):
+            return names["optimizer"] if tensor else REPLICATED
+        case SelfWeight():
+            return LOCAL
+        case Encode(value=value, codec=codec):
+            return LOCAL if codec.dithers else replication_of(value, names)
+        case Exchange(kind=kind):
+            return LOCAL if kind in NEIGHBOURLY else REPLICATED
+    return max((replication_of(operand, names) for operand in _operands(e)), default=STATIC)
+
+
+def _operands(e: Expression) -> Iterator[Expression]:
+    match e:
+        case Apply(arguments=arguments):
+            yield from arguments
+        case Reduce(argument=argument) | StochasticRound(argument=argument):
+            yield argument
+        case Decode(message=message):
+            yield message

@@ -1,5 +1,0 @@
-"""`relaxc demo`: trains the same model over a slow network, with and without relaxed exchange."""
-
-from relaxc.demo.session import run
-
-__all__ = ["run"]

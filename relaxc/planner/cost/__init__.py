@@ -1,1 +1,0 @@
-"""The cost of exchanges: bytes, memory, and seconds on a network."""

@@ -1,1 +1,0 @@
-"""The measured efficiencies by which relaxc/planner/ladder.py compares plans."""

@@ -1,0 +1,276 @@
+"""Describes the exchanges of a program without a model, for `relaxc explain`, editors and the table of the library.
+
+It finds how often the exchanges run and round values, and which numbers of workers they allow. The bytes of a statement
+are counted for one matrix, and the memory is given in bytes per parameter.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import astuple, dataclass, replace
+
+from msgspec import structs
+
+from relaxc.compiler.analysis.summary import BodySummary, async_blocks_of, split_gradient_exchange
+from relaxc.compiler.ir.inference import infer_types, type_of
+from relaxc.compiler.ir.program import (
+    ASYNC,
+    EXACT,
+    After,
+    Assign,
+    Body,
+    Codec,
+    Constant,
+    Encode,
+    Every,
+    Exchange,
+    Let,
+    PhaseBlock,
+    Read,
+    Statement,
+    exchanges,
+    flattened,
+    subexpressions,
+)
+from relaxc.kinds import Shape
+from relaxc.manifest import Manifest
+from relaxc.protocol.parameters import Parameter, assign
+from relaxc.protocol.routes import NEIGHBOURLY, ROUTES, WHEN, gathers, route_for
+from relaxc.protocol.topology.registry import unsupported_size
+from relaxc.protocol.topology.topology import Topology
+from relaxc.schedule.memory_use import MemoryUse, count_memory
+from relaxc.schedule.plan_schedule import Schedule, schedule_plan
+
+WITH_NEIGHBOURS = (
+    "each worker encodes its value ({code}) and sends it to each of its neighbours",
+    "each worker decodes the messages of its neighbours and its own, and adds them in rank order with their weights",
+)
+WITH_DECODE_CHECK = (
+    WITH_NEIGHBOURS[0],
+    "each worker checks its messages and answers with one byte per block; failed blocks are sent again uncompressed",
+    WITH_NEIGHBOURS[1],
+)
+UNCOMPRESSED_WITH_NEIGHBOURS = (
+    "each worker sends its value uncompressed to each of its neighbours",
+    "each worker adds the values of its neighbours and its own in rank order with their weights",
+)
+WITH_ALL = (
+    "each worker sends its encoded message ({code}) to all other workers",
+    "each worker decodes the messages of all workers, including its own, and adds them in rank order",
+)
+BETWEEN_TWO = "two workers take the route gather instead: each sends its whole message, and no sum is encoded again"
+SCALARS_WITH_ALL = ("one scalar for each parameter is all-reduced",)
+SCALARS_WITH_NEIGHBOURS = (
+    "each worker sends one scalar for each parameter to each of its neighbours and adds the scalars that it receives",
+)
+
+MATRIX = Parameter(0, "matrix", (1000, 1000), "f32")
+
+MOST_WORKERS = 1024
+"""The table leaves out larger runs, since scheduling their messages for the count would take too long."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sent:
+    """An exchange and the encoding and frequency of its messages."""
+
+    exchange: Exchange
+    codec: Codec | None
+    """None for uncompressed values in an all-reduce."""
+    coded: bool
+    """Whether the program encodes the value itself, with `encode`."""
+    share: float | None
+    """The share of iterations in which it runs. None where only a run can tell."""
+    is_scalar: bool = False
+    """Whether it sends one scalar for each parameter."""
+
+
+def sent_in(body: Body, phase_block: str) -> tuple[Sent, ...]:
+    """The exchanges of a body in one of its `phase` blocks, in the order in which they start."""
+    return tuple(_sent_in(body, 1.0, phase_block))
+
+
+def _sent_in(body: Body, share: float | None, phase_block: str | None) -> Iterator[Sent]:
+    lets = {s.name: s for s in flattened(body.statements) if isinstance(s, Let)}
+    types, asynchronous = infer_types(body), async_blocks_of(body.statements).exchanges
+    for sent in _sent(body.statements, lets, share, phase_block):
+        known_share = None if sent.exchange.encoding_id in asynchronous else sent.share
+        yield replace(sent, share=known_share, is_scalar=type_of(sent.exchange, types).shape is Shape.PARAMETER_SCALAR)
+
+
+def _sent(
+    statements: tuple[Statement, ...], lets: dict[str, Let], share: float | None, phase_block: str | None
+) -> Iterator[Sent]:
+    """The exchanges in these statements. `phase_block` None includes all `phase` blocks."""
+    for statement in statements:
+        match statement:
+            case Let(value=value) | Assign(value=value):
+                for e in subexpressions(value):
+                    if isinstance(e, Exchange):
+                        encoding = _encoding(e, lets)
+                        codec = e.codec if encoding is None else encoding.codec
+                        yield Sent(e, codec, encoding is not None, share)
+            case Every(body=inner, period=period):
+                constant = isinstance(period, Constant) and share is not None
+                inner_share = share / period.value if constant else None  # type: ignore[union-attr,operator]
+                yield from _sent(inner, lets, inner_share, None)
+            case After(body=inner):
+                yield from _sent(inner, lets, share, None)
+            case PhaseBlock(name=name, body=inner) if phase_block is None or name == phase_block:
+                yield from _sent(inner, lets, share, None)
+
+
+def _encoding(e: Exchange, lets: dict[str, Let]) -> Encode | None:
+    value = lets[e.value.name].value if isinstance(e.value, Read) and e.value.name in lets else e.value
+    return value if isinstance(value, Encode) else None
+
+
+def all_exchanges(body: Body) -> tuple[Exchange, ...]:
+    return tuple(exchanges(body.statements))
+
+
+def _gathers(sent: Sent) -> bool:
+    return gathers(sent.exchange.kind, sent.coded, sent.exchange.route)
+
+
+def is_with_neighbours(sent: Sent) -> bool:
+    return sent.exchange.kind in NEIGHBOURLY
+
+
+def near_codecs(body: Body, topology: Topology) -> tuple[Codec, ...]:
+    """The codecs of mixes over a topology that decode with a reference value (`receive near`)."""
+    lets = {s.name: s for s in flattened(body.statements) if isinstance(s, Let)}
+    sent = _sent(body.statements, lets, None, None)
+    codecs = (s.codec for s in sent if s.exchange.topology == topology and s.codec is not None and s.codec.near)
+    return tuple(dict.fromkeys(codecs))
+
+
+def native_gradient(body: Body) -> Exchange | None:
+    """The exchange of gradients that runs bucket by bucket during backward, where the body begins with one."""
+    gradient, _ = split_gradient_exchange(body.statements)
+    return None if gradient is None else gradient.exchange
+
+
+def roundings(sent: Sent, workers: int) -> int:
+    """How often a value is encoded between a worker's contribution and the result."""
+    if sent.exchange.matrix_rank:
+        return 1
+    if sent.codec is None or sent.codec == EXACT:
+        return 0
+    route = route_for(sent.exchange.route, sent.exchange.has_open_route, workers)
+    return 1 if _gathers(sent) else ROUTES[route].encodings
+
+
+def impossible_counts(body: Body, workers: Sequence[int]) -> dict[int, str]:
+    """The numbers of workers with which a topology does not work, and why."""
+    topologies = [e.topology for e in all_exchanges(body) if e.topology is not None]
+    return {n: why for n in workers for topology in topologies if (why := unsupported_size(topology, n)) is not None}
+
+
+def describe_exchange(body: Body, sent: Sent) -> tuple[str, ...]:
+    """Describe the messages of an exchange: their senders, contents and receivers."""
+    code = "" if sent.codec is None else sent.codec.text
+    sentences = tuple(sentence.format(code=code) for sentence in _sentences(body, sent))
+    return (*sentences, BETWEEN_TWO) if sent.exchange.has_open_route else sentences
+
+
+def _sentences(body: Body, sent: Sent) -> tuple[str, ...]:
+    """The sentences of an exchange, with {code} for the codec."""
+    exchange, kind = sent.exchange, sent.exchange.kind
+    is_native = exchange is native_gradient(body)
+    if is_native and sent.codec is None:
+        return ("each bucket is all-reduced as soon as its gradients are ready",)
+    if sent.codec is not None and not (
+        is_with_neighbours(sent) or sent.coded or sent.is_scalar or exchange.matrix_rank
+    ):
+        return ROUTES[exchange.route].describe(kind, WHEN if is_native else "each worker")
+    return _sentences_without_route(sent)
+
+
+def _sentences_without_route(sent: Sent) -> tuple[str, ...]:
+    exchange, with_neighbours = sent.exchange, is_with_neighbours(sent)
+    if exchange.matrix_rank:
+        factors = f"two factors of rank {exchange.matrix_rank} of each matrix are all-reduced, one after the other"
+        return (f"{factors}; their product is the {exchange.kind}",)
+    if sent.is_scalar:
+        return SCALARS_WITH_NEIGHBOURS if with_neighbours else SCALARS_WITH_ALL
+    if sent.codec is None:
+        return (f"an all-reduce computes the {exchange.kind} over all workers",)
+    if sent.codec.guard is not None:
+        return WITH_DECODE_CHECK
+    if with_neighbours:
+        return UNCOMPRESSED_WITH_NEIGHBOURS if sent.codec == EXACT else WITH_NEIGHBOURS
+    return WITH_ALL
+
+
+def describe_staleness(body: Body, summary: BodySummary) -> str:
+    """Describe how many iterations pass between the start of an exchange and the use of its result."""
+    delay = summary.staleness
+    if delay == ASYNC:
+        return "unlimited, each result is applied when it arrives"
+    if summary.asynchronous:
+        return f"at most {delay} iterations, each result is applied when it arrives"
+    if delay == 0:
+        return "0, results are applied in the iteration in which the exchange starts"
+    iterations = "iteration" if delay == 1 else "iterations"
+    if native_gradient(body) is not None:
+        first = "the first iteration has" if delay == 1 else f"the first {delay} iterations have"
+        return f"{delay}, gradients are applied {delay} {iterations} late; {first} none"
+    return f"{delay}, results are applied {delay} {iterations} after the exchange starts"
+
+
+def schedule_statement(manifest: Manifest, number: int, workers: int) -> Schedule:
+    """Return the schedule of a plan in which statement `number` governs MATRIX, whatever its selector is."""
+    alone = structs.replace(manifest, bodies=(structs.replace(manifest.bodies[number], selector=None),))
+    return schedule_plan(alone, [MATRIX], workers, rank=0)
+
+
+def first_iteration(body: Body, phase_block: str) -> float:
+    """Return the iteration in which a `phase` block begins. It is infinite for "", the time after the last block."""
+    return next((s.first for s in body.statements if isinstance(s, PhaseBlock) and s.name == phase_block), math.inf)
+
+
+def gpt2_parameters(layers: int = 12, width: int = 768, tokens: int = 50257, positions: int = 1024) -> list[Parameter]:
+    """Return the f32 parameters of GPT-2, which have 124 million elements. GPT-2 is the default model of the table."""
+    outputs = {
+        "ln_1": (),
+        "attn.c_attn": (1, 3),
+        "attn.c_proj": (1, 1),
+        "ln_2": (),
+        "mlp.c_fc": (1, 4),
+        "mlp.c_proj": (4, 1),
+    }
+    modules = [(f"h.{layer}.{name}", widths) for layer in range(layers) for name, widths in outputs.items()]
+    shapes: dict[str, tuple[int, ...]] = {"wte.weight": (tokens, width), "wpe.weight": (positions, width)}
+    for name, widths in (*modules, ("ln_f", ())):
+        shape = tuple(width * factor for factor in widths or (1,))
+        shapes |= {f"{name}.weight": shape, f"{name}.bias": shape[-1:]}
+    return [Parameter(number, name, shape, "f32") for number, (name, shape) in enumerate(shapes.items())]
+
+
+def bytes_per_parameter(manifest: Manifest, parameters: Sequence[Parameter], workers: int) -> tuple[float, ...]:
+    """Return the fields of MemoryUse and their total, in bytes per element of the parameters that the plan governs."""
+    bodies = assign([body.selector for body in manifest.bodies], parameters)
+    governed = [p for p, body in zip(parameters, bodies, strict=True) if body is not None]
+    numbered = [replace(p, number=number) for number, p in enumerate(governed)]
+    use = count_memory(manifest, numbered, workers) if numbered else MemoryUse()
+    elements = max(sum(p.elements for p in numbered), 1)
+    return tuple(size / elements for size in (*astuple(use), use.total))
+
+
+def describe_memory(manifest: Manifest, parameters: Sequence[Parameter] | None, workers: Sequence[int]) -> str:
+    """Return a table with a row for each number of workers. Without `parameters` the model is GPT-2."""
+    model = "a model like GPT-2 in f32" if parameters is None else "this model"
+    lines = [
+        f"GPU memory that the plan adds to {model}, in bytes per parameter (DDP adds 4 in f32):",
+        "    workers   states and residuals   in flight   saved   workspace   total",
+    ]
+    for count in (count for count in workers if count <= MOST_WORKERS):
+        states, in_flight, saved, workspace, total = bytes_per_parameter(
+            manifest, parameters or gpt2_parameters(), count
+        )
+        lines.append(
+            f"    {count:>7}   {states:>20.1f}   {in_flight:>9.1f}   {saved:>5.1f}   {workspace:>9.1f}   {total:>5.1f}"
+        )
+    return "\n".join(lines) + "\n"

@@ -1,1 +1,0 @@
-"""Checks of the behaviour of a training loop: each finds one kind of mistake, whichever library causes it."""

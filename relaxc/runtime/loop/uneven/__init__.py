@@ -1,1 +1,0 @@
-"""Workers of different speeds: a loop in which slow workers skip iterations, and weights for unequal batches."""

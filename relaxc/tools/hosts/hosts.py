@@ -1,0 +1,292 @@
+"""Emulates hosts on one machine, with links that have a rate, a delay and losses, and counts the bytes that they send.
+
+Each host is a network namespace. A namespace exists as long as a process runs in it, and the processes end together
+with this one, so nothing is left behind. switch.cpp connects the namespaces. The superuser creates them directly, other
+users within a user namespace. If neither is allowed, `loopback_hosts` offers the same interface with plain processes on
+the loopback interface.
+"""
+
+import errno
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import IO, Any
+
+from relaxc.build import cache
+from relaxc.build.cache import on_stderr
+from relaxc.build.compiler import compile_file, find
+from relaxc.errors import BuildError, UsageError
+from relaxc.planner.network_text import parse_measures
+from relaxc.units import format_seconds
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """Bytes, with the headers of all layers."""
+
+    sent: int
+    received: int
+
+    def __sub__(self, earlier: "Traffic") -> "Traffic":
+        return Traffic(self.sent - earlier.sent, self.received - earlier.received)
+
+
+def parse_traffic(table: str, interface: str) -> Traffic:
+    """The traffic of `interface` in the text of ``/proc/net/dev``.
+
+    A line has the name, 8 columns about received data and 8 about sent data. The first of each 8 is the number of
+    bytes.
+    """
+    for line in table.splitlines():
+        name, colon, columns = line.partition(":")
+        if colon and name.strip() == interface:
+            numbers = columns.split()
+            return Traffic(sent=int(numbers[8]), received=int(numbers[0]))
+    raise LookupError(f"no interface {interface}")
+
+
+def interface_traffic(interface: str, process: int | None = None) -> Traffic:
+    """The traffic of an interface in the network namespace of `process` (default: this process).
+
+    The files in /sys/class/net can't be used: they show the namespace in which sysfs was mounted.
+    """
+    owner = "self" if process is None else str(process)
+    return parse_traffic(Path(f"/proc/{owner}/net/dev").read_text(), interface)
+
+
+INTERFACE = "eth0"
+FIRST_ADDRESS = IPv4Address("10.77.0.1")
+"""The address of host 0, as in switch.cpp. The other hosts have the following addresses."""
+ENTRY, SWITCH = (Path(__file__).with_name(name) for name in ("in_host.py", "switch.cpp"))
+SWITCH_FLAGS = ("-std=c++17", "-O2")
+NEEDED = "; it takes root, in a container also CAP_SYS_ADMIN, CAP_NET_ADMIN and /dev/net/tun"
+"""Follows a message about missing rights."""
+CUBIC = "cubic"
+"""The congestion control of most Linux machines."""
+
+
+class Unavailable(Exception):
+    """The hosts can't be created. The message says why."""
+
+
+@dataclass(frozen=True)
+class Link:
+    """The link of a host to the others, the same in both directions."""
+
+    megabits: float
+    """10^6 bits per second."""
+    delay: float = 0.0
+    """Seconds from one host to another, on top of the time for the bytes."""
+    loss: float = 0.0
+    """The share of the packets that is lost."""
+    congestion_control: str = CUBIC
+    """The algorithm of TCP, one of /proc/sys/net/ipv4/tcp_available_congestion_control."""
+
+    @classmethod
+    def parse(cls, text: str, congestion_control: str = CUBIC) -> "Link":
+        """Read a link from text such as "200Mbps, 25ms, 0.02%", as `--network` takes it.
+
+        Raises ModelError (RX0440) where the text is wrong, UsageError where it describes more than a link.
+        """
+        values = parse_measures(text)
+        if more := [name for name in values if name not in ("bandwidth", "latency", "loss")]:
+            raise UsageError(f"emulated hosts have one link each, so --network takes no {more[0]} here")
+        loss = values.get("loss", 0.0)
+        return cls(values["bandwidth"] / 1e6, values.get("latency", 0.0), loss, congestion_control)
+
+    def __str__(self) -> str:
+        rate = f"{self.megabits / 1000:g} Gbit/s" if self.megabits >= 1000 else f"{self.megabits:g} Mbit/s"
+        delay = f", {format_seconds(self.delay)} delay" if self.delay else ""
+        return rate + delay + (f", {100 * self.loss:g} % loss" if self.loss else "")
+
+
+@dataclass
+class Hosts:
+    """`count` hosts. Call `spawn` in the thread that created them: a process ends with the thread that started it."""
+
+    count: int
+    link: Link | None
+    """None if the hosts are plain processes on the loopback interface. Then `reason` says why."""
+    namespaces: list[list[str]]
+    """The files of each host's namespaces. Empty if hosts are plain processes."""
+    holders: list[int]
+    """The processes that keep the network namespaces alive, by host. Empty if hosts are plain processes."""
+    reason: str = ""
+    processes: list["subprocess.Popen[Any]"] = field(default_factory=list)
+    switch: "subprocess.Popen[str] | None" = None
+
+    def spawn(
+        self,
+        index: int,
+        command: Sequence[str],
+        *,
+        env: Mapping[str, str] | None = None,
+        stdin: int | IO[Any] | None = subprocess.DEVNULL,
+        stdout: int | IO[Any] | None = None,
+        stderr: int | IO[Any] | None = None,
+    ) -> "subprocess.Popen[Any]":
+        """Start a command on a host.
+
+        The command has a session of its own, so Ctrl-C doesn't reach it. `close` ends it.
+        """
+        process = _start(
+            ["run", str(os.getpid()), *self.namespaces[index], "--", *command],
+            env={**os.environ, **(env or {}), "GLOO_SOCKET_IFNAME": self.interface},
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+        )
+        self.processes.append(process)
+        return process
+
+    @property
+    def interface(self) -> str:
+        """The network interface of a host's link."""
+        return INTERFACE if self.link else "lo"
+
+    def address(self, index: int) -> str:
+        return str(FIRST_ADDRESS + index) if self.link else "127.0.0.1"
+
+    def free_port(self) -> int:
+        """A free port of host 0."""
+        if self.link:
+            return 29500
+        with socket.socket() as probe:
+            probe.bind((self.address(0), 0))
+            return int(probe.getsockname()[1])
+
+    def traffic(self, index: int) -> Traffic:
+        """The traffic of a host's link so far. Hosts on the loopback interface share one counter."""
+        return interface_traffic(self.interface, self.holders[index] if self.holders else None)
+
+    def change_rate(self, megabits: float) -> None:
+        """Give all links another rate from now on."""
+        assert self.switch is not None and self.switch.stdin is not None
+        self.switch.stdin.write(f"{megabits * 1e6}\n")
+        self.switch.stdin.flush()
+
+    def rendezvous(self, rank: int, port: int) -> dict[str, str]:
+        """The environment variables that torch.distributed reads (env://), for one worker on each host."""
+        return {
+            "RANK": str(rank),
+            "LOCAL_RANK": "0" if self.link else str(rank),
+            "WORLD_SIZE": str(self.count),
+            "MASTER_ADDR": self.address(0),
+            "MASTER_PORT": str(port),
+        }
+
+    def close(self) -> None:
+        """End all processes that `spawn` started."""
+        for process in self.processes:
+            end(process)
+
+
+def end(process: "subprocess.Popen[Any]") -> None:
+    """End a process that `spawn` started, with all its children, by the id of its process group."""
+    if process.poll() is None:
+        with suppress(ProcessLookupError, ChildProcessError):
+            os.killpg(process.pid, signal.SIGKILL)
+            # Ctrl-C within `poll` can leave a lock of Popen locked, and `wait` would then never return.
+            os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        process.poll()
+
+
+def _start(arguments: Sequence[str], **streams: Any) -> "subprocess.Popen[Any]":
+    return subprocess.Popen([sys.executable, "-I", "-S", str(ENTRY), *arguments], start_new_session=True, **streams)
+
+
+def _last_line(text: str) -> str:
+    lines = text.strip().splitlines()
+    return lines[-1] if lines else "no message"
+
+
+@contextmanager
+def _in_background(arguments: Sequence[str], problem: str) -> "Iterator[subprocess.Popen[str]]":
+    """Run in_host.py until the context ends. Raises Unavailable if it doesn't print "ready"."""
+    process = _start(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    with process:
+        try:
+            assert process.stdout is not None and process.stderr is not None
+            if process.stdout.readline().strip() != "ready":
+                reason = _last_line(process.stderr.read())
+                advice = NEEDED if os.strerror(errno.EPERM) in reason or os.strerror(errno.EACCES) in reason else ""
+                raise Unavailable(f"{problem}: {reason}{advice}")
+            yield process
+        finally:
+            end(process)
+
+
+def _hold_namespaces(flags: str, parents: Sequence[str] = ()) -> "AbstractContextManager[subprocess.Popen[str]]":
+    """Start a process that keeps new namespaces alive until the context ends. in_host.py explains `flags`."""
+    return _in_background(["hold", str(os.getpid()), flags, *parents], "no namespaces")
+
+
+def _switch_program() -> Path:
+    """The compiled switch. Raises Unavailable if there is no compiler."""
+    try:
+        compiler = find()
+        key = cache.key_of([SWITCH.read_bytes(), compiler.version, *SWITCH_FLAGS])
+
+        def build(folder: Path) -> None:
+            arguments = [*SWITCH_FLAGS, str(SWITCH), "-o", "switch"]
+            compile_file(compiler, arguments, folder, cache.log_path(folder, key))
+
+        return cache.get_or_build("switch", key, build, what="the switch of the hosts", report=on_stderr) / "switch"
+    except BuildError as error:
+        raise Unavailable(f"{error.message}; {error.help}") from error
+
+
+def _switch(
+    link: Link, user_namespace: Sequence[str], holders: Sequence[int]
+) -> "AbstractContextManager[subprocess.Popen[str]]":
+    """Connect the namespaces of `holders` until the context ends. `user_namespace` is empty for the superuser."""
+    link_arguments = [str(link.megabits * 1e6), str(link.delay), str(link.loss), link.congestion_control]
+    command = [str(_switch_program()), *link_arguments, *map(str, holders)]
+    return _in_background(["run", str(os.getpid()), *user_namespace, "--", *command], "no links between namespaces")
+
+
+@contextmanager
+def linked_hosts(count: int, link: Link) -> Iterator[Hosts]:
+    """Create hosts that are connected by a switch, each with a link of its own.
+
+    Raises Unavailable if this machine does not allow it.
+    """
+    if not sys.platform.startswith("linux"):
+        raise Unavailable("no network namespaces on this system")
+    with ExitStack() as stack:
+        user_namespace: list[str] = []
+        if os.geteuid() != 0:
+            user_namespace = [f"/proc/{stack.enter_context(_hold_namespaces('Un')).pid}/ns/user"]
+        holders = [stack.enter_context(_hold_namespaces("n", user_namespace)).pid for _ in range(count)]
+        hosts = Hosts(count, link, [[*user_namespace, f"/proc/{holder}/ns/net"] for holder in holders], holders)
+        hosts.switch = stack.enter_context(_switch(link, user_namespace, holders))
+        stack.callback(hosts.close)
+        yield hosts
+
+
+@contextmanager
+def loopback_hosts(count: int, reason: str = "") -> Iterator[Hosts]:
+    """Create hosts that are plain processes on the loopback interface. `reason` says why they have no links."""
+    hosts = Hosts(count, None, [[] for _ in range(count)], [], reason)
+    try:
+        yield hosts
+    finally:
+        hosts.close()
+
+
+@contextmanager
+def hosts_or_loopback(count: int, link: Link) -> Iterator[Hosts]:
+    """Create hosts with links if possible, and otherwise plain processes. `hosts.link` says which."""
+    with ExitStack() as stack:
+        try:
+            hosts = stack.enter_context(linked_hosts(count, link))
+        except Unavailable as error:
+            hosts = stack.enter_context(loopback_hosts(count, str(error)))
+        yield hosts

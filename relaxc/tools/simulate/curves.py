@@ -1,0 +1,204 @@
+"""Compares the loss curves of simulated trainings, and writes them to a file as a picture, a page or JSON."""
+
+from __future__ import annotations
+
+import html
+import io
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import msgspec
+
+from relaxc.errors import ModelError, UsageError
+from relaxc.tools.simulate.training import Training
+
+PICTURES = (".png", ".svg", ".pdf")
+STYLE = "body{font:16px sans-serif;max-width:70em;margin:2em auto;padding:0 1em} svg{max-width:100%;height:auto}"
+KINDS = (*PICTURES, ".html", ".json")
+
+
+@dataclass(frozen=True)
+class Curve:
+    """The trainings with one spec, one for each seed. `seconds` is the time of an iteration, or None without a
+    network."""
+
+    name: str
+    trainings: tuple[Training, ...]
+    seconds: float | None
+
+    @property
+    def points(self) -> list[tuple[int, float, float, float]]:
+        """(iterations, mean loss, smallest, largest) over the seeds, until the first training ends."""
+        points = []
+        for of_seeds in zip(*(t.points for t in self.trainings), strict=False):
+            losses = [point.loss for point in of_seeds]
+            points.append((of_seeds[0].iterations, fmean(losses), min(losses), max(losses)))
+        return points
+
+    @property
+    def diverged(self) -> int | None:
+        """The number of iterations after which a seed's loss is not finite. None if all losses are."""
+        ends = [t.points[-1].iterations for t in self.trainings if t.diverged]
+        return min(ends) if ends else None
+
+    @property
+    def last(self) -> float:
+        return self.points[-1][1]
+
+    @property
+    def lowest(self) -> float:
+        return min(loss for _, loss, _, _ in self.points)
+
+    @property
+    def spread(self) -> float:
+        """How far the workers are from their average at the end."""
+        return fmean(t.points[-1].spread for t in self.trainings)
+
+    def reached(self, loss: float) -> float | None:
+        """The number of iterations to a mean loss, interpolated between two points. None if it is not reached."""
+        points = self.points
+        if points[0][1] <= loss:
+            return 0.0
+        for (before, high, _, _), (after, low, _, _) in pairwise(points):
+            if low <= loss < high:
+                return before + (after - before) * (high - loss) / (high - low)
+        return None
+
+
+ROSE = 0.9
+"""A loss rose if one in between was below this part of both the first and the last one."""
+
+
+def conclusions(curves: Sequence[Curve]) -> list[str]:
+    """A line about each curve, and one that compares the first with each other one."""
+    first, *others = curves
+    compared = [other for other in others if first.diverged is None and other.diverged is None]
+    return [*map(_describe, curves), *(_compare(first, other) for other in compared)]
+
+
+def _describe(curve: Curve) -> str:
+    if curve.diverged is not None:
+        return f"{curve.name} diverges: its loss is not finite after {curve.diverged} iterations"
+    start, end = curve.points[0][1], curve.last
+    verb = "goes" if end < start else "does not converge: it goes"
+    rose = f", up from {curve.lowest:.4g}" if curve.lowest < ROSE * min(start, end) else ""
+    return f"{curve.name}: the loss {verb} from {start:.4g} to {end:.4g}{rose}; workers end {curve.spread:.2g} apart"
+
+
+def _compare(one: Curve, other: Curve) -> str:
+    """Compare the iterations and the times in which both reach the lowest loss that both have reached."""
+    loss = max(one.lowest, other.lowest)
+    counts = one.reached(loss), other.reached(loss)
+    assert counts[0] is not None and counts[1] is not None
+    line = f"a loss of {loss:.4g} takes {one.name} {counts[0]:.0f} iterations and {other.name} {counts[1]:.0f}"
+    if one.seconds is None or other.seconds is None:
+        return line
+    times = counts[0] * one.seconds, counts[1] * other.seconds
+    line += f"; over this network {times[0]:.3g} s and {times[1]:.3g} s"
+    if min(times) <= 0 or max(times) < 1.01 * min(times):
+        return f"{line}: no difference"
+    faster, factor = (one, times[1] / times[0]) if times[0] < times[1] else (other, times[0] / times[1])
+    return f"{line}: {faster.name} is {factor:.3g}x faster"
+
+
+def check_output(path: Path) -> None:
+    """Raises UsageError if `path` can't be written after the training, ModelError (RX0453) without matplotlib."""
+    if path.suffix not in KINDS:
+        raise UsageError(f"-o takes a name that ends with {', '.join(KINDS)}, but got {str(path)!r}")
+    if not path.resolve().parent.is_dir():
+        raise UsageError(f"can't write {str(path)!r}: there is no folder {path.parent}")
+    if path.suffix != ".json":
+        _matplotlib()
+
+
+def write_curves(path: Path, curves: Sequence[Curve], lines: Sequence[str], title: str) -> None:
+    """Write the curves and the conclusions in `lines`. Raises UsageError if `path` can't be written."""
+    try:
+        path.write_bytes(encode(path.suffix, curves, lines, title))
+    except OSError as error:
+        raise UsageError(f"can't write {str(path)!r}: {(error.strerror or str(error)).lower()}") from error
+
+
+def encode(kind: str, curves: Sequence[Curve], lines: Sequence[str], title: str) -> bytes:
+    """The bytes of a file with the suffix `kind`."""
+    if kind == ".json":
+        return msgspec.json.format(msgspec.json.encode(_numbers(curves, lines, title)), indent=1) + b"\n"
+    if kind == ".html":
+        return _page(_picture(".svg", curves, title).decode(), lines, title).encode()
+    return _picture(kind, curves, title)
+
+
+def _numbers(curves: Sequence[Curve], lines: Sequence[str], title: str) -> dict[str, Any]:
+    return {
+        "title": title,
+        "said": list(lines),
+        "curves": [
+            {"name": c.name, "seconds_of_an_iteration": c.seconds,
+             "seeds": [[[p.iterations, p.loss, p.spread] for p in t.points] for t in c.trainings]}
+            for c in curves
+        ],
+    }  # fmt: skip
+
+
+def _matplotlib() -> Any:
+    try:
+        import matplotlib as mpl
+    except ImportError as error:
+        raise ModelError(
+            "RX0453", "pictures need matplotlib, which is not installed",
+            "pip install 'relaxc[plot]', or write the numbers with -o curves.json",
+        ) from error  # fmt: skip
+    mpl.use("Agg")
+    mpl.rcParams["svg.hashsalt"] = "relaxc"  # the same curves make the same file
+    return mpl
+
+
+def _picture(kind: str, curves: Sequence[Curve], title: str) -> bytes:
+    _matplotlib()
+    from matplotlib.figure import Figure
+
+    timed = all(curve.seconds is not None for curve in curves)
+    figure = Figure(figsize=(11 if timed else 6, 4.2), layout="constrained")
+    axes = figure.subplots(1, 2 if timed else 1, squeeze=False)[0]
+    for plot, by_time in zip(axes, (False, True), strict=False):
+        for curve in curves:
+            _line(plot, curve, by_time)
+        plot.set_xlabel("predicted time, s" if by_time else "iterations")
+        plot.set_ylabel("loss of the averaged weights")
+        plot.grid(alpha=0.3)
+        if _positive(curves):
+            plot.set_yscale("log")
+    axes[0].legend()
+    figure.suptitle(title)
+    out = io.BytesIO()
+    figure.savefig(out, format=kind[1:], metadata={"Date": None} if kind == ".svg" else None, dpi=150)
+    return out.getvalue()
+
+
+def _line(axes: Any, curve: Curve, by_time: bool) -> None:
+    points = [p for p in curve.points if math.isfinite(p[1])]
+    scale = (curve.seconds or 0.0) if by_time else 1.0
+    xs = [iterations * scale for iterations, *_ in points]
+    (drawn,) = axes.plot(xs, [mean for _, mean, _, _ in points], label=curve.name)
+    if len(curve.trainings) > 1:
+        lows, highs = [low for _, _, low, _ in points], [high for _, _, _, high in points]
+        axes.fill_between(xs, lows, highs, alpha=0.2, color=drawn.get_color(), linewidth=0)
+
+
+def _positive(curves: Sequence[Curve]) -> bool:
+    return all(low > 0 for curve in curves for _, _, low, _ in curve.points)
+
+
+def _page(picture: str, lines: Sequence[str], title: str) -> str:
+    items = "".join(f"<li>{html.escape(line)}</li>" for line in lines)
+    name = html.escape(title)
+    return (
+        f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{name}</title>'
+        f"<style>{STYLE}</style>"
+        f"<h1>{name}</h1>{picture[picture.index('<svg') :]}<ul>{items}</ul></html>\n"
+    )

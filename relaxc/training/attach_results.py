@@ -1,0 +1,145 @@
+"""The results of the three steps of `plan.attach` (setup/steps.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property
+from zlib import crc32
+
+import torch
+
+from relaxc.build import native
+from relaxc.manifest import Manifest
+from relaxc.schedule.hosts import Placement
+from relaxc.schedule.mean_bytes import host_mean_bytes, own_mean_bytes
+from relaxc.schedule.plan_schedule import Schedule
+from relaxc.training.comm.failure import FailureMonitor
+from relaxc.training.comm.process_groups import ProcessGroups
+from relaxc.training.comm.transport import TransportChoice
+from relaxc.training.exchange.kernel_calls import BoundBucket
+from relaxc.training.exchange.transfers import TransferCache
+from relaxc.training.execution.plan_programs import PlanPrograms
+from relaxc.training.model.parameters import ModelParameters
+from relaxc.training.model.training_objects import OptimizerGroup, TrainingObjects
+
+
+@dataclass(frozen=True)
+class LoadedKernels:
+    """The plan's kernels for the device of the model, or for the CPU if this worker offloads."""
+
+    library: str | None
+    """The path of the kernels for a CPU. None if there are none, or if they run on another device."""
+    device_library: native.DeviceLibrary | None
+    """The kernels for a GPU. None for a CPU."""
+    copy_stream: torch.Stream | None = None
+    """The stream that copies gradients to the host. None unless this worker offloads."""
+    warning: str = ""
+    """Why this worker offloads, if the user has not asked for it."""
+
+
+@dataclass(frozen=True)
+class CheckedModel:
+    """The result of `check_model`: a model that the plan can serve. It doesn't depend on other workers."""
+
+    compiled: Manifest
+    training: TrainingObjects
+    parameters: ModelParameters
+    kernels: LoadedKernels
+    warnings: tuple[str, ...]
+
+    @property
+    def offloads(self) -> bool:
+        """Whether the model is on an accelerator, and the plan's kernels and memory are on the host."""
+        return self.kernels.copy_stream is not None
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the plan's kernels, states and messages."""
+        return torch.device("cpu") if self.offloads else self.parameters.device
+
+
+@dataclass(frozen=True)
+class ScheduledPlan:
+    """The result of `prepare`: the buckets and messages of one rank among a number of workers."""
+
+    manifest: Manifest
+    parameters: ModelParameters
+    schedule: Schedule
+    optimizer_groups: tuple[OptimizerGroup, ...]
+    """By parameter."""
+    hosts: Placement
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def worker_hosts(self) -> Placement | None:
+        """The hosts, if each host is one worker of the schedule. None if each process is a worker."""
+        return self.hosts if self.schedule.workers < len(self.hosts.by_rank) else None
+
+    @cached_property
+    def workers(self) -> Placement:
+        """The worker of each process, as a placement in which each worker counts as one host."""
+        return self.worker_hosts or Placement.of_size(self.schedule.workers, 1, self.schedule.rank)
+
+    @property
+    def grouping(self) -> int:
+        """A checksum of which processes form each worker, for checkpoints. It is 0 if each process is a worker."""
+        return 0 if self.worker_hosts is None else crc32(str(self.worker_hosts.by_rank).encode())
+
+    @cached_property
+    def host_factor(self) -> float:
+        """The bytes that leave this host for each byte that this worker sends in an exchange."""
+        if self.worker_hosts is not None or len(self.hosts.local) == 1:
+            return 1.0
+        return host_mean_bytes(self.schedule, len(self.hosts.local)).size / max(own_mean_bytes(self.schedule).size, 1)
+
+    def weights_with(self, *replications: str) -> list[torch.Tensor]:
+        """Return this rank's weights of the bodies whose `BodyPlan.replication` is one of `replications`."""
+        bodies = zip(self.schedule.bodies, self.parameters.local, strict=True)
+        return [tensor for body, tensor in bodies if self.manifest.bodies[body].replication in replications]
+
+
+@dataclass
+class HostConnection:
+    """Connects the processes of a host that is one worker."""
+
+    engine: native.Engine
+    """Averages the gradients within the host."""
+    groups: ProcessGroups
+    leaders: ProcessGroups | None
+    """Connects the leaders of all hosts for consensus(). None on a follower, and if all weights are replicated."""
+    consensus_bytes: int = 0
+    """The bytes that the leader of this host has sent over `leaders`. The followers count them too."""
+
+    @property
+    def all_groups(self) -> list[ProcessGroups]:
+        return [self.groups, *filter(None, [self.leaders])]
+
+
+@dataclass(frozen=True)
+class Connection:
+    """The result of `connect`: the objects that exchange values with one set of connected workers."""
+
+    groups: ProcessGroups
+    failures: FailureMonitor
+    sources: tuple[native.GradientSource, ...]
+    """By parameter."""
+    buckets: tuple[BoundBucket, ...]
+    """The buckets of gradients and the buckets of programs, with their memory."""
+    gradient_engine: native.Engine
+    """The engine of the gradient exchange. Programs have their own engines, so they never queue behind it."""
+    gradient_transfers: TransferCache
+    reducer: native.GradientReducer
+    """Triggers the gradient exchange and reports the end of each backward()."""
+    programs: PlanPrograms
+    """Empty if no parameter has a program."""
+    transport: TransportChoice
+    host: HostConnection | None = None
+    """None if each process is a worker."""
+    pre_iteration_hook: Callable[[], None] | None = None
+    """Called before each iteration. It is set only on the donor of a handover (state/handover.py)."""
+
+    def drain(self) -> None:
+        """Wait until no synchronous exchange is in flight."""
+        self.reducer.drain()
+        self.programs.drain()

@@ -1,0 +1,371 @@
+"""Raises an error that names the failed rank and the cause, in a run without a membership.
+
+The failure detector finds lost workers, and reports explain the failure. Each worker whose exchange fails appends a
+report to the run's log in the store. The other workers, which may be computing, append a report as soon as they see the
+first one. A rank without a report is missing.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import textwrap
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, NoReturn
+
+import msgspec
+import torch.distributed as dist
+from torch.distributed import DistError
+
+from relaxc.errors import ExchangeError, ModelError, WorkerLost
+from relaxc.log import logger
+from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
+from relaxc.training.detection import FailureDetector, Lost, Poller, Wait, own_socket
+
+POLL_INTERVAL = 0.5
+"""Seconds between two reads of the store while nothing has failed."""
+REPORT_TIMEOUT = 5.0
+"""Seconds to wait for the reports of workers whose process has not ended. A healthy worker has reported by then."""
+READ_TIMEOUT = 0.5
+"""Seconds to wait until the others have read all reports, too. The store may end with this process."""
+ANNOUNCE_TIMEOUT = 1.0
+"""The longest time in seconds for which the store's host waits at its exit until the other workers have finished."""
+IDLE_AFTER = 0.5
+"""Seconds without a call of `raise_if_failed` after which a worker counts as idle. A waiting worker calls it often."""
+DELIVERY_TIMEOUT = 60.0
+"""Seconds for which the last messages of a worker that has finished may still be on a slow link."""
+
+OTHER_FAILED = "another worker's exchange failed"
+INTERRUPTED = "an exception interrupted backward()"
+NOT_FINITE = "the weights aren't finite"
+STORE_HOST = "the process that hosts the TCPStore (rank 0 or torchrun's agent)"
+RESTART = "restart the run from the last checkpoint"
+UNEVEN_LOOPS = "if the workers' loops differ in length, put them into a block of join(), as with DDP"
+SAME_CALLS = f"call it after the same iteration on all workers; {UNEVEN_LOOPS}"
+
+
+class FailureReport(msgspec.Struct, frozen=True, tag=True):
+    """One worker's report of the failure. Numbers are -1 if they are unknown."""
+
+    rank: int
+    error: str
+    iteration: int = -1
+    bucket: int = -1
+    peer: int = -1
+    """The rank at the other end of the connection that failed."""
+    idle: bool = False
+    """Whether the worker took no part in an exchange at that time."""
+    call: str = ""
+    """The collective function that the worker's user had called, such as consensus()."""
+
+
+class Finished(msgspec.Struct, frozen=True, tag=True):
+    """A worker has stopped its plan without an error. Its process may end before its last messages have arrived."""
+
+    rank: int
+    ends_store: bool = False
+    """Whether the worker's process hosts the store, and is about to end."""
+
+
+LogRecord = FailureReport | Lost | Finished
+
+
+class FailureLog:
+    """The verdicts and reports of all workers. A thread writes and reads them, so that a worker reports while it
+    computes, and a store that does not answer delays nobody."""
+
+    def __init__(self, store: Any, detector: FailureDetector) -> None:
+        self.reports: dict[int, FailureReport] = {}
+        """By rank, the newest report that this worker has read."""
+        self._finished: dict[int, float] = {}
+        """By rank, when this worker first read that the rank has finished."""
+        self.last_wait = 0.0
+        """When this worker last waited for an exchange, in seconds of the monotonic clock."""
+        self.poller = Poller("relaxc failure log", self._poll, ends_with=DistError)  # RX0604 reports a lost store
+        self._store, self._detector, self._rank = store, detector, detector.rank
+        self._complete = self._all_complete = False
+        """`_complete` is True once this worker knows that every rank has reported or is lost. `_all_complete` is True
+        once all reporting workers know it."""
+        self._unwritten: list[LogRecord] = []
+        self._logged: set[int] = set()
+        has_agent = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+        self._hosts_store = dist.is_initialized() and dist.get_rank() == 0 and not has_agent
+        self._store_ends = False
+        """Whether the store's host is about to exit. torch prints a stack trace for each use of a closed store."""
+
+    def stop(self) -> None:
+        """Write the last records, since this process may end now, and end the thread."""
+        succeeded = not hasattr(sys, "last_value")  # Python sets it if an exception ends the process
+        is_ending = not threading.main_thread().is_alive() or not dist.is_initialized()
+        ends_store = succeeded and self._hosts_store and is_ending
+        if succeeded and not self._store_ends:
+            self._unwritten.append(Finished(self._rank, ends_store))
+        self._wait_until(lambda: not self._unwritten, 1.0, pause=0.001)
+        if ends_store:  # The others must read the record while the store exists.
+            self._wait_until(lambda: self._finished.keys() >= set(self._detector.others), ANNOUNCE_TIMEOUT)
+        self.poller.stop()
+
+    def is_delivering(self, rank: int) -> bool:
+        """Whether `rank` has finished so recently that its last messages may still arrive."""
+        return rank in self._finished and time.monotonic() - self._finished[rank] < DELIVERY_TIMEOUT
+
+    def publish(self, report: FailureReport) -> None:
+        self._unwritten.append(msgspec.structs.replace(report, call=self._detector.call))
+        self.poller.wake()
+
+    def gather(self, report: FailureReport) -> Mapping[int, FailureReport]:
+        """Write this worker's report, and wait until each other worker has written one or is lost, REPORT_TIMEOUT
+        seconds at most.
+
+        Returns the reports by rank. There are none if the store is lost.
+        """
+        if len(self._detector.processes) == 1:
+            return {self._rank: report}
+        self.publish(report)
+        self._wait_until(lambda: self._complete and not self._unwritten, REPORT_TIMEOUT)
+        reports = self.reports
+        for rank in set(self._detector.others) - reports.keys():  # a worker that was only stopped reads this later
+            self._detector.declare_lost(rank, f"it has sent no report within {REPORT_TIMEOUT:g} s")
+        self._wait_until(lambda: self._all_complete, READ_TIMEOUT)
+        return reports
+
+    def _wait_until(self, condition: Callable[[], bool], seconds: float, pause: float = 0.05) -> None:
+        end = time.monotonic() + seconds
+        while time.monotonic() < end and self.poller.is_alive() and not condition():
+            self.poller.wake()
+            time.sleep(pause)
+
+    def _poll(self) -> float:
+        self._unwritten += self._detector.take_verdicts()
+        written = list(self._unwritten)
+        if self._store_ends and not (written or self.reports or time.monotonic() - self.last_wait < IDLE_AFTER):
+            return POLL_INTERVAL
+        if written:
+            self._store.append("log", msgspec.json.Encoder().encode_lines(written).decode())
+        if self._store.check(["log"]):
+            self._read(msgspec.json.Decoder(LogRecord).decode_lines(self._store.get("log")))
+        del self._unwritten[: len(written)]  # only now, since `append` does not wait for the store's answer
+        if not self.reports:
+            return POLL_INTERVAL
+        if self._rank not in self.reports and not self._unwritten:
+            self.publish(FailureReport(self._rank, OTHER_FAILED, idle=time.monotonic() - self.last_wait > IDLE_AFTER))
+        missing = set(self._detector.others) - self.reports.keys()
+        self._detector.ask_soon(missing)
+        if not missing and not self._complete and self._rank in self.reports:
+            self._store.add("complete", 1)
+            self._complete = True
+        self._all_complete = self._complete and self._store.add("complete", 0) >= len(self.reports)
+        return 0.1
+
+    def _read(self, records: Sequence[LogRecord]) -> None:
+        """Take over the reports and verdicts. The lowest remaining rank and the lost rank itself log each verdict."""
+        ranks = {process.name: rank for rank, process in enumerate(self._detector.processes)}
+        lost: dict[int, str] = {}
+        for record in records:
+            if isinstance(record, Lost) and ranks[record.by] not in lost:
+                lost.setdefault(ranks[record.member], record.reason)
+            elif isinstance(record, Finished):
+                self._finished.setdefault(record.rank, time.monotonic())
+                self._store_ends |= record.ends_store and record.rank != self._rank
+        self.reports = {record.rank: record for record in records if isinstance(record, FailureReport)}
+        self._detector.lost = lost
+        for rank in lost.keys() - self._logged:
+            if self._rank in (rank, min(set(ranks.values()) - lost.keys(), default=rank)):
+                self._logged.add(rank)
+                state = "has finished" if rank in self._finished else "is lost"
+                logger.warning("rank %d %s: %s", rank, state, lost[rank])
+
+
+class FailureMonitor:
+    """Raises an error that names the rank and the cause when an exchange fails.
+
+    The C++ runtime calls `on_wait`, `on_failure`, `on_backward_exception` and `raise_error`.
+    """
+
+    _survivable: tuple[type[Exception], ...] = ()
+    """The errors that end only the view, and not the run."""
+
+    def __init__(self, groups: ProcessGroups) -> None:
+        self._rank, self._workers = groups.rank, groups.workers
+        self._detector, self._log = groups.detector, FailureLog(groups.store, groups.detector)
+        self._failure: ExchangeError | None = None
+        """Why no more exchanges can succeed. Only `on_failure` and `end_view` set it."""
+        self._wait: Wait | None = None
+        """The last wait in the C++ runtime."""
+        self._wait_seen = 0.0
+        self._detector.wait_sources.append(self._current_wait)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether no more exchanges can succeed. The C++ runtime then gives up the exchanges that it waits for."""
+        return self._failure is not None
+
+    @property
+    def view_ended(self) -> bool:
+        """Whether the failure ends only the view, so that training goes on with other members (member.py)."""
+        return isinstance(self._failure, self._survivable)
+
+    def start(self) -> None:
+        self._detector.call = ""
+        if self._workers > 1:
+            self._log.poller.start()
+
+    def stop(self) -> None:
+        self._detector.stop()
+        self._log.stop()
+
+    @contextmanager
+    def collective(
+        self, name: str = "", iteration: Callable[[], int] = lambda: -1, reraise: bool = False
+    ) -> Iterator[None]:
+        """Run a block that needs other workers.
+
+        If a call in the block fails, find out which worker has failed, and raise WorkerLost. With a membership, end the
+        view and leave the block without an error instead.
+
+        Args:
+            name: The user's call, such as "consensus()", for reports and for the lines about long waits.
+            iteration: Returns the iteration that a report names.
+            reraise: Raise the error also with a membership, so that an enclosing block is left too.
+        """
+        outer = self._detector.call
+        self._detector.call = name or outer
+        try:
+            try:
+                yield
+            except CollectiveError as error:
+                self.on_failure(iteration(), -1, -1, str(error))
+        except self._survivable as error:
+            self.end_view(first_line(str(error)))
+            if reraise:
+                raise
+        finally:
+            self._detector.call = outer
+
+    def end_view(self, reason: str) -> None:
+        """Give up all exchanges with the current members. The next iteration begins with a change of the members."""
+        if self._failure is None:
+            logger.debug("rank %d ends its view: %s", self._rank, reason)
+            self._failure = WorkerLost("RX0603", reason)
+
+    def share_end_of_view(self) -> None:
+        """With a membership, end the view on all shards of this replica if it has ended on one. All shards call it."""
+
+    def on_wait(self, seconds: float, peer: int) -> None:
+        """Called many times while this worker waits in the C++ runtime for `peer`, or for all ranks if `peer` is -1.
+
+        Raises an error as soon as an awaited rank is lost, or another worker has failed.
+        """
+        ranks = [peer] if peer >= 0 else [rank for rank in range(self._workers) if rank != self._rank]
+        ranks = [rank for rank in ranks if not self._log.is_delivering(rank)]
+        self._wait_seen = time.monotonic()
+        self._wait = Wait("an exchange", ranks, self._wait_seen - seconds)
+        self.raise_if_failed()
+        for rank, reason in self._detector.lost.items():
+            if rank in ranks:
+                self.on_failure(-1, -1, rank, reason)
+
+    def _current_wait(self) -> Wait | None:
+        return self._wait if time.monotonic() - self._wait_seen < IDLE_AFTER else None
+
+    def raise_if_failed(self) -> None:
+        """Called many times during any wait. Raises an error if the exchange of another worker has failed."""
+        own_socket().record_wait()
+        self._log.last_wait = time.monotonic()
+        if self._log.reports:
+            self.on_failure(-1, -1, -1, OTHER_FAILED)
+
+    def on_failure(self, iteration: int, bucket: int, peer: int, error: str) -> NoReturn:
+        """Called when an exchange of this worker has failed.
+
+        Raises ExchangeError: RX0603, or RX0604 if the store is lost too.
+        """
+        if self._failure is None:
+            self._failure = self._diagnose(FailureReport(self._rank, error, iteration, bucket, peer))
+        raise self._failure
+
+    def on_backward_exception(self, iteration: int) -> None:
+        """Called when an exception in the user's code interrupted backward(), so that this exchange can't complete."""
+        self._log.publish(FailureReport(self._rank, INTERRUPTED, iteration))
+
+    def report_not_finite(self, iteration: int) -> None:
+        """Tell the other workers that this worker ends because its weights aren't finite."""
+        self._log.publish(FailureReport(self._rank, NOT_FINITE, iteration))
+
+    def raise_error(self, code: str, message: str, help: str) -> NoReturn:
+        """Raises the error for a mistake of the user that the C++ runtime has noticed."""
+        raise (ModelError if code.startswith("RX04") else ExchangeError)(code, message, help)
+
+    def _diagnose(self, own: FailureReport) -> ExchangeError:
+        reports = self._log.gather(own)
+        failed = f"rank {self._rank}: the exchange failed at {_place(own)}"
+        if not reports:
+            state = "has ended" if self._log.poller.error else "does not answer"
+            return ExchangeError(
+                "RX0604", f"{failed}{_connection(own)}, and {STORE_HOST} {state} ({first_line(own.error)})", RESTART
+            )
+        if sick := [rank for rank, report in reports.items() if report.error == NOT_FINITE]:
+            return ExchangeError("RX0701", f"rank {self._rank}: {NOT_FINITE} on rank {_list(sick)}", RESTART)
+        missing = [r for r in range(self._workers) if r not in reports]
+        calls = {rank: report.call for rank, report in reports.items() if report.call}
+        if calls and len(calls) < len(reports) and not missing:
+            message = (
+                f"{failed}; rank {_list(calls)} called {next(iter(calls.values()))}, and rank "
+                f"{_list(reports.keys() - calls.keys())} did not ({first_line(own.error)})"
+            )
+            return WorkerLost("RX0603", message, SAME_CALLS)
+        interrupted = any(report.error == INTERRUPTED for report in reports.values())
+        advice = RESTART if interrupted else f"{RESTART}; {UNEVEN_LOOPS}"
+        return WorkerLost("RX0603", self._describe(own, reports, missing), advice)
+
+    def _describe(self, own: FailureReport, reports: Mapping[int, FailureReport], missing: list[int]) -> str:
+        """The message for a failure while all workers train."""
+        interrupted = [r for r, report in reports.items() if report.error == INTERRUPTED]
+        idle = [r for r, report in reports.items() if report.idle and r != self._rank]
+        causes = (report for report in reports.values() if report.bucket >= 0 or report.error == INTERRUPTED)
+        shown = own if own.bucket >= 0 else next(causes, own)
+        failed = f"rank {self._rank}: the exchange failed at {_place(shown)}"
+        if interrupted:
+            return f"{failed}: {INTERRUPTED} on rank {_list(interrupted)}"
+        if missing:
+            cause = f"; missing: rank {_list(missing)}"
+        elif idle:
+            cause = f"; rank {_list(idle)} is alive but does not take part in the exchange"
+        elif self._rank in self._detector.lost:
+            cause = "; the other workers waited for this one until the timeout and gave up"
+        elif different := _different_iterations(reports):
+            cause = f"; {different}"
+        else:
+            cause = f"{_connection(shown)}, though all workers are alive"
+        return f"{failed}{cause} ({first_line(shown.error)})"
+
+
+def _different_iterations(reports: Mapping[int, FailureReport]) -> str:
+    """Names the iteration of each worker if they differ, since some of them left out a step or a batch."""
+    iterations = {rank: report.iteration for rank, report in reports.items() if report.iteration >= 0}
+    if len(set(iterations.values())) < 2:
+        return ""
+    places = ", ".join(f"rank {rank} in {iteration}" for rank, iteration in sorted(iterations.items()))
+    return f"the workers are in different iterations: {places}; give all the same loop"
+
+
+def _list(ranks: Iterable[int]) -> str:
+    return ", ".join(map(str, sorted(ranks)))
+
+
+def _connection(report: FailureReport) -> str:
+    return f" on the connection to rank {report.peer}" if report.peer >= 0 else ""
+
+
+def _place(report: FailureReport) -> str:
+    names = [f"iteration {report.iteration}"] if report.iteration >= 0 else []
+    names += [f"bucket {report.bucket}"] if report.bucket >= 0 else []
+    return ", ".join(names) or "a wait"
+
+
+def first_line(text: str) -> str:
+    """The first line of an error's text, at most 200 characters."""
+    return textwrap.shorten(text.strip().splitlines()[0], 200, placeholder=" ...") if text.strip() else "no details"

@@ -1,0 +1,451 @@
+"""The process groups of an attached plan. They are separate from the user's, whose messages would otherwise mix with
+the plan's.
+
+They are built on the TCPStore of the user's group rather than with `dist.new_group`. That function names a group after
+the number of groups in this process, which can differ between workers and repeat.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import threading
+import time
+import timeit
+import zlib
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from functools import partial
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
+
+from relaxc.build import native
+from relaxc.errors import ExchangeError, WorkerLost
+from relaxc.training.comm.group_addresses import (
+    CHECK_INTERVAL,
+    UNREACHED,
+    abort,
+    connect,
+    read_keys,
+    start_all_to_all,
+    unreached_error,
+)
+from relaxc.training.detection import FailureDetector, Process, Tracker, WaitLog, own_socket
+from relaxc.training.network_interface import route_to, use_interface
+
+DEFAULT_TIMEOUT = timedelta(minutes=5)
+POLL_INTERVAL, SHORT_ROUND_TRIP = 0.02, 0.02
+"""Seconds."""
+ABSENT = "absent"
+"""The key with the ranks that did not call attach in time. The first worker that gives up writes it."""
+REMOTE = "remote"
+"""The key with the address of any worker that is not on the store's host."""
+BACKEND_TIMEOUT_FACTOR = 4
+"""The timeout of a backend is this many times relaxc's own. At its timeout Gloo closes the connections to all workers,
+and torch aborts an NCCL group; relaxc should have named the failed worker before."""
+
+
+class CollectiveError(RuntimeError):
+    """A collective call of torch.distributed has failed: most likely another worker has."""
+
+
+_attach_counts: WeakKeyDictionary[Store, Counter[str]] = WeakKeyDictionary()
+"""The number of attaches for each store and group name. It is equal on all members, since attach is collective. It
+starts at 0 for a new store, as after `destroy_process_group` and `init_process_group`."""
+
+_groups: WeakSet[dist.ProcessGroup] = WeakSet()
+_kept_after_fork: list[dist.ProcessGroup] = []
+os.register_at_fork(after_in_child=lambda: _kept_after_fork.extend(_groups))
+"""A forked process has the groups but not their threads. A group's destructor would wait for them forever, so the
+process keeps its groups until it ends."""
+
+
+SIZE_BYTES, SHORT = 8, 8192
+"""The first message of `ProcessGroups.gather` has the size of the value and its first bytes."""
+MAX_GATHERED = 1 << 28
+"""The most bytes that `ProcessGroups.gather` accepts from one worker."""
+
+
+@dataclass
+class ControlTraffic:
+    """The bytes that this worker has sent over the group `control`, and the seconds that it has waited for them."""
+
+    bytes_sent: int = 0
+    exposed_seconds: float = 0.0
+    training_thread: int = field(default_factory=threading.get_ident)
+    """The waits of other threads don't hold up the training, so they don't count."""
+
+
+@dataclass(frozen=True)
+class ProcessGroups:
+    """The Gloo groups of one attach, and this worker's place in them.
+
+    `gradients` carries the gradients and `programs` the exchanges of programs (None if the plan has no program). Each
+    is used by one thread only. `control` is for the messages that Python code sends, such as checks at attach.
+    """
+
+    gradients: dist.ProcessGroup
+    programs: dist.ProcessGroup | None
+    control: dist.ProcessGroup
+    store: Store
+    """The keys of this attach in the TCPStore of the user's group, or of the membership."""
+    rank: int
+    workers: int
+    timeout: timedelta
+    latency: float
+    """The one-way delay between this worker and the store, in seconds."""
+    detector: FailureDetector
+    more_gradients: Sequence[dist.ProcessGroup] = ()
+    """Like `gradients`, for plans that spread each message over several connections."""
+    more_programs: Sequence[dist.ProcessGroup] = ()
+    traffic: ControlTraffic = field(default_factory=ControlTraffic)
+
+    def close(self) -> None:
+        """Close the connections, if nothing else uses the groups. Other objects may still refer to this one."""
+        for name in ("gradients", "programs", "control", "more_gradients", "more_programs"):
+            vars(self).pop(name, None)
+
+    def abort(self) -> None:
+        """Break the connections of these groups, so that waits for their messages fail at once, on all workers.
+
+        Any thread may call this method, also after `close`.
+        """
+        try:
+            groups = [self.control, self.gradients, self.programs, *self.more_gradients, *self.more_programs]
+        except AttributeError:  # they are closed
+            return
+        for group in groups:
+            if group is not None:
+                abort(group)
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return the `value` of every worker, by rank. Tuples become lists.
+
+        Values travel as compressed msgpack, not as pickles, so that no worker can make another worker run code. The
+        first SHORT bytes travel in one message, which saves a round trip. The rest follows in a second message.
+        """
+        raw = torch.frombuffer(bytearray(zlib.compress(msgspec.msgpack.encode(value), level=1)), dtype=torch.uint8)
+        first = torch.zeros(SIZE_BYTES + SHORT, dtype=torch.uint8, device="cpu")
+        first[:SIZE_BYTES] = torch.tensor([raw.numel()], device="cpu").view(torch.uint8)
+        first[SIZE_BYTES:][: raw.numel()] = raw[:SHORT]
+        gathered = self.gather_tensors(first)
+        sizes = [int(part[:SIZE_BYTES].clone().view(torch.int64)) for part in gathered]
+        values = [part[SIZE_BYTES:] for part in gathered]
+        if wrong := [rank for rank, size in enumerate(sizes) if not 0 < size <= MAX_GATHERED]:
+            raise CollectiveError(f"rank {wrong[0]} has announced a value of {sizes[wrong[0]]} bytes")
+        if (longest := max(sizes)) > SHORT:
+            rest = torch.zeros(longest - SHORT, dtype=torch.uint8, device="cpu")
+            rest[: max(raw.numel() - SHORT, 0)] = raw[SHORT:]
+            values = [torch.cat(parts) for parts in zip(values, self.gather_tensors(rest), strict=True)]
+        return [_unpack(values[rank][:size], rank) for rank, size in enumerate(sizes)]
+
+    def gather_tensors(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """The `tensor` of every worker, by rank. Shapes and dtypes must be equal."""
+        # Gloo's own all-gather goes around a ring, which takes a round trip for each worker.
+        return list(self.all_to_all(torch.stack([tensor] * self.workers)))
+
+    def start_gather(self, rows: torch.Tensor, tag: int) -> list[dist.Work]:
+        """Start to send this worker's row of `rows` to all others, and to receive their rows. Return the messages.
+
+        The messages go directly to each worker, so they take one round trip and block no thread. They are no
+        collective call, so their order among the collective calls doesn't matter.
+        """
+        peers = [rank for rank in range(self.workers) if rank != self.rank]
+        self.traffic.bytes_sent += len(peers) * rows[0].nbytes
+        try:
+            messages = [self.control.recv([rows[peer]], peer, tag) for peer in peers]
+            return messages + [self.control.send([rows[self.rank]], peer, tag) for peer in peers]
+        except RuntimeError as error:
+            raise CollectiveError(str(error)) from error
+
+    def for_next_plan(self) -> ProcessGroups:
+        """Return the same connections for another plan, with new keys and counters. No message may be in flight.
+
+        The next plan may send gradients or the values of programs, but not both, since they would share connections.
+        """
+        store, traffic = PrefixStore("next", self.store), ControlTraffic()
+        return replace(self, programs=self.gradients, more_programs=self.more_gradients, store=store, traffic=traffic)
+
+    def gather_in_ring(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """Like `gather_tensors`, but with Gloo's all-gather, which Gloo never pairs with another call of this class."""
+        result = [torch.empty_like(tensor) for _ in range(self.workers)]
+        self.collective(self.control.allgather, [result], [tensor], sent=(self.workers - 1) * tensor.nbytes)
+        return result
+
+    def all_to_all(self, rows: torch.Tensor) -> torch.Tensor:
+        """Send row r of `rows` to rank r. Return the rows that this worker has received, by rank."""
+        result = torch.empty_like(rows)
+        self.collective(start_all_to_all, self.control, result, rows, sent=(self.workers - 1) * rows[0].nbytes)
+        return result
+
+    def broadcast(self, tensor: torch.Tensor, rank: int) -> None:
+        """Replace `tensor` by the tensor of worker `rank`."""
+        self.collective(self.control.broadcast, tensor, rank, sent=self.copies_in_broadcast(rank) * tensor.nbytes)
+
+    def copies_in_broadcast(self, rank: int) -> int:
+        """Return how many copies of a tensor this worker sends in a broadcast from worker `rank`."""
+        # Gloo sends along a binomial tree: each worker that has the tensor passes it on, at doubling distances.
+        place = (self.rank - rank) % self.workers
+        return sum(place < 2**level < self.workers - place for level in range(self.workers.bit_length()))
+
+    def collective(self, call: Callable[..., dist.Work], *args: Any, sent: int, peer: int | None = None) -> None:
+        """Wait for `call(*args)`, in which `sent` bytes leave this worker. All messages of `control` are counted here.
+
+        The call needs all workers, or only `peer`. Raises CollectiveError if the call fails, so that callers can tell
+        a failed worker from a RuntimeError of the training loop.
+        """
+        self.traffic.bytes_sent += sent
+        start = time.perf_counter()
+        try:
+            with self.detector.waiting() if peer is None else self.detector.waiting("a handover of state", [peer]):
+                call(*args).wait()
+        except RuntimeError as error:
+            raise CollectiveError(str(error)) from error
+        finally:
+            if threading.get_ident() == self.traffic.training_thread:
+                self.traffic.exposed_seconds += time.perf_counter() - start
+
+
+def _unpack(raw: torch.Tensor, rank: int) -> Any:
+    """Return the value that `gather` has received from `rank`. Raises CollectiveError if it is malformed."""
+    try:
+        return msgspec.msgpack.decode(zlib.decompressobj().decompress(raw.numpy().tobytes(), MAX_GATHERED))
+    except (zlib.error, msgspec.DecodeError) as error:
+        raise CollectiveError(f"rank {rank} has sent a malformed value: {error}") from error
+
+
+class Rendezvous(NamedTuple):
+    """Where the workers of one attach or view find each other, and this worker's place among them."""
+
+    store: Store
+    """No earlier attach has used its keys."""
+    rank: int
+    workers: int
+    latency: float | None = None
+    """The one-way delay to the store in seconds, if it has been measured already."""
+
+
+def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
+    """Return a new rendezvous of the members of `group` (default: all processes), which must all call this.
+
+    Raises ExchangeError RX0600 if torch.distributed is not initialized or this process is not a member of `group`.
+    """
+    if not dist.is_available() or not dist.is_initialized():
+        raise ExchangeError(
+            "RX0600", "torch.distributed is not initialized",
+            "start the script with torchrun, and call torch.distributed.init_process_group() first, unless "
+            "Trainer, accelerate or Lightning does so",
+        )  # fmt: skip
+    users_group = group if group is not None else dist.group.WORLD
+    rank, workers = dist.get_rank(group), dist.get_world_size(group)
+    if users_group is None or rank < 0:
+        raise ExchangeError("RX0600", "this process is not in the group", "attach only on the members of `group`")
+    default_store = dist.distributed_c10d._get_default_store()  # noqa: SLF001 - there is no public function
+    counts = _attach_counts.setdefault(default_store, Counter())
+    counts[users_group.group_name] += 1
+    store = PrefixStore(f"relaxc/{users_group.group_name}/{counts[users_group.group_name]}", default_store)
+    return Rendezvous(store, rank, workers)
+
+
+def find_interface(rendezvous: Rendezvous, limit: timedelta) -> None:
+    """Choose the network interface that leads to the store. All workers of `rendezvous` call this.
+
+    The store's own host has no such interface. For example, rank 1 reaches the store from 10.0.0.2, and writes this
+    address to the store. Rank 0, on the store's host, waits for the address and takes the interface that leads to it.
+    If all workers are on the store's host, Gloo's default stays.
+
+    Raises ExchangeError RX0602 if a worker does not call this within `limit`.
+    """
+    store, rank, workers, _ = rendezvous
+    inner, keys = store, [f"on the host of the store/{r}" for r in range(workers)]
+    while isinstance(inner, PrefixStore):
+        inner = inner.underlying_store
+    host = getattr(inner, "host", "")  # only a TCPStore has a host
+    own, is_remote = route_to(host)
+    try:
+        if store.check([ABSENT]) and rank not in json.loads(store.get(ABSENT)):
+            store.delete_key(ABSENT)  # This rank was there when the key was written, so torchrun has restarted it.
+        store.set(REMOTE if is_remote else keys[rank], own)
+        if not is_remote:
+            _wait_for_all(store, rank, limit, keys, lambda: [REMOTE] if store.check([REMOTE]) else keys)
+            host = store.get(REMOTE).decode() if store.check([REMOTE]) else ""
+    except RuntimeError as error:
+        raise connection_lost(rank, error) from error
+    use_interface(host)
+
+
+def make_groups(
+    rendezvous: Rendezvous, timeout: timedelta | float | None, programs: bool = False, connections: int = 1,
+    detector: FailureDetector | None = None,
+) -> ProcessGroups:  # fmt: skip
+    """Make the process groups of a plan. All workers of `rendezvous` call this.
+
+    `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `programs` tells whether the
+    plan has programs, and `connections` over how many TCP connections it spreads a message. `detector` is the
+    failure detector of a membership's view; other runs get a new one.
+
+    Raises ExchangeError RX0602 if a worker does not call this within the timeout, or can't be reached.
+    """
+    (store, rank, workers, latency), limit = rendezvous, to_timedelta(timeout)
+    make = partial(_make_group, rank, workers, limit)
+    count, is_view = 1 + connections * (2 if programs else 1), detector is not None
+    try:
+        if detector is None:
+            store, processes = _meet(store, rank, workers, limit)
+            # A lost worker ends the run, so it may be silent for the whole timeout: it may have stopped in a debugger.
+            detector = FailureDetector(processes, rank, limit.total_seconds(), Tracker())
+            detector.call = "attach"
+        wait_for_all = partial(_wait_for_all, store, rank, limit)
+        with detector.waiting():
+            control, *exchange = connect([make] * count, store, rank, workers, wait_for_all)
+        latency = _measure_latency(store) if latency is None else latency
+    except RuntimeError as error:
+        if detector is not None and not is_view and (names := detector.never_reached()):
+            message = f"rank {rank} can't connect to {names}"
+            with suppress(RuntimeError):
+                store.set(UNREACHED, message)
+            raise unreached_error(message) from error
+        raise connection_lost(rank, error) from error
+    gradients, *more_gradients = exchange[:connections]
+    of_programs = exchange[connections:]
+    return ProcessGroups(
+        gradients, next(iter(of_programs), None), control, store, rank, workers, limit, latency, detector,
+        more_gradients, of_programs[1:],
+    )  # fmt: skip
+
+
+def _meet(store: Store, rank: int, workers: int, limit: timedelta) -> tuple[Store, list[Process]]:
+    """Wait for all workers. Return a part of the store that no earlier start has used, and the workers' processes.
+
+    torchrun keeps its store when it restarts the workers, and its agents don't agree on the number of restarts. So a
+    key may still name an earlier process. Each worker confirms the processes that it reads, until all confirm the same:
+
+        Rank 0 restarts as process C. The key of rank 1 still names the old process B, so rank 0 confirms (C, B).
+        Rank 1 restarts as process D, and confirms (C, D).
+        Rank 0 reads the keys again, and confirms (C, D). Both ranks use the hash of (C, D) as their prefix.
+    """
+    keys = [f"process/{r}" for r in range(workers)]
+    store.set(keys[rank], msgspec.json.encode(own_socket().process).decode())
+    _wait_for_all(store, rank, limit, keys)
+    values: list[bytes] = []
+
+    def prefix() -> str:
+        return hashlib.sha256(b"".join(values)).hexdigest()[:16]
+
+    def confirm() -> list[str]:
+        values[:] = read_keys(store, keys)
+        store.set(f"{prefix()}/confirmed/{rank}", "")
+        return [f"{prefix()}/confirmed/{r}" for r in range(workers)]
+
+    _wait_for_all(store, rank, limit, confirm(), confirm)
+    return PrefixStore(prefix(), store), [msgspec.json.decode(value, type=Process) for value in values]
+
+
+def _measure_latency(store: Store) -> float:
+    """Return half of a round trip to the store, in seconds. The shortest of several counts, since a busy machine
+    answers late. That matters most for short round trips, which are also cheap to repeat."""
+    measure = partial(timeit.repeat, lambda: store.check([ABSENT]), number=1)
+    shortest = min(measure(repeat=2))
+    return min([shortest, *measure(repeat=10 if shortest < SHORT_ROUND_TRIP else 0)]) / 2
+
+
+def to_timedelta(timeout: timedelta | float | None) -> timedelta:
+    """The user's `timeout`, or the default. Raises ExchangeError RX0600 if it is not positive."""
+    if timeout is None:
+        return DEFAULT_TIMEOUT
+    limit = timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout)
+    if limit <= timedelta(0):
+        raise ExchangeError("RX0600", f"a timeout of {limit.total_seconds():g} s", "give a positive number of seconds")
+    return limit
+
+
+def _wait_for_all(
+    store: Store, rank: int, limit: timedelta, keys: list[str], renew: Callable[[], list[str]] | None = None
+) -> None:
+    """Wait until each rank has written its key. Connecting would also wait, but its error would not name a rank.
+
+    If `renew` is given, it is called after each pause, and returns the keys to wait for from then on.
+    """
+    started, log = time.monotonic(), WaitLog(f"rank {rank}")
+
+    def absent() -> list[int]:
+        return [r for r, key in enumerate(keys) if not store.check([key])]
+
+    try:
+        while not store.check(keys):
+            log.update("attach", started, lambda: f"rank {', '.join(map(str, absent()))}")
+            missing = absent() if time.monotonic() - started > limit.total_seconds() else []
+            if time.monotonic() - started > CHECK_INTERVAL and store.check([ABSENT]):  # it costs a round trip
+                missing = json.loads(store.get(ABSENT))
+            elif missing:
+                store.set(ABSENT, json.dumps(missing))
+            if missing:
+                store.delete_key(keys[rank])  # or a worker that comes later would find all keys
+                raise _absence(rank, missing, limit)
+            time.sleep(POLL_INTERVAL)  # store.wait would ignore Ctrl-C
+            keys = renew() if renew else keys
+    except RuntimeError as error:
+        raise connection_lost(rank, error) from error
+
+
+def _absence(rank: int, missing: Sequence[int], limit: timedelta) -> ExchangeError:
+    seconds = f"{limit.total_seconds():g} s"
+    reason = (
+        f"the other workers waited {seconds} for this one to begin training, and gave up"
+        if rank in missing
+        else f"rank {', '.join(map(str, missing))} did not begin training within {seconds}"
+    )
+    help = "check that every worker starts and trains, or raise the `timeout` of init_process_group"
+    return WorkerLost("RX0602", f"rank {rank}: {reason}", help)
+
+
+def connection_lost(rank: int, error: Exception) -> ExchangeError:
+    """The error for a RuntimeError of torch.distributed during attach."""
+    reason = (str(error).strip().splitlines() or ["no details"])[0][:160]
+    message = f"rank {rank}: the connection to another worker or to the store was lost during attach ({reason})"
+    return WorkerLost("RX0602", message, "restart the run")
+
+
+def join_group(store: Store, name: str, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:
+    """Make the Gloo group `name`, whose members find each other through `store`. All members call this, and make
+    several groups in the same order.
+
+    Raises ExchangeError RX0602 if the connection to a member or to the store fails.
+    """
+    store, make = PrefixStore(name, store), partial(_make_group, rank, workers, limit)
+    try:
+        return connect([make], store, rank, workers, lambda keys: store.wait(keys, limit))[0]
+    except RuntimeError as error:
+        raise connection_lost(rank, error) from error
+
+
+def _make_group(rank: int, workers: int, limit: timedelta, store: Store) -> dist.ProcessGroup:
+    group = dist.ProcessGroup(store, rank, workers)
+    backend = dist.ProcessGroupGloo(store, rank, workers, limit)
+    group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, backend)  # noqa: SLF001 - as new_group
+    _groups.add(group)
+    return group
+
+
+@dataclass(frozen=True)
+class Channels:
+    """One channel for the gradient exchange, and one for the synchronous exchanges of programs."""
+
+    gradients: native.Channel
+    programs: native.Channel
+
+
+def gloo_channels(groups: ProcessGroups, window: int) -> Channels:
+    return Channels(
+        native.Channel(groups.gradients, more_groups=groups.more_gradients, window=window),
+        native.Channel(groups.programs, more_groups=groups.more_programs, window=window),
+    )

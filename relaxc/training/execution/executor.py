@@ -1,0 +1,331 @@
+"""Runs the operations of a stage: fused kernels, and the exchanges that they start.
+
+Lockstep groups advance together, each up to the next exchange that it starts. Equal exchanges of several groups are
+started as one. All workers start the same exchanges in the same order, because the predicates that choose the
+operations are equal on all workers. The messages of a bucket are sent as soon as its kernels have run.
+
+The parts of a stage and the calls of its kernels are bound when they first run. Later iterations replay them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import zip_longest
+from operator import itemgetter
+
+import torch
+
+from relaxc.build import native
+from relaxc.kinds import OperandKind, OperationKind, Shape, Stage
+from relaxc.manifest import Operand, OperationPlan
+from relaxc.schedule.control_flow import StagePart, by_exchange, early_parts, next_parts
+from relaxc.schedule.memory_use import (
+    early_operands,
+    kernel_operands,
+    saved_tensors,
+    stage_operands,
+    stored_operands,
+    temporaries_of,
+    versions_in_flight,
+)
+from relaxc.schedule.transfers import reads_by_chunk
+from relaxc.training.exchange.buffers import release
+from relaxc.training.exchange.kernel_calls import BoundBucket, BufferVersions, plain_calls
+from relaxc.training.exchange.transfers import TransferCache
+from relaxc.training.execution.lockstep_group import BoundOperation, LockstepGroup
+
+GroupBucket = tuple[LockstepGroup, BoundBucket]
+Part = StagePart[LockstepGroup]
+BucketWork = tuple[int, BoundBucket, Part, list[BoundOperation]]
+"""The number of a bucket, the bucket, a part of its group, and the bound operations of this part."""
+Send = Callable[[BoundBucket], None]
+
+
+class TemporaryMemory:
+    """Decides when the temporaries of lockstep groups are released.
+
+    A temporary is allocated when an operation uses it. If only one part of a stage uses it, it is released as soon as
+    that part has run for its bucket. Otherwise it is released at the end of the last iteration that needs it.
+    """
+
+    def __init__(self, transfers: TransferCache) -> None:
+        self._transfers = transfers
+        self._local: dict[Hashable, list[Operand]] = {}
+        """By path and operations, the saved values that no other operations use."""
+
+    def prepare(self, bucket: BoundBucket, versions: BufferVersions) -> list[Operand]:
+        """Allocate the temporaries of a kernel, except the exchange buffers of encoded results, which are returned."""
+        encoded = []
+        for operand, version in versions.items():
+            if operand.kind == OperandKind.BUFFER and self._transfers.is_encoded(bucket, operand.number, version):
+                encoded.append(operand)
+            else:
+                self._transfers.allocate(bucket.memory.of(operand, version).tensor)
+        return encoded
+
+    def after_operations(self, group: LockstepGroup, bucket: BoundBucket, operations: Sequence[OperationPlan]) -> None:
+        """Release the saved values of a bucket that only these operations of the current path have used."""
+        if not group.program.saved_values:
+            return
+        key = (id(group.path), tuple(operations))
+        if key not in self._local:
+            self._local[key] = saved_tensors(group.program, group.path, only_in=operations)
+        for operand in self._local[key]:
+            release(bucket.memory.of(operand, 0).tensor)
+
+    def between_iterations(self, group: LockstepGroup) -> None:
+        """Release all temporaries of a group that no later iteration reads."""
+        if not group.buckets[0].memory.on_demand:
+            return
+        busy = (block for block, exchange in group.async_exchanges.items() if not exchange.is_idle)
+        in_flight = versions_in_flight(group.program, group.control.counts.queues, busy)
+        for operand, plan in temporaries_of(group.program).items():
+            for version in range(plan.copies if plan.shape == Shape.TENSOR else 0):
+                is_needed = (operand, version) in in_flight
+                for bucket in group.buckets:
+                    if operand.kind == OperandKind.BUFFER:
+                        self._transfers.retire(bucket, operand.number, version, is_needed)
+                    elif not is_needed:
+                        release(bucket.memory.of(operand, version).tensor)
+        self._transfers.release_retired()
+
+
+class Executor:
+    """Runs the stages of lockstep groups on one engine."""
+
+    def __init__(self, engine: native.Engine, transfers: TransferCache) -> None:
+        self._engine, self._transfers = engine, transfers
+        self.temporaries = TemporaryMemory(transfers)
+        self.results = 0
+        """Counts the kernels that have changed weights, gradients or states in iterations with a mean or sum over all
+        workers. In a handover, the worker with the highest count has the newest state."""
+        self._parts: dict[Hashable, list[Part]] = {}
+        """The parts of a stage, by group and path. The combinations of the paths of many groups may never repeat."""
+        self._calls: dict[Hashable, list[native.Call]] = {}
+        """By bucket and operation, the calls of the kernels that neither encode nor decode messages."""
+
+    def initialize_states(self, groups: Sequence[LockstepGroup]) -> None:
+        """Compute the initial values of all states that are tensors."""
+        for group in groups:
+            group.before_first_iteration()
+            for offloaded in group.offloaded:
+                offloaded.fetch(kernel_operands(group.program, group.program.start))
+            for operation in group.bound([OperationPlan(OperationKind.COMPUTE, n) for n in group.program.start]):
+                for bucket in group.buckets:
+                    self._compute(group, bucket, operation)
+
+    def run_stage(self, groups: Sequence[LockstepGroup], stage: Stage, started: Collection[LockstepGroup] = ()) -> None:
+        """Run a stage. The groups in `started` have run its first part in `start_early`."""
+        by_group = []
+        for group in groups:  # all copies start now, so later buckets arrive while the kernels of earlier ones run
+            for offloaded in group.offloaded:
+                offloaded.fetch(stage_operands(group, stage, group in started))
+            if (key := (stage, group, id(group.path), group in started)) not in self._parts:
+                self._parts[key] = [part for (part,) in next_parts([group], stage, started)]
+            by_group.append(self._parts[key])
+        for parts in zip_longest(*by_group):
+            for starting in by_exchange(list(filter(None, parts)), _exchange_key):
+                buckets = _by_bucket(starting)
+                self._run_buckets(buckets, None if starting[0].transfer is None else self._start_exchange(buckets))
+        for group in groups:
+            for exchange in group.async_exchanges.values():
+                exchange.on_stage_done(stage, group.path)
+
+    def run_bucket(self, group: LockstepGroup, bucket: BoundBucket, stage: Stage) -> None:
+        """Run a stage that starts no exchange, for one bucket."""
+        if bucket.offloaded is not None:
+            bucket.offloaded.fetch(stage_operands(group, stage))
+        part = StagePart(group, group.stage(stage), None)
+        self._run_buckets([(bucket.number, bucket, part, group.bound(part.operations))], None)
+
+    def start_early(self, groups: Sequence[LockstepGroup]) -> tuple[list[GroupBucket], Iterator[None]]:
+        """Prepare the first exchange of each group.
+
+        Return the buckets in the order in which they are sent, and an iterator that sends one bucket in each step.
+        """
+        early = list(map(_by_bucket, early_parts(groups, _exchange_key)))
+
+        def send_buckets() -> Iterator[None]:
+            for buckets in early:
+                send = self._start_exchange(buckets)
+                for work in buckets:
+                    self._run_buckets([work], send)
+                    yield
+
+        return [(part.group, bucket) for buckets in early for _, bucket, part, _ in buckets], send_buckets()
+
+    def _start_exchange(self, work: Sequence[BucketWork]) -> Send:
+        """Start the transfer that ends the parts of these buckets. The returned function must then send each bucket."""
+        _, _, part, _ = work[0]
+        group, number = part.group, part.transfer
+        assert number is not None
+        transfer = group.program.transfers[number]
+        if transfer.asynchronous:
+            return group.async_exchanges[transfer.block].reserve_messages(number)
+        buckets = [bucket for _, bucket, _, _ in work]
+        peers = group.peer_schedules[number].peers_at(group.flow.rounds[transfer.block])
+        version = group.buffer_version(Operand.buffer(number), delayed=False)
+        return partial(self._transfers.send_bucket, self._transfers.start(buckets, number, peers, version, group.t))
+
+    def _run_buckets(self, buckets: Sequence[BucketWork], send: Send | None) -> None:
+        for number, bucket, part, operations in buckets:
+            group, done = part.group, 0
+            try:
+                for operation in operations:
+                    calls = self._calls.get((number, operation.key))
+                    needs_memory = bucket.offloaded or (bucket.memory.on_demand and operation.versions)
+                    if calls is not None and not needs_memory:
+                        self._engine.run(calls, group.t, group.kernel_scalars[operation.number])
+                    elif operation.kind == OperationKind.COMPUTE:
+                        self._compute(group, bucket, operation)
+                    elif operation.waits:
+                        self._transfers.wait(bucket, operation.number, operation.version)
+                    self.results += operation.applies_collective
+                    done += 1
+                    group.has_run[number] = True
+            finally:  # if an exchange fails, the weights must still agree with the states that the kernels have written
+                if bucket.offloaded is not None:
+                    bucket.offloaded.store(stored_operands(group.program, part.operations[:done]))
+            if bucket.memory.on_demand:
+                self.temporaries.after_operations(group, bucket, part.operations)
+            if send is not None:
+                send(bucket)
+
+    def _compute(self, group: LockstepGroup, bucket: BoundBucket, operation: BoundOperation) -> None:
+        number, versions, key = operation.number, operation.versions, group.t
+        fused_kernel, scalars = bucket.program.fused_kernels[number], group.kernel_scalars[number]
+        encoded = self.temporaries.prepare(bucket, versions) if bucket.memory.on_demand else []
+        if operation.transfer is not None and (transfer := group.program.transfers[operation.transfer]).asynchronous:
+            key = group.flow.rounds[transfer.block]  # its workers need equal random numbers in different iterations
+        if encoded and reads_by_chunk(fused_kernel, len(encoded), bucket.members):
+            for call in self._transfers.decode_by_chunk(bucket, encoded[0].number, number, versions):
+                self._engine.run([call], key, scalars)
+            return
+        for operand in encoded:
+            self._transfers.decode(bucket, operand.number, versions[operand])
+        if operation.transfer is None:
+            calls, weights = self._plain_calls(bucket, operation), None
+        else:
+            calls, weights = self._transfers.message_calls(
+                bucket, number, operation.transfer, operation.version, versions
+            )
+        if bucket.offloaded is not None:
+            bucket.offloaded.has_arrived(bucket.typed_kernel(fused_kernel).operands, wait=True)
+        self._engine.run(calls, key, scalars, weights)
+        for operand in encoded:
+            release(bucket.memory.of(operand, versions[operand]).tensor)
+
+    def _plain_calls(self, bucket: BoundBucket, operation: BoundOperation) -> list[native.Call]:
+        key = (bucket.number, operation.key)
+        calls = self._calls.get(key) or plain_calls(bucket, operation.number, operation.versions)
+        if operation.number not in bucket.optimizer_readers:
+            self._calls[key] = calls
+        return calls
+
+
+def _by_bucket(parts: Sequence[Part]) -> list[BucketWork]:
+    work: list[BucketWork] = []
+    for part in parts:
+        operations = part.group.bound(part.operations)
+        work += [(bucket.number, bucket, part, operations) for bucket in part.group.buckets]
+    return sorted(work, key=itemgetter(0))
+
+
+def _exchange_key(group: LockstepGroup, number: int) -> tuple[int, ...]:
+    """Return a key that is equal for transfers that are sent together. An asynchronous transfer is sent alone."""
+    transfer = group.program.transfers[number]
+    if transfer.asynchronous:
+        return group.buckets[0].number, number, -1
+    round = group.peer_schedules[number].round_of(group.flow.rounds[transfer.block])
+    version = group.buffer_version(Operand.buffer(number), delayed=False)
+    return group.buckets[0].bucket.body, number, round, version, group.t
+
+
+class DeferredWork:
+    """The deferred stage of an iteration, which each module completes for the buckets that it reads."""
+
+    def __init__(self, groups: Sequence[LockstepGroup], executor: Executor) -> None:
+        self._executor = executor
+        self.pending: dict[int, GroupBucket] = {
+            bucket.number: (group, bucket) for group in groups for bucket in group.buckets
+        }
+
+    def complete_bucket(self, number: int) -> None:
+        if number in self.pending:
+            self._executor.run_bucket(*self.pending.pop(number), Stage.DEFERRED)
+
+    def complete_all(self) -> None:
+        for number in sorted(self.pending):
+            self.complete_bucket(number)
+
+
+class BackwardOverlap:
+    """Starts exchanges during the backward pass, for the lockstep groups of one optimizer that allow this.
+
+    The compiler marks the paths whose first exchange may start early (compiler/passes/build_paths.py). These exchanges
+    precede all others that follow the forward pass, and their buckets are sent in a fixed order. So all workers send
+    the same messages in the same order, no matter when their gradients become ready, or whether they have any.
+    """
+
+    def __init__(self, groups: Sequence[LockstepGroup], executor: Executor) -> None:
+        self._lockstep_groups, self._executor = groups, executor
+        self.buckets = sorted((bucket for group in groups for bucket in group.buckets), key=lambda b: b.number)
+        """The buckets that are sent early in some iterations."""
+        self._groups: list[LockstepGroup] = []
+        """The groups whose first exchange starts early in this iteration, until the backward stage runs."""
+        self._unread: deque[GroupBucket] = deque()
+        """The buckets whose gradients have not been read yet, in the order in which they are sent."""
+        self._unsent: deque[GroupBucket] = deque()
+        """The buckets that have been read but not sent. With offload, their gradients are being copied to the host."""
+        self._sends: Iterator[None] = iter(())
+
+    def begin_iteration(self) -> None:
+        """Select the groups that start early. Called when all groups have chosen their paths."""
+        self._groups = [group for group in self._lockstep_groups if group.path.overlaps]
+        order, self._sends = self._executor.start_early(self._groups)
+        self._unread, self._unsent = deque(order), deque()
+
+    def send(self, last: float = math.inf, scale: float = 1.0) -> bool:
+        """Send the buckets up to number `last`, and return whether there were any.
+
+        The gradients are first divided by the loss scale `scale`. With offload, a bucket that has not reached the host
+        is left to a later call. Only a call without `last` waits for the copies.
+        """
+        sent = False
+        while self._unread and self._unread[0][1].number <= last:
+            group, bucket = self._unread.popleft()
+            multiply_gradients(bucket.sources.values(), 1 / scale)
+            if bucket.offloaded is not None:
+                bucket.offloaded.fetch(early_operands(group), in_backward=True)
+            self._unsent.append((group, bucket))
+            self._send_arrived(wait=False)
+            sent = True
+        if self._unsent:
+            self._send_arrived(wait=last == math.inf)
+        return sent
+
+    def _send_arrived(self, wait: bool) -> None:
+        while self._unsent:
+            group, bucket = self._unsent[0]
+            if bucket.offloaded is not None and not bucket.offloaded.has_arrived(early_operands(group), wait):
+                return
+            self._unsent.popleft()
+            next(self._sends, None)
+
+    def finish(self) -> list[LockstepGroup]:
+        """Send the remaining buckets, and return the groups whose first exchange has started early."""
+        self.send()
+        groups, self._groups = self._groups, []
+        return groups
+
+
+@torch.no_grad()
+def multiply_gradients(sources: Iterable[native.GradientSource], factor: float) -> None:
+    if factor == 1:
+        return
+    for source in sources:
+        if source.grad is not None:
+            source.grad.mul_(factor)

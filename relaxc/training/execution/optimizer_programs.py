@@ -1,0 +1,361 @@
+"""The programs of one optimizer's parameters, and the stage of the iteration that they have reached.
+
+The stages are start, backward, pre_step, the optimizer's own step, post_step and deferred. The next iteration starts at
+the end of the step. If work is deferred or the spec has a result, it starts with the next training pass instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from enum import Enum, auto
+from operator import attrgetter
+
+from relaxc.build import native
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.kinds import OperationKind, Stage
+from relaxc.manifest import GRAD, WEIGHT, BodyPlan
+from relaxc.schedule.memory_use import Version, versions_in_flight
+from relaxc.training.execution.executor import BackwardOverlap, DeferredWork, Executor
+from relaxc.training.execution.lockstep_group import GroupSnapshot, LockstepGroup, flatten, restore, take_snapshot
+from relaxc.training.execution.result import Result
+
+
+class Reached(Enum):
+    """The last stage that is done."""
+
+    IDLE = auto()
+    STARTED = auto()
+    BACKWARD_DONE = auto()
+    PRE_STEP_DONE = auto()
+    POST_STEP_DONE = auto()
+
+
+class OptimizerPrograms:
+    """Runs the stages of the lockstep groups that belong to one optimizer.
+
+    `backwards` counts the backward passes since the last step. `overlap` is None if no exchange starts during a pass.
+    """
+
+    def __init__(
+        self, lockstep_groups: Sequence[LockstepGroup], executor: Executor, bodies: Sequence[BodyPlan]
+    ) -> None:
+        self.lockstep_groups, self.executor = tuple(lockstep_groups), executor
+        early = [group for group in lockstep_groups if any(path.overlaps for path in group.program.paths)]
+        self.overlap = BackwardOverlap(early, executor) if early else None
+        self.reached = Reached.IDLE
+        self.backwards = 0
+        self.snapshots: list[GroupSnapshot] = []
+        """Snapshots of the lockstep groups from before the iteration started."""
+        buckets = [bucket for group in self.lockstep_groups for bucket in group.buckets]
+        self.parameters = tuple(p for bucket in buckets for p in bucket.members)
+        self.sources = tuple(bucket.sources[p.number] for bucket in buckets for p in bucket.members)
+        self._weights = tuple(source.local for source in self.sources)
+        self._strides = [weight.stride() for weight in self._weights]
+        self._versions: list[int] = []
+        self._backward_versions: list[int] = []
+        self.deferred: DeferredWork | None = None
+        """Set during a forward in which each module completes the buckets that it reads."""
+        self.result = Result(self.lockstep_groups, bodies)
+        self._initial = [flatten(take_snapshot(group)) for group in self.lockstep_groups]
+
+    @property
+    def t(self) -> int:
+        """The spec's `t`: the number of the current iteration, which ends when the weights are complete."""
+        return self.lockstep_groups[0].t
+
+    @property
+    def completed_steps(self) -> int:
+        return self.t + self.weights_pending
+
+    @property
+    def weights_pending(self) -> bool:
+        return self.reached is Reached.POST_STEP_DONE
+
+    @property
+    def weights_are_complete(self) -> bool:
+        """Whether no bucket waits for the deferred stage of the previous iteration."""
+        if not self.weights_pending or not self.has_work(Stage.DEFERRED):
+            return True
+        return self.deferred is not None and not self.deferred.pending
+
+    @property
+    def updated_by_programs(self) -> list[native.GradientSource]:
+        """The parameters that the optimizer must not update in this iteration, since their program does."""
+        buckets = [bucket for group in self.lockstep_groups if not group.path.steps for bucket in group.buckets]
+        return [source for bucket in buckets for source in bucket.sources.values()]
+
+    def has_work(self, stage: Stage) -> bool:
+        """Whether this iteration has operations in a stage."""
+        by_group = [group.path.stages.get(stage) for group in self.lockstep_groups]
+        return any(by_group)
+
+    @property
+    def only_saves_in_backward(self) -> bool:
+        """Whether the backward stage only saves values for later stages, so that each backward pass may run it."""
+        return all(
+            operation.kind == OperationKind.COMPUTE and group.program.fused_kernels[operation.number].only_saves
+            for group in self.lockstep_groups
+            for operation in group.stage(Stage.BACKWARD)
+        )
+
+    def in_flight(self, group: LockstepGroup) -> set[Version]:
+        """Return the temporaries of a group that delayed blocks will read in this iteration or in a later one."""
+        is_between = self.reached is Reached.IDLE
+        counters = group.control.counts if is_between else self.snapshots[self.lockstep_groups.index(group)].counters
+        return versions_in_flight(group.program, counters.queues)
+
+    # --- the stages of an iteration. Each first runs the earlier stages, if they are not done.
+
+    def start(self) -> None:
+        self.result.hide()
+        self.complete()
+        if self.reached is Reached.IDLE:
+            self.snapshots = [take_snapshot(group) for group in self.lockstep_groups]
+            for group in self.lockstep_groups:
+                group.choose_path()
+            if self.overlap is not None:
+                self.overlap.begin_iteration()
+            self._run(Stage.START, Reached.STARTED)
+            self.record_versions()
+
+    def backward(self) -> None:
+        self.start()
+        if self.reached is Reached.STARTED:
+            self._run(Stage.BACKWARD, Reached.BACKWARD_DONE)
+
+    def pre_step(self) -> None:
+        self._refuse_new_strides()
+        self.backward()
+        for group in self.lockstep_groups:
+            if self.reached is not Reached.PRE_STEP_DONE:
+                group.apply_arrivals()
+            group.freeze_hyperparameters()
+        if self.reached is not Reached.PRE_STEP_DONE:  # A step that is retried has already run this stage.
+            if self._sent_weights_at_start():
+                self._refuse_changed()
+            self._run(Stage.PRE_STEP, Reached.PRE_STEP_DONE)
+            for group in self.lockstep_groups:
+                group.has_run = {}
+            self.allow_changes()  # if the step fails, the next pass finds the weights that this stage has written
+
+    def post_step(self) -> None:
+        self._run(Stage.POST_STEP, Reached.POST_STEP_DONE)
+        self.backwards = 0
+        self.result.count_step()
+        self.record_versions()
+        if self.has_work(Stage.DEFERRED):
+            return
+        if self.result:  # the script may still change the result, so the next iteration must not start yet
+            self.complete()
+        else:
+            self.start()
+
+    def complete(self) -> None:
+        """Run the deferred stage, which completes the weights, and end the iteration."""
+        if self.reached is not Reached.POST_STEP_DONE:
+            return
+        if self.deferred is None:
+            self._refuse_changed_before_deferred()
+            self._run(Stage.DEFERRED, Reached.IDLE)
+        else:
+            self.deferred.complete_all()
+            self.reached, self.deferred = Reached.IDLE, None
+        for group in self.lockstep_groups:
+            group.commit()
+            self.executor.temporaries.between_iterations(group)
+        self.record_versions()
+
+    def complete_by_bucket(self) -> None:
+        """From now on complete each bucket separately, in the module that reads it."""
+        if self.deferred is None and self.weights_pending and self.has_work(Stage.DEFERRED):
+            self._refuse_changed_before_deferred()
+            self.deferred = DeferredWork(self.lockstep_groups, self.executor)
+
+    def _run(self, stage: Stage, reached: Reached) -> None:
+        started = self.overlap.finish() if self.overlap and stage == Stage.BACKWARD else []
+        self.executor.run_stage(self.lockstep_groups, stage, started)
+        self.reached = reached
+
+    # --- iterations that differ from the ordinary one
+
+    def skip(self) -> None:
+        """Run an iteration without the optimizer's step, since the peers wait for this worker's messages.
+
+        Its gradients are left out: they are the reason why the step was skipped.
+        """
+        gradients = [source.grad for source in self.sources]
+        for source in self.sources:
+            source.grad = None
+        self.pre_step()
+        self.post_step()
+        for source, gradient in zip(self.sources, gradients, strict=True):
+            source.grad = gradient
+
+    def finish_rounds(self) -> None:
+        """Apply the delayed rounds in flight, in iterations without a step. The programs can't train afterwards."""
+        self.complete()
+        if self.reached is not Reached.IDLE:
+            self.restore()
+        for group in self.lockstep_groups:
+            group.control.starts_rounds = False
+        while any(queue for group in self.lockstep_groups for queue in group.control.counts.queues.values()):
+            self.skip()
+            self.complete()
+
+    def end_interrupted_step(self) -> None:
+        """After a step that has failed or was left out, run the kernels that follow it, without their exchanges.
+
+        During the step the lead of `late_gradients` and the weights of `late_updates` hold intermediate values.
+        """
+        if self.reached is not Reached.PRE_STEP_DONE:
+            return
+        for group in self.lockstep_groups:
+            if (alone := group.path_without_exchanges()) is not None:
+                path, group.path = group.path, alone
+                for bucket in group.buckets:
+                    if bucket.number not in group.has_run:
+                        self.executor.run_bucket(group, bucket, Stage.POST_STEP)
+                group.path, self.reached = path, Reached.BACKWARD_DONE
+
+    def undo_backward(self) -> bool:
+        """Let the next backward pass run the backward stage again. Return False if that stage can't be repeated."""
+        if self.reached is not Reached.BACKWARD_DONE or not all(map(_can_repeat_backward, self.lockstep_groups)):
+            return False
+        self.reached = Reached.STARTED
+        if self.overlap is not None:
+            self.overlap.begin_iteration()
+        return True
+
+    def apply_arrived(self) -> None:
+        """Apply the asynchronous exchanges that have completed, between two iterations. An iteration that has started
+        starts again, with the new weights."""
+        if self.reached not in (Reached.IDLE, Reached.STARTED):
+            raise ExchangeError(
+                "RX0615", "the program is in the middle of an iteration, between backward() and optimizer.step()",
+                "call it after optimizer.step()",
+            )  # fmt: skip
+        if self.reached is Reached.STARTED:
+            self.restore()
+        for group in self.lockstep_groups:
+            for exchange in group.async_exchanges.values():
+                exchange.undo_iteration_start()
+                if exchange.poll_arrival(group.t, 0):
+                    group.start_async_apply(exchange)
+                    for stage in Stage:
+                        self.executor.run_stage([group], stage)
+                    group.commit_async_apply()
+        self.record_versions()
+
+    def restore(self) -> None:
+        """Undo the start of the iteration."""
+        for group, snapshot in zip(self.lockstep_groups, self.snapshots, strict=True):
+            restore(group, flatten(snapshot))
+        self.reached = Reached.IDLE
+
+    def reset(self, keeps_counters: bool) -> None:
+        """Forget the iteration that has started, since states are about to be loaded.
+
+        With `keeps_counters`, this worker keeps its iteration number, and so stays in step with the other workers.
+        """
+        if not keeps_counters:
+            self.backwards = 0
+        elif self.weights_pending:
+            for group in self.lockstep_groups:
+                group.commit()
+        elif self.reached is not Reached.IDLE:
+            self.restore()
+        self.reached, self.deferred = Reached.IDLE, None
+        self.allow_changes()
+        self.result.forget()
+
+    def initialize(self, keeps_counters: bool) -> None:
+        """Start the states anew from the current weights, after `reset`. The states must be zero."""
+        for group, initial in zip(self.lockstep_groups, self._initial, strict=True):
+            t, counts = group.t, replace(group.control.counts, queues={})
+            restore(group, initial)
+            if keeps_counters:
+                group.t, group.control.counts = t, counts
+        self.executor.initialize_states(self.lockstep_groups)
+
+    # --- checks that nothing else has changed the weights
+
+    def record_versions(self) -> None:
+        """Record the version counters of the weights, by which `changed_weight` later finds a change."""
+        self._versions = self._current_versions()
+
+    def _current_versions(self) -> list[int]:
+        """Return torch's counters of in-place changes. They miss changes through `.data`."""
+        return list(map(attrgetter("_version"), self._weights))
+
+    @property
+    def changed_since_backward(self) -> bool:
+        """Whether weights were changed in place after a backward pass of this iteration that no step has followed."""
+        has_pass = self.backwards > 0 and bool(self._backward_versions)
+        return has_pass and self._current_versions() != self._backward_versions
+
+    def allow_changes(self) -> None:
+        """Let the loop change the weights before the next backward pass, as it does to clamp a GAN's critic."""
+        self._backward_versions = []
+
+    def count_backward(self) -> None:
+        """Count a backward pass. Raises RX0620 if the weights changed since the previous one of this iteration."""
+        if self.changed_since_backward:
+            raise ExchangeError(
+                "RX0620", f"weights of {self._first_changed(self._backward_versions)} changed between two backward "
+                "passes without a step of the optimizer that the plan is attached to",
+                "step with that optimizer; a pass that no step follows goes into no_sync()",
+            )  # fmt: skip
+        self._backward_versions = self._current_versions()
+        self.backwards += 1
+
+    def _sent_weights_at_start(self) -> bool:
+        """Whether the messages that were sent at the start depend on weights, and not on states alone."""
+        return any(
+            WEIGHT in kernel.operands
+            for group in self.lockstep_groups
+            for operation in group.stage(Stage.START)
+            if operation.kind == OperationKind.COMPUTE
+            for kernel in group.program.fused_kernels[operation.number].kernels
+        )
+
+    def _refuse_changed_before_deferred(self) -> None:
+        if self.has_work(Stage.DEFERRED):
+            self._refuse_changed()
+
+    def changed_weight(self) -> str | None:
+        """The name of a parameter that was changed in place since the program last ran, or None."""
+        return self._first_changed(self._versions) if self._current_versions() != self._versions else None
+
+    def _refuse_changed(self) -> None:
+        if (name := self.changed_weight()) is not None:
+            raise ExchangeError(
+                "RX0619", f"weights of {name} were changed in place after this "
+                "iteration's exchange had begun with them, which would undo the change",
+                "change them in a hook on optimizer.step() that is registered before training begins, or choose a spec "
+                "that only compresses gradients; `relaxc explain RX0619` has further remedies",
+            )  # fmt: skip
+
+    def _first_changed(self, versions: Sequence[int]) -> str:
+        changed = zip(self.parameters, self._current_versions(), versions, strict=True)
+        return next(parameter.name for parameter, now, then in changed if now != then)
+
+    def _refuse_new_strides(self) -> None:
+        for parameter, weight, stride in zip(self.parameters, self._weights, self._strides, strict=True):
+            if weight.stride() != stride:
+                raise ModelError(
+                    "RX0409", f"the memory format (strides) of parameter {parameter.name} changed in training",
+                    "convert the model (memory_format, to()) before training begins",
+                )  # fmt: skip
+
+
+def _can_repeat_backward(group: LockstepGroup) -> bool:
+    """Whether the backward stage writes only gradients and temporaries, and finishes the exchanges that it starts."""
+    operations = group.stage(Stage.BACKWARD)
+    kernels, started, finished = (
+        {operation.number for operation in operations if operation.kind == kind}
+        for kind in (OperationKind.COMPUTE, OperationKind.START, OperationKind.FINISH)
+    )
+    written = (operand for number in kernels for operand in group.program.fused_kernels[number].writes)
+    is_late = started != finished or any(operation.delayed for operation in operations)
+    return not is_late and all(operand.is_temporary or operand == GRAD for operand in written)

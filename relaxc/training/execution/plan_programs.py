@@ -1,0 +1,373 @@
+"""The programs of a plan, and their actions at each event of the training loop.
+
+`OptimizerPrograms` has the programs of one optimizer's parameters. `PlanPrograms` advances the programs of all
+optimizers, and handles asynchronous exchanges, the loss scale, and skipped steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+
+from relaxc.build import native
+from relaxc.errors import ExchangeError
+from relaxc.kinds import Stage
+from relaxc.log import logger
+from relaxc.manifest import Manifest
+from relaxc.schedule.control_flow import can_defer_by_bucket, weight_readers
+from relaxc.training.asynchronous.async_exchanges import AsyncExchanges
+from relaxc.training.exchange.kernel_calls import BoundBucket
+from relaxc.training.exchange.transfers import TransferCache
+from relaxc.training.execution.executor import multiply_gradients
+from relaxc.training.execution.optimizer_programs import OptimizerPrograms, Reached
+from relaxc.training.model.sharded_parameter import is_sharded
+
+
+class ModuleWaits:
+    """Completes buckets during a forward. `modules` maps each module to the numbers of the buckets that it reads.
+
+    The plan knows the first module that reads each weight from the trace of the model. Modules wait for their own
+    weights only if the hooks of all modules ran in the forward before; in a compiled model no hook runs. If other code
+    reads a weight before its module does, and the weight gets a gradient, backward() raises an error.
+    """
+
+    def __init__(self, per_optimizer: Sequence[OptimizerPrograms], modules: Mapping[nn.Module, Sequence[int]]) -> None:
+        self._per_optimizer, self.modules = tuple(per_optimizer), modules
+        self._called: set[nn.Module] = set()
+        self._hooks_verified = False
+        self.active = False
+        """Whether a forward of the whole model is running in which each module waits for its own weights."""
+
+    def forward_started(self) -> bool:
+        """Return whether the modules will complete the weights of this forward."""
+        self._called = set()
+        self.active = self._hooks_verified
+        if self.active:
+            for programs in self._per_optimizer:
+                programs.complete_by_bucket()
+        return self.active
+
+    def read(self, module: nn.Module) -> None:
+        """Complete the weights that the module reads."""
+        self._called.add(module)
+        for programs in self._per_optimizer:
+            if programs.deferred is not None:
+                for number in self.modules[module]:
+                    programs.deferred.complete_bucket(number)
+
+    def forward_ended(self) -> None:
+        self.active = False
+        self._hooks_verified = len(self._called) == len(self.modules)
+        self._called = set()
+
+
+def find_waits(manifest: Manifest, model: nn.Module, per_optimizer: Sequence[OptimizerPrograms]) -> ModuleWaits | None:
+    """Return None if a forward must wait for all weights at its start, as FSDP does when it gathers them."""
+    groups = [group for programs in per_optimizer for group in programs.lockstep_groups]
+    if any(map(is_sharded, model.parameters())) or not all(can_defer_by_bucket(group.program) for group in groups):
+        return None
+    first_readers = weight_readers(manifest)
+    modules: dict[nn.Module, list[int]] = {}
+    for bucket in (bucket for group in groups for bucket in group.buckets):
+        for name in {first_readers.get(p.name, "") for p in bucket.members}:
+            module = _submodule(model, name)
+            if module is None:
+                return None
+            modules.setdefault(module, []).append(bucket.number)
+    return ModuleWaits(per_optimizer, modules) if modules else None
+
+
+def _submodule(model: nn.Module, name: str) -> nn.Module | None:
+    try:
+        return model.get_submodule(name) if name else None
+    except AttributeError:
+        return None
+
+
+def refuse_early_read(programs: OptimizerPrograms, used: Sequence[bool]) -> None:
+    """Raises ExchangeError (RX0616) if a weight has a gradient although no module has completed its bucket."""
+    incomplete = programs.deferred.pending.values() if programs.deferred is not None else ()
+    name = next((p.name for _, bucket in incomplete for p in bucket.members if used[p.number]), None)
+    if name is not None:
+        raise ExchangeError(
+            "RX0616", f"weights of {name} were read before they were complete, elsewhere in the model than in the "
+            "forward pass that was traced",
+            "train without overlapping the forward pass, and without a plan for a network",
+        )  # fmt: skip
+
+
+class PlanPrograms:
+    """Advances the programs of all optimizers.
+
+    `by_optimizer_number` has None for an optimizer whose parameters have no program, and `per_optimizer` has the
+    other items.
+
+    `engine` is the C++ runtime's Engine for synchronous exchanges, and `transfers` has their messages.
+    `async_exchanges` is None if the plan has none. If no parameter has a program, the object is false, and its events
+    have no effect.
+    """
+
+    def __init__(
+        self, engine: native.Engine, transfers: TransferCache, by_optimizer_number: Sequence[OptimizerPrograms | None],
+        async_exchanges: AsyncExchanges | None = None,
+    ) -> None:  # fmt: skip
+        self.engine, self.transfers, self.async_exchanges = engine, transfers, async_exchanges
+        self.by_optimizer_number = tuple(by_optimizer_number)
+        self.per_optimizer = [programs for programs in by_optimizer_number if programs is not None]
+        self.lockstep_groups = [group for programs in self.per_optimizer for group in programs.lockstep_groups]
+        self.result_buckets = [bucket for programs in self.per_optimizer for bucket in programs.result.buckets]
+        self._shows_each_step = bool(self.result_buckets) and all(r.follows_each_step for r in self.result_buckets)
+        self._sees_forwards = False
+        """Whether a hook has seen a training forward. Until then no step shows the result: no hook might hide it."""
+        self.waits: ModuleWaits | None = None
+        """Set if a forward waits for each bucket in the module that reads it, and not for all weights at its start."""
+        # Which optimizers take part in a backward pass is known only at its end. So only the first optimizer that
+        # may exchange there starts early. Otherwise the order of exchanges would depend on the order of gradients.
+        first = next((programs for programs in self.per_optimizer if _runs_in_backward(programs)), None)
+        self.has_backward_stage = first is not None
+        """Whether some path has operations in the backward stage."""
+        self._overlapping = self.per_optimizer[: self.per_optimizer.index(first) + 1] if first else []
+        self.early_buckets: Sequence[BoundBucket] = first.overlap.buckets if first and first.overlap else ()
+        """The buckets that may be sent while the backward pass runs."""
+
+    def __bool__(self) -> bool:
+        return bool(self.per_optimizer)
+
+    @property
+    def results(self) -> int:
+        """A count that grows whenever the programs apply a mean or sum over all workers (`Executor.results`)."""
+        return self.per_optimizer[0].executor.results if self else 0
+
+    @property
+    def is_synchronous(self) -> bool:
+        """Whether some exchange needs all workers in the same iteration."""
+        return any(not t.asynchronous for group in self.lockstep_groups for t in group.program.transfers)
+
+    @property
+    def reads_are_safe(self) -> bool:
+        """Whether weights may be read: the model's forward has waited for them, or each module will wait."""
+        if self.waits is not None and self.waits.active:
+            return True
+        return all(p.reached is Reached.STARTED and not p.backwards and not p.result.is_due for p in self.per_optimizer)
+
+    # --- events of the training loop, in their order
+
+    def start(self) -> None:
+        for programs in self.per_optimizer:
+            programs.start()
+
+    def pre_forward(self, training: bool, whole: bool = True) -> None:
+        """Complete the weights. If a backward pass will follow, start the next iteration.
+
+        `whole` is True for a forward of the whole model. Only then may each module wait for its own buckets.
+        """
+        self.transfers.release_retired()
+        if not training:
+            self.complete()
+            return
+        self._sees_forwards = True
+        self.hide_result()
+        for programs in self.per_optimizer:
+            if whole and not programs.changed_since_backward:
+                programs.allow_changes()  # the forward itself may change weights, as an Embedding with max_norm does
+        if self.waits is None or not (whole and self.waits.forward_started()):
+            self.start()
+
+    @torch.no_grad()
+    def buckets_ready(self, count: int, scale: float) -> bool:
+        """Send the first `count` of `early_buckets`, whose gradients have the loss scale `scale`.
+
+        Return whether any bucket was sent.
+        """
+        for programs in self._overlapping:
+            if not programs.weights_are_complete:
+                return False
+            programs.start()
+        overlap = self._overlapping[-1].overlap
+        return overlap is not None and overlap.send(self.early_buckets[count - 1].number, scale)
+
+    def backward_done(self, used: Sequence[bool], scale: float = 1.0) -> None:
+        """`used[p]` says whether parameter p had a gradient in this backward pass, and `scale` is the loss scale."""
+        with torch.no_grad():
+            for programs in self.per_optimizer:
+                if programs.weights_pending and programs.has_work(Stage.DEFERRED) and programs.deferred is None:
+                    raise _incomplete_weights()
+                refuse_early_read(programs, used)
+                programs.start()
+                if any(used[p.number] for p in programs.parameters):
+                    programs.count_backward()
+                    self._exchange_gradients(programs, scale)
+
+    @torch.no_grad()
+    def skip_step(self, programs: OptimizerPrograms) -> None:
+        """Run the programs of a step that the optimizer doesn't make."""
+        programs.skip()
+        self.complete_step(programs)
+
+    def complete_step(self, programs: OptimizerPrograms) -> None:
+        """Complete the weights at the end of a step: the loop may read them, for example for a running average."""
+        if self.waits is None:
+            programs.complete()
+        for other in self.per_optimizer:  # a forward between the steps of two optimizers has hidden the earlier result
+            if other is programs or other.completed_steps >= programs.completed_steps:
+                other.result.is_due = self._sees_forwards
+        if self._shows_each_step:
+            self.transfers.release_retired(wait_for_applied=True)  # the copy of the own weights takes this memory
+            self._show_due_results()
+
+    @property
+    def waits_in_step(self) -> bool:
+        """Whether the end of this iteration's step waits for other workers."""
+        deferred = [
+            group.path.stages.get(Stage.DEFERRED) for group in self.lockstep_groups if not group.async_exchanges
+        ]
+        return self.waits is None and any(deferred)
+
+    def complete(self) -> None:
+        """Complete the weights: run the work that the last iteration has deferred."""
+        with torch.no_grad():
+            for programs in self.per_optimizer:
+                programs.complete()
+        self._show_due_results()
+
+    # --- the result
+
+    def _show_due_results(self, may_be_edited: bool = False) -> None:
+        if self.result_buckets:
+            self.transfers.release_retired()  # the copy of the own weights can take this memory
+        for programs in self.per_optimizer:
+            if not programs.weights_pending:
+                programs.result.show_if_due(may_be_edited)
+
+    def show_result(self) -> None:
+        """Put the result into the model at another time than the end of a step, for example after a resume."""
+        self.end_interrupted_steps()
+        for programs in self.per_optimizer:
+            programs.result.is_due = True
+        self._show_due_results(may_be_edited=True)
+
+    def hide_result(self) -> None:
+        for programs in self.per_optimizer:
+            programs.result.hide()
+
+    def warn_if_result_is_old(self) -> bool:
+        """Warn if the result in the model lacks many of the last steps. Return whether a warning was logged."""
+        steps = max((p.result.missing_steps for p in self.per_optimizer if p.result.is_due), default=0)
+        if steps:
+            logger.warning(
+                "the model holds the weights of the spec's last exchange, which lack the last %d of %d steps. Save and "
+                "end after an exchange, shorten the spec's period, or save the newest average within consensus()",
+                steps, max(group.t for group in self.lockstep_groups),
+            )  # fmt: skip
+        return steps > 0
+
+    @contextmanager
+    def own_weights(self, keep_replicated: bool = False) -> Iterator[None]:
+        """Give the model this worker's own weights within the block.
+
+        With `keep_replicated`, the result stays where the own weights are equal on all workers, as with late_gradients.
+        """
+        self.end_interrupted_steps()
+        due = [programs.result for programs in self.per_optimizer if programs.result.is_due]
+        for result in due:
+            result.hide(keep_replicated)
+        try:
+            yield
+        finally:
+            for result in due:
+                result.is_due = True
+            self._show_due_results()
+
+    # --- gradients
+
+    def _exchange_gradients(self, programs: OptimizerPrograms, scale: float) -> None:
+        """Run the backward stage on unscaled gradients, because program states must not depend on the loss scale."""
+        if programs.overlap is not None:
+            programs.overlap.send(scale=scale)
+        if not programs.has_work(Stage.BACKWARD):
+            return
+        if programs.reached is Reached.BACKWARD_DONE and programs.only_saves_in_backward:
+            programs.reached = Reached.STARTED
+        if programs.reached is not Reached.STARTED:
+            raise ExchangeError(
+                "RX0615", "a second backward() before optimizer.step(), and this program exchanges gradients in each",
+                "accumulate within no_sync(), all micro-batches but the last",
+            )  # fmt: skip
+        for group in programs.lockstep_groups:
+            if group.path.overlaps:  # `send` has unscaled these gradients
+                continue
+            for bucket in group.buckets:
+                multiply_gradients(bucket.sources.values(), 1 / scale)
+        programs.backward()
+        multiply_gradients(programs.sources, scale)
+
+    # --- steps that the optimizer doesn't make
+
+    @torch.no_grad()
+    def end_interrupted_steps(self) -> None:
+        for programs in self.per_optimizer:
+            programs.end_interrupted_step()
+
+    # --- weights that the user replaces
+
+    def accept_weights(self) -> None:
+        """Count the weights as unchanged. Called when consensus() or swap() has put them back."""
+        for programs in self.per_optimizer:
+            programs.record_versions()
+
+    def allow_changes(self) -> None:
+        for programs in self.per_optimizer:
+            programs.allow_changes()
+
+    # --- exchanges in flight
+
+    def quiesce(self) -> None:
+        """Apply or drop every asynchronous exchange, and start none until `resume_async`. All workers must call it."""
+        if self.async_exchanges is None:
+            return
+        self.complete()
+        self.async_exchanges.quiesce()
+        if any(
+            programs.has_work(Stage.START) for programs in self.per_optimizer if programs.reached is Reached.STARTED
+        ):
+            self.transfers.discard()
+        with torch.no_grad():
+            for programs in self.per_optimizer:
+                programs.apply_arrived()
+
+    def discard_iteration(self, keeps_counters: bool = False) -> None:
+        """Forget the iteration that has started and all exchanges in flight, since states are about to be loaded.
+
+        No asynchronous exchange starts until `resume_async`. All workers must call it.
+        """
+        if self.async_exchanges is not None:
+            self.async_exchanges.quiesce()
+            self.async_exchanges.discard_all()
+        self.transfers.discard()
+        self.transfers.before_load()
+        for programs in self.per_optimizer:
+            programs.reset(keeps_counters)
+
+    def resume_async(self) -> None:
+        if self.async_exchanges is not None:
+            self.async_exchanges.resume()
+
+    def drain(self) -> None:
+        """Wait until no synchronous exchange is in flight."""
+        self.engine.drain()
+
+
+def _runs_in_backward(programs: OptimizerPrograms) -> bool:
+    """Whether a program of this optimizer does anything in the backward pass of some iterations."""
+    paths = (path for group in programs.lockstep_groups for path in group.program.paths)
+    return any(path.stage(Stage.BACKWARD) for path in paths)
+
+
+def _incomplete_weights() -> ExchangeError:
+    return ExchangeError(
+        "RX0616", "backward() ran on weights that were not complete: the forward did not go through the attached model",
+        "call the model itself, not its parts, or choose a spec that only compresses gradients",
+    )  # fmt: skip

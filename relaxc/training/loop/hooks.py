@@ -1,0 +1,354 @@
+"""The hooks that a plan sets on the model, the optimizers and a GradScaler. They call `Iteration`, or refuse a misuse.
+
+A GradScaler has no hooks, so two of its methods are wrapped. They report the optimizer steps that it skips.
+"""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from types import FrameType
+from typing import Any
+
+import torch
+from torch import nn
+from torch.amp.grad_scaler import OptState
+from torch.optim import Optimizer
+
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.training.attach_results import CheckedModel
+from relaxc.training.execution.plan_programs import PlanPrograms
+from relaxc.training.loop.elastic_iteration import ElasticIteration, ShardedIteration
+from relaxc.training.loop.iteration import Iteration
+from relaxc.training.loop.misuse import refuse_step_in_backward
+from relaxc.training.model.step_watchers import watch_steps
+from relaxc.training.model.training_objects import inner_optimizers, parameters_of
+from relaxc.training.remedies import begin_again, change_the_optimizer
+
+FUSED_UNSCALING = "_step_supports_amp_scaling"
+"""The attribute by which an optimizer tells a GradScaler that its step unscales gradients and handles overflows."""
+
+Step = tuple[tuple[Any, ...], dict[str, Any]]
+"""The arguments of a step. The first is the optimizer."""
+
+
+class MethodWrapper:
+    """Replaces a method of one object by `hook(original method, *arguments)`, until `remove` is called.
+
+    Several plans may wrap the same method. Deep copies and pickles of the object have the original method.
+    """
+
+    def __init__(self, instance: Any, name: str, hook: Callable[..., Any]) -> None:
+        self._instance, self._name = instance, name
+        self.method = getattr(instance, name)
+        self.was_instance_attribute = name in vars(instance)
+        self.hook: Callable[..., Any] | None = hook
+        setattr(instance, name, self)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self.method(*args, **kwargs) if self.hook is None else self.hook(self.method, *args, **kwargs)
+
+    def __reduce__(self) -> Any:
+        return getattr, (self._instance, self._name)
+
+    def remove(self) -> None:
+        self.hook = None
+        while isinstance(outermost := getattr(self._instance, self._name), MethodWrapper) and outermost.hook is None:
+            if outermost.was_instance_attribute:
+                setattr(self._instance, self._name, outermost.method)
+            else:
+                delattr(self._instance, self._name)
+
+
+class ScalerHooks:
+    """Calls `on_skip(index)` when the scaler skips the step of `optimizers[index]`.
+
+    A fused optimizer skips within its own step, which no hook sees. `sees_all_skips` makes the scaler skip it instead.
+    """
+
+    def __init__(
+        self, scaler: Any, optimizers: Sequence[Optimizer], on_skip: Callable[[int], None], sees_all_skips: bool
+    ) -> None:
+        self._scaler, self._on_skip, self._sees_all_skips = scaler, on_skip, sees_all_skips
+        self._first_parameter_ids = [_first_parameter_id(optimizer) for optimizer in optimizers]
+        self._optimizer_ids = [id(optimizer) for optimizer in optimizers]
+        self._optimizer_stepped = self._scaler_step_called = False
+        self.handles = [
+            MethodWrapper(scaler, "step", self._step),
+            MethodWrapper(scaler, "update", self._update),
+            *(optimizer.register_step_post_hook(self._post_step) for optimizer in optimizers),
+        ]
+        """The handles that remove the hooks."""
+
+    def _post_step(self, *_: Any) -> None:
+        self._optimizer_stepped = True
+
+    def _step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        self._optimizer_stepped, self._scaler_step_called = False, True
+        first = _first_parameter_id(optimizer)
+        if first not in self._first_parameter_ids or not self._scaler.is_enabled():
+            return step(optimizer, *args, **kwargs)
+        with _without_fused_unscaling(optimizer) if self._sees_all_skips else nullcontext():
+            result = step(optimizer, *args, **kwargs)
+        if not self._optimizer_stepped:
+            self._on_skip(self._first_parameter_ids.index(first))
+        return result
+
+    def _update(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Report the steps that the loop itself left out after an overflow.
+
+        After an overflow without any scaler.step(), all steps count as skipped. An overflow is one that unscale_()
+        found, or a decrease of the scale: a loop may check the gradients itself.
+        """
+        step_called, self._scaler_step_called = self._scaler_step_called, False
+        overflowed = _overflowed_without_step(self._scaler)
+        old_scale = None if step_called else self._scaler.get_scale()  # get_scale() waits for the GPU
+        update(*args, **kwargs)
+        all_left_out = not step_called and (bool(overflowed) or self._scaler.get_scale() < old_scale)
+        for index, optimizer_id in enumerate(self._optimizer_ids):
+            if all_left_out or optimizer_id in overflowed:
+                self._on_skip(index)
+
+
+@contextmanager
+def _without_fused_unscaling(optimizer: Any) -> Iterator[None]:
+    """Make the scaler, not the optimizer, unscale the gradients and skip the step.
+
+    A fused optimizer would do both inside of its kernel, after the plan's hooks have used the gradients.
+
+    Raises ExchangeError (RX0614) for a fused optimizer with float16 gradients, which the scaler refuses to unscale.
+    """
+    is_fused = getattr(optimizer, FUSED_UNSCALING, False)
+    if is_fused and any(p.requires_grad and p.dtype == torch.float16 for p in parameters_of(optimizer)):
+        raise ExchangeError(
+            "RX0614", "relaxc must know of an overflow before the step, and a GradScaler can't unscale float16",
+            "keep the parameters in float32 and use torch.autocast, or use bfloat16 without a GradScaler",
+        )  # fmt: skip
+    if is_fused:
+        setattr(optimizer, FUSED_UNSCALING, False)
+    try:
+        yield
+    finally:
+        if is_fused:
+            setattr(optimizer, FUSED_UNSCALING, True)
+
+
+def _overflowed_without_step(scaler: Any) -> set[int]:
+    """Return the ids of the optimizers for which unscale_() found an overflow, and scaler.step() was not called."""
+    states = getattr(scaler, "_per_optimizer_states", {})  # a disabled scaler has none
+    return {
+        optimizer_id
+        for optimizer_id, state in states.items()
+        if state["stage"] is OptState.UNSCALED and any(state["found_inf_per_device"].values())
+    }
+
+
+def _first_parameter_id(optimizer: Optimizer) -> int | None:
+    """Return the id of the first parameter. It identifies the optimizer even if a library has wrapped the optimizer."""
+    return next(map(id, parameters_of(optimizer)), None)
+
+
+class ModuleHook(partial[None]):
+    """A method of `Iteration` as a hook of a module. Copies and pickles of the module carry hooks without effect."""
+
+    def __deepcopy__(self, _memo: Any) -> ModuleHook:
+        return ModuleHook(lambda *_: None)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A pickle must load without relaxc. `(0).__init__` is a builtin that takes any arguments and does nothing."""
+        return getattr, (0, "__init__")
+
+
+class StepHooks:
+    """Calls `pre_step` and `post_step` once for each step of an optimizer.
+
+    torch wraps `step` of each class. So if the step of a subclass calls the step of its base class, the hooks run
+    twice, one pair within the other. If a step raises an exception, no hook runs after it: the next step puts back the
+    gradients that `pre_step` has hidden.
+    """
+
+    def __init__(self, iteration: Iteration, number: int) -> None:
+        self._iteration, self._number = weakref.ref(iteration), number  # the optimizer may live longer than the model
+        self._step: FrameType | None = None
+        self._inner_steps = 0
+
+    def before(self, _optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
+        iteration = self._iteration()
+        if iteration is None:
+            return None
+        if self._is_inner():
+            self._inner_steps += 1
+            return None
+        if self._step is not None:
+            iteration.passes.unhide(self._number)
+        self._step, self._inner_steps = sys._getframe(1), 0  # noqa: SLF001 - torch's wrapper, which calls the hooks
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        replaced = iteration.pre_step(self._number, closure)
+        if replaced is None:
+            return None
+        return (args[0], replaced, *args[2:]), {k: v for k, v in kwargs.items() if k != "closure"}
+
+    def after(self, *_: Any) -> None:
+        if self._inner_steps:
+            self._inner_steps -= 1
+            return
+        self._step = None
+        if (iteration := self._iteration()) is not None:
+            iteration.post_step(self._number)
+
+    @property
+    def running(self) -> bool:
+        """Whether a step has begun and not ended."""
+        return self._step is not None
+
+    def _is_inner(self) -> bool:
+        """Whether the step that has begun is still running, further up the stack."""
+        frame = sys._getframe(2) if self._step is not None else None  # noqa: SLF001
+        while frame is not None:
+            if frame is self._step:
+                return True
+            frame = frame.f_back
+        return False
+
+
+def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Iteration) -> list[Any]:
+    """Return the handles that remove the hooks.
+
+    The hooks before a forward pass run before all other hooks, such as the hooks by which FSDP gathers the weights. The
+    last one that is registered with `prepend` runs first.
+    """
+    training, model, handles = checked.training, checked.training.model, []
+    follows_all_steps = bool(programs) or isinstance(iteration, ElasticIteration)
+    if programs or any(body.gradient is not None and body.gradient.is_remembered for body in checked.compiled.bodies):
+        load = ModuleHook(iteration.before_load)
+        handles += [m.register_load_state_dict_pre_hook(load) for m in model.modules()]  # type: ignore[no-untyped-call]
+    if programs:
+        read = ModuleHook(iteration.before_state_dict)
+        handles += [m.register_state_dict_pre_hook(read) for m in model.modules()]  # type: ignore[no-untyped-call]
+        if programs.waits is not None or programs.result_buckets:
+            handles.append(model.register_forward_hook(ModuleHook(iteration.post_forward), always_call=True))
+        if programs.waits is not None:
+            readers = programs.waits.modules
+            handles += [
+                m.register_forward_pre_hook(ModuleHook(iteration.wait_for_module), prepend=True) for m in readers
+            ]
+    if isinstance(iteration, ElasticIteration):
+        guard = weak_call(iteration.guard.check_gradient)
+        handles += [p.register_post_accumulate_grad_hook(guard) for p in checked.parameters.tensors]  # type: ignore[no-untyped-call]
+    if follows_all_steps:
+        handles += register_module_hooks(model, iteration)
+    handles.append(model.register_forward_pre_hook(ModuleHook(iteration.pre_forward), prepend=True))
+    if isinstance(iteration, ShardedIteration):
+        ready = after_backward(weak_call(iteration.end_backward))
+        handles += [p.register_post_accumulate_grad_hook(ready) for p in checked.parameters.tensors]  # type: ignore[no-untyped-call]
+    step_hooks = [StepHooks(iteration, number) for number in range(len(training.optimizers))]
+    for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
+        handles.append(optimizer.register_step_pre_hook(hooks.before))
+        handles.append(optimizer.register_step_post_hook(hooks.after))
+    if training.scaler is not None:
+        on_skip = weak_call(iteration.scaler_skipped_step)
+        handles += ScalerHooks(training.scaler, training.optimizers, on_skip, follows_all_steps).handles
+    has_delay = any(body.gradient is not None and body.gradient.delay for body in checked.compiled.bodies)
+    handles.append(_refuse_other_optimizers(checked, step_hooks, bool(programs) or has_delay, iteration))
+    return handles + [_refuse_unfrozen(n, p, model) for n, p in checked.parameters.frozen if p.is_floating_point()]
+
+
+def _refuse_other_optimizers(
+    checked: CheckedModel,
+    step_hooks: Sequence[StepHooks],
+    needs_step_hooks: bool,
+    iteration: Iteration,
+) -> Any:
+    """Watch all steps, and raise RX0432 if an optimizer that was not passed to attach updates the model.
+
+    The plan's step hooks would not run for such an optimizer. A plan that needs no step hooks only refuses a step
+    during backward() (RX0475).
+    """
+    references = weakref.ref(checked), weakref.ref(iteration)
+
+    def refuse(optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
+        checked, iteration = references[0](), references[1]()
+        if checked is None or iteration is None:
+            return
+        if optimizer in checked.training.optimizers or any(hooks.running for hooks in step_hooks):
+            return  # a wrapper's step calls the step of the optimizer within it
+        trained = {id(p) for p in checked.parameters.tensors}
+        for inner in inner_optimizers(optimizer):  # the hooks of an inner optimizer run when the outer one steps it
+            if inner in checked.training.optimizers:
+                trained -= set(map(id, parameters_of(inner)))
+        if trained.isdisjoint(map(id, parameters_of(optimizer))):
+            iteration.other_model_steps()
+            return
+        refuse_step_in_backward(optimizer)
+        if needs_step_hooks:
+            raise ModelError(
+                "RX0432",
+                f"{type(optimizer).__name__} updates parameters for which the plan follows another optimizer",
+                change_the_optimizer(checked.training.model),
+            )
+        iteration.passes.stepped(None)
+
+    return watch_steps(refuse)
+
+
+def weak_call(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that calls `method` through a weak reference.
+
+    The garbage collector can't see references held by C++ hooks, so a strong one would keep the model alive.
+    """
+    reference = weakref.WeakMethod(method)
+
+    def call(*arguments: Any) -> Any:
+        alive = reference()
+        return None if alive is None else alive(*arguments)
+
+    return call
+
+
+def after_backward(callback: Callable[[], None]) -> Callable[[torch.Tensor], None]:
+    """Return a hook for gradients that calls `callback` once, at the end of each backward pass."""
+    queue = torch.autograd.Variable._execution_engine.queue_callback  # noqa: SLF001 - as FSDP does
+    waiting = weakref.WeakSet[Callable[[], None]]()  # autograd frees its callbacks if an exception ends the pass
+
+    def hook(_parameter: torch.Tensor) -> None:
+        def end() -> None:
+            waiting.clear()
+            callback()
+
+        if not waiting:
+            waiting.add(end)
+            queue(lambda: queue(end))  # twice, to come after the reducer
+
+    return hook
+
+
+def register_module_hooks(model: nn.Module, iteration: Iteration) -> list[Any]:
+    """Register a forward pre-hook on each submodule that owns parameters, because a loop may call it directly."""
+    modules = [m for m in model.modules() if m is not model and any(True for _ in m.parameters(recurse=False))]
+    return [m.register_forward_pre_hook(ModuleHook(iteration.pre_module_forward), prepend=True) for m in modules]
+
+
+@contextmanager
+def unfrozen(parameters: Sequence[nn.Parameter]) -> Iterator[None]:
+    """Let the parameters require gradients. A script may have frozen them for one pass, as a GAN's script does."""
+    frozen = [p.requires_grad_(True) for p in parameters if not p.requires_grad]
+    try:
+        yield
+    finally:
+        for parameter in frozen:
+            parameter.requires_grad_(False)
+
+
+def _refuse_unfrozen(name: str, parameter: nn.Parameter, model: nn.Module) -> Any:
+    """A parameter that was frozen at attach is not exchanged, so it must not get a gradient later."""
+    alive = weakref.ref(model)
+
+    def refuse(_parameter: torch.Tensor) -> None:
+        message = f"parameter {name} was frozen when training began, and has a gradient now"
+        raise ModelError("RX0410", message, begin_again(alive()))
+
+    with unfrozen([parameter]):
+        return parameter.register_post_accumulate_grad_hook(refuse)  # type: ignore[no-untyped-call]

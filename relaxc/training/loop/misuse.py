@@ -1,0 +1,391 @@
+"""Checks for mistakes in a training loop that would otherwise train wrongly without an error.
+
+Some checks watch only the first steps, for habits that work with DistributedDataParallel but not with a program. An
+optimizer may take the weights from other workers, or from a copy of its own, and so undo the plan's changes. A loop may
+wait for all workers in each iteration, and so lose the gain of local steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from relaxc.build import native
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.log import advise
+from relaxc.training.attach_results import Connection, ScheduledPlan
+from relaxc.training.comm.collectives import checksums, count_user_calls
+from relaxc.training.execution.plan_programs import PlanPrograms
+from relaxc.training.model.parameters import is_attached, refuse_under_ddp
+from relaxc.training.model.sharded_parameter import is_sharded, local_part
+from relaxc.training.model.training_objects import TrainingObjects, parameters_of
+from relaxc.training.remedies import begin_again, name_the_scaler, or_plain_delay
+
+Closure = Callable[[], Any]
+Place = tuple[dict[str, Any], str, object, str]
+"""A dictionary of a module, the key and the value of a parameter or child in it, and its name in the model."""
+
+WATCHED_ITERATIONS = 20
+"""This many iterations are checked, since the first steps of a warm-up may change nothing."""
+STEPS_WITH_COPY = 3
+"""A state that equals the weights after this many steps is a copy. An average of the weights equals them only once."""
+AVERAGES = {"ax"}
+"""States that equal the weights until their averaging begins, and that no step reads. ASGD has one."""
+SAMPLE = 256
+"""The number of elements of a weight that are compared with the optimizer's states."""
+CALLS_IN_A_ROW = 5
+"""The warning needs a collective call in this many successive iterations, so that an evaluation causes none."""
+
+
+def check_forward(model: nn.Module, places: Sequence[Place], lacks_scaler: bool) -> None:
+    """Check a forward of the whole model. With `lacks_scaler`, warn of fp16 autocast.
+
+    Raises ModelError (RX0403) if DistributedDataParallel wraps the model or (RX0413) if a parameter in `places` was
+    replaced, ExchangeError (RX0631) if a CUDA graph is captured.
+    """
+    wrapper = DistributedDataParallel._active_ddp_module  # noqa: SLF001 - there is no public name
+    if wrapper is not None and not hasattr(type(wrapper), "relaxed"):  # relaxc's wrapper has no second reducer
+        refuse_under_ddp()
+    if torch.is_grad_enabled():
+        if _captures_graph():
+            raise ExchangeError(
+                "RX0631", "a step is captured in a CUDA graph, in whose replay no hook runs and nothing is exchanged",
+                "train without a graph",
+            )  # fmt: skip
+        _refuse_replaced(model, places)
+    if lacks_scaler and _uses_fp16_autocast(model):
+        advise(
+            f"fp16 autocast with residuals, delays or a membership: {name_the_scaler(model)}, so that the plan "
+            "follows the loss scale and its overflows"
+        )
+
+
+def _refuse_replaced(model: nn.Module, places: Sequence[Place]) -> None:
+    """Raises ModelError if a parameter or module was replaced or sharded after attach.
+
+    Temporary replacements by torch.func.functional_call and FSDP are allowed, because their gradients still reach
+    the original parameters.
+    """
+    for members, name, original, path in places:
+        current = members.get(name)
+        if current is original or (current is not None and not isinstance(current, nn.Module | nn.Parameter)):
+            continue
+        if current is None and any(member is original for member in members.values()):
+            continue  # torch.nn.utils.prune keeps the parameter under another name
+        if _mesh_dimensions(current) > _mesh_dimensions(original):
+            raise ModelError(
+                "RX0409", "the model was sharded after training began, so its gradients are not exchanged",
+                "call fully_shard first, then create the optimizer, then begin to train",
+            )  # fmt: skip
+        if _mesh_dimensions(original) == 0:
+            message = f"{path} was replaced after training began, so its gradients are not exchanged"
+            raise ModelError("RX0413", message, begin_again(model))
+
+
+def _mesh_dimensions(value: Any) -> int:
+    """0 for all but DTensors."""
+    return int(value.device_mesh.ndim) if is_sharded(value) else 0
+
+
+def parameter_places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place]:
+    """Where the model refers to its trained parameters and to the modules that have some."""
+    ids = {id(p) for p in trained}
+    for prefix, module in model.named_modules():
+        path = f"{prefix}." if prefix else ""
+        for name, parameter in module._parameters.items():  # noqa: SLF001 - a lookup takes a tenth of getattr's time
+            if id(parameter) in ids:
+                yield module._parameters, name, parameter, f"parameter {path}{name}"  # noqa: SLF001
+        for name, child in module._modules.items():  # noqa: SLF001
+            if child is not None and any(id(p) in ids for p in child.parameters()):
+                yield module._modules, name, child, f"module {path}{name}"  # noqa: SLF001
+
+
+def needs_scaler(scheduled: ScheduledPlan, connection: Connection, has_membership: bool) -> bool:
+    """Whether the plan must know the script's GradScaler, since it keeps scaled gradients for later iterations.
+
+    A member replaces gradients that overflow by zeros, so an unknown GradScaler would never lower its scale.
+    """
+    gradients = [body.gradient for body in scheduled.manifest.bodies if body.gradient is not None]
+    return has_membership or connection.programs.has_backward_stage or any(g.is_remembered for g in gradients)
+
+
+def _captures_graph() -> bool:
+    """A build of torch without CUDA can't be asked whether a stream is captured."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+
+
+def _uses_fp16_autocast(module: nn.Module) -> bool:
+    device = next((p.device.type for p in module.parameters()), "cpu")
+    return torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16
+
+
+class StepChecks:
+    """The checks that run before each step of one optimizer."""
+
+    def __init__(
+        self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection, number: int
+    ) -> None:
+        optimizer = self._optimizer = training.optimizers[number]
+        self._reducer, self._model = connection.reducer, training.model
+        self._sources = {id(source.parameter): source for source in connection.sources}
+        self._known = {
+            *self._sources,
+            *(id(t) for _, t in scheduled.parameters.frozen),
+            *map(id, parameters_of(optimizer)),
+        }
+        foreign = (p for p in parameters_of(optimizer) if p.requires_grad and id(p) not in self._sources)
+        self._foreign = list(foreign) if connection.groups.rank == 0 else []
+        """The optimizer's parameters that no plan is known to exchange. Another model may get its plan later."""
+        self._bodies = scheduled.manifest.bodies
+        self._alone = connection.groups.workers == 1
+        self._has_program = connection.programs.by_optimizer_number[number] is not None
+        self._group_sizes = _group_sizes(optimizer)
+        self._passes = self._reducer.iterations
+        """The number of backward passes with an exchange at the end of the last step."""
+
+    def pre_step(self, has_closure: bool) -> None:
+        """Raises ModelError (RX0409, RX0413, RX0418, RX0475) or ExchangeError (RX0613, RX0614)."""
+        optimizer = self._optimizer
+        refuse_step_in_backward(optimizer)
+        self._refuse_converted()
+        if self._group_sizes != _group_sizes(optimizer):
+            self._refuse_changed_groups(optimizer)
+        if not has_closure:  # a closure runs backward() within the step
+            self._refuse_unexchanged(optimizer)
+        if self._has_program and getattr(optimizer, "grad_scale", None) is not None:
+            raise ExchangeError(
+                "RX0614", "this optimizer unscales gradients inside its step, where a program can't see them",
+                or_plain_delay(name_the_scaler(self._model), self._bodies),
+            )  # fmt: skip
+
+    def run_once(self, closure: Closure) -> Closure:
+        """Run the closure now, since a program must run between backward() and the update. Return a replacement that
+        returns the loss at its first call, and raises ExchangeError (RX0614) at its second call."""
+        with torch.enable_grad():
+            losses = [closure()]
+
+        def return_loss() -> Any:
+            if not losses:
+                raise ExchangeError(
+                    "RX0614", "the optimizer evaluates its closure more than once in a step, as LBFGS does",
+                    or_plain_delay("use an optimizer that needs one gradient a step", self._bodies),
+                )  # fmt: skip
+            return losses.pop()
+
+        return return_loss
+
+    def post_step(self) -> None:
+        self._passes = self._reducer.iterations
+        self._foreign = [p for p in self._foreign if not is_attached(p)]
+        if any(p.grad is not None for p in self._foreign):
+            self._foreign = []
+            advise(
+                "the optimizer also updates parameters outside of the model, whose gradients relaxc doesn't exchange. "
+                "Unless the script averages them, they differ between the workers"
+            )
+
+    def state_loaded(self) -> None:
+        """The number of backward passes may have gone back."""
+        self._passes = min(self._passes, self._reducer.iterations)
+
+    def _refuse_converted(self) -> None:
+        name = self._reducer.first_lost_hook()
+        if name:
+            raise ModelError(
+                "RX0409",
+                f"parameter {name} was converted after training began, so its gradients were not exchanged",
+                "convert the model (double(), half(), to()) before training begins",
+            )
+
+    def _refuse_changed_groups(self, optimizer: torch.optim.Optimizer) -> None:
+        """Programs read the settings of the group that a parameter was in at attach."""
+        names = {id(p): name for name, p in self._model.named_parameters()}
+        for parameter in parameters_of(optimizer):
+            if id(parameter) not in self._known and id(parameter) in names:
+                raise ModelError(
+                    "RX0413",
+                    f"parameter {names[id(parameter)]} was added during training, so its gradients are not exchanged",
+                    begin_again(self._model),
+                )
+        if self._has_program:
+            remedy = or_plain_delay(begin_again(self._model), self._bodies)
+            raise ModelError("RX0418", "the optimizer's parameter groups changed after training began", remedy)
+        self._group_sizes = _group_sizes(optimizer)
+
+    def _refuse_unexchanged(self, optimizer: torch.optim.Optimizer) -> None:
+        """Raises ExchangeError (RX0613) if the step would use gradients that were not exchanged.
+
+        All-zero gradients are allowed, because zero_grad(set_to_none=False) leaves such gradients.
+        """
+        if self._alone or self._reducer.iterations != self._passes:
+            return
+        sources = (self._sources[id(p)] for p in parameters_of(optimizer) if id(p) in self._sources)
+        if any(bool(gradient.any()) for source in sources if (gradient := source.grad) is not None):
+            raise ExchangeError(
+                "RX0613",
+                "optimizer.step() on gradients that were not exchanged: since the last step no backward() ran outside "
+                "no_sync()",
+                "call backward() on the loss, for the last micro-batch outside no_sync(); autograd.grad is not seen",
+            )
+
+
+def refuse_step_in_backward(optimizer: torch.optim.Optimizer) -> None:
+    """Refuse (RX0475) a step while backward() is running, as it is in the hook of a parameter."""
+    if torch._C._current_graph_task_id() != -1:  # noqa: SLF001 - there is no public name
+        raise ModelError(
+            "RX0475", f"{type(optimizer).__name__} steps in a hook of backward(), before gradients are exchanged",
+            "call optimizer.step() after backward(), with one optimizer for all layers",
+        )  # fmt: skip
+
+
+def _group_sizes(optimizer: torch.optim.Optimizer) -> list[int]:
+    return [len(group["params"]) for group in optimizer.param_groups]
+
+
+def first_checks(
+    optimizers: Sequence[torch.optim.Optimizer], workers: dist.ProcessGroup | None, scheduled: ScheduledPlan,
+    connection: Connection,
+) -> dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]:  # fmt: skip
+    """Return the checks by the number of their optimizer. `workers` is the user's process group.
+
+    `pre_update` and `post_update` of a check run around the optimizer's own update, between the plan's parts of a step.
+    """
+    programs, checks = connection.programs, dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]()
+    if not programs or connection.groups.workers == 1:
+        return checks
+    for number, of_optimizer in enumerate(programs.by_optimizer_number):
+        groups = of_optimizer.lockstep_groups if of_optimizer is not None else ()
+        buckets = [bucket for group in groups for bucket in group.buckets]
+        local = [b for b in buckets if not scheduled.manifest.bodies[b.body].has_replicated_gradient]
+        checks[number] = []
+        if local:
+            sources = {p.name: bucket.sources[p.number] for bucket in local for p in bucket.members}
+            checks[number].append(GatheredWeights(optimizers[number], sources, workers, connection))
+        if written := [source for b in buckets if b.program.writes_weights for source in b.sources.values()]:
+            checks[number].append(MasterWeights(optimizers[number], written[-1]))  # it gets the densest gradients
+    if scheduled.manifest.exchanges_seldom:
+        checks[len(optimizers) - 1].append(BlockingCalls(workers, programs))
+    return checks
+
+
+class GatheredWeights:
+    """Finds an optimizer that communicates, and turns gradients that differ between workers into equal weights.
+
+    `sources` are the parameters of the optimizer whose gradients differ between workers, by name.
+    """
+
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, sources: Mapping[str, native.GradientSource],
+        workers: dist.ProcessGroup | None, connection: Connection,
+    ) -> None:  # fmt: skip
+        self._name, self._sources = type(optimizer).__name__, sources
+        self._workers, self._groups, self._failures = workers, connection.groups, connection.failures
+        self._reducer, self._calls, self._communicates = connection.reducer, 0, False
+        self._before: list[torch.Tensor] = []
+
+    def pre_update(self) -> None:
+        self._calls = count_user_calls(self._workers)
+        self._before = [self._gradient_sums(), self._weight_sums()] if self._communicates else []
+
+    def post_update(self) -> None:
+        self._communicates = count_user_calls(self._workers) > self._calls
+        if self._communicates and self._before:  # all workers are here, since all have taken part in the calls
+            with self._failures.collective(iteration=lambda: self._reducer.iterations - 1, reraise=True):
+                self._refuse_equal(
+                    torch.stack(self._groups.gather_tensors(torch.stack([*self._before, self._weight_sums()])))
+                )
+
+    def _refuse_equal(self, sums: torch.Tensor) -> None:
+        """`sums` is i64[workers, 3, parameters]: checksums of the gradient, and of the weights before and after."""
+        gradients, before, after = sums.unbind(1)
+        gathered = (gradients != gradients[0]).any(0) & (after != before).any(0) & (after == after[0]).all(0)
+        if gathered.any():
+            raise ModelError(
+                "RX0419", f"{self._name} exchanges weights itself, and expects that all workers have the same "
+                f"gradients: {list(self._sources)[int(gathered.nonzero()[0])]} would learn from one worker alone",
+                "use the optimizer's variant for a single device, or a plan of `relax gradients` alone",
+            )  # fmt: skip
+
+    def _gradient_sums(self) -> torch.Tensor:
+        sources = self._sources.values()
+        return checksums([torch.empty(0, device="cpu") if s.grad is None else s.grad for s in sources])
+
+    def _weight_sums(self) -> torch.Tensor:
+        return checksums([source.local for source in self._sources.values()])
+
+
+class MasterWeights:
+    """Finds an optimizer whose state has a copy of the weights, from which each step would undo the plan's changes.
+
+    It watches `source`, a parameter of the optimizer whose weights the plan changes.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, source: native.GradientSource) -> None:
+        self._optimizer, self._source = optimizer, source
+        self._steps_with_copy = dict[str, int]()
+        self._before = torch.empty(0, device="cpu")
+
+    def pre_update(self) -> None:
+        self._before = self._sample(self._source.local).clone()
+
+    def post_update(self) -> None:
+        weights = self._sample(self._source.local)
+        if torch.equal(weights, self._before):
+            return
+        copies = self.copies()
+        self._steps_with_copy = {key: self._steps_with_copy.get(key, 0) + 1 for key in copies}
+        for key in copies:
+            if self._steps_with_copy[key] == STEPS_WITH_COPY:
+                raise ModelError(
+                    "RX0474", f"{type(self._optimizer).__name__} keeps its own copy of the weights as {key!r}, so each "
+                    "step would undo the plan's changes of the weights",
+                    "keep the parameters in float32 and use torch.autocast with an ordinary optimizer, or take a plan "
+                    "of `relax gradients` that has no delay",
+                )  # fmt: skip
+
+    def copies(self) -> list[str]:
+        """Return the keys of the optimizer's states that equal the weights now."""
+        state, weights = self._optimizer.state.get(self._source.parameter, {}), self._sample(self._source.local)
+        return [key for key, value in state.items() if key not in AVERAGES and self._is_copy(value, weights)]
+
+    def _is_copy(self, value: Any, weights: torch.Tensor) -> bool:
+        is_like_weights = type(value) in {torch.Tensor, type(self._source.parameter)} and value.is_floating_point()
+        return (
+            is_like_weights
+            and value.shape == self._source.parameter.shape
+            and torch.equal(self._sample(value), weights)
+        )
+
+    def _sample(self, tensor: torch.Tensor) -> torch.Tensor:
+        like = self._source.local
+        return local_part(tensor).detach().reshape(-1)[:SAMPLE].to(like.device, like.dtype)
+
+
+class BlockingCalls:
+    """Counts the collective calls of the loop in each iteration. `workers` is the user's process group."""
+
+    def __init__(self, workers: dist.ProcessGroup | None, programs: PlanPrograms) -> None:
+        self._workers, self._groups = workers, programs.lockstep_groups
+        self._calls, self._in_a_row = -1, 0
+        self._had_local_step = False
+        """Whether the plan has started no exchange in some step. With `staggered`, each step may start one."""
+
+    def pre_update(self) -> None:
+        if not any(group.starts_exchange for group in self._groups):
+            self._had_local_step = True
+
+    def post_update(self) -> None:
+        before, self._calls = self._calls, count_user_calls(self._workers)
+        self._in_a_row = self._in_a_row + 1 if 0 <= before < self._calls else 0
+        if self._in_a_row >= CALLS_IN_A_ROW and self._had_local_step and dist.get_rank(self._workers) == 0:
+            advise(
+                "this loop makes a collective call of torch.distributed in every iteration, so each step waits for "
+                "the slowest worker and for the network, which the plan avoids. Reduce losses and metrics less "
+                "often, and don't use SyncBatchNorm. With a streamed data set, give Trainer or accelerate "
+                "dispatch_batches=False. Trainer also needs average_tokens_across_devices=False"
+            )

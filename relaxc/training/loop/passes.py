@@ -1,0 +1,350 @@
+"""Handles a backward pass that no step follows, because the loop accumulates its gradients or drops them.
+
+In DistributedDataParallel a pass only replaces `.grad` by its mean over all workers. With a plan, a pass also leaves
+an exchange in flight and residuals. With a delay, `.grad` gets the delayed mean, which belongs to an earlier iteration.
+So before autograd adds to `.grad` again, relaxc takes the earlier pass back:
+
+- If the loop has kept the gradients, `.grad` gets the mean of the earlier pass, as with DistributedDataParallel.
+- If the loop has dropped `.grad`, the residuals return to their values from the beginning of the iteration.
+
+The next pass replaces the exchange in flight, and gets the same delayed mean. Only a step advances the delay:
+
+    pass 1   Ranks 0 and 1 compute 1 and 3, and send them. `.grad` gets the delayed mean, say 9.
+    pass 2   `.grad` gets 2, the mean of pass 1. The ranks add 4 and 6, and send 6 and 8. `.grad` gets 9 again.
+    step     The optimizer applies 9. With a delay of 1, the next step applies 7, the mean of 6 and 8.
+
+With local gradients one worker may drop its gradients and skip the step alone, for example because their norm isn't
+finite. The other workers then wait for its part of the step's exchanges, so `Passes` reports the skip.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from enum import Enum, auto
+
+import torch
+
+from relaxc.build import native
+from relaxc.kinds import OperationKind, Stage
+from relaxc.log import logger
+from relaxc.training.attach_results import Connection, ScheduledPlan
+from relaxc.training.exchange.buffers import HOST
+from relaxc.training.exchange.kernel_calls import BoundBucket
+from relaxc.training.model.parameters import change_mark
+from relaxc.training.model.training_objects import TrainingObjects, parameters_of
+
+STEPS_WITH_COPIES = 100
+"""For this many steps after a dropped pass, each iteration begins with a copy of the residuals."""
+DROPS_IN_A_ROW = 8
+"""After this many dropped passes without any step, relaxc assumes that the loop rejects the delayed mean."""
+NO_OPTIMIZER = -1
+
+
+class LastPass(Enum):
+    """The state of the last backward pass outside no_sync(). It is USED once a step has followed."""
+
+    USED = auto()
+    DELIVERED = auto()
+    """The pass has written a mean to `.grad`, and no step has followed."""
+    TAKEN_BACK = auto()
+
+
+class Passes:
+    """Follows the passes for the parameters of each optimizer, since two optimizers may step after different passes."""
+
+    def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
+        self._reducer, self._sources, self._optimizers = connection.reducer, connection.sources, training.optimizers
+        self._owners = [group.optimizer for group in scheduled.optimizer_groups]
+        gradients = {n: OptimizerGradients(n, training, scheduled, connection) for n in sorted(set(self._owners))}
+        self._by_owner = {number: owned for number, owned in gradients.items() if owned.parameters}
+        self.all = list(self._by_owner.values())
+        owner_of = dict(zip(map(id, scheduled.parameters.tensors), self._owners, strict=True))
+        stepped = [{NO_OPTIMIZER, *(owner_of.get(id(p)) for p in parameters_of(o))} for o in training.optimizers]
+        self._stepped_by = [[owned for n, owned in self._by_owner.items() if n in owners] for owners in stepped]
+        self._programs, self._by_number = connection.programs.per_optimizer, connection.programs.by_optimizer_number
+        has_exchanges = any(group.program.transfers for group in connection.programs.lockstep_groups)
+        self._awaited = [source for each in self._programs for source in each.sources] if has_exchanges else []
+        """The parameters for whose steps other workers may wait."""
+        self._unused: tuple[native.GradientSource, object] | None = None
+        """One of `_awaited` with the `change_mark` of its gradient, after a pass that no step has followed."""
+        self.has_skipped_late = False
+        """Whether the loop has skipped a step, and has dropped its gradients after the forward of the running pass."""
+        self._task, self._begun = -1, set[int]()
+        """The running backward pass, and the optimizers for which it has begun."""
+        self._hidden: dict[int, list[tuple[native.GradientSource, torch.Tensor | None]]] = {}
+        """By optimizer, the gradients that its running step must not see."""
+
+    def pre_accumulate(self, parameter: int) -> None:
+        """Before autograd adds to a gradient, even within no_sync(). Called only while `_update_watch` asks for it."""
+        if self._task != _graph_task():
+            self._task, self._begun = _graph_task(), set()
+            self.has_skipped_late = self.has_skipped_late or self._are_gradients_dropped()
+        # A pass outside no_sync() exchanges all gradients. A pass within it affects only the optimizer of `parameter`.
+        exchanges = self._reducer.enabled
+        for number, owned in self._by_owner.items():
+            if number not in self._begun and (exchanges or number == self._owners[parameter]):
+                self._begun.add(number)
+                if owned.pre_pass(exchanges):
+                    self.expect_no_step()
+
+    def backward_done(self, expects_step: bool) -> None:
+        for owned in self.all:
+            owned.backward_done()
+        gradients = ((source, source.parameter.grad) for source in self._awaited if expects_step)
+        self._unused = next(((source, change_mark(g)) for source, g in gradients if g is not None), None)
+        self._update_watch()
+
+    def has_skipped(self) -> bool:
+        """Whether the loop has dropped the gradients of the last pass outside no_sync() before any step."""
+        return self._unused is not None and _graph_task() == -1 and self._are_gradients_dropped()
+
+    def _are_gradients_dropped(self) -> bool:
+        """Whether the loop has cleared nonzero gradients without using them. SAM uses them to change the weights."""
+        if self._unused is None or change_mark(self._unused[0].parameter.grad) == self._unused[1]:
+            return False
+        is_used = any(programs.changed_since_backward for programs in self._programs)
+        return not is_used and not any(_has_values(source.grad) for source in self._awaited)
+
+    def expect_no_step(self) -> None:
+        """Don't report the last pass as a skipped step."""
+        self._unused, self.has_skipped_late = None, False
+
+    def pre_step(self, number: int) -> None:
+        self.expect_no_step()
+        if number in self._by_owner:
+            self._by_owner[number].pre_step()
+
+    def not_for_optimizer(self, number: int) -> list[native.GradientSource]:
+        """Return the parameters that the step must not update, since a program does, or no delayed mean is due yet.
+
+        Until a mean is due, `.grad` is zero, so that code between backward() and the step finds a tensor.
+        """
+        taken_back = {owner for owner, owned in self._by_owner.items() if owned.last is LastPass.TAKEN_BACK}
+        pending = [self._sources[p] for p in self._reducer.pending_parameters() if self._owners[p] not in taken_back]
+        if pending:
+            ids = set(map(id, parameters_of(self._optimizers[number])))
+            pending = [source for source in pending if id(source.parameter) in ids]
+        programs = self._by_number[number]
+        return pending if programs is None else pending + programs.updated_by_programs
+
+    def hide(self, number: int, sources: Sequence[native.GradientSource]) -> None:
+        """Set `.grad` to None for the step of optimizer `number`. Every optimizer of torch skips such a parameter."""
+        self.unhide(number)
+        self._hidden[number] = [(source, source.grad) for source in sources]
+        for source in sources:
+            source.grad = None
+
+    def unhide(self, number: int) -> None:
+        for source, gradient in self._hidden.pop(number, ()):
+            source.grad = gradient
+
+    def stepped(self, number: int | None) -> None:
+        """After optimizer `number` has stepped, or a GradScaler has skipped it. None means an unattached optimizer."""
+        for owned in self.all if number is None else self._stepped_by[number]:
+            owned.end_iteration()
+        self.any_optimizer_stepped()
+        self._update_watch()
+
+    def any_optimizer_stepped(self) -> None:
+        """Record a step, also of another model. In a GAN, the critic hasn't skipped a step when the generator steps."""
+        self.expect_no_step()
+        for owned in self.all:
+            owned.drops_in_a_row = 0
+
+    def forget(self) -> None:
+        """Don't take the last pass back. Called after a load, and within join() by a worker without batches."""
+        self.expect_no_step()
+        for owned in self.all:
+            owned.forget()
+
+    def _update_watch(self) -> None:
+        """Let the reducer call `pre_accumulate` only when needed, so that ordinary loops avoid this Python call."""
+        is_needed = any(owned.last is not LastPass.USED or owned.residuals.keeps_copies for owned in self.all)
+        self._reducer.watch(is_needed or self._unused is not None)
+
+
+class OptimizerGradients:
+    """The gradients of one optimizer that have a delay, residuals, or a program that runs in backward()."""
+
+    def __init__(
+        self, number: int, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection
+    ) -> None:
+        owners = [group.optimizer for group in scheduled.optimizer_groups]
+        self._has_scaler = training.scaler is not None and training.scaler.is_enabled()
+        self._reducer, self._sources = connection.reducer, connection.sources
+        self._rank, self._tensors = connection.groups.rank, scheduled.parameters.tensors
+        buckets = [b for b in connection.buckets if any(owners[p] == number for p in b.sources)]
+        of_gradients = [b for b in buckets if b.bucket.holds_gradients and b.program.transfers[0].is_remembered]
+        of_programs = [b for b in buckets if any(path.stage(Stage.BACKWARD) for path in b.program.paths)]
+        self.parameters = sorted({p for b in (*of_gradients, *of_programs) for p in b.sources if owners[p] == number})
+        self._delays = {b.number: delay for b in of_gradients if (delay := b.program.transfers[0].delay)}
+        self._programs = connection.programs.by_optimizer_number[number] if of_programs else None
+        bodies = scheduled.manifest.bodies
+        self._programs_only_average = all(bodies[b.bucket.body].only_averages_gradients for b in of_programs)
+        self._delayed = [p for b in of_gradients if b.number in self._delays for p in b.sources]
+        self.residuals = ResidualCopies([*of_gradients, *of_programs], set(self.parameters), connection)
+        self.last, self._is_dropped = LastPass.USED, False
+        self._delivered: dict[int, object] = {}
+        """By parameter, the `change_mark` of the gradient that the last pass has left."""
+        self.drops_in_a_row, self._drop_limit, self._has_dropped = 0, DROPS_IN_A_ROW, False
+
+    def pre_pass(self, exchanges: bool) -> bool:
+        """Take the previous pass back when a new pass begins. Return whether programs repeat their backward stage."""
+        if self.last is not LastPass.USED:
+            self._take_back()
+        if not exchanges:
+            return False
+        self.residuals.copy()
+        may_repeat = self._is_dropped or self._programs_only_average
+        return may_repeat and self._programs is not None and self._programs.undo_backward()
+
+    def backward_done(self) -> None:
+        self.last, self._is_dropped = LastPass.DELIVERED, False
+        gradients = ((p, self._tensors[p].grad) for p in self.parameters)
+        self._delivered = {p: change_mark(gradient) for p, gradient in gradients if gradient is not None}
+
+    def pre_step(self) -> None:
+        """Take the last pass back if its gradients are None. A test for zeros would make each step wait for the GPU."""
+        if self.last is LastPass.USED or not self._delivered:
+            return
+        if all(self._tensors[p].grad is None for p in self._delivered):
+            self._take_back()
+
+    def end_iteration(self) -> None:
+        """Advance the delay, unless the last pass was taken back: the step has then not used the delayed mean."""
+        if self.last is LastPass.DELIVERED:
+            for bucket in self._delays:
+                self._reducer.advance(bucket)
+        if not self._has_dropped:
+            self._drop_limit = DROPS_IN_A_ROW
+        self.last, self._has_dropped = LastPass.USED, False
+        self.residuals.end_iteration()
+
+    def forget(self) -> None:
+        self.last = LastPass.USED
+        self.residuals.forget()
+        if self._programs is not None:
+            self._programs.undo_backward()
+
+    @torch.no_grad()
+    def _take_back(self) -> None:
+        is_delivered = self.last is LastPass.DELIVERED
+        zeroed = [p for p in self._delivered if not _has_values(self._sources[p].grad)]
+        due = self._results(is_due=True) if zeroed and is_delivered else {}
+        dropped = {p for p in zeroed if not is_delivered or not self._is_delivered_zero(p, due)}
+        if dropped and len(dropped) == len(self._delivered):
+            if not self._has_scaler and not all(result.isfinite().all() for result in due.values()):
+                self.end_iteration()  # the loop has rejected the delayed mean, so the gradients of this pass stay
+                return
+            dropped, self._is_dropped = set(self.parameters), True  # also the gradients that only other workers had
+            if due:
+                self._count_drop()
+        if is_delivered:
+            self._write_means([p for p in self._delayed if p not in dropped])
+        self.residuals.undo(dropped)
+        self.last = LastPass.TAKEN_BACK
+
+    def _is_delivered_zero(self, parameter: int, due: dict[int, torch.Tensor]) -> bool:
+        """Whether a gradient is zero because the delay has delivered zeros, and not because the loop has zeroed it."""
+        gradient = self._tensors[parameter].grad
+        if gradient is None or change_mark(gradient) != self._delivered[parameter] or parameter not in self._delayed:
+            return False
+        return parameter not in due or not due[parameter].any()  # a change through `.data` keeps the version
+
+    def _write_means(self, parameters: Sequence[int]) -> None:
+        """Replace the delayed means in `.grad` by the means of the last pass."""
+        means = self._results(is_due=False) if parameters else {}
+        for p in parameters:
+            source = self._sources[p]
+            if p not in means:
+                source.grad = None
+            elif (gradient := source.grad) is None:
+                source.grad = torch.empty_like(source.local).copy_(means[p])
+            else:
+                gradient.copy_(means[p])
+
+    def _results(self, is_due: bool) -> dict[int, torch.Tensor]:
+        by_bucket = (self._reducer.results(bucket, delay if is_due else 0) for bucket, delay in self._delays.items())
+        return {p: result for results in by_bucket for p, result in results.items()}
+
+    def _count_drop(self) -> None:
+        """Count a dropped pass. Discard a delayed mean that the loop keeps rejecting, for example for its norm."""
+        self.drops_in_a_row, self._has_dropped = self.drops_in_a_row + 1, True
+        if self.drops_in_a_row < self._drop_limit:
+            return
+        self._drop_limit *= 2  # so a loop that drops 10 passes in each iteration loses a mean only in the first one
+        for bucket in self._delays:
+            self._reducer.discard_due(bucket)
+        if self._rank == 0:
+            logger.warning(
+                "the loop has dropped the gradients of %d passes in a row, so the delayed gradient that each pass has "
+                "delivered is discarded", self.drops_in_a_row,
+            )  # fmt: skip
+
+
+class ResidualCopies:
+    """Restores the residuals of the exchanges that run in backward().
+
+    A loop that has not dropped a pass lately has no copy to return to, so its residuals are cleared instead.
+    """
+
+    def __init__(self, buckets: Sequence[BoundBucket], parameters: set[int], connection: Connection) -> None:
+        self._reducer, self._programs = connection.reducer, connection.programs
+        self._views = [
+            (p, view, bucket.bucket.holds_gradients)
+            for bucket in buckets for p, view in _residuals_of(bucket) if p in parameters and view.numel()
+        ]  # fmt: skip
+        """The parameter, the residual, and whether it is multiplied by the loss scale."""
+        self._copies: list[torch.Tensor] = []
+        self._scale, self._remaining_steps = 1.0, 0
+
+    @property
+    def keeps_copies(self) -> bool:
+        return self._remaining_steps > 0
+
+    def copy(self) -> None:
+        """Copy the residuals to the host before the first exchange of an iteration, if the loop drops passes."""
+        if self.keeps_copies and not self._copies:
+            self._drain()
+            self._copies = [view.to(HOST, non_blocking=True, copy=True) for _, view, _ in self._views]
+            self._scale = self._reducer.scale
+
+    def undo(self, parameters: set[int]) -> None:
+        if not (parameters and self._views):
+            return
+        self._drain()
+        self._remaining_steps = STEPS_WITH_COPIES
+        for number, (p, view, is_scaled) in enumerate(self._views):
+            if p in parameters and self._copies:
+                view.copy_(self._copies[number], non_blocking=True)
+                view.mul_(self._reducer.scale / self._scale if is_scaled else 1)
+            elif p in parameters:
+                view.zero_()
+
+    def end_iteration(self) -> None:
+        self._copies, self._remaining_steps = [], max(self._remaining_steps - 1, 0)
+
+    def forget(self) -> None:
+        self._copies = []
+
+    def _drain(self) -> None:
+        self._reducer.drain()
+        if not all(is_scaled for _, _, is_scaled in self._views):
+            self._programs.drain()
+
+
+def _has_values(gradient: torch.Tensor | None) -> bool:
+    return gradient is not None and bool(gradient.any())
+
+
+def _graph_task() -> int:
+    """Return the number of the backward pass that is running, or -1."""
+    return torch._C._current_graph_task_id()  # noqa: SLF001 - there is no public name
+
+
+def _residuals_of(bucket: BoundBucket) -> Iterator[tuple[int, torch.Tensor]]:
+    """Yield each parameter with its residuals, for the transfers that start in backward()."""
+    operations = (operation for path in bucket.program.paths for operation in path.stage(Stage.BACKWARD))
+    numbers = {0} if bucket.bucket.holds_gradients else {o.number for o in operations if o.kind == OperationKind.START}
+    for kept in (bucket.memory.residuals[number] for number in numbers):
+        yield from ((p, flat.view(p)) for flat in (kept.worker, kept.owner) for p in bucket.sources)

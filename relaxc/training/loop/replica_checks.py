@@ -1,0 +1,453 @@
+"""Checks that the values of a replica are finite, completely resumed, and equal where the plan keeps them equal."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, compress
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch.utils._pytree import tree_leaves
+
+from relaxc.errors import ExchangeError
+from relaxc.kinds import OperationKind, Shape, Stage
+from relaxc.log import advise, logger
+from relaxc.manifest import ProgramPlan
+from relaxc.training.attach_results import Connection, ScheduledPlan
+from relaxc.training.comm.collectives import checksum, checksums, combined
+from relaxc.training.execution.optimizer_programs import OptimizerPrograms
+from relaxc.training.model.parameters import is_plain
+from relaxc.training.model.sharded_parameter import is_sharded, local_part, part_of
+from relaxc.training.model.training_objects import TrainingObjects, optimizer_settings
+from relaxc.training.setup.checks import AttachOptions
+from relaxc.training.state.entries import majority, replicated_values
+
+CHECKSUM_TAG = 16
+"""No other message of the group `control` has this tag."""
+
+LARGEST_NORM = 1e18
+"""A larger gradient or weight counts as not finite, since its square would soon overflow in an optimizer."""
+DROPPED_ROUNDS = 3
+"""Without a membership, a worker raises an error if its weights aren't finite in this many rounds in a row."""
+ITERATIONS_BETWEEN_CHECKS = 10
+"""Without a membership, weights that were finite are not read again for this many iterations."""
+MAX_FAULTS, FAULTS_PER_HANDOVER = 100, 25
+"""With a membership, a worker ends if its count of faults exceeds `MAX_FAULTS`. An iteration with a bad gradient adds
+1, and a good iteration subtracts 1. A handover adds `FAULTS_PER_HANDOVER`, because all members stop for it."""
+REMEDY = "look at the data and the hardware of this worker, or lower the learning rate"
+
+CHECKSUM = "checksum/"
+"""The start of the keys that this check adds to the state of a plan."""
+OWN_KEY = "use relaxed.save() and relaxed.resume(), or save the model and the optimizer of each worker in its own file"
+
+
+@dataclass
+class PendingComparison:
+    """Checksums that are in flight."""
+
+    moment: str
+    """When they were computed, for messages."""
+    facts: dict[str, list[str]]
+    """The values from which this worker's checksum was computed, by their kind."""
+    totals: torch.Tensor
+    """i64[workers, 1]: the checksum of each worker."""
+    messages: list[dist.Work]
+    remaining: int = 0
+    """The iterations until the comparison."""
+
+
+class EqualReplicas:
+    """Sends a checksum to all other workers every `check_every` iterations, in the next iteration with an exchange.
+
+    The checksums are compared when the result of that exchange is due, so the check adds no wait for a slow worker.
+    With a membership, a worker in the minority ends the view, and so gets the majority's state.
+    """
+
+    def __init__(
+        self, optimizers: Sequence[torch.optim.Optimizer], options: AttachOptions, scheduled: ScheduledPlan,
+        connection: Connection,
+    ) -> None:  # fmt: skip
+        self._optimizers = optimizers if scheduled.weights_with("replicated") else ()
+        self._groups, self._failures = connection.groups, connection.failures
+        self._reducer, self._programs = connection.reducer, connection.programs
+        self._values = partial(replicated_values, scheduled, connection)
+        self._names = list(self._values())
+        self._exchanges_gradients = scheduled.manifest.exchanges_gradients
+        is_synchronous = not self._programs or self._exchanges_gradients or self._programs.is_synchronous
+        self._period = options.check_every if is_synchronous and self._groups.workers > 1 else 0
+        self._delay = max(0, *(body.staleness for body in scheduled.manifest.bodies))
+        self._has_membership = options.membership is not None
+        self._interval = None if self._has_membership else 0
+        """`iteration // check_every` at the last checksum. With a membership it is None until the view's first
+        exchange, because a worker that joins may skip the iterations before that exchange."""
+        self._exchanged_in: int | None = None
+        """The number of the current iteration, if it has started an exchange."""
+        self._pending: PendingComparison | None = None
+        self.was_loaded = False
+        self.is_outvoted = False
+
+    def compare_after_load(self) -> None:
+        """Compare the replicas after a load. It waits for a training forward, since loads may come in any order."""
+        if self.was_loaded:
+            self.was_loaded = False
+            self.compare_now("after a checkpoint was loaded")
+
+    def note_exchange(self, programs: OptimizerPrograms | None) -> None:
+        """Called in each step that is made or skipped, with the programs of its optimizer."""
+        if self._exchanges_gradients:
+            self._exchanged_in = self._reducer.iterations
+        elif programs is not None and any(group.starts_exchange for group in programs.lockstep_groups):
+            self._exchanged_in = programs.t + 1
+
+    def end_iteration(self, complete: Callable[[], None], is_uneven: bool) -> None:
+        """Send or compare the checksums if they are due. `complete` completes the weights.
+
+        Nothing is sent while the loops are uneven, within join(): a worker without batches makes no steps.
+
+        Raises ExchangeError (RX0605) if the replicas of a run without a membership differ.
+        """
+        iteration, self._exchanged_in = self._exchanged_in, None
+        is_enabled = bool(self._period and self._names)
+        if is_enabled and iteration is not None and not is_uneven:
+            before, self._interval = self._interval, iteration // self._period
+            if before not in (None, self._interval):
+                self.finish()
+                complete()
+                self._send(f"after iteration {iteration}", iteration, self._delay)
+        if self._pending is not None:
+            self._pending.remaining -= 1
+            if self._pending.remaining < 0:
+                self.finish()
+
+    def compare_now(self, moment: str) -> None:
+        """Compare the replicas and the numbers of their iterations, between two iterations. Collective."""
+        if self._period:
+            groups = () if self._exchanges_gradients else self._programs.lockstep_groups
+            iteration = groups[0].t if groups else self._reducer.iterations
+            self._interval = iteration // self._period
+            self.finish()
+            self._send(moment, iteration, 0)
+            self.finish()
+
+    def _send(self, moment: str, iteration: int, delay: int) -> None:
+        """Start to exchange the checksums."""
+        groups = self._groups
+        if self._failures.view_ended:
+            return
+        facts = {
+            "iteration": [f"iteration {iteration}"],
+            "settings": optimizer_settings(self._optimizers),
+            "values": list(map(str, checksums(list(self._values().values())).tolist())),
+        }
+        totals = torch.full((groups.workers, 1), combined([facts]), dtype=torch.int64, device="cpu")
+        with self._failures.collective(iteration=lambda: iteration - 1, reraise=True):
+            messages = groups.start_gather(totals, CHECKSUM_TAG)
+        self._pending = PendingComparison(moment, facts, totals, messages, delay)
+
+    def finish(self) -> None:
+        """Wait for the checksums in flight, and compare them."""
+        pending, self._pending = self._pending, None
+        if pending is None:
+            return
+        with self._failures.collective(iteration=lambda: self._reducer.iterations - 1, reraise=True):
+            for message in pending.messages:
+                self._groups.collective(partial(lambda work: work, message), sent=0)
+            totals = pending.totals.flatten().tolist()
+            if len(set(totals)) == 1:
+                return
+            if self._has_membership:
+                self._leave_if_outvoted(totals, pending.moment)
+            else:
+                self._refuse(totals, pending)
+
+    def _leave_if_outvoted(self, totals: list[int], moment: str) -> None:
+        """End the view if this worker is in the minority.
+
+        The majority doesn't end the view, since a worker in the minority may not have received all checksums yet.
+        """
+        common, rank = majority(totals), self._groups.rank
+        if totals[rank] != common:
+            self.is_outvoted = True
+            self._failures.end_view("this replica differs from the majority")
+        if totals[rank] != common or rank == totals.index(common):
+            minority = ", ".join(str(other) for other, total in enumerate(totals) if total != common)
+            winner = "the majority" if 2 * totals.count(common) > len(totals) else f"rank {totals.index(common)}"
+            logger.warning("replicas differ %s: rank %s takes over the state of %s", moment, minority, winner)
+
+    def _refuse(self, totals: list[int], pending: PendingComparison) -> NoReturn:
+        """Raises RX0605 with the first difference between the majority and another worker. Collective."""
+        all_facts, common = self._groups.gather(pending.facts), majority(totals)
+        good, bad = totals.index(common), next(rank for rank, total in enumerate(totals) if total != common)
+        kind = next(kind for kind in pending.facts if all_facts[good][kind] != all_facts[bad][kind])
+        pairs = enumerate(zip(all_facts[good][kind], all_facts[bad][kind], strict=False))
+        number, (usual, other) = next(((n, pair) for n, pair in pairs if pair[0] != pair[1]), (0, ("fewer", "more")))
+        both = f"{pending.moment}: rank {good} has {usual}, rank {bad} has {other}"
+        if kind == "iteration":
+            raise ExchangeError("RX0605", f"the workers differ {both}", "load the files of one step on all workers")
+        if kind == "settings":
+            raise ExchangeError(
+                "RX0605", f"the optimizers differ {both}",
+                "step schedulers alike on all workers; give ReduceLROnPlateau a loss that is averaged over them",
+            )  # fmt: skip
+        raise ExchangeError(
+            "RX0605",
+            f"replicas differ {pending.moment}: {self._names[number]} of rank {bad} differs from its value on "
+            f"rank {good}",
+            "look for code that changes weights, gradients or the optimizer on some workers only; use the same "
+            "kind of device and the same build of torch on all workers",
+        )  # fmt: skip
+
+
+def _is_bounded(tensor: torch.Tensor) -> torch.Tensor:
+    dtype = torch.float32 if tensor.dtype == torch.float16 else None
+    bounded: torch.Tensor = torch.linalg.vector_norm(tensor.detach(), dtype=dtype) < LARGEST_NORM
+    return bounded
+
+
+@torch.no_grad()
+def _norms(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] = ()) -> list[float]:
+    """Return the Euclidean norm of each weight, and then the sum of the magnitudes of each other tensor.
+
+    Tensors of one kind share their operators, and the host waits once for each device.
+    """
+    tensors = [*weights, *others]
+    kinds: dict[torch.device, dict[tuple[torch.dtype, int], list[int]]] = {}
+    for number, tensor in enumerate(tensors):
+        order = 2 if number < len(weights) else 1
+        kinds.setdefault(tensor.device, {}).setdefault((tensor.dtype, order), []).append(number)
+    norms: dict[int, float] = {}
+    for of_device in kinds.values():
+        stacked = []
+        for (dtype, order), numbers in of_device.items():
+            wider = torch.float32 if dtype == torch.float16 else None
+            of_kind = torch._foreach_norm([tensors[n] for n in numbers], order, dtype=wider)  # noqa: SLF001 - as optimizers do
+            stacked.append(torch.stack(of_kind).double())
+        norms.update(zip(chain(*of_device.values()), torch.cat(stacked).tolist(), strict=True))
+    return [norms[number] for number in range(len(tensors))]
+
+
+def _are_finite(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] = ()) -> list[bool]:
+    """Return for each tensor whether it is finite. The norm of a weight must also be below LARGEST_NORM."""
+    return [norm < (LARGEST_NORM if n < len(weights) else math.inf) for n, norm in enumerate(_norms(weights, others))]
+
+
+def _all(flags: Sequence[torch.Tensor]) -> bool:
+    """Whether all flags are true. The host waits once for a device."""
+    on_device = [flag for flag in flags if not flag.is_cpu]
+    return all(flag for flag in flags if flag.is_cpu) and (not on_device or bool(torch.stack(on_device).all()))
+
+
+class FiniteValues:
+    """Tells whether the weights, buffers and optimizer states of this worker are finite.
+
+    Weights and buffers that already aren't finite at attach, such as masks, are ignored.
+
+    A program drops an update of its states that isn't finite. That is right for a single overflow. But a worker that
+    sent such values in each round would stop the progress of all workers, while their losses stay finite.
+    """
+
+    def __init__(self, training: TrainingObjects, weights: Sequence[torch.Tensor]) -> None:
+        self._training = training
+        self._weights = list(compress(weights, _are_finite(weights)))
+        buffers = dict(self._buffers())
+        self._exempt = buffers.keys() - compress(buffers, _are_finite(others=list(buffers.values())))
+        self._finite_at, self._dropped = -math.inf, 0
+        """The iteration in which `check_round` has last found finite weights, and the dropped rounds since then."""
+
+    def weights_are_finite(self) -> bool:
+        return all(_are_finite(self._weights))
+
+    def all_are_finite(self) -> bool:
+        states = [list(optimizer.state.values()) for optimizer in self._training.optimizers]
+        buffers = [buffer for name, buffer in self._buffers() if name not in self._exempt]
+        return all(_are_finite(self._weights, _summable([states, buffers])))
+
+    def check_round(self, programs: OptimizerPrograms, connection: Connection) -> None:
+        """Raises ExchangeError (RX0701) if this worker's weights aren't finite in several rounds in a row."""
+        if 0 <= (t := programs.t) - self._finite_at < ITERATIONS_BETWEEN_CHECKS:
+            return
+        if not any(group.path.numbers_of(OperationKind.START) for group in programs.lockstep_groups):
+            return
+        if self.weights_are_finite():
+            self._finite_at, self._dropped = t, 0
+            return
+        self._dropped += 1
+        if self._dropped == DROPPED_ROUNDS:
+            connection.failures.report_not_finite(t)
+            raise ExchangeError(
+                "RX0701", f"the weights of rank {connection.groups.rank} were not finite in {DROPPED_ROUNDS} rounds in "
+                "a row, so the workers have dropped the results of these rounds",
+                f"resume from the last checkpoint; {REMEDY}; with a membership it would take over a healthy state",
+            )  # fmt: skip
+
+    def _buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
+        buffers = ((name, local_part(buffer)) for name, buffer in self._training.model.named_buffers())
+        return ((name, buffer) for name, buffer in buffers if _is_summable(buffer))
+
+
+def _is_summable(tensor: torch.Tensor) -> bool:
+    return is_plain(tensor) and tensor.is_floating_point() and tensor.element_size() > 1
+
+
+def plan_is_finite(state: Mapping[str, Any], training: TrainingObjects) -> bool:
+    """Whether the saved state of a plan is finite. A GradScaler expects overflows in the results in flight."""
+    is_scaled = training.scaler is not None and training.scaler.is_enabled()
+    values = [value for key, value in state.items() if not (is_scaled and key.startswith(("buffer/", "saved/")))]
+    return all(_are_finite(others=_summable(values)))
+
+
+def has_nan(state: Any) -> bool:
+    """Whether a tensor in the state of a user's object has a NaN. Infinity is usual for the best loss so far."""
+    return any(map(math.isnan, _norms(others=_summable(state))))
+
+
+def _summable(state: Any) -> list[torch.Tensor]:
+    tensors = (local_part(leaf) for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor))
+    return list(filter(_is_summable, tensors))
+
+
+def can_drop_rounds(scheduled: ScheduledPlan) -> bool:
+    """Whether the plan has states that can drop a round. With other plans the loss becomes NaN, as with DDP."""
+    programs = (b.program for b in scheduled.manifest.bodies if b.program and b.replication != "replicated")
+    return any(p.transfers and any(state.shape == Shape.TENSOR for state in p.states) for p in programs)
+
+
+class GradientGuard:
+    """With a membership, replaces each gradient that isn't finite by zeros before the plan or the optimizer reads it.
+
+    With a GradScaler whose scale is at least 1, gradients are kept, so that it skips the step and lowers its scale.
+    """
+
+    def __init__(self, training: TrainingObjects) -> None:
+        self._scaler = training.scaler
+        self._flags: list[torch.Tensor] = []
+        """For each gradient since the last call of `is_healthy`, whether it was finite."""
+        self._faults, self._had_fault = 0, False
+
+    def connect(self, values: FiniteValues, connection: Connection, name: str) -> None:
+        """Use the engines of a new view. `name` is this worker's name in the log."""
+        self._values, self._reducer, self._programs, self._name = values, connection.reducer, connection.programs, name
+        self._sends_at_start = any(_sends_at_start(group.program) for group in self._programs.lockstep_groups)
+        self._flags = []
+
+    @property
+    def _scaler_skips(self) -> bool:
+        return self._scaler is not None and self._scaler.is_enabled() and self._reducer.scale >= 1
+
+    def check_gradient(self, parameter: torch.Tensor) -> None:
+        """Replace `.grad` by zeros if it isn't finite, without waiting for the GPU. Runs before the reducer's hook."""
+        if parameter.grad is None or not is_plain(gradient := local_part(parameter.grad).detach()):
+            return
+        is_bounded = _is_bounded(gradient)
+        if gradient.is_cpu and is_bounded:
+            return
+        self._flags.append(is_bounded)
+        if not self._scaler_skips:
+            gradient.masked_fill_(~is_bounded, 0)
+
+    def is_healthy(self, has_stepped: bool) -> bool:
+        """Return False if this worker needs the state of another worker. Called before and after the update.
+
+        Raises ExchangeError (RX0701) if this worker has had too many faults.
+        """
+        flags, self._flags = self._flags, []
+        if not _all(flags):
+            if not self._values.all_are_finite():
+                return self._request_handover()
+            if not self._scaler_skips:
+                if not self._faults:
+                    logger.warning("%s has a gradient that isn't finite, and uses zeros instead", self._name)
+                self._count_faults(1)
+        if has_stepped and self._may_send() and not self._values.weights_are_finite():
+            return self._request_handover()
+        return True
+
+    def end_iteration(self) -> None:
+        if not self._had_fault:
+            self._faults = max(self._faults - 1, 0)
+        self._had_fault = False
+
+    def _may_send(self) -> bool:
+        """Whether a program may send values before the next gradients show whether the weights are finite."""
+        groups = self._programs.lockstep_groups
+        return self._sends_at_start or any(group.path.numbers_of(OperationKind.START) for group in groups)
+
+    def _request_handover(self) -> bool:
+        self._count_faults(FAULTS_PER_HANDOVER)
+        logger.warning("%s has values that aren't finite, and asks for the state of another member", self._name)
+        return False
+
+    def _count_faults(self, count: int) -> None:
+        self._faults, self._had_fault = self._faults + count, True
+        if self._faults > MAX_FAULTS:
+            raise ExchangeError("RX0701", f"{self._name} has values that aren't finite again and again", REMEDY)
+
+
+def _sends_at_start(program: ProgramPlan) -> bool:
+    """Whether an exchange may start before the end of backward(), in an iteration whose path is not chosen yet."""
+    early = (
+        operation for path in program.paths for operation in (*path.stage(Stage.START), *path.stage(Stage.BACKWARD))
+    )
+    return any(operation.kind == OperationKind.START for operation in early)
+
+
+class ResumedReplica:
+    """Adds checksums to a state, and compares them at the first iteration after the state was loaded.
+
+    The comparison waits until then because a loop may load the model, the optimizer and the plan in any order.
+
+    Most tools assume equal replicas: torch.distributed.checkpoint keeps one copy of each key, and loops save on rank 0.
+    """
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer], scheduled: ScheduledPlan) -> None:
+        self._optimizers, self._parameters = optimizers, scheduled.parameters
+        self._rank, workers = scheduled.hosts.rank, scheduled.schedule.workers
+        self._replicas_differ = workers > 1 and bool(scheduled.weights_with("local", "runs"))
+        part, parts = max((part_of(t) for t in self._parameters.tensors if is_sharded(t)), default=(0, 1))
+        self._key_end = f".{scheduled.grouping or workers}.{part}.{parts}/rank{self._rank}"
+        """A checksum is valid only for the same workers and the same part of a sharded model."""
+        self.expected: dict[str, int] = {}
+
+    def checksums(self) -> dict[str, int]:
+        """Return the entries for the state of the plan."""
+        return {f"{CHECKSUM}{kind}{self._key_end}": value for kind, value in self._current().items()}
+
+    def expect(self, state: Mapping[str, Any]) -> None:
+        """Note the checksums of a loaded state."""
+        keys = {kind: f"{CHECKSUM}{kind}{self._key_end}" for kind in ("weights", "optimizers")}
+        # Values that are right already may still change before the iteration, as schedule-free optimizers do.
+        current = self._current()
+        self.expected = {
+            kind: state[key] for kind, key in keys.items() if key in state and state[key] != current.get(kind)
+        }
+
+    def compare(self) -> None:
+        """Raises ExchangeError (RX0674) if the weights differ from the `expected` weights."""
+        expected, self.expected = self.expected, {}
+        differ = {kind for kind, value in self._current().items() if value != expected.get(kind, value)}
+        if "weights" in differ:
+            raise ExchangeError(
+                "RX0674", f"rank {self._rank} resumes with other weights than it had when the plan's state was saved; "
+                "by this plan each worker has its own",
+                f"{OWN_KEY}; to start anew from common weights, don't load the plan's state",
+            )  # fmt: skip
+        if differ:
+            advise(f"rank {self._rank} resumes with another state of the optimizer than it had: {OWN_KEY}")
+
+    def _current(self) -> dict[str, int]:
+        if not self._replicas_differ:
+            return {}
+        sums = {"weights": int(checksum(self._parameters.local))}
+        # An optimizer casts the states that it loads to the dtype of their parameter.
+        states = [
+            local_part(value).to(parameter.dtype)
+            for optimizer in self._optimizers
+            for parameter, state in optimizer.state.items()
+            for value in state.values()
+            if type(value) in {torch.Tensor, type(parameter)} and value.shape == parameter.shape
+        ]
+        return sums | ({"optimizers": int(checksum(states))} if states else {})

@@ -1,0 +1,144 @@
+"""The duties of an attached plan as a member of a run: to notice a change of the members, and to leave in order.
+
+New processes must not train on with random weights after all members of a run were lost. At detach(), a member stays
+until no other member needs it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import NoReturn
+
+from relaxc.errors import ExchangeError, WorkerLost
+from relaxc.log import logger
+from relaxc.training.comm.failure import FailureMonitor, first_line
+from relaxc.training.comm.process_groups import ProcessGroups
+from relaxc.training.detection import WaitLog, own_socket
+from relaxc.training.membership.agreement import Timers
+from relaxc.training.membership.membership import Membership
+from relaxc.training.membership.protocol import Tally
+from relaxc.training.membership.store import POLL_INTERVAL, StaleViewError
+
+GRACE = 0.5
+"""Seconds that a pending exchange may still take after the view has ended, for example because a process joins."""
+
+
+class ViewMonitor(FailureMonitor):
+    """Raises WorkerLost if an exchange fails or the members change. `view_ended` is True from then on."""
+
+    _survivable = (WorkerLost, StaleViewError)
+
+    def __init__(self, groups: ProcessGroups, membership: Membership) -> None:
+        super().__init__(groups)
+        self._membership, self._change_seen = membership, 0.0
+
+    def start(self) -> None:
+        """The membership's watcher writes and reads the verdicts, in the log of the view."""
+        self._detector.call = ""
+
+    def share_end_of_view(self) -> None:
+        if self._membership.replica.any(self.view_ended):
+            self.end_view("it has ended on another shard")
+
+    def raise_if_failed(self) -> None:
+        super().raise_if_failed()
+        current = self._membership.current
+        if not current.has_ended and current.begun <= current.last_exchange:
+            self._change_seen = 0.0
+        elif not self._change_seen:
+            self._change_seen = time.monotonic()
+        elif time.monotonic() - self._change_seen > GRACE:
+            self.on_failure(-1, -1, -1, "the view has ended")
+
+    def on_failure(self, _iteration: int, _bucket: int, _peer: int, error: str) -> NoReturn:
+        self.end_view(first_line(error))
+        message = f"rank {self._rank}: a worker was lost or wants to join during an exchange ({first_line(error)})"
+        raise WorkerLost("RX0603", message, "call it again after the next iteration, in which all members take part")
+
+    def on_backward_exception(self, iteration: int) -> None:
+        """The user's exception ends this worker, which the others notice."""
+
+
+def wait_for_weights(membership: Membership, change_view: Callable[[], None]) -> None:
+    """Before an iteration, wait until a member has resumed from a checkpoint or has come back with the run's weights.
+
+    Raises ExchangeError RX0651 after the timeout.
+    """
+    if not (lost := membership.view.lost_iterations):
+        return
+    message = f"the run has finished {lost} iterations, and no worker has its weights any more"
+    logger.warning("%s; waiting for a worker that resumes from a checkpoint", message)
+    end = time.monotonic() + membership.limits.timeout
+    while membership.view.lost_iterations:
+        while not membership.change_requested and time.monotonic() < end:
+            own_socket().record_wait()
+            time.sleep(POLL_INTERVAL)
+        if membership.replica.any(time.monotonic() >= end):
+            membership.close(message)
+            help = "call relaxed.resume() after attach, or begin a new run with another `run=`"
+            raise ExchangeError("RX0651", message, help)
+        change_view()
+
+
+def announce_detach(membership: Membership) -> None:
+    """Tell the members that this worker begins no further iteration, so that none of them waits for one."""
+    if (agreement := membership.watcher.agreement) is not None:
+        agreement.last_iteration, agreement.is_detaching = membership.iteration, True
+        membership.watcher.poller.wake()
+
+
+def finish(membership: Membership, change_view: Callable[[], None]) -> None:
+    """Wait until no other member needs this worker, at most for the timeout. `change_view` joins the next view.
+
+    If another member has left out the last iteration, it needs the state of the leaving member, which then stays for
+    one more view. If another member has finished that iteration and trains on, it ends the view, and the leaving member
+    can go.
+    """
+    replica = membership.replica
+    replica.any(False)  # all shards have finished
+
+    def change_on_all_shards() -> None:
+        replica.any(True)
+        change_view()
+
+    try:
+        if replica.shard == 0:
+            _wait_for_members(membership, change_on_all_shards)
+        while replica.any(False):  # the other shards follow each change of shard 0, until it passes False too
+            change_view()
+    except ExchangeError as error:
+        if error.code != "RX0651":  # RX0651: the member that needed this worker is lost, so the run has finished
+            raise
+
+
+def _wait_for_members(membership: Membership, change_view: Callable[[], None]) -> None:
+    watcher, limits = membership.watcher, membership.limits
+    started, timers, log = time.monotonic(), Timers(), WaitLog(f"rank {membership.rank}")
+    own = membership.view.members[membership.rank].id
+    assert watcher.agreement is not None
+    watcher.agreement.is_done = True
+    watcher.poller.wake()
+    while time.monotonic() - started < limits.timeout:
+        current, tally = membership.current, watcher.tally
+        is_tally_current = tally.view == current.view
+        if current.is_excluded or (is_tally_current and (tally.is_finished or own in tally.lost)):
+            return
+        if is_tally_current and any(member.id in tally.reports for member in current.view.members):
+            change_view()
+        elif timers.seconds("in vain", _waits_in_vain(membership, tally)) > limits.silent:
+            return
+        log.update("detach()", started, partial(_describe_awaited, tally))
+        time.sleep(POLL_INTERVAL)
+
+
+def _waits_in_vain(membership: Membership, tally: Tally) -> bool:
+    """Whether the store is unavailable, or a member waits in a call that this worker won't make, like consensus()."""
+    answers = (membership.tracker[m.process].answer for id, m in tally.present.items() if id not in tally.leaves)
+    is_awaited = any(answer and answer.waits and answer.iteration >= membership.iteration for answer in answers)
+    return is_awaited or membership.watcher.store.shared.is_unavailable(1.0)
+
+
+def _describe_awaited(tally: Tally) -> str:
+    return ", ".join(tally.view.describe(member) for id, member in tally.present.items() if id not in tally.done)

@@ -1,0 +1,492 @@
+"""`relaxc.membership`: a worker's part in the views of a run (protocol.py).
+
+This module also ends a worker's process: gracefully after SIGTERM, when it hangs and was excluded, or when torchrun has
+ended.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from concurrent.futures import wait
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from math import inf
+from types import FrameType
+from typing import Any
+
+import msgspec
+import torch.distributed as dist
+from torch._C._distributed_c10d import Store, TCPStore  # not exported to type checkers
+
+from relaxc.errors import ExchangeError
+from relaxc.log import logger
+from relaxc.training.comm.group_addresses import lazy_gloo
+from relaxc.training.comm.process_groups import Rendezvous, to_timedelta
+from relaxc.training.detection import SILENT, Answer, FailureDetector, Poller, Tracker, ask, own_socket
+from relaxc.training.membership.agreement import (
+    EXIT_TIMEOUT,
+    Agreement,
+    Limits,
+    Request,
+    Timers,
+    Watcher,
+    poll_interval,
+)
+from relaxc.training.membership.protocol import LEFT, Facts, View, hash_of
+from relaxc.training.membership.replica import Replica, ShardedReplica, wait_before_joining
+from relaxc.training.membership.store import CurrentView, RunStore, StoreLostError, ViewStore, open_store, read
+from relaxc.training.network_interface import use_interface
+
+INTERVAL = 0.1
+"""Seconds."""
+HANDLER_TIME = 10.0
+"""Seconds to wait for the user's handler of SIGTERM before the process is killed."""
+
+
+class ProcessEnd:
+    """Watches for the reasons to end the process, in a thread of its own, since calls of the store may block."""
+
+    def __init__(
+        self, limits: Limits, is_excluded: Callable[[], bool], announce_leave: Callable[[], bool],
+        leave: Callable[[], None],
+    ) -> None:  # fmt: skip
+        """Start the thread.
+
+        `announce_leave` tells the members that this worker leaves after one of its next iterations, and returns False
+        if the worker isn't training. `leave` tells the members that it leaves now.
+        """
+        self.terminated_at: float | None = None
+        """When this process got SIGTERM, in seconds of the monotonic clock."""
+        self._limits, self._is_excluded, self._announce_leave, self._leave = limits, is_excluded, announce_leave, leave
+        self._pid, self._timers = os.getpid(), Timers()
+        self._launcher = os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None
+        self._poller = Poller("relaxc process end", self._poll)
+        self._poller.start()
+
+    def catch_sigterm(self) -> None:
+        """Handle the next SIGTERM, unless the user has a handler. A second SIGTERM ends the process at once."""
+        if _is_main_thread() and self.terminated_at is None and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            signal.signal(signal.SIGTERM, self._on_sigterm)
+
+    def _on_sigterm(self, _number: int, _frame: FrameType | None) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if os.getpid() != self._pid or not self._poller.is_alive():  # a forked child, such as a data loader
+            os.kill(os.getpid(), signal.SIGTERM)
+        self.terminated_at = time.monotonic()
+
+    def stop(self) -> None:
+        """End the thread. If the process has received SIGTERM, end the process too."""
+        self._poller.stop(0)
+        if _is_main_thread() and signal.getsignal(signal.SIGTERM) == self._on_sigterm:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if self.terminated_at is not None and os.getpid() == self._pid:
+            terminate()
+
+    def _poll(self) -> float:
+        if self.terminated_at is not None:
+            if not self._announce_leave() or time.monotonic() - self.terminated_at > self._limits.silent:
+                self._leave()
+                terminate()
+        elif self._launcher not in {None, os.getppid()}:  # a new torchrun would start another worker
+            logger.error("torchrun has ended, so this worker ends too")
+            terminate()
+        elif self._timers.seconds("hangs", self._is_excluded() and self._is_stuck()) > self._limits.silent:
+            stack = "".join(traceback.format_stack(sys._current_frames()[threading.main_thread().ident or 0]))  # noqa: SLF001
+            logger.error("this worker hangs and was excluded, so it ends now. It is in:\n%s", stack)
+            terminate()
+        return INTERVAL
+
+    def _is_stuck(self) -> bool:
+        [answer] = ask([own_socket().process]).values()
+        return isinstance(answer, Answer) and answer.stuck > self._limits.timeout
+
+
+def terminate() -> None:
+    """End this process as SIGTERM does."""
+    for _ in range(2):  # the first signal may go to ProcessEnd's handler
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(HANDLER_TIME if _has_users_handler() else INTERVAL)
+        if _has_users_handler():
+            break
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _has_users_handler() -> bool:
+    handler = signal.getsignal(signal.SIGTERM)
+    return callable(handler) and not isinstance(getattr(handler, "__self__", None), ProcessEnd)
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+class Membership:
+    """This process's part in a run whose workers come and go. It replaces `init_process_group`.
+
+    Creating this object doesn't make the process a member, because all members have to wait while a process joins. The
+    process joins in its first `change()`, which `attach(membership=)` calls as soon as the model and the plan are
+    ready. `view`, `rank`, `workers` and the default process group of torch.distributed exist from then on.
+    """
+
+    def __init__(
+        self, open_store: Callable[[], Store], *, min_workers: int = 1, silent: float = SILENT,
+        timeout: timedelta | float | None = None, backend: str = "gloo", replica: Replica | None = None,
+    ) -> None:  # fmt: skip
+        """`open_store` connects to the keys of this run. The other arguments are the arguments of `membership`."""
+        if min_workers < 1:
+            raise ExchangeError("RX0653", f"min_workers is {min_workers}", "give a number from 1")
+        self.left_out_count = 0
+        """How many iterations this worker has left out, because the members changed."""
+        self.min_workers, self.timeout, self.backend = min_workers, to_timedelta(timeout), backend
+        self.limits, self.replica = Limits(silent, self.timeout.total_seconds()), replica or Replica()
+        self.facts: Facts = {}
+        """The facts that must be equal on all members. They are compared when this process first joins."""
+        self._slot = f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '')}"
+        self._member = self.replica.member(self._slot + ("" if "LOCAL_RANK" in os.environ else f"pid{os.getpid()}"))
+        self.tracker = Tracker()  # shared by all views, so that a silence is not timed anew in each view
+        self.watcher = Watcher(RunStore(open_store), self.tracker, self.limits.timeout)
+        self.current = CurrentView(View(0), self.watcher.store.shared)
+        self.detector: FailureDetector | None = None  # of the current view
+        self.rendezvous: Rendezvous | None = None  # of the current view
+        self._default_store: ViewStore | None = None
+        """Keeps the Python store alive. torch holds only its C++ base object, which calls the Python methods."""
+        self._iteration_seconds = inf
+        """The duration of the fastest recent iteration."""
+        self._end = ProcessEnd(self.limits, lambda: self.current.is_excluded, self._announce_leave, self._leave_now)
+        self._pid = os.getpid()
+        atexit.register(self._stop_threads)
+        try:
+            self._wait(lambda: self._has_store)
+        except BaseException:
+            self._stop_threads()
+            raise
+
+    @property
+    def iteration(self) -> int:
+        """How many iterations this worker has finished. The attached plan sets it after each iteration.
+
+        Returns:
+            The number, which `relaxed.resume()` sets too. Set it before attach only if you have loaded the weights of
+            a later iteration yourself: all members then take them over.
+
+        Example:
+            >>> membership.iteration
+            0
+        """
+        return self.watcher.iteration
+
+    @iteration.setter
+    def iteration(self, iteration: int) -> None:
+        watcher, now = self.watcher, time.monotonic()
+        is_new_run = not watcher.iteration and not self.current.view.iteration
+        if iteration and is_new_run and self.current.begun:
+            # From now on, new processes must not begin the run anew, even if all members are killed at once.
+            self._try_store(lambda store: store.set("iteration", str(iteration)))
+        self._iteration_seconds = min(now - watcher.iteration_ended, 1.1 * self._iteration_seconds + 1e-4)
+        watcher.iteration, watcher.iteration_ended = iteration, now
+
+    @property
+    def store(self) -> Any:
+        """The store of the run.
+
+        Returns:
+            A `torch.distributed.Store` with the keys of this run only. It is replaced after a lost connection.
+
+        Example:
+            >>> membership.store.set("best_loss", "0.25")
+        """
+        self._wait(lambda: self._has_store)
+        return self.watcher.store.shared.store
+
+    @property
+    def view(self) -> View:
+        """The current view.
+
+        Returns:
+            The view's `number`, which each change increases, and its `members` in the order of their ranks.
+
+        Raises:
+            ExchangeError: (RX0600) This process has not joined the run yet.
+
+        Example:
+            >>> membership.view.number
+            1
+        """
+        if not self.current.view.number:
+            raise ExchangeError(
+                "RX0600", "this process has not joined the run yet",
+                "use the view after `attach(membership=...)`, which joins when this worker is ready to train",
+            )  # fmt: skip
+        return self.current.view
+
+    @property
+    def rank(self) -> int:
+        """This worker's rank, which may change when workers fail or join.
+
+        Returns:
+            The rank in the current view.
+
+        Raises:
+            ExchangeError: (RX0600) This process has not joined the run yet.
+
+        Example:
+            >>> torch.save(model.state_dict(), f"model{membership.rank}.pt")
+        """
+        rank = self.view.rank(self._member.id)
+        assert rank is not None
+        return rank
+
+    @property
+    def workers(self) -> int:
+        """The number of workers, which changes when workers fail or join.
+
+        Returns:
+            The number of members of the current view.
+
+        Raises:
+            ExchangeError: (RX0600) This process has not joined the run yet.
+
+        Example:
+            >>> samples_per_worker = 256 // membership.workers
+        """
+        return len(self.view.members)
+
+    @property
+    def change_requested(self) -> bool:
+        """Whether the current view has ended, because a member has failed or leaves, or a process joins.
+
+        Returns:
+            A flag, which the training thread reads before each iteration.
+
+        Example:
+            >>> membership.change_requested
+            False
+        """
+        has_failed = self.watcher.poller.error is not None  # `change` raises the error
+        return has_failed or self.current.has_ended or self.iteration >= self.current.last_iteration
+
+    def change(self, iteration: int | None = None) -> View:
+        """Join the run, or end the current view, and wait until the next view has formed. An attached plan calls it.
+
+        The default process group of torch.distributed is replaced by a group of the new members. Give up all groups
+        that were made from the old group before the call. If a member fails before the plan is attached in the new
+        view, call this method again.
+
+        Args:
+            iteration: The number of iterations that this worker has finished. None if the worker lacks the state of the
+                run: it joins without a checkpoint, or has received only a part of the state.
+
+        Returns:
+            The new view.
+
+        Raises:
+            ExchangeError: RX0600 if `init_process_group` was called, RX0601, RX0653 or RX0740 if this worker differs
+                from the members, RX0604 if the store is lost until the timeout, RX0650 if there are fewer than
+                `min_workers` until the timeout, RX0651 if the run has finished, RX0652 if this worker and a member
+                can't reach each other, RX0721 if the members don't answer this worker's request to join.
+
+        Example:
+            >>> membership = relaxc.membership(address, run="without a plan")
+            >>> len(membership.change().members)
+            1
+            >>> membership.close()
+        """
+        if dist.is_initialized() and not self.current.view.number and not self.replica.is_sharded:
+            raise ExchangeError(
+                "RX0600", "a membership makes the process groups itself", "remove the call of init_process_group"
+            )
+        own_socket().start()
+        self.current.abort()
+        if self.detector is not None:
+            self.detector.stop()
+        if self.replica.any(self._end.terminated_at is not None):
+            self.close()
+            terminate()
+        self._raise_error_of_watcher()
+        self._end.catch_sigterm()
+        if not self.replica.is_sharded:
+            _close_default_group()
+        view = self.replica.on_first_shard(lambda: self._agree(iteration), View)
+        self._wait(lambda: self._has_store)
+        self.current = CurrentView(view, self.watcher.store.shared)
+        self.detector = self.replica.make_detector(view, self.rank, self.limits.silent, self.tracker)
+        self.detector.call = "the change of members"
+        self.watcher.watched = self.current, self.detector
+        self._make_default_group()
+        return view
+
+    def _agree(self, iteration: int | None) -> View:
+        """Ask the watcher's thread for the next view that has this process as a member, and wait for the view."""
+        key, start = f"start/{self._member.process.host}/{self._slot}", None
+        if (agreement := self.watcher.agreement) is None:
+            previous = self._try_store(lambda store: read(store, key))
+            start = wait_before_joining(previous or b"", self._member.name, self._member.process)
+            member = msgspec.structs.replace(self._member, min_workers=self.min_workers, facts=hash_of(self.facts))
+            agreement = Agreement(self.watcher.store, member, self.facts, self.limits, self.tracker)
+        agreement.request = request = Request(iteration)
+        self.watcher.agreement = agreement
+        self.watcher.poller.wake()
+        self._wait(lambda: not wait([request.view], 0.1).not_done, pause=0.0)
+        view = request.view.result()
+        if start is not None:
+            self._try_store(lambda store: store.set(key, start))
+        return view
+
+    @property
+    def _has_store(self) -> bool:
+        return self.watcher.store.connected_at is not None and self.watcher.store.shared.error is None
+
+    def _try_store(self, function: Callable[[Any], bytes | None]) -> bytes | None:
+        with suppress(StoreLostError):
+            return self.watcher.store.call_shared(function, EXIT_TIMEOUT)
+        return None
+
+    def _raise_error_of_watcher(self) -> None:
+        if (error := self.watcher.poller.error) is not None:
+            raise error
+
+    def _wait(self, condition: Callable[[], bool], pause: float = 0.005) -> None:
+        """Wait for `condition`. Raises ExchangeError RX0604 if the store is lost for the timeout meanwhile."""
+        store, timers = self.watcher.store, Timers()
+        while not condition():
+            own_socket().record_wait()
+            self._raise_error_of_watcher()
+            is_lost = timers.seconds("unavailable", store.is_unavailable) > self.limits.timeout
+            if is_lost or not self.watcher.poller.is_alive():
+                raise ExchangeError(
+                    "RX0604", f"the store of the membership has not answered for {self.limits.timeout:g} s "
+                    f"({store.error})", "start `relaxc store`, or the torchrun that holds the store, at its address",
+                )  # fmt: skip
+            time.sleep(pause)
+
+    def _make_default_group(self) -> None:
+        """Make the rendezvous and the default process group of the current view."""
+        current, seconds, latency = self.current, self.limits.timeout, self.watcher.store.latency
+        of_shard = ViewStore(current, f"shard/{self.replica.shard}", seconds)
+        self.rendezvous = Rendezvous(of_shard, self.rank, self.workers, latency if latency < inf else None)
+        if self.replica.is_sharded:  # the default group is the replica's
+            return
+        # torch names process groups by their number, and also counts the groups that could not connect.
+        dist.distributed_c10d._world.group_count = 0  # noqa: SLF001 - destroy_process_group does the same
+        self._default_store, hook = ViewStore(current, "default", seconds), sys.excepthook
+        with lazy_gloo():  # so creating the group never waits for a failed member
+            dist.init_process_group(
+                self.backend, store=self._default_store, rank=self.rank, world_size=self.workers, timeout=self.timeout
+            )  # fmt: skip
+        sys.excepthook = hook  # torch would add "[rank0]: " to each line of a traceback, once for each view
+
+    def _announce_leave(self) -> bool:
+        """Announce an iteration after which this worker leaves. Return False if this worker isn't training.
+
+        The iteration is far enough ahead for all members to read the record in time, so no member leaves one out.
+        """
+        agreement, current = self.watcher.agreement, self.current
+        if agreement is not None and agreement.last_iteration is None and current.begun:
+            seconds = 4 * (poll_interval(len(current.view.members)) + 2 * self.watcher.store.latency)
+            last = self.iteration + 1 + int(seconds / max(self._iteration_seconds, 1e-4))
+            agreement.last_iteration = current.last_iteration = min(last, current.last_iteration)  # type: ignore[assignment]
+            self.watcher.poller.wake()
+        return current.begun > 0 and not current.is_aborted
+
+    def _leave_now(self, reason: str = LEFT) -> None:
+        """Write to the log that this worker has left, so that the members need not detect its absence."""
+        if (agreement := self.watcher.agreement) is not None:
+            agreement.leave_reason, end = agreement.leave_reason or reason, time.monotonic() + EXIT_TIMEOUT
+            self.watcher.poller.wake()
+            while not agreement.has_left and self._has_store and time.monotonic() < end:
+                time.sleep(0.002)
+
+    def _stop_threads(self) -> None:
+        """Stop all threads of the membership. It is also called when the process ends without `close()`."""
+        atexit.unregister(self._stop_threads)
+        if self.detector is not None:
+            self.detector.stop()
+        self.watcher.stop()
+        self._end.stop()
+        if os.getpid() == self._pid:  # a forked child must not break its parent's connections
+            self.current.abort()  # `lazy_gloo` says why
+
+    def close(self, reason: str = LEFT) -> None:
+        """Leave the run. The others continue without this worker. `relaxed.detach()` calls this method.
+
+        Args:
+            reason: The cause, which the members log.
+
+        Example:
+            >>> membership = relaxc.membership(address, run="short")
+            >>> membership.close()
+        """
+        self._leave_now(reason)
+        self._stop_threads()
+        self.replica.close()
+        if not self.replica.is_sharded and self.current.view.number:
+            _close_default_group().join(EXIT_TIMEOUT)
+
+
+def _close_default_group() -> threading.Thread:
+    """Close the default process group in a new thread, and return the thread.
+
+    Closing may block until the timeout: Gloo waits for abandoned exchanges with a worker that was stopped.
+    """
+    groups = [dist.group.WORLD]
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    closing = threading.Thread(target=groups.clear, name="close group", daemon=True)
+    closing.start()
+    return closing
+
+
+def membership(
+    address: str, *, min_workers: int = 1, silent: float = SILENT, timeout: timedelta | float | None = None,
+    run: str = "", backend: str = "gloo", sharded: bool = False,
+) -> Membership:  # fmt: skip
+    """Take part in a run whose workers may fail and join. Call it instead of `init_process_group`.
+
+    It returns when it has reached the store. `plan.attach(..., membership=)` joins the run when this worker is
+    ready to train.
+
+    Args:
+        address: `host:port` of the run's store: the address in `torchrun --rdzv-endpoint`, or of `relaxc store`.
+        min_workers: The run begins with this many workers, and waits while it has fewer. The same on all workers.
+        silent: Seconds without an answer after which a worker is excluded. A slow worker that answers is not excluded.
+        timeout: Seconds for any other wait: for `min_workers`, for the store, or for a worker that hangs in its own
+            code. Default: 5 minutes.
+        run: The name of the run, if the store serves several, one after the other or at the same time.
+        backend: The backend of the process groups, as for `init_process_group`.
+        sharded: Whether this member is a replica that FSDP2 shards over all processes of its torchrun. The call then
+            makes the default process group of these processes, which stays while the members change.
+
+    Returns:
+        The membership to pass to `attach`.
+
+    Raises:
+        ExchangeError: RX0604 if the store can't be reached within `timeout`, RX0653 for wrong arguments, RX0669 with
+            torch 2.7.
+
+    Example:
+        >>> membership = relaxc.membership(address)  # such as "host0:29400"
+        >>> relaxed = plan.attach(model, optimizer, membership=membership)
+        >>> while relaxed.iterations < 3:
+        ...     train_step()
+        >>> relaxed.detach()
+    """
+    if not hasattr(TCPStore, "clone"):  # torch 2.8 brought this method, and Gloo groups that connect at their first use
+        raise ExchangeError("RX0669", "a membership needs torch 2.8 or newer", "pip install 'torch>=2.8'")
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal():
+        raise ExchangeError("RX0653", f"{address!r} is no address of a store", 'write it as "host:port"')
+    limit, host = to_timedelta(timeout), host.strip("[]")
+    use_interface(host)
+    return Membership(
+        partial(open_store, host, int(port), run, limit), min_workers=min_workers, silent=silent, timeout=limit,
+        backend=backend, replica=ShardedReplica(limit) if sharded else None,
+    )  # fmt: skip

@@ -1,0 +1,358 @@
+"""How workers agree on the next view. This module is pure: it has no clock, store or socket.
+
+Each view has a log, to which all workers append records. They read the records in the same order, and the first records
+that account for all members determine the next view. So all workers find the same view, without a vote or a leader.
+
+A process that wants to join first writes an `Application`. The members then try to reach it, and each writes a
+`LinkReport`, while they train on. A view ends with the first `Join` or `Report`, or when a member is `Lost`. Then each
+member leaves its iteration and reports. The next view has the members that have reported and the processes that have
+joined, except the lost ones.
+
+A *view* says which processes train together. The *facts* of a run, such as the plan and the shapes of the parameters,
+must be equal on all of them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import zip_longest
+
+import msgspec
+
+from relaxc.errors import ExchangeError
+from relaxc.training.detection import Lost, Process
+
+Facts = Mapping[str, str | list[str]]
+"""Facts are compared in their order. If a value is a list, an error names the first item that differs."""
+
+LEFT = "it has left the run"
+
+
+class Member(msgspec.Struct, frozen=True):
+    """A process of the run."""
+
+    name: str
+    """The host and the local rank, such as `host2/0`. A restarted process has the same name."""
+    process: Process
+    """Its liveness socket."""
+    shards: tuple[Process, ...] = ()
+    """If the member is a sharded replica, the liveness sockets of all its ranks. `process` is the first one."""
+    min_workers: int = 1
+    facts: str = ""
+    """A hash of its plan, model and optimizers."""
+
+    @property
+    def signature(self) -> tuple[int, int, str]:
+        """The values that must be equal for all members of a run."""
+        return len(self.shards), self.min_workers, self.facts
+
+    @property
+    def id(self) -> str:
+        """A random identifier. Unlike `name`, it changes when the process restarts."""
+        return self.process.name
+
+
+class View(msgspec.Struct, frozen=True):
+    """The members between two changes. The rank of a member is its index in `members`.
+
+    Survivors of a change keep their order, and members with the same address have adjacent ranks.
+    """
+
+    number: int
+    """Each change increases it by one. View 0 has no members."""
+    members: tuple[Member, ...] = ()
+    iteration: int = 0
+    """How many iterations the run had finished when the view began."""
+    run: str = ""
+    """The id of the first member of view 1. It tells two runs apart that have the same name."""
+    lost_iterations: int = 0
+    """How many iterations the run had finished, if no member has its weights any more. The members then don't train."""
+
+    def __post_init__(self) -> None:
+        if bool(self.number) != bool(self.members):  # a malformed view from the store
+            raise ValueError(f"view {self.number} has {len(self.members)} members")
+
+    def accepts(self, member: Member) -> bool:
+        """Whether a process has the same signature as the members."""
+        return not self.members or self.members[0].signature == member.signature
+
+    def rank(self, id: str) -> int | None:
+        """The rank of the process `id`, or None if it isn't a member."""
+        return next((r for r, member in enumerate(self.members) if member.id == id), None)
+
+    def describe(self, member: Member) -> str:
+        """Return the name of a process for messages, such as `rank 2 on host2/0`."""
+        rank = self.rank(member.id)
+        return member.name if rank is None else f"rank {rank} on {member.name}"
+
+
+def hash_of(facts: Facts) -> str:
+    return hashlib.sha256(msgspec.json.encode(facts)).hexdigest()[:16]
+
+
+def difference(left: str | Sequence[str], right: str | Sequence[str]) -> tuple[str, str] | None:
+    """Return the first items in which two values of a fact differ, or None if the values are equal."""
+    items = [[value] if isinstance(value, str) else value for value in (left, right)]
+    return next(((a, b) for a, b in zip_longest(*items, fillvalue="none") if a != b), None)
+
+
+def refusal(own: Member, facts: Facts, other: Member, other_facts: bytes) -> ExchangeError:
+    """Return the error for a process that differs from `other`, a member of the run. `other_facts` is JSON."""
+    if len(own.shards) != len(other.shards):
+        kinds = [f"a replica of {len(m.shards)} shards" if m.shards else "one process" for m in (own, other)]
+        return ExchangeError(
+            "RX0740", f"this member is {kinds[0]}, and each member of the run is {kinds[1]}",
+            "start all members with the same `sharded=` and `--nproc-per-node`, or give this one another `run=`",
+        )  # fmt: skip
+    if own.min_workers != other.min_workers:
+        message = f"min_workers is {own.min_workers} here and {other.min_workers} in the run"
+        return ExchangeError("RX0653", message, "give all workers the same number")
+    try:
+        of_run = msgspec.json.decode(other_facts, type=dict[str, str | list[str]])
+    except (msgspec.DecodeError, ValueError):  # the store has lost them
+        of_run = dict(facts)
+    details = (
+        f"{what}: the run has {items[0]}, the worker {items[1]}"
+        for what in {**facts, **of_run}
+        if (items := difference(of_run.get(what, []), facts.get(what, [])))
+    )
+    return ExchangeError(
+        "RX0601", f"this worker differs in {next(details, 'its plan, model, optimizers or versions')}",
+        "start it again with the plan, model, optimizers and versions of the others",
+    )  # fmt: skip
+
+
+@dataclass
+class Progress:
+    """How far a worker has come in the run."""
+
+    iterations: int = 0
+    """Steps of the optimizer that the plan has completed."""
+    last_result: tuple[int, int] = (0, 0)
+    """The view and the sequence number of the last collective result that this worker has applied. The worker with the
+    largest pair has the newest state. The view is needed because an excluded worker may have applied a result that
+    the others never got."""
+    asked: dict[int, int] = field(default_factory=dict)
+    """By period, the iteration in which `AttachedPlan.every` last returned True."""
+
+    def add_results(self, view: int, count: int) -> None:
+        """Record that the worker has applied `count` more results of `view`."""
+        last_view, number = self.last_result
+        if count:
+            self.last_result = view, count + (number if view == last_view else 0)
+
+    def take_over(self, other: Progress) -> None:
+        """Continue from the progress of another worker."""
+        self.iterations, self.last_result, self.asked = other.iterations, other.last_result, other.asked
+
+
+class Application(msgspec.Struct, frozen=True, tag=True):
+    """A process asks the members whether they can reach it."""
+
+    member: Member
+
+
+class LinkReport(msgspec.Struct, frozen=True, tag=True):
+    """The processes whose liveness sockets don't answer a member. The record replaces the member's earlier one."""
+
+    member: str
+    unreached: tuple[str, ...]
+    seen: int
+    """How many records of the log the member had read when it last asked all processes."""
+
+
+class Join(msgspec.Struct, frozen=True, tag=True):
+    """A process wants to be a member of the next view."""
+
+    member: Member
+    iteration: int | None = None
+    """The iteration of its weights, if it has loaded a checkpoint or was a member before."""
+    run_iteration: int = 0
+    """How many iterations the run had finished, as far as this process knows."""
+
+
+class Report(msgspec.Struct, frozen=True, tag=True):
+    """A member has left its iteration and closed its connections."""
+
+    member: str
+    iteration: int | None
+    """How many iterations it has finished. None: it lacks the state of the run."""
+
+
+class Leave(msgspec.Struct, frozen=True, tag=True):
+    """A member announces that it will leave after `iteration` iterations. The other members end the view then."""
+
+    member: str
+    iteration: int
+
+
+class Done(msgspec.Struct, frozen=True, tag=True):
+    """A member has called detach(), and has completed its exchanges."""
+
+    member: str
+
+
+Record = Application | LinkReport | Join | Report | Leave | Done | Lost
+
+
+class Tally:
+    """The summary of the records in a view's log. Its dictionaries have the ids of processes as keys."""
+
+    def __init__(self, view: View, records: Sequence[Record] = ()) -> None:
+        self.view, self.count, self.run_iteration = view, 0, max(view.iteration, view.lost_iterations)
+        self.processes = {member.id: member for member in view.members}
+        """The members of `view`, and the processes that have joined since."""
+        self.present = dict(self.processes)
+        """The processes that are not lost."""
+        self.lost: dict[str, str] = {}
+        """The reason for each lost process."""
+        self.reports: dict[str, int | None] = {}
+        """The `iteration` of each `Report` or `Join`."""
+        self.applicants: dict[str, Member] = {}
+        self.refused: dict[str, tuple[Member, str]] = {}
+        """The applicants that were turned away or have given up, with the reason."""
+        self.links: dict[str, LinkReport] = {}
+        self.leaves: dict[str, int] = {}
+        self.done: set[str] = set()
+        self.next_view: View | None = None
+        """The view after `view`, once the records determine it. Later records never change it."""
+        self.is_finished = False
+        """Whether all members that are not lost have called detach(). No view follows then."""
+        self._asked_at: dict[str, int] = {}
+        """The number of the last record that has named a process as unreached."""
+        self._applied_at = 0
+        """The number of the last `Application` record."""
+        for record in records:
+            self.add(record)
+
+    @property
+    def has_ended(self) -> bool:
+        return bool(self.reports or self.lost)
+
+    @property
+    def lacks_a_member(self) -> bool:
+        """Whether a member has left the view or is lost. No exchange with all members can complete then."""
+        return any(member.id in self.reports or member.id in self.lost for member in self.view.members)
+
+    @property
+    def awaited(self) -> list[str]:
+        """The present processes that have not written their `Report` yet."""
+        return [id for id in self.present if id not in self.reports]
+
+    def unreached(self, id: str) -> set[str]:
+        """The present processes and the applicants that don't answer the process `id`."""
+        named = self.links[id].unreached if id in self.links else ()
+        return {other for other in named if other in self.present or other in self.applicants}
+
+    def owes_link_report(self, id: str) -> bool:
+        """Whether a process has to write a new `LinkReport`, since it was named as unreached or a process has applied.
+
+        The report also shows that the process is alive. A silent process that writes no report is stopped or cut off.
+        """
+        return (self.links[id].seen if id in self.links else 0) < max(self._asked_at.get(id, 0), self._applied_at)
+
+    def add(self, record: Record) -> None:
+        """Apply a record. The records of a lost process are ignored until it applies again."""
+        self.count += 1
+        if self.next_view is not None or self.is_finished:
+            return
+        match record:
+            case Application(member) if member.id not in self.present:
+                self.applicants[member.id], self._applied_at = member, self.count
+                self.refused.pop(member.id, None)
+            case LinkReport(id, unreached) if id in self.present:
+                self._asked_at.update(dict.fromkeys(set(unreached) - self.unreached(id), self.count))
+                self.links[id] = record
+            case Join(member, iteration, run_iteration) if self.view.accepts(member):
+                self.applicants.pop(member.id, None)
+                self.lost.pop(member.id, None)
+                self.processes[member.id] = self.present[member.id] = member
+                self.reports[member.id] = iteration
+                self.run_iteration = max(self.run_iteration, run_iteration)
+            case Report(id, iteration) if id in self.present:
+                self.reports[id] = iteration
+            case Leave(id, iteration) if id in self.present:
+                self.leaves[id] = iteration
+            case Done(id) if id in self.present:
+                self.done.add(id)
+            case Lost(id, by, reason) if by in self.present or by in self.applicants:
+                self._lose(id, reason)
+        self._release_leavers()
+        if self.done:
+            remaining = {member.id for member in self.view.members} & self.present.keys()
+            self.is_finished = bool(remaining) and remaining <= self.done
+        if not self.is_finished and self.has_ended and self.obstacle is None:
+            self.next_view = self._form_view()
+
+    def _lose(self, id: str, reason: str) -> None:
+        if id in self.applicants:
+            self.refused[id] = self.applicants.pop(id), reason
+        elif id in self.present:
+            self.lost[id] = reason
+            for of_process in (self.present, self.reports, self.links, self.leaves):
+                of_process.pop(id, None)
+
+    def _release_leavers(self) -> None:
+        """Remove each member that has announced a `Leave`, once a staying member has finished as many iterations."""
+        for leaver in self.leaves.keys() - self.reports.keys():
+            staying = (self.reports.get(m.id) for m in self.view.members if m.id not in self.leaves)
+            if any(iteration is not None and iteration >= self.leaves[leaver] for iteration in staying):
+                self._lose(leaver, LEFT)
+
+    @property
+    def candidates(self) -> list[Member]:
+        """The members of the next view so far: the largest group of reported processes with the same signature."""
+        reported = [member for id, member in self.processes.items() if id in self.reports]
+        signatures = Counter(member.signature for member in reported)
+        return [member for member in reported if member.signature == signatures.most_common(1)[0][0]]
+
+    @property
+    def obstacle(self) -> str | None:
+        """The reason why the next view can't form. None if there is none."""
+        if len(self.reports) < len(self.present):
+            return "reports"
+        if not (members := self.candidates) or len(members) < members[0].min_workers:
+            return "workers"
+        return None
+
+    def _form_view(self) -> View:
+        members = self.candidates
+        hosts = list(dict.fromkeys(member.process.host for member in members))
+        members.sort(key=lambda member: hosts.index(member.process.host))
+        iterations = {m.id: iteration for m in members if (iteration := self.reports[m.id]) is not None}
+        of_old_members = [iterations[m.id] for m in self.view.members if iterations.get(m.id)]
+        iteration = max(of_old_members or iterations.values(), default=0)
+        # A view forms even without the weights of the run, since a worker resumes from a checkpoint after attach.
+        has_weights = any(iterations.values()) or (bool(iterations) and not self.view.lost_iterations)
+        lost_iterations = 0 if has_weights else self.run_iteration
+        return View(self.view.number + 1, tuple(members), iteration, self.view.run or members[0].id, lost_iterations)
+
+    def worst_connected(self) -> tuple[str, list[str]] | None:
+        """Return the process to exclude because of broken links, and the processes at the other ends of these links.
+
+        It is the process with the most broken links. A tie goes to the process that the fewest others reach, and then
+        to the last one. The result is None if no link is broken, or while an unreached process may simply be stopped.
+        """
+        pairs = {(id, other) for id in self.present for other in self.unreached(id) if other in self.present}
+        if not pairs or any(self.owes_link_report(other) for _, other in pairs):
+            return None
+        named, ids = Counter(other for _, other in pairs), list(self.present)
+        ends = {id: [other for other in ids if (id, other) in pairs or (other, id) in pairs] for id in ids}
+        worst = max(reversed(ids), key=lambda each: (len(ends[each]), named[each]))
+        return worst, ends[worst]
+
+
+def preferred_view(own: View, published: View, own_iteration: int, published_iteration: int) -> View:
+    """Return the view that the store must hold: this process's `own` view, or the `published` view in the store.
+
+    The two views belong to different runs if new processes have reached an empty store long before the old members.
+    The run with more iterations wins then. View numbers in a store only grow, so that no two views share a log.
+    """
+    if not own.number or not published.number or own.run == published.run:
+        return own if own.number > published.number else published
+    if own_iteration <= published_iteration:
+        return published
+    return View(max(own.number, published.number + 1), own.members, own_iteration, own.run)

@@ -1,0 +1,79 @@
+"""Draws each sample about once per epoch while workers come and go."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sized
+
+import torch
+from torch.utils.data import Sampler
+
+from relaxc.errors import ExchangeError
+from relaxc.training.membership.membership import Membership
+
+
+class ElasticBatchSampler(Sampler[list[int]]):
+    """The `batch_sampler` of a DataLoader for a run with a membership.
+
+    The workers divide each batch among themselves. So the batch, and the learning rate that suits it, stay the same
+    when the number of workers changes. The iteration of the run determines the next samples: a worker that joins goes
+    on where the others are. Each rank of a sharded replica gets samples of its own.
+
+    The sampler never ends. Create the iterator after `attach`, and end the loop by `relaxed.iterations`. All workers
+    pass the same arguments.
+
+    Args:
+        data: The dataset. Only its length is used.
+        batch_size: The number of samples in one batch of all workers together.
+        membership: The result of `relaxc.membership()`.
+        seed: The seed of the order of the samples.
+        batches_per_iteration: How many batches the loop accumulates for one step of the optimizer.
+
+    Raises:
+        ExchangeError: (RX0653) When a batch is drawn, if there are more workers than samples in a batch.
+
+    Example:
+        >>> sampler = relaxc.ElasticBatchSampler(dataset, 16, membership)
+        >>> loader = torch.utils.data.DataLoader(dataset, batch_sampler=sampler)
+        >>> x, y = next(iter(loader))
+        >>> len(x) * membership.workers
+        16
+    """
+
+    def __init__(
+        self, data: Sized, batch_size: int, membership: Membership, seed: int = 0, batches_per_iteration: int = 1
+    ) -> None:
+        self._samples, self._batch_size, self._membership, self._seed = len(data), batch_size, membership, seed
+        self._per_iteration = batches_per_iteration
+        self._order: tuple[int, list[int]] = (-1, [])
+
+    def _batch_numbers(self) -> Iterator[int]:
+        """Count the batches of the run. The number doesn't follow from the iteration, since a DataLoader prefetches."""
+        membership = self._membership
+        number, left_out = 0, membership.left_out_count
+        while True:
+            number -= (membership.left_out_count - left_out) * self._per_iteration  # a left-out iteration is repeated
+            number = max(number, membership.iteration * self._per_iteration)  # this worker may have been excluded
+            left_out = membership.left_out_count
+            yield number
+            number += 1
+
+    def __iter__(self) -> Iterator[list[int]]:
+        for number in self._batch_numbers():
+            replica = self._membership.replica
+            rank = self._membership.rank * replica.shards + replica.shard
+            workers = self._membership.workers * replica.shards
+            if workers > self._batch_size:
+                raise ExchangeError(
+                    "RX0653", f"a batch of {self._batch_size} samples for {workers} workers",
+                    "give ElasticBatchSampler the batch size of all workers together",
+                )  # fmt: skip
+            first = number * self._batch_size
+            yield [self._sample(position) for position in range(first + rank, first + self._batch_size, workers)]
+
+    def _sample(self, position: int) -> int:
+        """The sample at a position of the endless sequence of epochs. Each epoch has its own random order."""
+        epoch, index = divmod(position, self._samples)
+        if self._order[0] != epoch:
+            generator = torch.Generator().manual_seed(self._seed + epoch)
+            self._order = epoch, torch.randperm(self._samples, generator=generator).tolist()
+        return self._order[1][index]

@@ -1,0 +1,247 @@
+"""Reads a model's parameters and their memory, refuses unsupported models, and remembers the plan of each model."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import zip_longest
+from typing import Any, NoReturn
+
+import torch
+from torch import nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from relaxc.errors import ModelError
+from relaxc.manifest import Manifest
+from relaxc.protocol.parameters import Parameter, plain_name
+from relaxc.training.model.sharded_parameter import is_sharded, local_part
+from relaxc.training.remedies import COMPOSED_KEY
+
+DTYPES = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16", torch.float64: "f64"}
+
+KEY = "_relaxc_keep_alive"
+
+_attached: WeakIdKeyDictionary = WeakIdKeyDictionary()
+"""By parameter a weak reference to its plan. Parameters are compared by identity: `==` compares their elements."""
+
+
+def is_plain(tensor: torch.Tensor) -> bool:
+    """Return whether the tensor's own memory holds its elements, so that they can be read as bytes."""
+    return tensor.layout == torch.strided and type(tensor).__torch_dispatch__ is torch.Tensor.__torch_dispatch__
+
+
+def plain_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Return the plain tensors that hold the values of `tensor`. A write to them changes `tensor`."""
+    if is_plain(tensor):
+        return [tensor.data]
+    if tensor.layout != torch.strided:
+        return [tensor._values() if tensor.is_sparse else tensor.values()]  # noqa: SLF001 - values() needs coalesce()
+    names = tensor.__tensor_flatten__()[0] if hasattr(tensor, "__tensor_flatten__") else sorted(vars(tensor))
+    inner = [value for name in names if isinstance(value := getattr(tensor, name), torch.Tensor)]
+    # A subclass without inner tensors only observes the operations on its own memory.
+    return [part for value in inner for part in plain_parts(value)] if inner else [tensor.data]
+
+
+def change_mark(tensor: torch.Tensor | None) -> tuple[int, int] | None:
+    """Return a value that changes when the tensor is replaced, or changed in place. It keeps no memory alive."""
+    return None if tensor is None else (id(tensor), tensor._version)  # noqa: SLF001 - there is no public name
+
+
+@dataclass(frozen=True)
+class ModelParameters:
+    """`parameters[i]` describes `tensors[i]`. `frozen` parameters don't require a gradient and are not exchanged.
+
+    All tensors are on the same device.
+    """
+
+    parameters: tuple[Parameter, ...]
+    tensors: tuple[nn.Parameter, ...]
+    """The parameters as the model and the optimizers have them: DTensors if they are sharded."""
+    frozen: tuple[tuple[str, nn.Parameter], ...]
+    worker_ranks: frozenset[int] = frozenset()
+    """The ranks of the plan's group. The mesh of a sharded model may include them, as the mesh of HSDP does."""
+
+    @property
+    def local(self) -> tuple[torch.Tensor, ...]:
+        """The tensors in the memory of this rank: whole parameters, or its parts of sharded ones."""
+        return tuple(map(local_part, self.tensors))
+
+    @property
+    def device(self) -> torch.device:
+        return self.local[0].device
+
+    @property
+    def sharded(self) -> bool:
+        return any(map(is_sharded, self.tensors))
+
+
+def read_parameters(model: nn.Module) -> ModelParameters:
+    """Raises ModelError (RX04) if no plan can serve the model."""
+    _refuse_wrapped(model)
+    named = [(plain_name(name), tensor) for name, tensor in model.named_parameters()]
+    for name, tensor in named:
+        _refuse_storage(name, local_part(tensor))
+        if tensor.requires_grad:
+            _refuse_layout(name, local_part(tensor))
+    for name, buffer in model.named_buffers():
+        if is_plain(buffer) and not dense(buffer):
+            raise ModelError("RX0408", f"buffer {name} overlaps itself or has gaps in memory", "make it contiguous()")
+    _refuse_several_devices([(name, local_part(tensor)) for name, tensor in named])
+    _refuse_sparse_modules(model)
+    trained = [(name, tensor) for name, tensor in named if tensor.requires_grad]
+    if not trained:
+        raise ModelError("RX0402", "the model has no parameter that requires a gradient", "leave a parameter unfrozen")
+    parameters = tuple(
+        Parameter(
+            number,
+            name,
+            tuple(local_part(tensor).shape),
+            DTYPES[tensor.dtype],
+            tuple(tensor.shape) if is_sharded(tensor) else None,
+        )
+        for number, (name, tensor) in enumerate(trained)
+    )
+    frozen = tuple((name, tensor) for name, tensor in named if not tensor.requires_grad)
+    return ModelParameters(parameters, tuple(tensor for _, tensor in trained), frozen)
+
+
+def refuse_other_model(manifest: Manifest, model: ModelParameters) -> None:
+    """Raises ModelError (RX0412) if the plan was compiled for a model with other parameters."""
+    if manifest.parameters is None:
+        return
+    expected = [f"{p.name} {p.dtype}{list(p.shape)}" for p in manifest.parameters]
+    actual = [f"{p.name} {p.dtype}{list(p.full_shape)}" for p in model.parameters]
+    for left, right in zip_longest(expected, actual, fillvalue="nothing"):
+        if left != right:
+            raise ModelError(
+                "RX0412", f"the plan was made for another model: it has {left} where this one has {right}",
+                "compile it again with this model, or without one",
+            )  # fmt: skip
+
+
+def _refuse_wrapped(model: nn.Module) -> None:
+    for name, module in model.named_modules():
+        wrapper = _wrapper(module)
+        if wrapper:
+            where = f"module {name}" if name else "the model"
+            raise ModelError(
+                "RX0403", f"{where} is wrapped by {wrapper}, which exchanges gradients itself",
+                BARE,
+            )  # fmt: skip
+
+
+BARE = "don't wrap it: attach the plan to the bare model, and call the bare model"
+
+
+def refuse_under_ddp() -> NoReturn:
+    raise ModelError("RX0403", "DistributedDataParallel calls this model, so each gradient is exchanged twice", BARE)
+
+
+def _wrapper(module: nn.Module) -> str | None:
+    """The class that wraps a module. FSDP2 is not refused, nor is `replicate` under `relaxc run`."""
+    classes = [c.__name__ for c in type(module).__mro__ if c.__module__.startswith(WRAPPERS)]
+    return classes[0] if classes and "FSDPModule" not in classes and COMPOSED_KEY not in vars(module) else None
+
+
+WRAPPERS = ("torch.nn.parallel.", "torch.distributed.fsdp", "torch.distributed._composable")
+
+
+def _refuse_storage(name: str, tensor: torch.Tensor) -> None:
+    if isinstance(tensor, nn.parameter.UninitializedParameter):
+        raise ModelError("RX0404", f"parameter {name} has no shape yet", "run one forward pass before training begins")
+    if tensor.is_meta:
+        raise ModelError(
+            "RX0404",
+            f"parameter {name} has no data yet",
+            'give it some first: model.to_empty(device="cpu")',
+        )
+    if not tensor.is_cpu and tensor.device.type != getattr(torch.accelerator.current_accelerator(), "type", None):
+        raise ModelError(
+            "RX0405", f"parameter {name} is on {tensor.device}, which has no streams for relaxc's copies",
+            "train on a CPU, or on the device that torch.accelerator.current_accelerator() names",
+        )  # fmt: skip
+
+
+def _refuse_several_devices(named: Sequence[tuple[str, torch.Tensor]]) -> None:
+    for name, tensor in named[1:]:
+        first, device = named[0]
+        if tensor.device != device.device:
+            raise ModelError(
+                "RX0405", f"parameter {first} is on {device.device} and {name} on {tensor.device}",
+                "keep the model of one worker on one device",
+            )  # fmt: skip
+
+
+def _refuse_layout(name: str, tensor: torch.Tensor) -> None:
+    if tensor.layout != torch.strided:
+        raise ModelError("RX0406", f"parameter {name} is sparse", "use a dense parameter")
+    if not is_plain(tensor):
+        raise ModelError(
+            "RX0463", f"the trained parameter {name} is a {type(tensor).__name__}, whose elements no kernel can read",
+            "freeze it, as QLoRA does, or train an ordinary tensor",
+        )  # fmt: skip
+    if tensor.dtype not in DTYPES:
+        raise ModelError(
+            "RX0407",
+            f"parameter {name} is {str(tensor.dtype).removeprefix('torch.')}",
+            f"use {', '.join(DTYPES.values())}",
+        )
+    if not dense(tensor):
+        raise ModelError("RX0408", f"parameter {name} overlaps itself or has gaps in memory", "make it contiguous()")
+
+
+def _refuse_sparse_modules(model: nn.Module) -> None:
+    for name, module in model.named_modules():
+        if getattr(module, "sparse", False) is True and isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
+            raise ModelError("RX0406", f"module {name} makes sparse gradients", "create it with sparse=False")
+
+
+def dense(tensor: torch.Tensor) -> bool:
+    """Whether the elements fill a contiguous range of memory, in any order: channels_last is dense."""
+    expected = 1
+    for stride, size in sorted((s, n) for s, n in zip(tensor.stride(), tensor.shape, strict=True) if n != 1):
+        if stride != expected and tensor.numel():
+            return False
+        expected *= size
+    return True
+
+
+class KeepAlive:
+    """Holds the plan in the modules of its model. Copies and pickles of a module carry an empty tuple instead."""
+
+    def __init__(self, plan: Any = None) -> None:
+        self.plan = plan
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, ()
+
+
+def is_attached(parameter: torch.Tensor) -> bool:
+    return parameter in _attached and _attached[parameter]() is not None
+
+
+def refuse_attached(parameters: Sequence[nn.Parameter]) -> None:
+    if any(map(is_attached, parameters)):
+        raise ModelError("RX0411", "a plan is attached to this model already", "call detach() on it first")
+
+
+def register(plan: Any, model: nn.Module, parameters: Sequence[nn.Parameter]) -> KeepAlive:
+    """Every module that owns one of `parameters` holds `plan`, until it is unregistered."""
+    keep_alive, ids = KeepAlive(plan), {id(p) for p in parameters}
+    for module in model.modules():
+        if any(id(p) in ids for p in module.parameters(recurse=False)):
+            module.__dict__[KEY] = keep_alive  # not setattr, which wrappers such as torch.compile's redefine
+    _attached.update({p: weakref.ref(plan) for p in parameters})
+    return keep_alive
+
+
+def unregister(keep_alive: KeepAlive, model: nn.Module, parameters: Sequence[nn.Parameter]) -> None:
+    """Undo `register`."""
+    keep_alive.plan = None
+    for module in model.modules():
+        if module.__dict__.get(KEY) is keep_alive:
+            del module.__dict__[KEY]
+    for parameter in parameters:
+        if parameter in _attached:
+            del _attached[parameter]

@@ -1,0 +1,187 @@
+"""The objects of a training loop that the user passes to `plan.attach`, and the optimizer group of each parameter."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from relaxc.errors import ModelError
+from relaxc.kinds import OperationKind
+from relaxc.manifest import BodyPlan, Manifest, PathPlan, ProgramPlan
+from relaxc.protocol.parameters import elements_before
+from relaxc.protocol.scalar_expressions import names
+from relaxc.schedule.buckets import stagger_offsets
+from relaxc.training.model.parameters import ModelParameters, is_plain
+from relaxc.training.model.sharded_parameter import local_part
+from relaxc.training.remedies import or_plain_delay
+
+USED_BY_STEP = ("weight_decay", "momentum")
+"""Settings that only the optimizer's own step applies."""
+NUMBER = int | float | torch.Tensor
+
+
+@dataclass(frozen=True)
+class TrainingObjects:
+    """A model, and the objects that update it."""
+
+    model: nn.Module
+    optimizers: tuple[torch.optim.Optimizer, ...]
+    scaler: Any = None
+    """The GradScaler, or None."""
+    shared: tuple[Any, ...] = ()
+    """With a membership, the objects that are the same on all workers, such as a learning-rate scheduler."""
+
+    def copy_settings(self) -> dict[str, Any]:
+        """Copy the settings of the optimizers and the states of the shared objects, which any step may change."""
+        settings = [
+            [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
+            for optimizer in self.optimizers
+        ]
+        return copy.deepcopy({"settings": settings, "shared": [item.state_dict() for item in self._stateful]})
+
+    def set_settings(self, copied: Mapping[str, Any]) -> None:
+        """Take over a result of `copy_settings`."""
+        for optimizer, groups in zip(self.optimizers, copied["settings"], strict=True):
+            for group, settings in zip(optimizer.param_groups, groups, strict=True):
+                for key, value in settings.items():
+                    if isinstance(group.get(key), torch.Tensor):
+                        group[key].copy_(value)
+                    else:
+                        group[key] = value
+        for item, state in zip(self._stateful, copied["shared"], strict=True):
+            item.load_state_dict(state)
+
+    @property
+    def _stateful(self) -> tuple[Any, ...]:
+        return self.shared if self.scaler is None else (self.scaler, *self.shared)
+
+
+@dataclass(frozen=True)
+class OptimizerGroup:
+    """The optimizer of a parameter, the number of its parameter group there, and the staggered offset of each block."""
+
+    optimizer: int
+    group: int
+    stagger_offsets: tuple[tuple[int, int], ...]
+
+
+def inner_optimizers(outer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """Return the optimizers that `outer` holds in its attributes, and the optimizers that they hold."""
+    found = [outer]
+    for optimizer in found:  # the list grows during the loop
+        for value in vars(optimizer).values():
+            items = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
+            found += [item for item in items if isinstance(item, torch.optim.Optimizer) and item not in found]
+    return found[1:]
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    """Return the parameters of all groups of an optimizer, in order."""
+    return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def find_groups(
+    manifest: Manifest, parameters: ModelParameters, bodies: Sequence[int], optimizers: Sequence[torch.optim.Optimizer],
+    workers: int,
+) -> list[OptimizerGroup]:  # fmt: skip
+    """Raises ModelError (RX0414) for a parameter that has a program and is in no optimizer."""
+    positions = {
+        id(tensor): (number, group)
+        for number, optimizer in reversed(list(enumerate(optimizers)))
+        for group, settings in enumerate(optimizer.param_groups)
+        for tensor in settings["params"]
+    }
+    before, total = elements_before(parameters.parameters)
+    groups = []
+    for parameter, tensor in zip(parameters.parameters, parameters.tensors, strict=True):
+        body = manifest.bodies[bodies[parameter.number]]
+        program = body.program
+        if program is not None and id(tensor) not in positions:
+            raise ModelError(
+                "RX0414", f"parameter {parameter.name} is in no optimizer, whose step its program needs",
+                or_plain_delay("give it to the model's optimizer, or freeze it", [body]),
+            )  # fmt: skip
+        offsets = stagger_offsets(program, before[parameter.number], total, workers)
+        groups.append(OptimizerGroup(*positions.get(id(tensor), (-1, -1)), offsets))
+    return groups
+
+
+def refuse_settings(
+    manifest: Manifest, bodies: Sequence[int], groups: Sequence[OptimizerGroup],
+    optimizers: Sequence[torch.optim.Optimizer],
+) -> None:  # fmt: skip
+    """Raises ModelError: RX0415 for a setting of the optimizer that would have no effect, RX0417 for one that the
+    program reads and the optimizer doesn't have."""
+    for body, group in zip((manifest.bodies[b] for b in bodies), groups, strict=True):
+        if body.program is not None:
+            settings = optimizers[group.optimizer].param_groups[group.group]
+            _refuse_unused(body, body.program, settings)
+            _refuse_missing(body, body.program, settings)
+
+
+def _refuse_unused(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any]) -> None:
+    if not any(_updates_weights(program, path) for path in program.paths):
+        return
+    for name in USED_BY_STEP:
+        if settings.get(name) and name not in program.settings.values():
+            raise ModelError(
+                "RX0415", f"the program of `{body.statement}` makes its own update, without the optimizer's {name} = "
+                f"{settings[name]:g}",
+                f"set {name} to 0, or let the program read optimizer.{name}",
+            )  # fmt: skip
+
+
+def _refuse_missing(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any]) -> None:
+    for name in program.settings.values():
+        if name not in ("lr", "weight_decay") and not isinstance(settings.get(name), NUMBER):
+            numbers = ", ".join(key for key, value in settings.items() if isinstance(value, NUMBER))
+            raise ModelError(
+                "RX0417", f"the optimizer has no number {name}, which the program of `{body.statement}` reads as "
+                f"optimizer.{name}", f"it has {numbers}",
+            )  # fmt: skip
+
+
+def _updates_weights(program: ProgramPlan, path: PathPlan) -> bool:
+    """Whether a path updates the weights instead of the optimizer.
+
+    A path without a step may also wait for a delayed gradient. It doesn't read the learning rate then.
+    """
+    scalars = [n for number in path.numbers_of(OperationKind.COMPUTE) for n in program.fused_kernels[number].numbers]
+    read = {name for expression in [*scalars, *(value for _, value in path.numbers)] for name in names(expression)}
+    return not path.steps and ("lr" in read or not any(other.steps for other in program.paths))
+
+
+def optimizer_settings(optimizers: Sequence[torch.optim.Optimizer]) -> list[str]:
+    """Return a line for each parameter group, with its numeric settings such as the learning rate."""
+    return [
+        f"{', '.join(f'{key} = {value}' for key, value in _numbers(group))} (optimizer {number}, group {index})"
+        for number, optimizer in enumerate(optimizers)
+        for index, group in enumerate(optimizer.param_groups)
+    ]
+
+
+def _numbers(group: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    for key, value in group.items():
+        plain = value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value
+        if key != "params" and isinstance(plain, bool | int | float | tuple):
+            yield key, plain
+
+
+def optimizer_state(optimizer: torch.optim.Optimizer | None, parameter: torch.Tensor, name: str) -> torch.Tensor | None:
+    """Return this rank's part of a state of the optimizer as a plain tensor, or None before the first step.
+
+    Raises ModelError RX0417 if the optimizer has no such state.
+    """
+    states = optimizer.state.get(parameter, {}) if optimizer is not None else {}
+    if states and name not in states:
+        message = f"the optimizer keeps no {name}, which the program reads as optimizer.{name}"
+        raise ModelError("RX0417", message, f"it keeps {', '.join(sorted(map(str, states)))}")
+    if states.get(name) is None:
+        return None
+    value = local_part(torch.as_tensor(states[name])).detach()
+    return value if is_plain(value) else value.dequantize()  # torchao's optimizers keep quantized states

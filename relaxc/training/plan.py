@@ -1,0 +1,206 @@
+"""A built plan, and how it is attached to a training loop."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from relaxc.build.plan_directory import MANIFEST, read_plan, usable_library
+from relaxc.build.runtime_library import carried_runtime, load_runtime
+from relaxc.errors import BuildError, ExchangeError, RelaxError
+from relaxc.log import advise, logger
+from relaxc.manifest import Manifest, decode
+from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
+from relaxc.training.comm.transport import check_transport
+from relaxc.training.loop.attachment import Attachment
+from relaxc.training.membership.membership import Membership
+from relaxc.training.membership.protocol import Progress
+from relaxc.training.model.training_objects import TrainingObjects
+from relaxc.training.session import AttachedPlan
+from relaxc.training.setup.checks import AttachOptions, bits_per_second, check_arguments, process_group
+from relaxc.training.setup.consistency import LowRankDeviceError, report_refusal
+from relaxc.training.setup.hosts import hosts_of
+from relaxc.training.setup.kernels import KernelFiles, has_kernels
+from relaxc.training.setup.next_view import join_run
+from relaxc.training.setup.scheduling import TracesDifferError, trace_sample
+from relaxc.training.setup.steps import check_model, connect, join_workers, prepare, summary
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+OFFLOADS_FOR_LOW_RANK = (
+    "this worker goes on with offload=True, since another worker computes `lowrank` on a CPU, which rounds differently"
+)
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A plan that `relaxc.compile` or `relaxc.load` returned.
+
+    `library` is the file with its compiled kernels for a CPU, and `runtime` is a binary of the C++ runtime that the
+    plan carries. Both may be None. `folder` has the plan's files.
+    """
+
+    manifest: Manifest
+    library: Path | None
+    runtime: Path | None = None
+    folder: Path | None = None
+
+    def attach(
+        self, model: nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], *,
+        group: dist.ProcessGroup | DeviceMesh | None = None, scaler: Any = None,
+        timeout: timedelta | float | None = None, check_every: int = 100, membership: Membership | None = None,
+        state: Sequence[Any] = (), gradient_as_bucket_view: bool = False, transport: str = "auto",
+        offload: bool = False, sample: Any = None, overlap_forward: bool = False, worker_per: str = "auto",
+        bandwidth: str | float | None = None,
+    ) -> AttachedPlan:  # fmt: skip
+        """Exchange gradients and weights of `model` as the plan says, from the next iteration on.
+
+        All workers of `group` (default: all processes) must call it. Parameters and buffers are copied from rank 0.
+        If it raises an error, the model is unchanged.
+
+        With a `membership`, the run goes on when workers fail, and takes them back. An iteration in which a worker is
+        lost is left out: backward() returns, and the optimizer changes nothing. A worker that joins takes over the
+        state of the run here.
+
+        Args:
+            model: The bare model, on a CPU or an accelerator. `fully_shard` may have sharded it.
+            optimizer: The optimizer or optimizers that update the model's parameters, in the order of their steps.
+            group: The process group of the workers, or a DeviceMesh of one dimension. For a sharded model a worker is
+                a replica, and `group` connects the ranks that have the same part: `mesh["replicate"]`. Leave it out
+                with a membership.
+            scaler: The GradScaler, if the loop uses one.
+            timeout: Seconds after which a wait for another worker fails. Default: the timeout of the process group.
+            check_every: Iterations between two comparisons of the weights and states that must be equal on all workers.
+                0 turns them off, for workers whose devices round differently.
+            membership: The result of `relaxc.membership()`, for a run that goes on when workers fail.
+            state: With a membership, the objects with `state_dict()` and `load_state_dict()` that are the same on all
+                workers, such as a learning-rate scheduler.
+            gradient_as_bucket_view: Let `.grad` be a view of its bucket, as in DistributedDataParallel. This saves
+                memory and avoids a copy. It applies to gradients without a codec or a delay, and requires
+                `zero_grad(set_to_none=True)`. Hooks must not read `.grad` during backward().
+            transport: How exchanges travel. "nccl" sends from GPU to GPU, and "gloo" through the memory of the host.
+                "auto" takes NCCL if the process group has it, the plan can use it, and the link has a short delay.
+            offload: Keep the plan's states, residuals and buffers in host memory, and run its kernels on the CPU. The
+                result has the same bits, so only some workers may offload. It has no effect for a model on the CPU.
+                A worker whose device can't run the kernels, or fails their self-test, warns and offloads by itself.
+            sample: An input of the model, as for `relaxc.compile`. The model is traced with it, and the buckets follow
+                the FX graph. If the trace fails or differs between workers, they follow the order of registration.
+            overlap_forward: Let an exchange after the step go on during the next forward pass, in which each module
+                waits for its weights. This needs a trace. Call `complete()` before you read weights between two steps.
+            worker_per: What a worker of the spec is, on several hosts. With "host", the processes of a host average
+                their gradients exactly, and only one of them sends messages to other hosts. With "process", each
+                process is a worker, as it always is on a single machine. "auto" means "host", except that a spec
+                without any relaxation, such as `allreduce`, keeps the all-reduce and the bits of DDP. With a membership
+                or an asynchronous spec, "auto" means "process", and "host" is refused.
+            bandwidth: The rate of the link, such as "100Gbps" or a number of bits per second. It sets how many bytes a
+                worker sends before it waits for an answer, and changes no result. Default: the rate in the spec's
+                `cluster`, or else the speed of the network interface, or else 10 Gbit/s.
+
+        Returns:
+            The attached plan, for checkpoints, evaluation and statistics.
+
+        Raises:
+            ModelError: (RX04) The plan can't serve this model.
+            ExchangeError: (RX06) The workers differ in their plan, model or versions, or one of them is missing.
+            BuildError: (RX05) The runtime or the kernels can't be built.
+
+        Example:
+            >>> relaxed = plan.attach(model, optimizer)
+            >>> for x, y in batches:
+            ...     optimizer.zero_grad()
+            ...     loss_fn(model(x), y).backward()
+            ...     optimizer.step()
+        """
+        optimizers = check_arguments(model, optimizer, scaler, check_every)
+        training = TrainingObjects(model, optimizers, scaler, tuple(state))
+        workers = process_group(group) if membership is None else membership.replica.own_group
+        rate = self.manifest.bandwidth if bandwidth is None else bits_per_second(bandwidth)
+        options = AttachOptions(
+            workers, timeout, check_every, membership, gradient_as_bucket_view, transport, offload, worker_per, rate
+        )
+        check_transport(transport, membership is not None)
+        if group is not None and membership is not None:
+            raise ExchangeError(
+                "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
+            )
+        build_error, progress = self._load_runtime(), Progress()  # no other worker should wait during a build
+        trace = self.manifest.trace if sample is None else trace_sample(model, sample)
+        options = replace(options, trace=trace, overlaps_forward=overlap_forward)
+        if membership is None:
+            checked, scheduled, connection = self._join_group(build_error, training, options)
+        else:
+            checked = self._check_model(build_error, training, options)
+            scheduled, connection = join_run(checked, options, progress)
+        if connection.groups.rank == 0:
+            for message in (*checked.warnings, *scheduled.warnings):
+                advise(message)
+        if checked.kernels.warning:
+            advise(f"rank {connection.groups.rank}: {checked.kernels.warning}")
+        if connection.groups.rank == 0:
+            logger.info(summary(scheduled, connection.transport))
+            if scheduled.manifest.trace is not None:
+                logger.info("%s", scheduled.manifest.trace)
+        return AttachedPlan(Attachment(checked, scheduled, connection, options, progress))
+
+    def _load_runtime(self) -> BuildError | None:
+        try:
+            load_runtime(self.runtime)
+        except BuildError as error:
+            return error  # raised once the other workers can be told
+        return None
+
+    def _check_model(
+        self, build_error: BuildError | None, training: TrainingObjects, options: AttachOptions
+    ) -> CheckedModel:
+        if build_error is not None:
+            raise build_error
+        return check_model(KernelFiles(self.manifest, self.folder, self.library), training, options)
+
+    def _join_group(
+        self, build_error: BuildError | None, training: TrainingObjects, options: AttachOptions
+    ) -> tuple[CheckedModel, ScheduledPlan, Connection]:
+        """Run the three steps of attach together with all workers of the user's process group."""
+        groups = join_workers(self.manifest, options.group, options.timeout, has_runtime=build_error is None)
+
+        def run_steps(options: AttachOptions) -> tuple[CheckedModel, ScheduledPlan, Connection]:
+            try:
+                checked = self._check_model(build_error, training, options)
+                scheduled = prepare(checked, options, hosts_of(groups))
+            except RelaxError as error:
+                report_refusal(groups, error)
+                raise
+            try:
+                return checked, scheduled, connect(checked, scheduled, options, groups)
+            except TracesDifferError as error:  # on all workers
+                return run_steps(replace(options, trace=error.trace))
+            except LowRankDeviceError:  # on all workers
+                warning = checked.kernels.warning if checked.device.type == "cpu" else OFFLOADS_FOR_LOW_RANK
+                if warning:
+                    advise(f"rank {groups.rank}: {warning}")
+                return run_steps(replace(options, offload=True))
+
+        return run_steps(options)
+
+
+def load(folder: str | Path) -> Plan:
+    """Read the plan that `relaxc compile -o` wrote to `folder`.
+
+    Raises BuildError (RX05) if a file is damaged or of another version of relaxc.
+    """
+    read_plan(Path(folder))
+    return open_plan(Path(folder))
+
+
+def open_plan(folder: Path) -> Plan:
+    """Open a plan whose files are known to be complete: it is in the cache, or `read_plan` has checked it."""
+    manifest = decode((folder / MANIFEST).read_bytes())
+    library = usable_library(folder, manifest) if has_kernels(manifest) and manifest.cpu else None
+    return Plan(manifest, library, carried_runtime(folder), folder)

@@ -1,0 +1,403 @@
+"""A plan that is attached to a model, which `plan.attach` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from relaxc.errors import ExchangeError
+from relaxc.log import logger
+from relaxc.training.comm.failure import FailureMonitor
+from relaxc.training.loop.hooks import register_module_hooks
+from relaxc.training.loop.iteration import Phase
+from relaxc.training.loop.join import UnevenInputs
+from relaxc.training.loop.monitoring import MonitoredPlan
+from relaxc.training.loop.paced_loop import PacedLoop, share_of
+from relaxc.training.loop.replica_checks import CHECKSUM
+from relaxc.training.loop.save_and_resume import Resume, Save
+from relaxc.training.state.checkpoint import INCOMPLETE, RUNG, USE_RESUME, Checkpoint
+from relaxc.training.state.entries import Key
+
+
+class AttachedPlan(MonitoredPlan):
+    """A plan that exchanges the gradients and weights of a model while it trains.
+
+    When backward() returns, `.grad` has the plan's result. Weights are complete when optimizer.step() returns.
+    With `overlap_forward` they may be complete only when the model reads them.
+    If the spec has a result, the model holds the result from the step until the next training pass.
+    Buffers, such as the running statistics of BatchNorm, are each worker's own, and averaged within `consensus()`.
+
+    The plan stays attached as long as the model exists, also if nobody holds this object.
+    """
+
+    @property
+    def _failures(self) -> FailureMonitor:
+        return self._attachment.connection.failures
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Accumulate gradients without an exchange. The next backward() outside the block exchanges their sum.
+
+        Example:
+            >>> with relaxed.no_sync():
+            ...     for x, y in batches[:-1]:
+            ...         loss_fn(model(x), y).backward()
+            >>> x, y = batches[-1]
+            >>> loss_fn(model(x), y).backward()
+            >>> optimizer.step()
+        """
+        with self._attachment.iteration.no_sync():
+            yield
+
+    @contextmanager
+    def consensus(self) -> Iterator[None]:
+        """Replace the weights by their average over all workers, for evaluation and for saving a model.
+
+        A spec with a result, such as `late_updates`, needs this method only to include the most recent steps.
+
+        The buffers of `state_dict()` are averaged, too; integer buffers are copied from rank 0. At the end of the block
+        each worker gets back its own weights and buffers.
+
+        If the plan keeps the weights equal and no buffer has changed since attach, nothing is sent, and one worker may
+        call this method alone. Otherwise all workers must call it. They compare checksums, and send the tensors that
+        differ in their own dtype. The average is kept in host memory until the next step.
+
+        If a run with a membership loses a worker before the average is complete, the block runs with this worker's own
+        weights and buffers, after a warning.
+
+        Raises:
+            ExchangeError: (RX0664) The block has changed weights that differ between workers. (RX0617) An exchange is
+                needed within `join()`.
+
+        Example:
+            >>> with relaxed.consensus(), torch.no_grad():
+            ...     losses = [loss_fn(model(x), y) for x, y in batches]
+        """
+        with self.swap(), self._attachment.consensus():
+            yield
+
+    @contextmanager
+    def swap(self) -> Iterator[None]:
+        """Pause the plan while your code replaces the weights, for example to evaluate a running average.
+
+        No iteration starts within the block, so no exchange depends on the replaced weights.
+
+        Example:
+            >>> best = {name: value.clone() for name, value in model.state_dict().items()}
+            >>> train_step()
+            >>> with relaxed.swap(), torch.no_grad():
+            ...     current = {name: value.clone() for name, value in model.state_dict().items()}
+            ...     _ = model.load_state_dict(best)
+            ...     outputs = [model(x) for x, y in batches]
+            ...     _ = model.load_state_dict(current)
+        """
+        with self._attachment.iteration.pause():
+            yield
+
+    @contextmanager
+    def join(self) -> Iterator[None]:
+        """Let workers have different numbers of batches in the loop within the block.
+
+        A worker that has run out of batches takes part in the exchanges of the others, without gradients and without
+        steps, until all have run out. Then parameters that are equal on all workers by the plan are copied from a
+        worker that trained to the end, with their optimizer states. Schedulers are not copied. `iterations` then
+        counts on from the longest loop.
+
+        All workers must call it, even a worker without a batch. Each iteration costs an extra message of a few bytes.
+
+        Raises:
+            ExchangeError: (RX0617) The run has a membership.
+
+        Example:
+            >>> with relaxed.join():
+            ...     for _ in range(2 + dist.get_rank()):
+            ...         train_step()
+        """
+        if self._attachment.options.membership is not None:
+            raise ExchangeError(
+                "RX0617", "join() in a run whose workers come and go",
+                "let all loops end by the same condition, such as `while relaxed.iterations < 10_000:`",
+            )  # fmt: skip
+        attachment, iteration = self._attachment, self._attachment.iteration
+        training = attachment.checked.training
+        attachment.has_uneven_loops = True
+        iteration.begin()  # a worker without a batch runs no forward
+        iteration.equal_replicas.finish()
+        join = UnevenInputs(
+            training, attachment.scheduled, attachment.connection, iteration.replicated_gradients, iteration.passes
+        )
+        iteration.join = join if join.is_synchronous else None
+        handles = [] if self._programs else register_module_hooks(training.model, iteration)  # programs have them
+        try:
+            with attachment.collective():
+                yield
+                iteration.finish_skipped_step()
+                with iteration.within(Phase.SHADOWING):
+                    join.leave()
+                iteration.loads.accept()  # the plan itself has replaced weights
+                attachment.take_longest_progress()
+        finally:
+            iteration.join = None
+            for handle in handles:
+                handle.remove()
+
+    def paced(self, iterations: int, *schedulers: Any) -> Iterator[int]:
+        """Iterate like `range`, but let slow workers skip iterations, so that they don't hold up fast workers.
+
+        A worker that is behind the fastest worker skips iterations: the loop's body doesn't run, and the worker only
+        takes part in the plan's exchanges and steps the schedulers. The plan must have local steps, as DiLoCo has.
+        Put collective calls, such as `consensus()`, under `if relaxed.every(period):`, which no worker skips.
+
+        Args:
+            iterations: The loop ends when the run has finished this many iterations.
+            *schedulers: The learning-rate schedulers, which the body steps once after `optimizer.step()`.
+
+        Returns:
+            The numbers of the iterations that this worker computes. They continue from `relaxed.iterations`.
+
+        Raises:
+            ExchangeError: (RX0750) The plan uses gradients or exchanges in each iteration. (RX0751) The body does
+                something that a worker which skips it would miss.
+
+        Example:
+            >>> relaxed = relaxc.compile("relax updates { every = 10 }").attach(model, optimizer)
+            >>> for t in relaxed.paced(20):
+            ...     train_step()
+            >>> relaxed.iterations
+            20
+        """
+        self._attachment.has_uneven_loops = True
+        return PacedLoop(self._attachment, schedulers).iterations(iterations)
+
+    def share(self, samples: float | torch.Tensor) -> float:
+        """Return the factor for this worker's loss that weighs all samples equally when batch sizes differ.
+
+        All workers must call it once in each iteration, before backward(). It sends one small message and waits for
+        the others. The loss must be a mean over the samples.
+
+        Args:
+            samples: The number of samples or tokens in this worker's batch, or in all its micro-batches. It may be 0.
+
+        Returns:
+            `samples` divided by its mean over all processes, or 0 if no process has a sample.
+
+        Raises:
+            ExchangeError: (RX0752) `samples` is negative, the plan has local steps, or the call is within `join()`.
+
+        Example:
+            >>> x, y = dataset[: 24 if dist.get_rank() == 0 else 8]
+            >>> (loss_fn(model(x), y) * relaxed.share(len(x))).backward()
+            >>> optimizer.step()
+        """
+        return share_of(float(samples), self._attachment)
+
+    @property
+    def iterations(self) -> int:
+        """The progress of the run.
+
+        Returns:
+            How many iterations the run has finished, including the iterations before this worker joined, and the
+            iterations that it has skipped in `paced()`. An iteration counts even if a GradScaler has skipped its step.
+
+        Example:
+            >>> while relaxed.iterations < 3:
+            ...     train_step()
+        """
+        return self._attachment.progress.iterations
+
+    def every(self, period: int) -> bool:
+        """Tell all workers when to do periodic work, such as an evaluation.
+
+        All workers must call it after each step. They get the same answer, even if a worker has just joined, has left
+        out an iteration, or skips iterations in `paced()`. So they can call consensus() together.
+
+        Args:
+            period: A number of iterations.
+
+        Returns:
+            Whether the run has passed a multiple of `period` since the last call with this period.
+
+        Raises:
+            ExchangeError: (RX0751) In a paced loop, the call precedes the step or was not made in the first iteration.
+
+        Example:
+            >>> while relaxed.iterations < 4:
+            ...     train_step()
+            ...     if relaxed.every(2):
+            ...         print(relaxed.iterations)
+            2
+            4
+        """
+        self._attachment.iteration.finish_skipped_step()
+        progress, paced = self._attachment.progress, self._attachment.iteration.paced
+        if paced is not None:
+            paced.note_period(period, is_after_step=progress.iterations != paced.t or self._failures.view_ended)
+        if self.iterations // period == progress.asked.get(period, 0) // period:
+            return False
+        if self._attachment.options.membership is not None:
+            # If a worker has left the view, the all-gather fails, and all workers try again after the next iteration.
+            with self._attachment.collective():
+                self._attachment.connection.groups.gather_tensors(torch.zeros(1, device="cpu"))
+            self._failures.share_end_of_view()
+            if self._failures.view_ended:
+                return False
+        progress.asked[period] = progress.iterations
+        if paced is not None:
+            paced.is_common = True
+        return True
+
+    def complete(self) -> None:
+        """Complete the weights of the last iteration. Call it before other code reads or changes the weights.
+
+        `overlap_forward` leaves this work to the model's next forward pass.
+        state_dict() completes the weights, too.
+
+        Raises:
+            ExchangeError: (RX06) An exchange has failed.
+
+        Example:
+            >>> train_step()
+            >>> relaxed.complete()
+            >>> norms = [p.norm() for p in model.parameters()]
+        """
+        self._attachment.iteration.complete_deferred()
+
+    def save(self, folder: str | Path, *, keep: int | None = 2, **extra: Any) -> bool:
+        """Save the model, the optimizers, the plan's state, the iteration and torch's random state.
+
+        All workers must call it after the same step; with a membership, under `if relaxed.every(period):`. Each process
+        writes its own files with torch.distributed.checkpoint, so the hosts need not share a file system. Older
+        checkpoints are deleted only after all processes have written the new one. Interrupted saves are deleted first.
+
+        Args:
+            folder: The folder for the checkpoints of this run: a path, or a URL of fsspec such as "s3://bucket/run".
+            keep: How many checkpoints stay in the folder, including the new one. None keeps all.
+            **extra: Further objects with `state_dict()` and `load_state_dict()`, such as `scheduler=scheduler`. The
+                `scaler` and the objects of `state=` that attach was given are saved anyway.
+
+        Returns:
+            True, unless the members of the run have changed during the call. The previous checkpoint then stays, and
+            the log has a warning.
+
+        Raises:
+            ExchangeError: (RX0704) The files can't be written. (RX0605) The replicas differ. (RX0701) The values of a
+                worker aren't finite. (RX0617) The call is within `consensus()`, `swap()` or `join()`.
+
+        Example:
+            >>> train_step()
+            >>> relaxed.save("checkpoints")
+            True
+        """
+        save = Save(self._attachment, folder, extra, "save()")
+        self._attachment.iteration.settle_loads()
+        with self._attachment.iteration.own_weights():
+            return save.run(keep)
+
+    def resume(self, folder: str | Path, **extra: Any) -> int:
+        """Continue from the newest checkpoint that `save()` has written. All workers must call it, after attach.
+
+        With the same numbers of workers and shards, a synchronous plan continues with the same bits. With a membership
+        the checkpoint is used only if it is ahead of the run, and all members then receive its state.
+
+        A worker that lacks its files receives a state from another worker. If the newest checkpoint can't be used, an
+        older one is taken. The log has a warning whenever saved values are lost.
+
+        Args:
+            folder: The folder of `save()`. It need not exist. Its files are unpickled, so you must trust them.
+            **extra: The objects that `save()` was given, under the same names.
+
+        Returns:
+            The number of iterations that the run has finished: 0 for a new run whose folder has no checkpoint.
+
+        Raises:
+            ExchangeError: No checkpoint can be used, since (RX0702) files are damaged or (RX0703) missing. (RX0606)
+                The checkpoint belongs to another model, optimizer or plan.
+
+        Example:
+            >>> for t in range(relaxed.resume("new_run"), 3):
+            ...     train_step()
+            ...     _ = relaxed.save("new_run")
+            >>> relaxed.resume("new_run")
+            3
+        """
+        return Resume(self._attachment, folder, extra, "resume()").run()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the plan's state for a checkpoint: residuals, states of algorithms, and results in flight.
+
+        Use it to add the plan to the checkpoints of another library. `save()` saves it with everything else.
+
+        While the members of a run change, the plan has no complete state. The method then warns, and returns a
+        dictionary that `load_state_dict` refuses.
+
+        Returns:
+            A flat dictionary of tensors and numbers, whose keys name the parameter and the rank. For a sharded model
+            the tensors are DTensors, for torch.distributed.checkpoint.
+
+        Raises:
+            ExchangeError: (RX06) An exchange has failed.
+
+        Example:
+            >>> train_step()
+            >>> torch.save(relaxed.state_dict(), f"relaxed{dist.get_rank()}.pt")
+        """
+        attachment, iteration = self._attachment, self._attachment.iteration
+        if not self._failures.view_ended:
+            with attachment.collective():
+                iteration.finish_skipped_step()
+                iteration.complete_deferred()
+                if not iteration.paused:
+                    iteration.settle_loads()
+                state = Checkpoint(attachment.scheduled, attachment.connection).state()
+                return state | iteration.resumed_replica.checksums() | attachment.choice
+        logger.warning("the members of the run are changing, so this state_dict() can't be loaded")
+        return {INCOMPLETE: 1}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a checkpoint. With the same number of workers, training continues with the same bits.
+
+        A run that chooses its plan changes to the plan of `state`. In such a run, all workers must call this method.
+
+        Args:
+            state: The result of `state_dict()` on this rank. To continue with another number of workers, pass the union
+                of the dictionaries of all ranks.
+
+        Raises:
+            ExchangeError: (RX0606) `state` belongs to another plan or model, or a run with a membership has begun to
+                train.
+
+        Example:
+            >>> state = relaxed.state_dict()
+            >>> relaxed.load_state_dict(state)
+        """
+        # A restarted worker would return to the checkpoint while the other members train on.
+        if self._attachment.options.membership is not None and self.iterations:
+            message = "with a membership, load_state_dict() can't be called after the run has begun to train"
+            raise ExchangeError("RX0606", message, USE_RESUME)
+        # torch.distributed.checkpoint loads only the keys of the current plan. The saved plan then starts anew.
+        if self._attachment.take_saved_rung(state.get(RUNG, -1)) and all(Key.parse(key).rank is None for key in state):
+            return
+        scheduled, connection = self._attachment.scheduled, self._attachment.connection
+        of_plan = {key: value for key, value in state.items() if not key.startswith(CHECKSUM)}
+        Checkpoint(scheduled, connection).load(of_plan)
+        self._attachment.iteration.state_loaded(state)
+
+    def detach(self) -> None:
+        """Complete the weights, remove all hooks and leave the process groups. The model then trains alone.
+
+        The model keeps the spec's result, if there is one.
+        Delayed results that are still in flight are dropped. All workers must call it after the same iteration. With a
+        membership, a worker may leave earlier, and detach() waits until the other members have finished or go on.
+
+        Raises:
+            ExchangeError: (RX06) An exchange has failed. The hooks are removed before the error is raised.
+
+        Example:
+            >>> train_step()
+            >>> relaxed.detach()
+        """
+        self._attachment.detach()

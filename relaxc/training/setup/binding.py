@@ -1,0 +1,170 @@
+"""Makes the objects that run a plan: engines, buckets with their memory, lockstep groups and exchanges."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore  # torch.distributed doesn't export them to type checkers
+
+from relaxc.build import native
+from relaxc.schedule.hosts import Placement
+from relaxc.schedule.plan_schedule import ScheduledBucket
+from relaxc.training.asynchronous.async_exchange import AsyncExchange
+from relaxc.training.asynchronous.async_exchanges import AsyncExchanges
+from relaxc.training.asynchronous.matchmaking import Matchmaker
+from relaxc.training.attach_results import CheckedModel, ScheduledPlan
+from relaxc.training.comm.failure import FailureMonitor
+from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, ProcessGroups, join_group
+from relaxc.training.exchange.buffers import make_memory
+from relaxc.training.exchange.kernel_calls import BoundBucket
+from relaxc.training.exchange.low_rank import start_factors
+from relaxc.training.exchange.offload import OffloadedBucket
+from relaxc.training.exchange.transfers import TransferCache
+from relaxc.training.execution.executor import Executor
+from relaxc.training.execution.lockstep_group import GroupSettings, LockstepGroup, Worker
+from relaxc.training.execution.optimizer_programs import OptimizerPrograms
+from relaxc.training.execution.plan_programs import PlanPrograms, find_waits
+from relaxc.training.membership.membership import Membership
+from relaxc.training.membership.store import ViewStore
+from relaxc.training.model.training_objects import OptimizerGroup
+
+
+def make_engine(
+    checked: CheckedModel,
+    groups: ProcessGroups,
+    failures: FailureMonitor,
+    channel: native.Channel,
+    tolerates_failures: bool = False,
+    hosts: Placement | None = None,
+) -> native.Engine:
+    """Make an engine of the C++ runtime. It runs kernels, and its thread runs exchanges over `channel`.
+
+    The workers are the `hosts`, or else the processes of `groups`.
+    """
+    kernels = checked.kernels
+    rank, workers = (groups.rank, groups.workers) if hosts is None else (hosts.number, hosts.count)
+    engine = native.Engine(
+        channel, rank, workers, checked.compiled.seed, kernels.library, failures, tolerates_failures,
+        kernels.device_library,
+    )  # fmt: skip
+    if hosts is not None:
+        engine.set_hosts(hosts.leaders, hosts.local, hosts.rank)
+    return engine
+
+
+def bind_bucket(
+    checked: CheckedModel, bucket: ScheduledBucket, sources: Sequence[native.GradientSource], engine: native.Engine,
+    optimizer: torch.optim.Optimizer | None = None,
+) -> BoundBucket:  # fmt: skip
+    """Allocate the memory of a bucket. `sources` are by parameter, and a program may read the states of `optimizer`."""
+    memory = make_memory(bucket, checked.device)
+    start_factors(bucket.program, memory, bucket.members, checked.compiled.seed)
+    own = {p: sources[p] for p in bucket.parameters}
+    stream = checked.kernels.copy_stream
+    offloaded = None if stream is None else OffloadedBucket(bucket, own, optimizer, stream)
+    return BoundBucket(bucket, own, memory, optimizer, engine, offloaded)
+
+
+def make_programs(
+    checked: CheckedModel,
+    scheduled: ScheduledPlan,
+    sources: Sequence[native.GradientSource],
+    groups: ProcessGroups,
+    failures: FailureMonitor,
+    channel: native.Channel,
+    window: int,
+    membership: Membership | None,
+) -> PlanPrograms:
+    """Make the programs of all optimizers. `channel` is the runtime's Channel of synchronous exchanges."""
+    manifest, rank, workers = scheduled.manifest, scheduled.schedule.rank, scheduled.schedule.workers
+    training = checked.training
+    engine = make_engine(checked, groups, failures, channel, hosts=scheduled.worker_hosts)
+    transfers = TransferCache(engine, scheduled.worker_hosts)
+    buckets: dict[tuple[int, OptimizerGroup], list[BoundBucket]] = {}
+    for bucket in scheduled.schedule.program_buckets:
+        assert isinstance(bucket.group, OptimizerGroup)
+        bound = bind_bucket(checked, bucket, sources, engine, training.optimizers[bucket.group.optimizer])
+        buckets.setdefault((bucket.body, bucket.group), []).append(bound)
+
+    def async_engine(group: dist.ProcessGroup | None) -> native.Engine:
+        channel = native.Channel(group, window=window)
+        return make_engine(checked, groups, failures, channel, tolerates_failures=True)
+
+    executor, exchanges = (
+        Executor(engine, transfers),
+        _AsyncExchangeMaker(groups, failures, membership, transfers, async_engine),
+    )
+    lockstep_groups: dict[int, list[LockstepGroup]] = {}
+    for (_body, group), members in buckets.items():
+        settings = GroupSettings(training.optimizers[group.optimizer], group.group)
+        lockstep = LockstepGroup(members[0].program, members, settings, Worker(rank, workers, manifest.seed))
+        for block, offset in group.stagger_offsets:
+            lockstep.control.start_staggered(block, offset)
+        lockstep.set_async_exchanges(exchanges.make(lockstep))
+        lockstep_groups.setdefault(group.optimizer, []).append(lockstep)
+    by_optimizer_number = [
+        OptimizerPrograms(lockstep_groups[n], executor, manifest.bodies) if n in lockstep_groups else None
+        for n in range(len(training.optimizers))
+    ]
+    programs = PlanPrograms(engine, transfers, by_optimizer_number, exchanges.all())
+    programs.waits = find_waits(manifest, training.model, programs.per_optimizer)
+    if programs.async_exchanges is not None:
+        programs.async_exchanges.set_has_sync_exchanges(manifest.exchanges_gradients or programs.is_synchronous)
+        if membership is None:  # a membership has its own limit
+            programs.async_exchanges.drop_silent_workers()
+    with torch.no_grad():
+        executor.initialize_states(programs.lockstep_groups)
+    return programs
+
+
+class _AsyncExchangeMaker:
+    """Makes the asynchronous exchanges of lockstep groups, in the same order on all workers.
+
+    Each exchange has a process group of its own.
+    """
+
+    def __init__(
+        self,
+        groups: ProcessGroups,
+        failures: FailureMonitor,
+        membership: Membership | None,
+        transfers: TransferCache,
+        make_engine: Callable[[dist.ProcessGroup | None], native.Engine],
+    ) -> None:
+        """`make_engine` makes the engine of one exchange from its process group."""
+        self._groups, self._failures, self._transfers, self._make_engine = groups, failures, transfers, make_engine
+        self._exchanges: list[AsyncExchange] = []
+        timeout = groups.timeout.total_seconds()
+        if membership is None:
+            self._matchmaker = Matchmaker(PrefixStore("asynchronous", groups.store), groups.detector, timeout)
+        else:  # `groups.store` fails as soon as the view ends, but this worker completes its iteration
+            store = ViewStore(membership.current, "asynchronous", timeout, for_connecting=False)
+            self._matchmaker = Matchmaker(store, groups.detector, timeout)
+
+    def make(self, group: LockstepGroup) -> dict[int, AsyncExchange]:
+        blocks = sorted({t.block for t in group.program.transfers if t.asynchronous})
+        return {block: self._exchange(group, block) for block in blocks}
+
+    def _exchange(self, group: LockstepGroup, block: int) -> AsyncExchange:
+        engine = self._make_engine(self._process_group())
+        exchange = AsyncExchange(
+            group.program, block, group.buckets, group.peer_schedules, engine, self._transfers, self._matchmaker,
+            self._failures,
+        )  # fmt: skip
+        self._exchanges.append(exchange)
+        return exchange
+
+    def _process_group(self) -> dist.ProcessGroup | None:
+        groups = self._groups
+        if groups.workers == 1:
+            return None
+        name, limit = f"async-exchange/{len(self._exchanges)}", BACKEND_TIMEOUT_FACTOR * groups.timeout
+        with groups.detector.waiting():
+            return join_group(groups.store, name, groups.rank, groups.workers, limit)
+
+    def all(self) -> AsyncExchanges | None:
+        if not self._exchanges:
+            return None
+        return AsyncExchanges(self._exchanges, self._matchmaker, self._groups, self._failures)

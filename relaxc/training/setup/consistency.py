@@ -1,0 +1,294 @@
+"""Compares the plan, the model and every message size of all workers before anything is exchanged.
+
+If a worker sends more than its peer expects, the backend aborts the process on a thread of its own, and no error can be
+caught. This comparison is the only protection, so it covers every message.
+
+Each worker also finds its reasons against NCCL here. comm/transport.py combines the reasons of all workers.
+"""
+
+from __future__ import annotations
+
+import timeit
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from relaxc import version
+from relaxc.errors import ExchangeError, RelaxError, WorkerLost
+from relaxc.kinds import ActionKind
+from relaxc.manifest import Manifest
+from relaxc.schedule.routes import DEFAULT_BANDWIDTH, window_bytes
+from relaxc.schedule.transfers import Piece
+from relaxc.training.attach_results import CheckedModel, ScheduledPlan
+from relaxc.training.comm.collectives import checksum, tensors_of
+from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
+from relaxc.training.comm.transport import MEMBERSHIP, TransportChoice, Vote, choose_transport
+from relaxc.training.membership.protocol import Facts, difference, hash_of
+from relaxc.training.network_interface import interface_speed
+from relaxc.training.setup.checks import OPTIMIZER_STATE, PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
+from relaxc.training.setup.scheduling import compare_traces, trace_facts
+
+PART = "their part of a parameter"
+LOW_RANK_DEVICE = "the device of low-rank exchanges"
+
+LONG_DELAY = 0.001
+"""The one-way delay in seconds above which Gloo is preferred. NCCL sends one group of messages after the other, so each
+phase of each piece waits for the delay. Above this limit, the waits take longer than sending the bytes."""
+DELAY_REPETITIONS = 10
+"""How often a long delay is measured again. The shortest result counts, since a busy machine sometimes answers late."""
+
+
+class LowRankDeviceError(ExchangeError):
+    """Only some workers compute a low-rank exchange on a GPU. All workers can go on with offload."""
+
+
+class OptimizerStatesError(ExchangeError):
+    """The optimizers of the workers have different states. A plan with local steps can go on with them."""
+
+
+class Comparison(NamedTuple):
+    """The result of `compare_workers`, which is the same on all workers."""
+
+    models_are_equal: bool
+    """Whether parameters and buffers are equal on all workers. Always true with a membership, which skips the check."""
+    window: int
+    """The highest bandwidth of a worker times the longest round trip between a worker and the store, in bytes."""
+    transport: TransportChoice
+
+
+def compare_workers(
+    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups, vote: Vote,
+    is_running: bool = False,
+) -> Comparison:  # fmt: skip
+    """Raises ExchangeError (RX0601) on every worker if two workers differ. The error names the first difference.
+
+    `is_running` marks a change of the plan, in which the values of the models and the optimizers are not compared.
+    """
+    is_handed_over = options.membership is not None  # the workers then take over the donor's state
+    is_start = not (is_handed_over or is_running)
+    optimizers = (
+        optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers) if is_start else {}
+    )
+    facts = model_facts(checked, options.check_every) | _schedule_facts(scheduled) | optimizers
+    if is_handed_over:  # they were compared in detail before the workers joined
+        facts = {"facts": hash_of(facts)}
+    messages = _message_sizes(scheduled.schedule.pieces)
+    values = int(checksum(tensors_of(checked.training.model))) if is_start else 0
+    answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
+    answer["bandwidth"] = options.bandwidth or interface_speed(DEFAULT_BANDWIDTH)
+    answer["trace"] = trace_facts(scheduled.manifest)
+    answers = _gather(groups, answer | messages | {"vote": vote})
+    _raise_refusals(answers)
+    compare_traces([answer["trace"] for answer in answers])
+    if is_handed_over:
+        _exclude_minority(answers, groups.rank)
+    _compare_facts([answer["facts"] for answer in answers], [answer["spec"] for answer in answers])
+    ranks = range(groups.workers) if scheduled.worker_hosts is None else scheduled.worker_hosts.leaders
+    if unequal := next(_unequal_messages([answers[rank] for rank in ranks]), None):
+        sender, receiver = (ranks[worker] for worker in unequal)
+        raise ExchangeError("RX0601", f"ranks {sender} and {receiver} differ in the sizes of their messages")
+    transport = choose_transport([Vote(*a["vote"]) for a in answers])
+    window = window_bytes(max(a["bandwidth"] for a in answers), max(a["latency"] for a in answers))
+    return Comparison(all(a["values"] == values for a in answers), window, transport)
+
+
+def report_refusal(groups: ProcessGroups, error: RelaxError) -> None:
+    """Tell the other workers that attach has failed here: it then fails on all of them."""
+    _gather(groups, {"refusal": str(error), "rank": groups.rank})
+
+
+def _gather(groups: ProcessGroups, answer: Mapping[str, Any]) -> list[Any]:
+    try:
+        return groups.gather(answer)
+    except CollectiveError as error:
+        raise connection_lost(groups.rank, error) from error
+
+
+def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
+    """The facts that a worker knows before it communicates with the others."""
+    parameters, training = checked.parameters, checked.training
+    return {
+        "version of relaxc": version.__version__,
+        "plan": checked.compiled.hash[:12],
+        "argument of attach": [f"check_every = {check_every}", f"scaler = {training.scaler is not None}"],
+        f"{LOW_RANK_DEVICE} (pass offload=True on all workers or on none)": _low_rank_device(checked),
+        PART: part_facts(parameters),
+        "parameter": [
+            f"{p.name} {p.dtype}{list(p.shape)} stride {list(t.stride())}"
+            for p, t in zip(parameters.parameters, parameters.local, strict=True)
+        ],
+        "frozen parameter": [f"{name} {t.dtype}{list(t.shape)}" for name, t in parameters.frozen],
+        "buffer": [f"{name} {b.dtype}{list(b.shape)}" for name, b in training.model.named_buffers()],
+    }
+
+
+def _low_rank_device(checked: CheckedModel) -> str:
+    """Each worker multiplies the factors itself, and a CPU rounds the products differently from a GPU."""
+    has_low_rank = any(exchange.rank for body in checked.compiled.bodies for exchange in body.exchanges)
+    return checked.device.type if has_low_rank else ""
+
+
+def _schedule_facts(scheduled: ScheduledPlan) -> dict[str, Any]:
+    parameters, schedule = scheduled.parameters, scheduled.schedule
+    settings = [f"{schedule.workers} hosts as workers (worker_per)"] if scheduled.worker_hosts else []
+    return {
+        "setting": settings,
+        "group of the optimizers": [
+            f"{p.name} {group.optimizer}.{group.group}"
+            for p, group in zip(parameters.parameters, scheduled.optimizer_groups, strict=True)
+        ],
+        "bucket": [f"{b.dtype} {list(b.parameters)}" for b in schedule.buckets],
+        "all-reduce": [str(t.dense_bytes) for b in schedule.buckets for t in b.first_round if t.dense_bytes],
+    }
+
+
+def _message_sizes(pieces: Iterable[Piece]) -> dict[str, dict[int, list[tuple[int, int]]]]:
+    """Return the (tag, bytes) of each message, by direction and peer.
+
+    The lists are sorted, since two workers may send and receive in different orders.
+    """
+    sizes: dict[str, dict[int, list[tuple[int, int]]]] = {"send": {}, "receive": {}}
+    for piece in pieces:
+        for phase in piece.phases:
+            for action in phase:
+                if action.kind in (ActionKind.SEND, ActionKind.RECEIVE):
+                    message = (action.tag, piece.buffers[action.buffer])
+                    sizes[str(action.kind)].setdefault(action.peer, []).append(message)
+    return {kind: {peer: sorted(messages) for peer, messages in peers.items()} for kind, peers in sizes.items()}
+
+
+def run_facts(checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions) -> Facts:
+    """The facts that a process must share with the members before it may join. `scheduled` is for `min_workers`.
+
+    The settings and states of the optimizers are not among them, since the process takes them over.
+    """
+    training = checked.training
+    return {
+        **model_facts(checked, options.check_every),
+        "number of connections": str(checked.compiled.connections),
+        "transport": options.transport.replace("auto", "gloo"),
+        "optimizer": [
+            f"{type(optimizer).__name__} with groups of {[len(g['params']) for g in optimizer.param_groups]} parameters"
+            for optimizer in training.optimizers
+        ],
+        "object of `state=`": [type(item).__name__ for item in training.shared],
+        **_schedule_facts(scheduled),
+    }
+
+
+def _exclude_minority(answers: Sequence[Mapping[str, Any]], rank: int) -> None:
+    """Raises ExchangeError if the members of a view differ.
+
+    The members in the minority get RX0601 and end. The others get RX0602, and go on in the next view. If only the
+    sizes of the messages between two members differ, the member with the higher rank ends.
+    """
+    facts = [answer["facts"] for answer in answers]
+    common = max(facts, key=facts.count)
+    different = [r for r, each in enumerate(facts) if each != common] or [max(p) for p in _unequal_messages(answers)]
+    if rank in different:
+        raise ExchangeError(
+            "RX0601", f"this worker's buckets or messages differ from the others' among {len(answers)} workers",
+            "start it again with the plan, model, optimizers and versions of the others",
+        )  # fmt: skip
+    if different:
+        raise WorkerLost("RX0602", f"rank {different[0]} differs from the other members")
+
+
+def _raise_refusals(answers: Sequence[Mapping[str, Any]]) -> None:
+    for other in answers:
+        if "refusal" in other:
+            raise ExchangeError("RX0601", f"attach was refused on rank {other['rank']}: {other['refusal']}")
+
+
+def _compare_facts(all_facts: Sequence[Facts], specs: Sequence[str]) -> None:
+    """Raises ExchangeError (RX0601) for the first fact in which a worker differs from rank 0.
+
+    `specs` is used only in the error message, because equal plans may come from files with different names.
+    """
+    first = all_facts[0]
+    for what in first:
+        for rank, facts in enumerate(all_facts):
+            if items := difference(first[what], facts.get(what, [])):
+                if what == "plan":
+                    items = (f"{specs[0]} ({items[0]})", f"{specs[rank]} ({items[1]})")
+                kind = OptimizerStatesError if what == OPTIMIZER_STATE else ExchangeError
+                raise (LowRankDeviceError if what.startswith(LOW_RANK_DEVICE) else kind)(
+                    "RX0601",
+                    f"the workers differ in {what}: rank 0 has {items[0]}, rank {rank} has {items[1]}",
+                    PASS_REPLICAS if what == PART else "give every worker the same plan, model, optimizer and versions",
+                )  # fmt: skip
+
+
+def _unequal_messages(answers: Sequence[Mapping[str, Any]]) -> Iterator[tuple[int, int]]:
+    """Yield each sender and receiver that differ in the sizes of their messages."""
+    for sender, sent in enumerate(answers):
+        for receiver, received in enumerate(answers):
+            if sent["send"].get(receiver, []) != received["receive"].get(sender, []):
+                yield sender, receiver
+
+
+def transport_vote(checked: CheckedModel, manifest: Manifest, options: AttachOptions, groups: ProcessGroups) -> Vote:
+    """Return this worker's vote. This is not a collective call."""
+    obstacle = _worker_obstacle(checked, options) or plan_obstacle(manifest)
+    if obstacle or options.transport != "auto":
+        return Vote(options.transport, obstacle)
+    if not _has_nccl(options.group, checked.parameters.device):
+        return Vote("auto", drawback="the process group has no NCCL")
+    delay = _shortest_delay(groups)
+    return Vote("auto", drawback=f"the link has a delay of {1e3 * delay:.0f} ms" if delay > LONG_DELAY else "")
+
+
+def prefers_nccl_within_host(checked: CheckedModel, options: AttachOptions) -> bool:
+    """Return this process's vote for the mean within its host, which depends neither on the plan nor on the link."""
+    if options.transport == "gloo" or _worker_obstacle(checked, options):
+        return False
+    return options.transport == "nccl" or _has_nccl(options.group, checked.parameters.device)
+
+
+def _worker_obstacle(checked: CheckedModel, options: AttachOptions) -> str:
+    if checked.parameters.device.type != "cuda":
+        return "the model is not on a CUDA device"
+    if options.membership is not None:  # each change of members connects anew, and NCCL can't abort that safely
+        return MEMBERSHIP
+    if checked.offloads:
+        return "the plan is offloaded to the host"
+    if checked.parameters.sharded:  # FSDP's own collectives run in other groups of workers, in an order of its choice
+        return "the model is sharded"
+    return "" if dist.is_nccl_available() else "torch was built without NCCL"
+
+
+def plan_obstacle(manifest: Manifest) -> str:
+    """Return why the workers can't launch the messages of this plan in one order, or "" if they can."""
+    programs = [body.program for body in manifest.bodies if body.program is not None]
+    exchanges = [exchange for body in manifest.bodies for exchange in body.exchanges]
+    if not exchanges:
+        return "the plan exchanges nothing"
+    if any(transfer.asynchronous for program in programs for transfer in program.transfers):
+        return "the plan has asynchronous exchanges"
+    if any(exchange.codec is not None and exchange.codec.has_decode_check for exchange in exchanges):
+        return "the codec has a guard"  # the messages depend on the result of the decode check
+    if manifest.exchanges_gradients and any(path.overlaps for program in programs for path in program.paths):
+        # Their launches would interleave in the order in which gradients become ready, which may differ by worker.
+        return "the gradient exchange and a program both send during backward()"
+    return ""
+
+
+def _has_nccl(group: dist.ProcessGroup | None, device: torch.device) -> bool:
+    """Return whether the user's group has an NCCL backend for the device, such as `nccl` or `nccl2`."""
+    backends = dist.get_backend_config(group).split(",")  # such as "cpu:gloo,cuda:nccl"
+    return any(backend.startswith(f"{device.type}:nccl") for backend in backends)
+
+
+def _shortest_delay(groups: ProcessGroups) -> float:
+    """Return the one-way delay to the store in seconds. One of the workers usually hosts the store."""
+    delay = groups.latency
+    try:
+        for _ in range(DELAY_REPETITIONS):
+            if delay > LONG_DELAY:
+                delay = min(delay, timeit.timeit(partial(groups.store.check, ["delay"]), number=1) / 2)
+    except RuntimeError as error:
+        raise connection_lost(groups.rank, error) from error
+    return delay

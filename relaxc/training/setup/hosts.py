@@ -1,0 +1,108 @@
+"""Decides whether the processes of each host act as one worker (schedule/hosts.py), and connects them if they do."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
+
+from relaxc.build import native
+from relaxc.errors import ExchangeError
+from relaxc.schedule.buckets import Bucket, buckets_by_size
+from relaxc.schedule.hosts import Obstacle, Placement, plan_obstacle
+from relaxc.training.attach_results import CheckedModel, HostConnection, ScheduledPlan
+from relaxc.training.comm.failure import FailureMonitor
+from relaxc.training.comm.process_groups import (
+    CollectiveError,
+    ProcessGroups,
+    Rendezvous,
+    connection_lost,
+    gloo_channels,
+    make_groups,
+)
+from relaxc.training.comm.transport import nccl_channels
+from relaxc.training.remedies import WORKER_PER_PROCESS
+from relaxc.training.setup.binding import make_engine
+from relaxc.training.setup.checks import AttachOptions
+from relaxc.training.setup.consistency import prefers_nccl_within_host
+
+BUCKETS = 16
+"""The number of buckets for the host mean of a small model. The exchange between hosts lags by one such bucket."""
+MEMBERSHIP = Obstacle("the run has a membership", "shard the model over each host, with membership(sharded=True)")
+
+
+def hosts_of(groups: ProcessGroups) -> Placement:
+    return Placement.named([process.machine for process in groups.detector.processes], groups.rank)
+
+
+def worker_hosts_obstacle(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> Obstacle | None:
+    """Return why each process stays a worker, or None if each host is a worker.
+
+    Raises ExchangeError (RX0607) if the user has asked for hosts as workers, and the run can't have them.
+    """
+    obstacle, membership = _find_obstacle(checked, options, hosts), options.membership
+    if options.worker_per != "host" or obstacle is None:
+        return obstacle
+    # A process that joins later must not end the run, so a membership is judged without its present hosts.
+    refused = obstacle if membership is None else Obstacle() if membership.replica.is_sharded else MEMBERSHIP
+    if refused.reason:
+        raise ExchangeError(
+            "RX0607", f'worker_per is "host", but the processes of a host can\'t act as one worker: {refused.reason}',
+            f"{refused.remedy}, or {WORKER_PER_PROCESS}",
+        )  # fmt: skip
+    return obstacle
+
+
+def _find_obstacle(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> Obstacle | None:
+    if options.worker_per == "process" or not hosts.have_shared_links:
+        return Obstacle()
+    if (of_plan := plan_obstacle(checked.compiled, hosts.count, options.worker_per == "auto")) is not None:
+        return of_plan
+    if checked.parameters.sharded:
+        return Obstacle("a host has several sharded replicas", "shard the model over all processes of a host")
+    return None if options.membership is None else MEMBERSHIP
+
+
+def connect_host(
+    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups,
+    failures: FailureMonitor,
+) -> HostConnection:  # fmt: skip
+    """Connect the processes of this host. Their engine may use NCCL even if Gloo connects the hosts."""
+    hosts = scheduled.hosts
+    store = PrefixStore(f"host/{hosts.number}", groups.store)
+    rendezvous = Rendezvous(store, hosts.local.index(hosts.rank), len(hosts.local), latency=0.0)
+    local = make_groups(rendezvous, groups.timeout, detector=groups.detector)
+    try:
+        takes_nccl = local.workers > 1 and all(local.gather(prefers_nccl_within_host(checked, options)))
+    except CollectiveError as error:
+        raise connection_lost(groups.rank, error) from error
+    channels = nccl_channels(None, local, checked.device) if takes_nccl else gloo_channels(local, window=0)
+    leaders = None
+    if local.rank == 0 and scheduled.weights_with("local", "runs"):
+        rendezvous = Rendezvous(PrefixStore("leaders", groups.store), hosts.number, hosts.count, latency=0.0)
+        leaders = make_groups(rendezvous, groups.timeout, detector=groups.detector)
+    return HostConnection(make_engine(checked, local, failures, channels.gradients), local, leaders)
+
+
+def add_host_mean(
+    reducer: native.GradientReducer, engine: native.Engine, scheduled: ScheduledPlan,
+    sources: Sequence[native.GradientSource],
+) -> None:  # fmt: skip
+    """Let the reducer average each gradient within the host, on the `engine` of `connect_host`.
+
+    If the hosts then average the gradients, each host is weighted by its size, so that all processes count equally.
+    With hosts of 1 and 3 processes, each process adds 2/4 of its gradient, and the mean of the 2 hosts halves that.
+    """
+    hosts = scheduled.hosts
+    factors = 1 / len(hosts.local), hosts.count / len(hosts.by_rank)
+    reducer.set_host_mean(engine, sources, [(b.parameters, factors[b.body]) for b in host_buckets(scheduled)])
+
+
+def host_buckets(scheduled: ScheduledPlan) -> Sequence[Bucket]:
+    """Return the buckets of the host mean. Their `body` is 1 if the hosts average these gradients too, and else 0."""
+    manifest, parameters = scheduled.manifest, scheduled.parameters.parameters
+    if (trace := manifest.trace) is not None and not trace.failure:
+        parameters = tuple(sorted(parameters, key=lambda p: trace.ready(p.name), reverse=True))
+    kinds = [int(manifest.bodies[scheduled.schedule.bodies[p.number]].has_replicated_gradient) for p in parameters]
+    size = min(max(sum(p.bytes for p in parameters) // BUCKETS, manifest.first_bucket_bytes), manifest.bucket_bytes)
+    return buckets_by_size(parameters, kinds, manifest.first_bucket_bytes, [size, size])

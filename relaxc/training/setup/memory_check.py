@@ -1,0 +1,96 @@
+"""Checks that the device, or the host with offload, has room for the plan's buffers before they are allocated."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+
+from relaxc.errors import ModelError
+from relaxc.schedule.memory_use import bucket_operands, count_memory
+from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket
+from relaxc.training.attach_results import ScheduledPlan
+from relaxc.training.exchange.buffers import make_memory
+from relaxc.training.setup.hosts import host_buckets
+from relaxc.units import format_bytes
+
+MEMINFO, CGROUP = Path("/proc/meminfo"), Path("/sys/fs/cgroup")
+
+
+def check_host_memory(schedule: Schedule) -> None:
+    """Check the free memory of the host, since Linux would kill the process without a message.
+
+    Raises ModelError (RX0425) if the plan needs more.
+    """
+    needed, available = sum(map(host_bytes, schedule.buckets)), available_bytes()
+    if available is not None and needed > available:
+        raise ModelError(
+            "RX0425",
+            f"with offload the plan needs {format_bytes(needed)} of host memory for each worker, and "
+            f"{format_bytes(available)} are available",
+            "give the machine or the container more memory, or take a spec that stores less",
+        )
+
+
+def host_bytes(bucket: ScheduledBucket) -> int:
+    """Return the bytes of a bucket's states, residuals, buffers and messages, and of its copies in pinned memory."""
+    memory = make_memory(bucket, torch.device("meta"))
+    kept = sum(named.flat.tensor.nbytes for named in memory.named())
+    messages = sum(sum(piece.areas) for transfer in bucket.first_round for piece in transfer.pieces)
+    pinned = 1 << (sum(p.bytes for p in bucket.members) - 1).bit_length()  # torch rounds up to a power of two
+    return kept + messages + pinned * len(bucket_operands(bucket))
+
+
+def available_bytes() -> int | None:
+    """Return the free bytes of the machine or of the container, whichever has fewer, or None if both are unknown."""
+    limits = []
+    with suppress(OSError, ValueError):
+        limits.append(1024 * _number(MEMINFO, "MemAvailable:"))
+    with suppress(OSError, ValueError):  # the limit may be "max"
+        used = sum(_number(CGROUP / "memory.stat", name) for name in ("anon", "shmem"))  # cached files can be dropped
+        limits.append(int((CGROUP / "memory.max").read_text()) - used)
+    return min(limits, default=None)
+
+
+def _number(path: Path, name: str) -> int:
+    """Read the number in the line that starts with `name`. Raises ValueError if there is no such line."""
+    (number,) = re.findall(rf"^{name}\s+(\d+)", path.read_text(), re.MULTILINE)
+    return int(number)
+
+
+def check_memory(scheduled: ScheduledPlan, device: torch.device) -> None:
+    """Check the free memory of `device`, which runs the plan's kernels, if it is a GPU.
+
+    Raises ModelError (RX0425) if the plan needs more.
+    """
+    if device.type == "cuda":
+        schedule, parameters, hosts = scheduled.schedule, scheduled.parameters.parameters, scheduled.worker_hosts
+        use = count_memory(scheduled.manifest, parameters, schedule.workers, schedule.rank, hosts)
+        of_host_mean = [sum(parameters[p].bytes for p in b.parameters) for b in host_buckets(scheduled) if hosts]
+        require_free_memory(use.total + sum(sorted(of_host_mean)[-2:]), device)  # two buckets are in flight
+
+
+def require_free_memory(needed: int, device: torch.device) -> None:
+    free, _ = torch.cuda.mem_get_info(device)
+    free += torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+    if needed > free:
+        raise memory_error(needed, free, device)
+
+
+def spare_memory(device: torch.device, processes: int) -> int | None:
+    """Return the bytes that stay free at the peak of a step, for one of the `processes` of this host."""
+    if device.type != "cuda":
+        return None if (available := available_bytes()) is None else available // processes
+    free, _ = torch.cuda.mem_get_info(device)
+    return free + torch.cuda.memory_reserved(device) - torch.cuda.max_memory_allocated(device)
+
+
+def memory_error(needed: int, free: int, device: torch.device) -> ModelError:
+    return ModelError(
+        "RX0425",
+        f"the plan needs {format_bytes(needed)} on {device} beside the model, and {format_bytes(free)} are free",
+        "keep this memory on the host (offload=True, `relaxc run --offload`), or take a spec that stores less: `relaxc "
+        "explain` shows the bytes of each parameter",
+    )

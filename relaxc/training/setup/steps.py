@@ -1,0 +1,242 @@
+"""Takes the three steps of `plan.attach`, and logs what they have set up. attach_results.py has their results.
+
+`check_model` needs no other worker. `prepare` depends on this worker's rank and the number of workers, and `connect`
+belongs to one set of connected workers: both are repeated when the members of the run change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from relaxc.build import native
+from relaxc.manifest import Manifest
+from relaxc.schedule.hosts import Obstacle, Placement
+from relaxc.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, own_mean_bytes
+from relaxc.schedule.plan_schedule import schedule_plan, unused_bodies
+from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
+from relaxc.training.comm.collectives import broadcast_model
+from relaxc.training.comm.failure import FailureMonitor
+from relaxc.training.comm.process_groups import (
+    CollectiveError,
+    ProcessGroups,
+    connection_lost,
+    find_interface,
+    gloo_channels,
+    make_groups,
+    rendezvous_of,
+    to_timedelta,
+)
+from relaxc.training.comm.transport import TransportChoice, nccl_channels
+from relaxc.training.detection import own_socket
+from relaxc.training.exchange.transfers import TransferCache, make_reducer
+from relaxc.training.membership.member import ViewMonitor
+from relaxc.training.membership.membership import Membership
+from relaxc.training.model.parameters import ModelParameters, read_parameters, refuse_attached, refuse_other_model
+from relaxc.training.model.sharded_parameter import ShardedParameter, drop_gathered_weights, fsdp_groups, is_sharded
+from relaxc.training.model.training_objects import TrainingObjects
+from relaxc.training.remedies import WORKER_PER_PROCESS
+from relaxc.training.setup.binding import bind_bucket, make_engine, make_programs
+from relaxc.training.setup.checks import AttachOptions, check_optimizers, check_sharding
+from relaxc.training.setup.consistency import compare_workers, transport_vote
+from relaxc.training.setup.hosts import add_host_mean, connect_host, worker_hosts_obstacle
+from relaxc.training.setup.kernels import KernelFiles, large_block_warnings, load_kernels
+from relaxc.training.setup.memory_check import check_host_memory, check_memory
+from relaxc.training.setup.scheduling import mixing_warnings, schedule_model
+from relaxc.training.state.handover import Handover
+from relaxc.units import format_bytes
+
+
+def join_workers(
+    manifest: Manifest, group: dist.ProcessGroup | None, timeout: timedelta | float | None, has_runtime: bool
+) -> ProcessGroups:
+    """Make the plan's own process groups with the members of the user's group.
+
+    Raises ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive.
+    """
+    rendezvous = rendezvous_of(group)
+    timeout = timeout if timeout is not None else _timeout_of(group)
+    find_interface(rendezvous, to_timedelta(timeout))
+    if has_runtime:
+        own_socket().start()
+    return make_groups(rendezvous, timeout, _has_programs(manifest), manifest.connections)
+
+
+def join_members(manifest: Manifest, membership: Membership, timeout: timedelta | float | None) -> ProcessGroups:
+    """Make the plan's own process groups with the members of the current view. The default group is not used.
+
+    Raises ExchangeError: RX0602 if a member doesn't arrive.
+    """
+    timeout = timeout if timeout is not None else membership.timeout
+    rendezvous, detector = membership.rendezvous, membership.detector
+    assert rendezvous is not None
+    return make_groups(rendezvous, timeout, _has_programs(manifest), manifest.connections, detector)
+
+
+def _has_programs(manifest: Manifest) -> bool:
+    return any(body.program is not None for body in manifest.bodies)
+
+
+def _timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:
+    """The timeout that the user's process group was created with. None if its backend doesn't say."""
+    users = group if group is not None else dist.group.WORLD
+    for device in ("cpu", "cuda"):
+        with suppress(RuntimeError):  # the group has no backend for this device
+            options = getattr(users._get_backend(torch.device(device)), "options", None)  # type: ignore[union-attr]  # noqa: SLF001
+            if isinstance(timeout := getattr(options, "_timeout", None), timedelta):
+                return timeout
+    return None
+
+
+def summary(scheduled: ScheduledPlan, transport: TransportChoice) -> str:
+    """Name the spec, the workers, the transport, and the bytes on the link relative to DistributedDataParallel."""
+    manifest, hosts, workers = scheduled.manifest, scheduled.hosts, scheduled.schedule.workers
+    has_file = not manifest.spec.startswith("<")
+    spec = manifest.spec if has_file else f"`{'; '.join(body.statement for body in manifest.bodies)}`"
+    if workers == 1:
+        return f"attached {spec} on 1 worker, which sends nothing"
+    processes = len(hosts.by_rank)
+    of_hosts = f"{workers} hosts, which act as one worker each, with {processes} processes"
+    where = of_hosts if scheduled.worker_hosts else f"{workers} workers"
+    sent = _link_bytes(scheduled)
+    share = sent.size / max(ddp_bytes(scheduled.parameters.parameters, processes), 1)
+    return (
+        f"attached {spec} on {where} over {transport}; this "
+        f"{'host' if hosts.have_shared_links else 'worker'} sends {_size(sent)} per iteration, {100 * share:.3g} % of "
+        "DDP's bytes"
+    )
+
+
+def obstacle_warning(scheduled: ScheduledPlan, obstacle: Obstacle) -> str:
+    """Say why the processes of a host send their own messages, how many bytes that costs, and what to do."""
+    shared = ""
+    with suppress(ValueError):  # the topology doesn't exist for this number of hosts
+        schedule = schedule_plan(scheduled.manifest, scheduled.parameters.parameters, scheduled.hosts.count, 0)
+        shared = f" instead of {_size(own_mean_bytes(schedule))}"
+    return (
+        f"the processes of a host can't act as one worker, since {obstacle.reason}. So this host sends "
+        f"{_size(_link_bytes(scheduled))} per iteration{shared}. To send less, {obstacle.remedy}. "
+        f"To turn this warning off, {WORKER_PER_PROCESS}"
+    )
+
+
+def _link_bytes(scheduled: ScheduledPlan) -> MeanBytes:
+    """Return the bytes that leave this host. On a single machine, return the bytes that leave this process."""
+    is_one_worker = scheduled.worker_hosts is not None or not scheduled.hosts.have_shared_links
+    return host_mean_bytes(scheduled.schedule, 1 if is_one_worker else len(scheduled.hosts.local))
+
+
+def _size(sent: MeanBytes) -> str:
+    size = format_bytes(sent.size) if sent.size >= 10_000 else f"{sent.size:,.0f} bytes"  # not "0.00 MB"
+    return f"at most {size}" if sent.is_limit else size
+
+
+def check_model(files: KernelFiles, training: TrainingObjects, options: AttachOptions) -> CheckedModel:
+    """Read the parameters of the model, and load the kernels for its device.
+
+    Raises ModelError or BuildError if the plan can't serve the model.
+    """
+    drop_gathered_weights(training.model)  # else an evaluation before attach hides the sharded parameters
+    ranks = dist.get_process_group_ranks(options.group) if any(map(is_sharded, training.model.parameters())) else ()
+    parameters = replace(read_parameters(training.model), worker_ranks=frozenset(ranks))
+    refuse_attached(parameters.tensors)
+    return check_plan(files, training, parameters, options)
+
+
+def check_plan(
+    files: KernelFiles, training: TrainingObjects, parameters: ModelParameters, options: AttachOptions
+) -> CheckedModel:
+    """Do the part of `check_model` that depends on the plan. Another plan may still be attached to the parameters."""
+    compiled = msgspec.structs.replace(files.manifest, trace=options.trace, overlaps_forward=options.overlaps_forward)
+    check_sharding(compiled, training.model, parameters, options)
+    refuse_other_model(compiled, parameters)
+    warnings = (*compiled.cautions, *check_optimizers(compiled, parameters, training.optimizers))
+    return CheckedModel(compiled, training, parameters, load_kernels(files, parameters, options.offload), warnings)
+
+
+def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> ScheduledPlan:
+    """Decide whether the workers are the hosts or their processes, and schedule the plan for these workers.
+
+    Raises ModelError or ExchangeError if the plan can't serve this number of workers.
+    """
+    obstacle = worker_hosts_obstacle(checked, options, hosts)
+    rank, workers = (hosts.number, hosts.count) if obstacle is None else (hosts.rank, len(hosts.by_rank))
+    manifest, parameters = checked.compiled, checked.parameters
+    schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
+    # Warn only about selectors with a name, which may be misspelled. It is normal for a shape to match no parameter.
+    unused = [body for body in unused_bodies(manifest, schedule.bodies) if '"' in body.statement]
+    warnings = (
+        *(f"`{body.statement}` governs no parameter of this model" for body in unused),
+        *mixing_warnings(manifest, workers),
+        *(large_block_warnings(manifest, schedule) if checked.device.type == "cuda" else ()),
+    )
+    scheduled = ScheduledPlan(manifest, parameters, schedule, optimizer_groups, hosts, warnings)
+    if obstacle is not None and obstacle.reason and hosts.rank == 0:
+        scheduled = replace(scheduled, warnings=(*warnings, obstacle_warning(scheduled, obstacle)))
+    check_memory(scheduled, checked.device)
+    if checked.offloads:
+        check_host_memory(schedule)
+    return scheduled
+
+
+def connect(
+    checked: CheckedModel,
+    scheduled: ScheduledPlan,
+    options: AttachOptions,
+    groups: ProcessGroups,
+    start_handover: Callable[[], Handover] | None = None,
+    running: FailureMonitor | None = None,
+) -> Connection:
+    """Compare the plan with the other workers' plans, and make the engines that exchange gradients and weights.
+
+    In a run with a membership, `start_handover` brings all members to the same state. In other runs all workers get
+    the weights of rank 0. In a change of the plan, `running` is the monitor of the run, and the model stays as it is.
+    """
+    parameters, membership = checked.parameters, options.membership
+    drop_gathered_weights(checked.training.model)  # A change of the plan may follow an evaluation.
+    vote = transport_vote(checked, scheduled.manifest, options, groups)
+    models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups, vote, bool(running))
+    handover = None if start_handover is None else start_handover()
+    if not models_are_equal:
+        try:
+            broadcast_model(checked.training.model, groups)
+        except CollectiveError as error:
+            raise connection_lost(groups.rank, error) from error
+    if transport.name == "nccl":
+        channels = nccl_channels(scheduled.schedule, groups, parameters.device)
+    else:
+        channels = gloo_channels(groups, window)
+    failures = running or (FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership))
+    sources = _sources(checked.training.model, parameters, options.gradient_as_bucket_view)
+    schedule, worker_hosts = scheduled.schedule, scheduled.worker_hosts
+    host = None if worker_hosts is None else connect_host(checked, scheduled, options, groups, failures)
+    engine = make_engine(checked, groups, failures, channels.gradients, hosts=worker_hosts)
+    buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]
+    transfers = TransferCache(engine, worker_hosts)
+    reducer = make_reducer(engine, transfers, buckets, schedule.used_parameters, parameters.parameters, sources)
+    if host is not None:
+        add_host_mean(reducer, host.engine, scheduled, sources)
+    programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, window, membership)
+    buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets]
+    connection = Connection(
+        groups, failures, sources, tuple(buckets), engine, transfers, reducer, programs, transport, host
+    )
+    return connection if handover is None else handover.restore(connection)
+
+
+def _sources(model: nn.Module, parameters: ModelParameters, as_bucket_view: bool) -> tuple[native.GradientSource, ...]:
+    """The C++ runtime's access to each parameter."""
+    groups = fsdp_groups(model)
+    return tuple(
+        native.ShardedSource(ShardedParameter(p, groups.get(id(p)), parameters.worker_ranks))
+        if is_sharded(p)
+        else native.AutogradSource(p, as_bucket_view)
+        for p in parameters.tensors
+    )

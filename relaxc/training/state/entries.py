@@ -1,0 +1,203 @@
+"""The tensors that a plan keeps from one iteration to the next, as one list of named entries.
+
+Checkpoints and the handover to new members both walk this list. A key ends in `/NAME`, the
+parameter. T is the number of a transfer in its program, or `grad` for the gradient exchange.
+
+    state/STATE        a state of the program
+    saved/N.COPY       saved value N, if a delayed block reads it; zeros if no exchange in flight uses this copy
+    buffer/T.COPY      the decoded result of a delayed exchange; zeros likewise
+    codec/T.STATE      a state of the codec
+    factor/T           the matrix Q of a low-rank exchange
+    residual/T         the compression error of the worker's own messages
+    owner/T            the compression error of the means that the worker encodes, for the elements that it owns
+
+Some values must be equal on all workers. If they differ, the workers vote.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+
+from relaxc.kinds import OperandKind
+from relaxc.protocol.parameters import Parameter
+from relaxc.schedule.memory_use import Version, outlives_iteration
+from relaxc.schedule.plan_schedule import ScheduledBucket
+from relaxc.training.attach_results import Connection, ScheduledPlan
+from relaxc.training.exchange import buffers
+from relaxc.training.exchange.buffers import F8, NamedBuffer, real_type
+from relaxc.training.exchange.kernel_calls import BoundBucket
+
+RESIDUAL_KINDS = frozenset({"residual", "owner"})
+KINDS = RESIDUAL_KINDS | {"state", "saved", "buffer", "codec", "factor"}
+KEY = re.compile(r"(.*?)(?:/rank(\d+))?(?:/shard(\d+)\.(\d+))?")
+
+T = TypeVar("T", bound=Hashable)
+
+
+class Key(NamedTuple):
+    """A key of the plan's state. Its text is a string, since torch.distributed.checkpoint takes no other keys."""
+
+    stem: str
+    """`KIND/NAME/PARAMETER`, or `control/PARAMETER/NAME`."""
+    rank: int | None = None
+    """The worker that the value belongs to."""
+    part: tuple[int, int] | None = None
+    """For a value that belongs to the blocks of a shard: the number of the shard, and the number of all shards."""
+
+    @classmethod
+    def parse(cls, text: str) -> Key:
+        stem, rank, part, parts = KEY.fullmatch(text).groups()  # type: ignore[union-attr]  # any text matches
+        return cls(stem, None if rank is None else int(rank), None if part is None else (int(part), int(parts)))
+
+    def __str__(self) -> str:
+        rank = "" if self.rank is None else f"/rank{self.rank}"
+        return self.stem + rank + ("" if self.part is None else f"/shard{self.part[0]}.{self.part[1]}")
+
+    @property
+    def kind(self) -> str:
+        return self.stem.partition("/")[0]
+
+    @property
+    def parameter(self) -> str:
+        return self.stem.split("/")[1 if self.kind == "control" else -1]
+
+
+def values_of_rank(state: Mapping[str, Any], rank: int) -> dict[str, Any]:
+    """Return the values of one worker in `state`, by the stems of their keys."""
+    return {key.stem: value for text, value in state.items() if (key := Key.parse(text)).rank == rank}
+
+
+@dataclass(frozen=True)
+class Entry:
+    """The part of a flat buffer that belongs to one parameter."""
+
+    buffer: NamedBuffer
+    bucket: ScheduledBucket
+    parameter: Parameter
+    scale: float
+    """The loss scale that `view` is multiplied by. Only residuals of the gradient exchange are scaled."""
+    read: Callable[[int], torch.Tensor]
+    """Returns the values of a parameter."""
+
+    @property
+    def key(self) -> str:
+        return f"{self.buffer.kind}/{self.buffer.name}/{self.parameter.name}"
+
+    @property
+    def is_residual(self) -> bool:
+        return self.buffer.kind in RESIDUAL_KINDS
+
+    @property
+    def elements(self) -> int:
+        return self.buffer.flat.numels[self.parameter.number]
+
+    @property
+    def view(self) -> torch.Tensor:
+        """The memory to write the entry to: flat, in the memory order of the parameter. It may have no elements.
+
+        A temporary gets memory if it has none, so call `release_unused` after the last write.
+        """
+        buffers.allocate(self.buffer.flat.tensor)
+        return self.buffer.flat.view(self.parameter.number)
+
+    @property
+    def first(self) -> int:
+        """The position in the parameter of the first element of `view`."""
+        return self.buffer.flat.owned_from.get(self.parameter.number, 0)
+
+    def unscaled(self) -> torch.Tensor:
+        """The values without the loss scale. They may share the memory of `view`."""
+        values = self.read(self.parameter.number)
+        return values if self.scale == 1 else values / self.scale
+
+    def host_copy(self) -> torch.Tensor:
+        """The values as a checkpoint holds them. All residuals and saved values have the arithmetic type there."""
+        values = self.unscaled().to("cpu", copy=True)
+        return values.to(real_type(self.bucket.dtype)) if self.is_residual or values.dtype == F8 else values
+
+
+def entries(connection: Connection) -> Iterator[Entry]:
+    """All entries of a worker. Their values are complete only while no exchange is in flight."""
+    in_model = {(r.bucket.number, r.plan.state): r.states_in_model() for r in connection.programs.result_buckets}
+    for bound in connection.buckets:
+        bucket = bound.bucket
+        for buffer in bound.memory.named():
+            if buffer.temporary is not None and not outlives_iteration(bucket.program, buffer.temporary[0]):
+                continue
+            read: Callable[[int], torch.Tensor]
+            read = buffer.flat.view if buffer.temporary is None else partial(_read, connection, bound, buffer.temporary)
+            if buffer.kind == "state" and (values := in_model.get((bound.number, buffer.name))):
+                read = values.__getitem__
+            scale = connection.reducer.scale if bucket.holds_gradients and buffer.kind in RESIDUAL_KINDS else 1.0
+            yield from (Entry(buffer, bucket, parameter, scale, read) for parameter in bucket.members)
+
+
+def release_unused(connection: Connection) -> None:
+    """Release the memory of the temporaries that were loaded and belong to no exchange in flight."""
+    for bound in connection.buckets:
+        if not (bound.bucket.holds_gradients and bound.stays_encoded(0)):
+            continue
+        for buffer in bound.memory.named():
+            if buffer.temporary is not None and not _is_in_flight(connection, bound, buffer.temporary):
+                buffers.release(buffer.flat.tensor)
+    for programs in connection.programs.per_optimizer:
+        for group in programs.lockstep_groups:
+            programs.executor.temporaries.between_iterations(group)
+
+
+def _is_in_flight(connection: Connection, bucket: BoundBucket, temporary: Version) -> bool:
+    if bucket.bucket.holds_gradients:
+        transfer, end = bucket.program.transfers[0], connection.reducer.iterations
+        return temporary[1] in (t % transfer.copies for t in range(max(end - transfer.delay, 0), end))
+    groups = ((programs, group) for programs in connection.programs.per_optimizer for group in programs.lockstep_groups)
+    return next(temporary in p.in_flight(group) for p, group in groups if any(b is bucket for b in group.buckets))
+
+
+def _read(connection: Connection, bucket: BoundBucket, temporary: Version, parameter: int) -> torch.Tensor:
+    """The values of a parameter in a temporary. A result that stays encoded is decoded for the moment."""
+    (operand, version), flat = temporary, bucket.memory.of(*temporary)
+    if not _is_in_flight(connection, bucket, temporary):
+        return flat.tensor.new_zeros(flat.numels[parameter])
+    if bucket.bucket.holds_gradients:  # a checkpoint numbers the copies by passes, but the reducer by steps
+        age = (connection.reducer.iterations - version) % bucket.program.transfers[0].copies
+        result, elements = connection.reducer.results(bucket.number, age).get(parameter), flat.numels[parameter]
+        return flat.tensor.new_zeros(elements) if result is None else result.as_strided((elements,), (1,))
+    if operand.kind == OperandKind.SAVED or not bucket.stays_encoded(operand.number):
+        return flat.view(parameter)
+    was_allocated = buffers.is_allocated(flat.tensor)
+    if not was_allocated:
+        buffers.allocate(flat.tensor)
+        flat.tensor.zero_()  # a change of members drops the exchanges in flight
+    connection.programs.transfers.decode(bucket, operand.number, version)
+    values = flat.view(parameter).clone()
+    if not was_allocated:
+        buffers.release(flat.tensor)
+    return values
+
+
+def replicated_values(scheduled: ScheduledPlan, connection: Connection) -> dict[str, torch.Tensor]:
+    """Return the weights and states that the plan keeps equal on all workers, by their names in messages.
+
+    The tensors share the memory that holds the values now. While the result is shown, a state may be in the model.
+    """
+    bodies, parameters = scheduled.manifest.bodies, scheduled.parameters
+    weights = zip(parameters.parameters, parameters.local, scheduled.schedule.bodies, strict=True)
+    values = {f"parameter {p.name}": tensor for p, tensor, body in weights if bodies[body].replication == "replicated"}
+    states = {
+        f"state {entry.buffer.name} of {entry.parameter.name}": entry.unscaled()
+        for entry in entries(connection)
+        if entry.buffer.kind == "state" and entry.buffer.name in bodies[entry.bucket.body].replicated_states
+    }
+    return values | dict(sorted(states.items()))  # the order of buckets may depend on the number of workers
+
+
+def majority(values: Sequence[T]) -> T:
+    """Return the most frequent value. A tie goes to the value that comes first."""
+    return Counter(values).most_common(1)[0][0]

@@ -1,0 +1,32 @@
+"""Which delayed exchanges can be dropped without the workers' states becoming different."""
+
+from __future__ import annotations
+
+import pytest
+from loops import plan
+
+from relaxc.training.membership.protocol import Progress
+from relaxc.training.state.carried_state import states_changed_at_start
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("spec", "changes"),
+    [
+        ("relax updates { every = 6, delay = 2 }", {"start"}),
+        ("late_updates", set()),
+        ("streaming_diloco", set()),
+        ("relax weights { compress = 8bit, delay = 1 }", set()),
+    ],
+)
+def test_states_that_change_when_an_exchange_starts(spec: str, changes: set[str]) -> None:
+    assert states_changed_at_start(plan(spec).manifest.bodies[0].program) == changes
+
+
+def test_a_result_that_only_an_excluded_worker_has_applied_does_not_count() -> None:
+    excluded, survivor = Progress(), Progress()
+    excluded.add_results(view=1, count=5)
+    survivor.add_results(view=1, count=4)
+    survivor.add_results(view=2, count=1)
+    survivor.add_results(view=3, count=0)
+    assert excluded.last_result < survivor.last_result == (2, 1)
