@@ -1,4 +1,4 @@
-"""The logger `relaxc`, through which a run reports its events (docs/how-to/read-the-log.md).
+"""The logger `relaxc`, through which a run reports its events (docs/how-to/watch-a-run.md).
 
 relaxc adds no handler and sets no level, so an application's configuration of `logging` alone decides where the lines
 go. A line is written to stderr only if no handler would receive it. `logging.lastResort` does the same, but drops

@@ -57,7 +57,7 @@ def _check_effect(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
     if any(group.get("lr", 1) for group in optimizer.param_groups):
         advise(
             f"the spec of `relaxc run` has no effect so far: {_other_exchange(optimizer)}. The guide "
-            '"Scripts that `relaxc run` doesn\'t reach" shows the smallest change'
+            '"Migrate from other libraries" shows the smallest change'
         )
 
 

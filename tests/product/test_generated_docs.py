@@ -79,6 +79,14 @@ def test_troubleshooting_quotes_codes_and_messages_that_exist() -> None:
     assert not [text for text in messages if text not in code]
 
 
+def test_the_guides_that_the_product_names_exist() -> None:
+    titles = {page.read_text().partition("\n")[0].removeprefix("# ") for page in (DOCS / "how-to").glob("*.md")}
+    code = "".join(path.read_text() for path in (DOCS.parent / "relaxc").rglob("*.py"))
+    named = re.findall(r"""he guide (?:"\s+')?"([^"\n]+)\"""", code)
+    assert named and set(named) <= titles
+    assert all((DOCS / page).exists() for page in re.findall(r"docs/([\w/-]+\.md)", code))
+
+
 def test_the_glossary_defines_no_term_twice() -> None:
     for_users, _, for_contributors = (DOCS / "reference" / "glossary.md").read_text().partition("## The terms of the")
     users, code = re.findall(r"\*\*(.+?)\*\*", for_users), re.findall(r"^\| (.+?) \|", for_contributors, re.MULTILINE)
