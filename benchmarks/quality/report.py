@@ -23,6 +23,7 @@ RESULTS = Results(Path(__file__).with_name("results.jsonl"))
 USUAL = {"task": "gpt", "steps": 1000, "workers": 4, "data": "equal"}
 USUAL |= {"seed": 0, "rate_factor": 1, "optimizer": "", "batch_factor": 1}
 TASK_COLUMNS = {"GPT": {}, "GPT-2": {"task": "gpt2"}, "CNN": {"task": "cnn"}}
+MANY_WORKERS = {"workers": 16, "rate_factor": 2}
 CONDITIONS = {
     "seed 1": {"seed": 1},
     "seed 2": {"seed": 2},
@@ -31,7 +32,7 @@ CONDITIONS = {
     "SGD": {"optimizer": "sgd"},
     "8 times the batch": {"batch_factor": 8, "steps": 250, "rate_factor": 2},
     "divided data": {"data": "divided"},
-    "16 workers": {"workers": 16},
+    "16 workers": MANY_WORKERS,
 }
 """The changes to the task `gpt`."""
 RECOMMENDED = {
@@ -81,7 +82,7 @@ def recommended() -> str:
         (f"[`{spec}`](specs/{spec}.relax)", sends, percent(spec, 2), efficiency_range(spec), f"{memory(spec):.1f}")
         for spec, sends in RECOMMENDED.items()
     ]
-    many = ", ".join(f"`{spec}` has {value}" for spec in RECOMMENDED if (value := efficiency(spec, workers=16)))
+    many = ", ".join(f"`{spec}` has {value}" for spec in RECOMMENDED if (value := efficiency(spec, **MANY_WORKERS)))
     return f"""{table(header, rows)}
 
 ¹ The whole range of [our runs](benchmarks/quality/RESULTS.md) with 4 workers and small models, against DDP with the

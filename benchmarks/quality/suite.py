@@ -29,8 +29,9 @@ SEEDS = (1, 2)
 OTHER_OPTIMIZERS = ({"optimizer": "muon"}, {"optimizer": "sgd"})
 TWICE_THE_RATE = {"rate_factor": 2.0}
 LARGE_BATCH = {"batch_factor": 8, "steps": STEPS // 4, "rate_factor": 2.0}
-MANY_WORKERS = {"workers": 16}
-ON_HOSTS = Run("late_updates", workers=16, per_host=8)
+MANY_WORKERS = {"workers": 16, "rate_factor": 2.0}
+"""With a large batch and with many workers, DDP is better at twice the task's rate."""
+ON_HOSTS = Run("late_updates", per_host=8, **MANY_WORKERS)
 """Each host acts as one worker, so specs/efficiency.json doesn't list this run under 16 workers."""
 ACCUMULATED = Run(ACCUMULATION, steps=STEPS // 4, batch_factor=4, rate_factor=2.0)
 SLOW_LINK = "20Mbps, 25ms"
@@ -93,7 +94,7 @@ def comparisons() -> list[Run]:
         ACCUMULATED,
         *under((ALONE, *RUNGS, *STATEMENTS), *tasks),
         *under(LATE, TWICE_THE_RATE, *OTHER_OPTIMIZERS),
-        *under(RUNGS[1:], *({"seed": seed} for seed in SEEDS)),
+        *under([*RUNGS[1 : RUNGS.index(ROUNDS[4])], ROUNDS[8]], *({"seed": seed} for seed in SEEDS)),
         *under(LATE, LARGE_BATCH),
         *under((ALONE, *RUNGS), {"data": "divided"}),
         *under((ALONE, "diloco", UPDATES), {"steps": LONG}),

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from benchmarks.quality.report import measured
-from benchmarks.quality.suite import DELAY, FOUR_BITS, LONG, ROUNDS, SHORT_FORMS, UPDATES
+from benchmarks.quality.suite import DELAY, FOUR_BITS, LONG, MANY_WORKERS, ROUNDS, SHORT_FORMS, UPDATES
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import ALONE, DDP
 from benchmarks.support.targets import Target
@@ -51,4 +51,4 @@ def targets(table: Table) -> Iterator[Target]:
     for optimizer in ("muon", "sgd"):
         yield from at_least(0.80, "late_updates", optimizer=optimizer)
         yield from at_least(0.60, ROUNDS[8], optimizer=optimizer)
-    yield from at_least(0.75, "late_updates", workers=16)
+    yield from at_least(0.75, "late_updates", **MANY_WORKERS)

@@ -22,7 +22,8 @@ def in_8_bits(values: torch.Tensor) -> torch.Tensor:
 def take_back_decay(team: Team, unsent: list[torch.Tensor], steps: float) -> list[torch.Tensor]:
     """Undo the weight decay of so many steps, but at most by the size of the unsent updates. Return their new values."""
     parts = [
-        (steps * w.rate * w.decay * w.weight).clamp(-own.abs(), own.abs()) for w, own in zip(team, unsent, strict=True)
+        (steps * w.rate * w.decay / (1 - w.momentum) * w.weight).clamp(-own.abs(), own.abs())
+        for w, own in zip(team, unsent, strict=True)
     ]
     place(team, [w.weight + part for w, part in zip(team, parts, strict=True)])
     return [own + part for own, part in zip(unsent, parts, strict=True)]
@@ -30,7 +31,7 @@ def take_back_decay(team: Team, unsent: list[torch.Tensor], steps: float) -> lis
 
 def rule(team: Team, given: Given, period: int = 2, code: Code = TWO_BITS, boost: float = 2) -> Iterator[None]:
     squeeze, corrections = Squeeze(code, route="auto"), {}
-    factor, common = min(boost, len(team) ** 0.25), team[0].weight
+    factor, common = min(boost, len(team), max(len(team), 3) ** 0.25), team[0].weight
     unsent = [torch.zeros_like(w.weight) for w in team]
     for t in range(1, 10**6):
         for rank, worker in enumerate(team):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import torch
 from pool import Pool
@@ -11,14 +13,18 @@ from relaxc import pipeline
 from relaxc.compiler.codegen.plan import emit
 
 STEPS, RATE, DECAY = 400, 0.02, 0.1
+OPTIMIZERS = {
+    "AdamW": partial(torch.optim.AdamW, lr=RATE, weight_decay=DECAY),
+    "SGD": partial(torch.optim.SGD, lr=RATE, momentum=0.75, weight_decay=DECAY / 4),  # the same effective decay
+    "Rprop": torch.optim.Rprop,
+}
 
 
-def decayed(rank: int, workers: int, spec: str, has_decay: bool) -> list[float]:
+def decayed(rank: int, workers: int, spec: str, kind: str) -> list[float]:
     """Return the weights of a parameter whose gradient is 0, and of a parameter that gets no gradient."""
     model = torch.nn.ParameterList(torch.ones(64) for _ in range(2))
     model.forward = lambda: 0 * model[0].sum()  # type: ignore[method-assign]
-    parameters = model.parameters()
-    optimizer = torch.optim.AdamW(parameters, RATE, weight_decay=DECAY) if has_decay else torch.optim.Rprop(parameters)
+    optimizer = OPTIMIZERS[kind](model.parameters())
     relaxed = relaxc.compile(spec).attach(model, optimizer)
     for _ in range(STEPS):
         torch.nn.Module.__call__(model).backward()
@@ -29,13 +35,14 @@ def decayed(rank: int, workers: int, spec: str, has_decay: bool) -> list[float]:
 
 
 @pytest.mark.parametrize(("spec", "error"), [("late_updates", 0.01), ("late_rounds", 0.05)])
-def test_the_weights_decay_as_with_ddp(pool: Pool, spec: str, error: float) -> None:
-    for used, unused in pool.run(decayed, 4, spec, True):
+@pytest.mark.parametrize("optimizer", ["AdamW", "SGD"])
+def test_the_weights_decay_as_with_ddp(pool: Pool, optimizer: str, spec: str, error: float) -> None:
+    for used, unused in pool.run(decayed, 4, spec, optimizer):
         assert (used, unused) == (pytest.approx((1 - RATE * DECAY) ** STEPS, abs=error), pytest.approx(1, abs=1e-5))
 
 
 def test_an_optimizer_needs_no_weight_decay(pool: Pool) -> None:
-    assert pool.run(decayed, 2, "late_updates", False) == [[1, 1]] * 2
+    assert pool.run(decayed, 2, "late_updates", "Rprop") == [[1, 1]] * 2
 
 
 def test_the_settings_of_late_rounds_share_their_kernels() -> None:

@@ -32,7 +32,8 @@ class Sgd:
         return weight - self.rate * self.buffers[key]
 
     def number(self, worker: int, parameter: Parameter, name: str) -> float:
-        return {"lr": self.rate, "weight_decay": self.of.decay}[name]
+        effective = self.of.decay / (1 - self.of.momentum)
+        return {"lr": self.rate, "weight_decay": self.of.decay, "effective_weight_decay": effective}[name]
 
     def state(self, worker: int, parameter: Parameter, name: str) -> Any:
         raise AssertionError(f"these specs read no {name}")

@@ -16,6 +16,7 @@ from relaxc.compiler.numerics.functions import Array
 from relaxc.errors import ModelError, UsageError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.vectorized import Rows
+from relaxc.training.model.training_objects import setting_of
 from relaxc.user_code import describe, import_object
 
 MakeOptimizer = Callable[[Mapping[str, nn.Parameter]], torch.optim.Optimizer]
@@ -95,10 +96,9 @@ class TorchOptimizer:
     def number(self, worker: int, parameter: Parameter, name: str) -> float:
         if name == "lr":
             return self.factor * self._shared.rates[parameter.number]
-        value = self._shared.groups[parameter.number].get(name, 0 if name == "weight_decay" else None)
-        if not isinstance(value, int | float | torch.Tensor):
+        if (value := setting_of(*self.group_of(parameter), name)) is None:
             raise self._missing(name)
-        return float(value)
+        return value
 
     def state(self, worker: int, parameter: Parameter, name: str) -> Array:
         instance = self._of_worker.get(worker, self._shared)

@@ -30,6 +30,7 @@ from relaxc.schedule.memory_use import temporaries_of
 from relaxc.schedule.routes import PeerSchedule
 from relaxc.training.asynchronous.async_exchange import AsyncExchange
 from relaxc.training.exchange.kernel_calls import BoundBucket, BufferVersions
+from relaxc.training.model.training_objects import setting_of
 
 
 def arrivals_can_wait_for_step(program: ProgramPlan) -> bool:
@@ -65,7 +66,7 @@ class GroupSettings:
     group: int
 
     def read(self, key: str) -> float:
-        return float(self.optimizer.param_groups[self.group].get(key) or 0)
+        return setting_of(self.optimizer, self.optimizer.param_groups[self.group], key) or 0.0
 
 
 def _applying_kernels(program: ProgramPlan, path: PathPlan) -> set[int]:

@@ -85,6 +85,15 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
+def setting_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], name: str) -> float | None:
+    """Return the number that a program reads as `lr` or `optimizer.NAME`, or None if the group has no such number."""
+    if name == "effective_weight_decay" and isinstance(optimizer, torch.optim.SGD) and 0 < group["momentum"] < 1:
+        # SGD adds the decay to the gradient, so the momentum applies it again in later steps.
+        return float(group["weight_decay"] * (1 - group["dampening"]) / (1 - group["momentum"]))
+    value = (group.get("weight_decay") or 0) if name in ("weight_decay", "effective_weight_decay") else group.get(name)
+    return float(value) if isinstance(value, NUMBER) else None
+
+
 def find_groups(
     manifest: Manifest, parameters: ModelParameters, bodies: Sequence[int], optimizers: Sequence[torch.optim.Optimizer],
     workers: int,
@@ -119,9 +128,10 @@ def refuse_settings(
     program reads and the optimizer doesn't have."""
     for body, group in zip((manifest.bodies[b] for b in bodies), groups, strict=True):
         if body.program is not None:
-            settings = optimizers[group.optimizer].param_groups[group.group]
+            optimizer = optimizers[group.optimizer]
+            settings = optimizer.param_groups[group.group]
             _refuse_unused(body, body.program, settings)
-            _refuse_missing(body, body.program, settings)
+            _refuse_missing(body, body.program, optimizer, settings)
 
 
 def _refuse_unused(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any]) -> None:
@@ -136,9 +146,11 @@ def _refuse_unused(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any
             )  # fmt: skip
 
 
-def _refuse_missing(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any]) -> None:
+def _refuse_missing(
+    body: BodyPlan, program: ProgramPlan, optimizer: torch.optim.Optimizer, settings: dict[str, Any]
+) -> None:
     for name in program.settings.values():
-        if name not in ("lr", "weight_decay") and not isinstance(settings.get(name), NUMBER):
+        if name != "lr" and setting_of(optimizer, settings, name) is None:
             numbers = ", ".join(key for key, value in settings.items() if isinstance(value, NUMBER))
             raise ModelError(
                 "RX0417", f"the optimizer has no number {name}, which the program of `{body.statement}` reads as "
