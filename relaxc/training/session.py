@@ -19,7 +19,7 @@ from relaxc.training.loop.monitoring import MonitoredPlan
 from relaxc.training.loop.paced_loop import PacedLoop, share_of
 from relaxc.training.loop.replica_checks import CHECKSUM
 from relaxc.training.loop.save_and_resume import Resume, Save
-from relaxc.training.state.checkpoint import INCOMPLETE, RUNG, USE_RESUME, Checkpoint
+from relaxc.training.state.checkpoint import INCOMPLETE, RUNG, USE_RESUME, PlanState
 from relaxc.training.state.entries import Key
 
 
@@ -352,7 +352,7 @@ class AttachedPlan(MonitoredPlan):
                 iteration.complete_deferred()
                 if not iteration.paused:
                     iteration.settle_loads()
-                state = Checkpoint(attachment.scheduled, attachment.connection).state()
+                state = PlanState(attachment.scheduled, attachment.connection).state()
                 return state | iteration.resumed_replica.checksums() | attachment.choice
         logger.warning("the members of the run are changing, so this state_dict() can't be loaded")
         return {INCOMPLETE: 1}
@@ -383,7 +383,7 @@ class AttachedPlan(MonitoredPlan):
             return
         scheduled, connection = self._attachment.scheduled, self._attachment.connection
         of_plan = {key: value for key, value in state.items() if not key.startswith(CHECKSUM)}
-        Checkpoint(scheduled, connection).load(of_plan)
+        PlanState(scheduled, connection).load(of_plan)
         self._attachment.iteration.state_loaded(state)
 
     def detach(self) -> None:

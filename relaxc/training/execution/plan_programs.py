@@ -102,21 +102,17 @@ def refuse_early_read(programs: OptimizerPrograms, used: Sequence[bool]) -> None
 class PlanPrograms:
     """Advances the programs of all optimizers.
 
-    `by_optimizer_number` has None for an optimizer whose parameters have no program, and `per_optimizer` has the
-    other items.
-
-    `engine` is the C++ runtime's Engine for synchronous exchanges, and `transfers` has their messages.
-    `async_exchanges` is None if the plan has none. If no parameter has a program, the object is false, and its events
-    have no effect.
+    `per_optimizer` has an item for each optimizer whose parameters have a program. If it is empty, this object is
+    false, and its events have no effect. `engine` runs the synchronous exchanges, and `transfers` has their messages.
+    `async_exchanges` is None if the plan has no asynchronous exchange.
     """
 
     def __init__(
-        self, engine: native.Engine, transfers: TransferCache, by_optimizer_number: Sequence[OptimizerPrograms | None],
+        self, engine: native.Engine, transfers: TransferCache, by_number: Mapping[int, OptimizerPrograms],
         async_exchanges: AsyncExchanges | None = None,
     ) -> None:  # fmt: skip
         self.engine, self.transfers, self.async_exchanges = engine, transfers, async_exchanges
-        self.by_optimizer_number = tuple(by_optimizer_number)
-        self.per_optimizer = [programs for programs in by_optimizer_number if programs is not None]
+        self._by_number, self.per_optimizer = by_number, list(by_number.values())
         self.lockstep_groups = [group for programs in self.per_optimizer for group in programs.lockstep_groups]
         self.result_buckets = [bucket for programs in self.per_optimizer for bucket in programs.result.buckets]
         self._shows_each_step = bool(self.result_buckets) and all(r.follows_each_step for r in self.result_buckets)
@@ -135,6 +131,10 @@ class PlanPrograms:
 
     def __bool__(self) -> bool:
         return bool(self.per_optimizer)
+
+    def for_optimizer(self, number: int) -> OptimizerPrograms | None:
+        """Return the programs of an optimizer, or None if its parameters have no program."""
+        return self._by_number.get(number)
 
     @property
     def results(self) -> int:

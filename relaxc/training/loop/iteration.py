@@ -355,7 +355,7 @@ class Iteration:
             )  # fmt: skip
         self._step_checks[number].pre_step(closure is not None)
         self.passes.pre_step(number)
-        if (programs := self._programs.by_optimizer_number[number]) is not None:
+        if (programs := self._programs.for_optimizer(number)) is not None:
             if closure is not None:
                 closure = self._step_checks[number].run_once(closure)
             if self.host_processes is not None:
@@ -419,7 +419,7 @@ class Iteration:
         self._check_replica(number)
         for check in self._first_checks.get(number, ()):
             check.post_update()
-        if (programs := self._programs.by_optimizer_number[number]) is not None:
+        if (programs := self._programs.for_optimizer(number)) is not None:
             with torch.no_grad():
                 self.drift.after_step(programs)
                 programs.post_step()
@@ -428,7 +428,7 @@ class Iteration:
 
     def _check_replica(self, number: int) -> None:
         """Run the checks of the replica. Called before the programs end a step that was made or skipped."""
-        programs = self._programs.by_optimizer_number[number]
+        programs = self._programs.for_optimizer(number)
         self.equal_replicas.note_exchange(programs)
         if self._can_drop_rounds and programs is not None:
             self.finite_values.check_round(programs, self._connection)
@@ -458,7 +458,7 @@ class Iteration:
     def _after_skip(self, number: int) -> None:
         """Run the programs of a skipped step, because the other workers wait for them."""
         self._check_replica(number)
-        if (programs := self._programs.by_optimizer_number[number]) is not None and programs.backwards:
+        if (programs := self._programs.for_optimizer(number)) is not None and programs.backwards:
             self._announce_step(number)
             self._programs.skip_step(programs)
         self._step_ended(number)

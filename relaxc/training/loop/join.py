@@ -127,7 +127,7 @@ class UnevenInputs:
     def _shadow_step(self, optimizer: int) -> None:
         self._drop_gradients()
         self._replicated_gradients.pre_step(optimizer, has_batch=False)
-        if (programs := self._programs.by_optimizer_number[optimizer]) is not None:
+        if (programs := self._programs.for_optimizer(optimizer)) is not None:
             self._programs.skip_step(programs)
 
     def _drop_gradients(self) -> None:

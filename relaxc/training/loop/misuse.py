@@ -143,7 +143,7 @@ class StepChecks:
         """The optimizer's parameters that no plan is known to exchange. Another model may get its plan later."""
         self._bodies = scheduled.manifest.bodies
         self._alone = connection.groups.workers == 1
-        self._has_program = connection.programs.by_optimizer_number[number] is not None
+        self._has_program = connection.programs.for_optimizer(number) is not None
         self._group_sizes = _group_sizes(optimizer)
         self._passes = self._reducer.iterations
         """The number of backward passes with an exchange at the end of the last step."""
@@ -258,8 +258,9 @@ def first_checks(
     programs, checks = connection.programs, dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]()
     if not programs or connection.groups.workers == 1:
         return checks
-    for number, of_optimizer in enumerate(programs.by_optimizer_number):
-        groups = of_optimizer.lockstep_groups if of_optimizer is not None else ()
+    for number in range(len(optimizers)):
+        optimizer_programs = programs.for_optimizer(number)
+        groups = optimizer_programs.lockstep_groups if optimizer_programs is not None else ()
         buckets = [bucket for group in groups for bucket in group.buckets]
         local = [b for b in buckets if not scheduled.manifest.bodies[b.body].has_replicated_gradient]
         checks[number] = []

@@ -61,7 +61,7 @@ class Passes:
         owner_of = dict(zip(map(id, scheduled.parameters.tensors), self._owners, strict=True))
         stepped = [{NO_OPTIMIZER, *(owner_of.get(id(p)) for p in parameters_of(o))} for o in training.optimizers]
         self._stepped_by = [[owned for n, owned in self._by_owner.items() if n in owners] for owners in stepped]
-        self._programs, self._by_number = connection.programs.per_optimizer, connection.programs.by_optimizer_number
+        self._programs, self._for_optimizer = connection.programs.per_optimizer, connection.programs.for_optimizer
         has_exchanges = any(group.program.transfers for group in connection.programs.lockstep_groups)
         self._awaited = [source for each in self._programs for source in each.sources] if has_exchanges else []
         """The parameters for whose steps other workers may wait."""
@@ -124,7 +124,7 @@ class Passes:
         if pending:
             ids = set(map(id, parameters_of(self._optimizers[number])))
             pending = [source for source in pending if id(source.parameter) in ids]
-        programs = self._by_number[number]
+        programs = self._for_optimizer(number)
         return pending if programs is None else pending + programs.updated_by_programs
 
     def hide(self, number: int, sources: Sequence[native.GradientSource]) -> None:
@@ -178,7 +178,7 @@ class OptimizerGradients:
         of_programs = [b for b in buckets if any(path.stage(Stage.BACKWARD) for path in b.program.paths)]
         self.parameters = sorted({p for b in (*of_gradients, *of_programs) for p in b.sources if owners[p] == number})
         self._delays = {b.number: delay for b in of_gradients if (delay := b.program.transfers[0].delay)}
-        self._programs = connection.programs.by_optimizer_number[number] if of_programs else None
+        self._programs = connection.programs.for_optimizer(number) if of_programs else None
         bodies = scheduled.manifest.bodies
         self._programs_only_average = all(bodies[b.bucket.body].only_averages_gradients for b in of_programs)
         self._delayed = [p for b in of_gradients if b.number in self._delays for p in b.sources]

@@ -24,7 +24,7 @@ from relaxc.training.model.parameters import ModelParameters
 from relaxc.training.model.sharded_parameter import is_sharded
 from relaxc.training.state import checkpoint_folder as files
 from relaxc.training.state.carried_state import CarriedState, SavedPart, carry_saved
-from relaxc.training.state.checkpoint import SHARD, Checkpoint, renumbered, saved_workers
+from relaxc.training.state.checkpoint import SHARD, PlanState, renumbered, saved_workers
 from relaxc.training.state.checkpoint_folder import Place, StoredCheckpoint
 from relaxc.training.state.handover import depends_on_neighbours
 from relaxc.training.state.handover_messages import broadcast_state, refuse_unsafe
@@ -201,7 +201,7 @@ class Save(FolderAccess):
         attachment, plan = self._attachment, None
         if not self._failures.view_ended:
             with attachment.collective(self._call):
-                plan = Checkpoint(attachment.scheduled, attachment.connection).state() | attachment.choice
+                plan = PlanState(attachment.scheduled, attachment.connection).state() | attachment.choice
                 attachment.iteration.equal_replicas.compare_now("before a save")
         state = self._training.sections() | {"plan": plan or {}}
         if (not_finite := self._not_finite(state)) and self._membership is not None:
@@ -386,7 +386,7 @@ class Resume(FolderAccess):
         state = self._state_of_worker(found)
         is_regrouped = self._has_other_workers or bool(found.stand_ins)
         own_objects = self._differing_objects() if is_regrouped else set()
-        Checkpoint(attachment.scheduled, attachment.connection).load(state["plan"], found.stand_ins)
+        PlanState(attachment.scheduled, attachment.connection).load(state["plan"], found.stand_ins)
         self._load(state, place.rank in found.ranks)
         attachment.iteration.state_loaded({})
         attachment.iteration.equal_replicas.compare_after_load()  # now, since one worker may run a forward alone

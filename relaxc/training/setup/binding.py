@@ -104,11 +104,8 @@ def make_programs(
             lockstep.control.start_staggered(block, offset)
         lockstep.set_async_exchanges(exchanges.make(lockstep))
         lockstep_groups.setdefault(group.optimizer, []).append(lockstep)
-    by_optimizer_number = [
-        OptimizerPrograms(lockstep_groups[n], executor, manifest.bodies) if n in lockstep_groups else None
-        for n in range(len(training.optimizers))
-    ]
-    programs = PlanPrograms(engine, transfers, by_optimizer_number, exchanges.all())
+    by_number = {n: OptimizerPrograms(lockstep_groups[n], executor, manifest.bodies) for n in sorted(lockstep_groups)}
+    programs = PlanPrograms(engine, transfers, by_number, exchanges.all())
     programs.waits = find_waits(manifest, training.model, programs.per_optimizer)
     if programs.async_exchanges is not None:
         programs.async_exchanges.set_has_sync_exchanges(manifest.exchanges_gradients or programs.is_synchronous)

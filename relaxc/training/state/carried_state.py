@@ -24,7 +24,7 @@ from relaxc.training.exchange import buffers
 from relaxc.training.exchange.buffers import real_type
 from relaxc.training.execution.lockstep_group import LockstepGroup, flatten, restore, take_snapshot
 from relaxc.training.execution.optimizer_programs import OptimizerPrograms
-from relaxc.training.state.checkpoint import Checkpoint, another_plan, control_prefix
+from relaxc.training.state.checkpoint import PlanState, another_plan, control_prefix
 from relaxc.training.state.entries import KINDS, Entry, Key, entries, replicated_values, values_of_rank
 
 IN_FLIGHT = ("saved", "buffer")
@@ -114,7 +114,7 @@ def carry_saved(saved: SavedPart, scheduled: ScheduledPlan, connection: Connecti
 
     Raises ExchangeError (RX0606) if it belongs to another plan.
     """
-    local, _ = Checkpoint(scheduled, connection).sharding.to_local(saved.state)
+    local, _ = PlanState(scheduled, connection).sharding.to_local(saved.state)
     values = values_of_rank(local, saved.rank)
     needed = {entry.key for entry in entries(connection) if entry.buffer.kind == "state" and entry.elements}
     if differing := sorted(needed ^ {key for key in values if key.startswith("state/")}):
@@ -218,8 +218,8 @@ class Unsent:
     def take(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         """Take the values from a plan that ends, and leave its result in the model. Collective."""
         programs, parameters = connection.programs, scheduled.parameters
-        for of_optimizer in programs.per_optimizer:
-            of_optimizer.finish_rounds()
+        for optimizer_programs in programs.per_optimizer:
+            optimizer_programs.finish_rounds()
         programs.drain()
         programs.hide_result()
         for number, body in enumerate(scheduled.schedule.bodies):

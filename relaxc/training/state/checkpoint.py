@@ -320,8 +320,8 @@ def load_values(
             group.t = int(next((value for key, value in control.items() if key.split("/")[2:] == ["t"]), 0))
 
 
-class Checkpoint:
-    """The state of one worker. `sharding` converts the values of sharded parameters."""
+class PlanState:
+    """Reads and replaces the plan's state on this worker. `sharding` converts the values of sharded parameters."""
 
     def __init__(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         self._scheduled, self._connection, self._programs = scheduled, connection, connection.programs
@@ -360,8 +360,8 @@ class Checkpoint:
                 parts = zip(result.bucket.members, torch.split(result.own_weights(), result.sizes), strict=True)
                 own |= {f"{OWN}{parameter.name}": part.to("cpu", copy=True) for parameter, part in parts}
         own |= {f"delayed/{back}/scales": scales for back, scales in enumerate(delayed)}
-        for of_optimizer in self._programs.per_optimizer:
-            for group, scalars in zip(of_optimizer.lockstep_groups, current_scalars(of_optimizer), strict=True):
+        for programs in self._programs.per_optimizer:
+            for group, scalars in zip(programs.lockstep_groups, current_scalars(programs), strict=True):
                 own |= {f"{control_prefix(group)}{key}": value for key, value in scalars.items()}
         return common | {str(Key(key, self._rank)): value for key, value in own.items()}
 

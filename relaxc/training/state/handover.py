@@ -28,7 +28,7 @@ from relaxc.training.membership.membership import Membership
 from relaxc.training.membership.protocol import Progress
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.state.carried_state import CarriedState, skip_iterations
-from relaxc.training.state.checkpoint import Checkpoint, load_values
+from relaxc.training.state.checkpoint import PlanState, load_values
 from relaxc.training.state.entries import KINDS, Key, majority
 from relaxc.training.state.handover_messages import StateSender, copy_state, receive_state
 
@@ -182,7 +182,7 @@ class Handover:
         carried = self._complete()
         load_values(connection, carried.values_for(connection), carried.backwards)
         if self._saved is not None:
-            Checkpoint(self._scheduled, connection).load(self._saved.state)
+            PlanState(self._scheduled, connection).load(self._saved.state)
         if not connection.programs:
             return connection
         self._catch_up(connection.programs)

@@ -457,7 +457,7 @@ def several_optimizers(rank: int, workers: int) -> None:
         if t % 2:
             slow.step()
     relaxed.complete()
-    counts = [of_optimizer.completed_steps for of_optimizer in relaxed._programs.per_optimizer]
+    counts = [programs.completed_steps for programs in relaxed._programs.per_optimizer]
     assert counts == [4, 2]
     everyone = loops.everywhere(loops.weights(model), workers)
     loops.same(everyone[0], everyone[1])
