@@ -124,14 +124,13 @@ class AsyncExchange:
         self._last_stages: dict[tuple[bool, ...], Stage | None] = {}
         self._jobs: OrderedDict[Hashable, native.PersistentExchange] = OrderedDict()
         self._blocked_by_barrier = (-1, -1)
-        """The number of a round whose peer waits at a barrier, and `Barrier.reached` at that time. The
-        round can't complete before this barrier is over, so training doesn't wait for the round until then."""
+        """The number of a round whose peer waits at a barrier, and `Barrier.reached` at that time. Training doesn't
+        wait for this round until the barrier is over, since the round can't complete earlier."""
 
     # --- called by control flow in each iteration
 
     def poll_arrival(self, t: int, max_staleness: int) -> bool:
-        """Whether the result of the round in flight is applied in iteration `t`. This waits for the result only if the
-        round has reached `max_staleness` (0: no limit)."""
+        """Return whether iteration `t` applies the round in flight. Wait for it at `max_staleness` (0: never)."""
         self.matchmaker.check()
         self.applying, work = None, self.in_flight
         if work is None:
@@ -181,8 +180,7 @@ class AsyncExchange:
     # --- encoding
 
     def reserve_messages(self, transfer: int) -> Callable[[BoundBucket], None]:
-        """Reserve the message buffers of a transfer. The caller calls the returned function for each bucket when its
-        messages are encoded."""
+        """Reserve the messages of a transfer. Return a function to call for each bucket that has been encoded."""
         for bucket in self.buckets:
             self._cache.use_async(bucket, transfer, self._peer_schedules[transfer].encode_only, self.next_round - 1)
 
@@ -199,13 +197,14 @@ class AsyncExchange:
             self._request_match(work)
 
     def last_stage(self, path: PathPlan) -> Stage | None:
-        """The last stage of `path` that encodes messages or saves values for the result. It is None, for the end of the
-        iteration, if host scalars are captured, since the optimizer's step may still read them."""
+        """Return the last stage of `path` that encodes messages or saves values for the result.
+
+        None is the end of the iteration. It applies if host scalars are captured, since the step may still read them.
+        """
         if path.predicate_values not in self._last_stages:
             stages = [name for name, operations in path.stages.items() if any(map(self._prepares_round, operations))]
             captures = any(block == self.block for block, _, _ in path.captures)
-            last = None if captures or not stages else stages[-1]
-            self._last_stages[path.predicate_values] = last
+            self._last_stages[path.predicate_values] = None if captures or not stages else stages[-1]
         return self._last_stages[path.predicate_values]
 
     def _prepares_round(self, operation: OperationPlan) -> bool:
@@ -257,7 +256,7 @@ class AsyncExchange:
         return job
 
     def _job(self, transfer: int, peers: Peers) -> native.PersistentExchange:
-        """The C++ runtime's job for a transfer with these peers. The last MAX_CACHED_JOBS of them are kept."""
+        """Return the C++ runtime's job for a transfer with these peers. The last MAX_CACHED_JOBS jobs are kept."""
         bound = [self._cache.bound_transfer(bucket, transfer, peers, 0) for bucket in self.buckets]
         self._cache.predicted_bytes += sum(b.schedule.sent_bytes for b in bound)
         key = (transfer, peers)
@@ -338,19 +337,20 @@ class AsyncExchange:
             self.on_event(event, self, work, t)
 
     def undo_iteration_start(self) -> None:
-        """Undo the start of this iteration. A result that was about to be applied is in flight again, and a round whose
-        messages were being encoded is cancelled."""
+        """Put a round that was about to be applied back in flight, and cancel a round that was being encoded."""
         if self.applying is not None:
             self.in_flight, self.applying = self.applying, None
         if self.in_flight is not None and self.in_flight.status is Status.ENCODING:
             self.cancel(reuse_number=True)
 
     def cancel(self, reuse_number: bool) -> None:
-        """Discard the round in flight. `reuse_number`: the next round gets its number."""
+        """Discard the round in flight. With `reuse_number`, the next round gets the number of this round."""
         work, self.in_flight, self.applying = self.in_flight, None, None
-        for job in () if work is None else work.jobs:
+        if work is None:
+            return
+        for job in work.jobs:
             self.engine.is_done(job)  # this thread's CUDA stream must not release the messages before they have arrived
-        if work is not None and reuse_number:
+        if reuse_number:
             self.next_round = work.number
 
     def _drop(self, work: AsyncWork, t: int) -> None:
@@ -372,7 +372,7 @@ class AsyncExchange:
             raise WorkerLost("RX0622", f"{message} {failed}", RESTART)
 
     def kind_for_all_ranks(self) -> str | None:
-        """`mean` or `sum` if the block has such an exchange, which needs all ranks."""
+        """Return `mean` or `sum` if the block has such an exchange, which needs all ranks, and otherwise None."""
         kinds = (self._program.transfers[n].exchange.kind for n in self.transfers)
         return next((str(kind) for kind in kinds if kind != ExchangeKind.MIX), None)
 
@@ -390,7 +390,7 @@ class AsyncExchange:
         - A peer waits at a barrier, in consensus() or at the end of its loop, and starts no rounds.
         - The workers are in lockstep, and a peer has not requested its round yet. It may be blocked by a synchronous
           exchange that needs this worker.
-        - The store of a membership is away.
+        - The store of a membership is unavailable.
 
         Raises ExchangeError RX0623 after the timeout.
         """

@@ -1,7 +1,4 @@
-"""All asynchronous exchanges of one attached plan: quiesces them, resumes them, and adds up their statistics.
-
-`EventLog` records their events, one JSON object a line, in a file for each worker.
-"""
+"""Controls all asynchronous exchanges of an attached plan together, and records their events."""
 
 from __future__ import annotations
 
@@ -21,12 +18,10 @@ from relaxc.training.detection import SILENT, Wait
 
 
 class EventLog:
-    """Writes `PATH/rankR.jsonl`, each event at once.
+    """Writes each event at once to `PATH/rankR.jsonl`. Raises BuildError RX0520 if the file can't be written.
 
-    Raises BuildError RX0520 if the file can't be written.
-
-    With these files the interpreter can repeat a run exactly (reference/replay.py): which peers met and when a result
-    arrived is all that a program does not determine. The events are:
+    With these files the interpreter can repeat a run exactly (reference/replay.py), since the program determines
+    everything except which peers met and when each result arrived. The events are:
 
         group   the parameters of a lockstep group, whose other events name only the first
         start   a round was started in iteration `t`
@@ -63,6 +58,8 @@ class EventLog:
 
 
 class AsyncExchanges:
+    """Quiesces and resumes the asynchronous exchanges, and adds up their statistics."""
+
     def __init__(
         self, exchanges: Sequence[AsyncExchange], matchmaker: Matchmaker, groups: ProcessGroups, monitor: FailureMonitor
     ) -> None:

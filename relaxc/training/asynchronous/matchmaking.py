@@ -1,5 +1,4 @@
-"""Matchmaking: finds the peers of each asynchronous exchange. A thread does it through the TCPStore, so that training
-never waits for the store.
+"""Finds the peers of each asynchronous exchange through the TCPStore, in a thread, so that training never waits.
 
 A worker requests a match for each round of an exchange, and sends nothing before it is matched. So it can withdraw a
 request. There are two kinds of requests:
@@ -14,8 +13,9 @@ Any ready peer (`ready_pairs`). Each worker has a key `pair/EXCHANGE/RANK` with 
     busy:K          its round K waits, but it is about to claim a peer itself, so nobody may claim it
     met:R:J:N       its round was claimed by round J of rank R. It is match N of the two.
 
-Of two waiting neighbours the one with the higher rank claims the other: it changes its own key from `wait` to `busy`,
-then the other's from `wait` to `met`. Both are atomic compare-and-set operations.
+Of two waiting neighbours, the higher rank claims the lower one, with two atomic compare-and-set operations. For
+example, rank 0 has `wait:7` and rank 1 has `wait:4`. Rank 1 changes its own key to `busy:4`, and then the key of rank 0
+to `met:1:4:0`. Both ranks then set their keys to `idle`, and exchange their rounds 7 and 4.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from relaxc.training.detection import FailureDetector, Poller
 from relaxc.training.membership.store import StaleViewError, ViewStore
 
 POLL_INTERVAL = 0.005
-"""Seconds."""
+"""Seconds between two checks of a barrier."""
 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.03
 """Seconds between two polls while a request waits. Each poll takes the GIL from the training thread and time from the
@@ -122,8 +122,7 @@ class Match:
 
 @dataclass(frozen=True)
 class MatchRequest:
-    """Asks for the peers of round `round` of an exchange: all `members`, or any ready one of `candidates` if `members`
-    is None. The matchmaker's thread calls `on_match` once."""
+    """A request for all `members`, or for any ready candidate if `members` is None. `on_match` is called once."""
 
     exchange: str
     round: int
@@ -181,8 +180,10 @@ class Matchmaker:
         self._wake()
 
     def pause(self) -> None:
-        """Stop claiming peers. Rounds that a peer has already matched still start, since the peer waits for them. All
-        requests are published, so that the others know them after the next barrier."""
+        """Stop claiming peers, and publish all requests, so that the other workers know them after the next barrier.
+
+        A round that a peer has already matched still starts, since the peer waits for it.
+        """
         with self._lock:
             self.paused = True
             for request in self._requests.values():
@@ -214,11 +215,10 @@ class Matchmaker:
             return request.members is not None and all(self._has_requested(r, request) for r in self.missing(request))
 
     def missing(self, request: MatchRequest) -> list[int]:
-        """The ranks that a request waited for in the last poll. Any thread may call this method."""
+        """Return the ranks that a request waited for in the last poll. Any thread may call this method."""
         ranks = [r for r in request.members or request.candidates if r != self._rank and r not in self.detector.lost]
-        return [
-            r for r in ranks if self._seen_rounds.get(self._key_of("rounds", request.exchange, r), 0) <= request.round
-        ]
+        keys = {r: self._key_of("rounds", request.exchange, r) for r in ranks}
+        return [r for r in ranks if self._seen_rounds.get(keys[r], 0) <= request.round]
 
     @property
     def store_is_unavailable(self) -> bool:
@@ -226,10 +226,7 @@ class Matchmaker:
         return isinstance(self.store, ViewStore) and self.store.is_unavailable()
 
     def check(self) -> None:
-        """Raises an error if the matchmaker can't work any more.
-
-        Raises ExchangeError: RX0624 if the other workers have excluded this one, RX0604 if the store is lost.
-        """
+        """Raises ExchangeError: RX0624 if the other workers have excluded this one, RX0604 if the store is lost."""
         if self._rank in self.detector.lost:
             raise excluded_by_others(self.detector)
         since, error = self._store_call_since, self.poller.error
@@ -245,7 +242,7 @@ class Matchmaker:
     # --- the thread
 
     def _poll(self) -> float:
-        """Returns the seconds until the next poll."""
+        """Run the callbacks, and match the requests. Return the seconds until the next poll."""
         if self._rank in self.detector.lost:  # `check` raises the error in the training thread
             return IDLE_POLL_INTERVAL
         self._poll_started = self._store_call_since = time.monotonic()
@@ -285,7 +282,7 @@ class Matchmaker:
         assert request.members is not None
         self._publish_round(request)
         peers = [r for r in request.members if r != self._rank and r not in self.detector.lost]
-        if [r for r in peers if not self._has_requested(r, request)]:
+        if [r for r in peers if not self._has_requested(r, request)]:  # reads all peers, since `missing` needs them
             return None
         return Match(tuple((r, request.round) for r in peers), request.round)
 
@@ -335,8 +332,7 @@ class Matchmaker:
         return None
 
     def _yields_to_higher_rank(self, request: MatchRequest, higher: list[int]) -> bool:
-        """Whether to let a waiting peer of higher rank claim this worker. Without this, such a peer could wait
-        forever."""
+        """Whether to let a waiting peer of higher rank claim this worker. Otherwise that peer could wait forever."""
         is_new = time.monotonic() - self._requested_at[request.exchange] < YIELD_FOR
         return is_new and any(self._read(self._key_of("pair", request.exchange, r)).startswith("wait:") for r in higher)
 
@@ -350,7 +346,7 @@ class Matchmaker:
         self.store.set(f"{self.generation}/{key}", value)
 
     def _read(self, key: str) -> str:
-        """The value of `key`, or "" if it does not exist. `store.get` alone would wait for it."""
+        """Return the value of `key`, or "" if it does not exist. `store.get` alone would wait for it."""
         if key not in self._existing_keys and not self.store.check([f"{self.generation}/{key}"]):
             return ""
         self._existing_keys.add(key)
@@ -362,7 +358,7 @@ class Matchmaker:
 
 
 def store_lost(rank: int, state: str) -> ExchangeError:
-    """`state` describes the store's host: it has ended, or does not answer."""
+    """Return the error for a lost store. `state` says whether its host has ended or does not answer."""
     return ExchangeError("RX0604", f"rank {rank}: no peers can be found, since {STORE_HOST} {state}", RESTART)
 
 

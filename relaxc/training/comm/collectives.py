@@ -28,7 +28,7 @@ ELEMENTS_PER_MESSAGE = 1 << 22
 SMALLEST_PART, LARGEST_PART = 1 << 14, 1 << 20
 """The limits of `part_elements`."""
 PARTS = 64
-"""Temporaries of 16 bytes for each element of one of so many parts take a quarter byte for each element of all."""
+"""The number of parts. Temporaries take 16 bytes per element of a part, which is 1/4 byte per element of all parts."""
 
 SIZE_TAG, BYTES_TAG = 1, 2
 
@@ -120,7 +120,8 @@ def broadcast(tensors: Sequence[torch.Tensor], rank: int, groups: ProcessGroups)
         groups.broadcast(raw, rank)
         if groups.rank != rank:
             for tensor, part in zip(batch, torch.split(raw, [p.numel() for p in parts]), strict=True):
-                _set_bytes(tensor, part.clone())  # The slice may not be aligned for the tensor's dtype.
+                aligned = part.clone()  # The slice may not be aligned for the tensor's dtype.
+                tensor.detach().copy_(aligned.view(tensor.dtype).reshape(tensor.shape))
 
 
 def broadcast_model(model: nn.Module, groups: ProcessGroups) -> None:
@@ -141,14 +142,10 @@ def tensors_of(model: nn.Module) -> list[torch.Tensor]:
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    """A plain tensor as u8 on the CPU, since Gloo does not support all dtypes. It may share the tensor's memory."""
+    """Return a plain tensor as u8 on the CPU, since Gloo lacks some dtypes. It may share the tensor's memory."""
     dense = tensor.detach().contiguous()
     flat = dense.as_strided((dense.numel(),), (1,))  # a tensor of one element may have any stride
     return flat.view(torch.uint8).cpu()
-
-
-def _set_bytes(tensor: torch.Tensor, raw: torch.Tensor) -> None:
-    tensor.detach().copy_(raw.view(tensor.dtype).reshape(tensor.shape))
 
 
 INTEGERS = {1: torch.uint8, 2: torch.int16}
@@ -249,7 +246,7 @@ def decode(encoded: torch.Tensor) -> Any:
 
 @contextmanager
 def received_from(rank: int) -> Iterator[None]:
-    """The block reads an object of worker `rank`. If that fails, it raises CollectiveError, as a lost peer does."""
+    """Raises CollectiveError, as for a lost peer, if the block fails to read an object of worker `rank`."""
     try:
         yield
     except CollectiveError:
@@ -294,7 +291,7 @@ def send_object(value: Any, rank: int, groups: ProcessGroups) -> None:
 
 
 def receive_object(rank: int, groups: ProcessGroups) -> Any:
-    """Raises CollectiveError if the connection fails, or if the object is malformed or too large."""
+    """Receive an object. Raises CollectiveError if the connection fails, or the object is malformed or too large."""
     size = int(receive(torch.empty(1, dtype=torch.int64, device="cpu"), rank, groups, SIZE_TAG))
     refuse_size(size, rank)
     with received_from(rank):

@@ -87,8 +87,7 @@ class FailureLog:
         self.poller = Poller("relaxc failure log", self._poll, ends_with=DistError)  # RX0604 reports a lost store
         self._store, self._detector, self._rank = store, detector, detector.rank
         self._complete = self._all_complete = False
-        """`_complete` is True once this worker knows that every rank has reported or is lost. `_all_complete` is True
-        once all reporting workers know it."""
+        """Whether this worker knows that every rank has reported or is lost, and whether all these workers know it."""
         self._unwritten: list[LogRecord] = []
         self._logged: set[int] = set()
         has_agent = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
@@ -117,10 +116,9 @@ class FailureLog:
         self.poller.wake()
 
     def gather(self, report: FailureReport) -> Mapping[int, FailureReport]:
-        """Write this worker's report, and wait until each other worker has written one or is lost, REPORT_TIMEOUT
-        seconds at most.
+        """Write this worker's report, and return the reports of all workers by rank, or none if the store is lost.
 
-        Returns the reports by rank. There are none if the store is lost.
+        This waits until each other worker has reported or is lost, for REPORT_TIMEOUT seconds at most.
         """
         if len(self._detector.processes) == 1:
             return {self._rank: report}
@@ -322,7 +320,7 @@ class FailureMonitor:
         return WorkerLost("RX0603", self._describe(own, reports, missing), advice)
 
     def _describe(self, own: FailureReport, reports: Mapping[int, FailureReport], missing: list[int]) -> str:
-        """The message for a failure while all workers train."""
+        """Return the message for a failure while all workers train."""
         interrupted = [r for r, report in reports.items() if report.error == INTERRUPTED]
         idle = [r for r, report in reports.items() if report.idle and r != self._rank]
         causes = (report for report in reports.values() if report.bucket >= 0 or report.error == INTERRUPTED)
@@ -344,7 +342,7 @@ class FailureMonitor:
 
 
 def _different_iterations(reports: Mapping[int, FailureReport]) -> str:
-    """Names the iteration of each worker if they differ, since some of them left out a step or a batch."""
+    """Name the iteration of each worker if the iterations differ, as they do after a skipped step or batch."""
     iterations = {rank: report.iteration for rank, report in reports.items() if report.iteration >= 0}
     if len(set(iterations.values())) < 2:
         return ""
@@ -367,5 +365,5 @@ def _place(report: FailureReport) -> str:
 
 
 def first_line(text: str) -> str:
-    """The first line of an error's text, at most 200 characters."""
+    """Return the first line of an error's text, at most 200 characters."""
     return textwrap.shorten(text.strip().splitlines()[0], 200, placeholder=" ...") if text.strip() else "no details"

@@ -175,20 +175,20 @@ def start_all_to_all(group: dist.ProcessGroup, received: torch.Tensor, sent: tor
 
 
 def abort(group: dist.ProcessGroup) -> None:
-    """Let a receive time out. Gloo has no call that aborts a group, but closes all its connections after a timeout."""
+    """Close the connections of a group. Gloo has no call for that, but closes them when a receive times out."""
     if group.size() > 1:
         with suppress(RuntimeError):
             _receive_nothing(group).wait(timedelta(milliseconds=1))
 
 
 def read_keys(store: Store, keys: list[str]) -> list[bytes]:
-    """The values of `keys`, in one request if the store can do that."""
+    """Return the values of `keys`, in one request if the store can do that."""
     at_once = store.has_extended_api()  # type: ignore[attr-defined]  # a FileStore has no multi_get
     return store.multi_get(keys) if at_once else [store.get(key) for key in keys]
 
 
 def _read_all(store: Store, keys: list[str], groups: int) -> list[Addresses]:
-    """By rank, the addresses of a worker in all groups.
+    """Return the addresses of each worker in all groups.
 
     Raises ExchangeError (RX0601) if a worker makes another number of groups, RuntimeError if a value is malformed.
     """

@@ -1,5 +1,4 @@
-"""The process groups of an attached plan. They are separate from the user's, whose messages would otherwise mix with
-the plan's.
+"""The process groups of an attached plan. They are separate from the user's groups, so that messages never mix.
 
 They are built on the TCPStore of the user's group rather than with `dist.new_group`. That function names a group after
 the number of groups in this process, which can differ between workers and repeat.
@@ -44,7 +43,7 @@ from relaxc.training.network_interface import route_to, use_interface
 
 DEFAULT_TIMEOUT = timedelta(minutes=5)
 POLL_INTERVAL, SHORT_ROUND_TRIP = 0.02, 0.02
-"""Seconds."""
+"""The seconds between two checks of the store, and the limit below which a round trip is measured more often."""
 ABSENT = "absent"
 """The key with the ranks that did not call attach in time. The first worker that gives up writes it."""
 REMOTE = "remote"
@@ -55,7 +54,7 @@ and torch aborts an NCCL group; relaxc should have named the failed worker befor
 
 
 class CollectiveError(RuntimeError):
-    """A collective call of torch.distributed has failed: most likely another worker has."""
+    """A collective call of torch.distributed has failed, most likely because another worker has failed."""
 
 
 _attach_counts: WeakKeyDictionary[Store, Counter[str]] = WeakKeyDictionary()
@@ -149,7 +148,7 @@ class ProcessGroups:
         return [_unpack(values[rank][:size], rank) for rank, size in enumerate(sizes)]
 
     def gather_tensors(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        """The `tensor` of every worker, by rank. Shapes and dtypes must be equal."""
+        """Return the `tensor` of every worker, by rank. Shapes and dtypes must be equal."""
         # Gloo's own all-gather goes around a ring, which takes a round trip for each worker.
         return list(self.all_to_all(torch.stack([tensor] * self.workers)))
 
@@ -176,7 +175,7 @@ class ProcessGroups:
         return replace(self, programs=self.gradients, more_programs=self.more_gradients, store=store, traffic=traffic)
 
     def gather_in_ring(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        """Like `gather_tensors`, but with Gloo's all-gather, which Gloo never pairs with another call of this class."""
+        """Like `gather_tensors`, but with Gloo's all-gather, which can't be mistaken for another call of a peer."""
         result = [torch.empty_like(tensor) for _ in range(self.workers)]
         self.collective(self.control.allgather, [result], [tensor], sent=(self.workers - 1) * tensor.nbytes)
         return result
@@ -351,15 +350,16 @@ def _meet(store: Store, rank: int, workers: int, limit: timedelta) -> tuple[Stor
 
 
 def _measure_latency(store: Store) -> float:
-    """Return half of a round trip to the store, in seconds. The shortest of several counts, since a busy machine
-    answers late. That matters most for short round trips, which are also cheap to repeat."""
+    """Return half of the shortest of several round trips to the store, in seconds. A busy machine answers late."""
     measure = partial(timeit.repeat, lambda: store.check([ABSENT]), number=1)
     shortest = min(measure(repeat=2))
-    return min([shortest, *measure(repeat=10 if shortest < SHORT_ROUND_TRIP else 0)]) / 2
+    if shortest < SHORT_ROUND_TRIP:  # a late answer matters most here, and repeating is cheap
+        shortest = min(shortest, *measure(repeat=10))
+    return shortest / 2
 
 
 def to_timedelta(timeout: timedelta | float | None) -> timedelta:
-    """The user's `timeout`, or the default. Raises ExchangeError RX0600 if it is not positive."""
+    """Return the user's `timeout`, or the default. Raises ExchangeError RX0600 if it is not positive."""
     if timeout is None:
         return DEFAULT_TIMEOUT
     limit = timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout)
@@ -409,15 +409,14 @@ def _absence(rank: int, missing: Sequence[int], limit: timedelta) -> ExchangeErr
 
 
 def connection_lost(rank: int, error: Exception) -> ExchangeError:
-    """The error for a RuntimeError of torch.distributed during attach."""
+    """Return the error for a RuntimeError of torch.distributed during attach."""
     reason = (str(error).strip().splitlines() or ["no details"])[0][:160]
     message = f"rank {rank}: the connection to another worker or to the store was lost during attach ({reason})"
     return WorkerLost("RX0602", message, "restart the run")
 
 
 def join_group(store: Store, name: str, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:
-    """Make the Gloo group `name`, whose members find each other through `store`. All members call this, and make
-    several groups in the same order.
+    """Make the Gloo group `name` through `store`. All members make their groups in the same order.
 
     Raises ExchangeError RX0602 if the connection to a member or to the store fails.
     """

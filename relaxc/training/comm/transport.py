@@ -104,10 +104,10 @@ def _refusal(obstacle: str) -> ExchangeError:
 def nccl_channels(schedule: Schedule | None, groups: ProcessGroups, device: torch.device) -> Channels:
     """Connect all workers over NCCL, and return the channels. Without a schedule, only gradients are sent. Collective.
 
-    Raises ExchangeError (RX0691) if NCCL fails, a worker is lost, or the timeout passes.
-
     The C++ runtime sends over the NCCL groups, and shuts them down (nccl_transport.cpp). The flags that say which
     parameters had a gradient always go over Gloo, since the CPU reads them.
+
+    Raises ExchangeError (RX0691) if NCCL fails, a worker is lost, or the timeout passes.
     """
 
     def channel(name: str, gloo: dist.ProcessGroup | None, is_used: bool) -> native.Channel:
@@ -171,9 +171,9 @@ def _wait_until(condition: Callable[[], bool], groups: ProcessGroups) -> None:
     seconds = groups.timeout.total_seconds()
     end = time.monotonic() + seconds
     while not condition():
-        for lost in groups.detector.take_verdicts():
-            rank = [process.name for process in groups.detector.processes].index(lost.member)
-            raise RuntimeError(f"rank {rank} is lost: {lost.reason}")
+        if verdicts := groups.detector.take_verdicts():
+            rank = [process.name for process in groups.detector.processes].index(verdicts[0].member)
+            raise RuntimeError(f"rank {rank} is lost: {verdicts[0].reason}")
         if time.monotonic() > end:
             raise RuntimeError(f"no sum over all workers within {seconds:g} s")
         time.sleep(POLL_INTERVAL)

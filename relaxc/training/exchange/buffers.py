@@ -86,7 +86,7 @@ class FlatBuffer:
         return self.tensor[start : start + self.numels[parameter]]
 
     def position(self, parameter: int, element: int) -> int:
-        """The position of an element of a parameter in `tensor`."""
+        """Return the position of an element of a parameter in `tensor`."""
         return self.offsets[parameter] + element - self.owned_from.get(parameter, 0)
 
 
@@ -138,7 +138,7 @@ class BucketMemory:
         return (self.saved_values if temporary.kind == OperandKind.SAVED else self.exchange_buffers)[temporary.number]
 
     def named(self) -> Iterator[NamedBuffer]:
-        """All buffers. A residual that the exchange keeps is listed even if this worker has no elements of it."""
+        """Yield all buffers. A residual that the exchange keeps is listed even if this worker has no elements of it."""
         yield from (NamedBuffer("state", name, flat) for name, flat in self.states.items())
         for number, versions in enumerate(self.saved_values):
             for version, flat in enumerate(versions):
@@ -230,5 +230,5 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketM
 
 
 def real_type(dtype: str) -> torch.dtype:
-    """The arithmetic type of a parameter's dtype."""
+    """Return the arithmetic type of a parameter's dtype."""
     return torch.float64 if dtype == "f64" else torch.float32

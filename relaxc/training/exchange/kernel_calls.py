@@ -52,12 +52,10 @@ Messages = Sequence[Sequence[torch.Tensor]]
 
 
 class SquaredErrors:
-    """The latest sums of one transfer of one bucket.
+    """The latest compression error of one transfer of one bucket.
 
-    Row 0 of `sums` has the squared errors and row 1 the squared values, with a column for each codec block.
-
-    A kernel that encodes has a second kernel, which computes the same message and stores two sums for each codec block:
-    the squares of the errors, and the squares of the values. The C++ runtime runs that kernel first whenever it is due.
+    Row 0 of `sums` has the squared errors and row 1 the squared values, with a column for each codec block. Each
+    encoding kernel has a variant that also stores these sums. The C++ runtime runs it first if a measurement is due.
     """
 
     def __init__(
@@ -156,27 +154,19 @@ class BoundBucket:
         """Return whether a transfer's delayed result stays encoded until it is applied. It never does on the host."""
         return transfer in self.memory.encoded
 
-    def kernel(self, kernels: Iterable[KernelPlan], name: str) -> KernelPlan:
-        return next(k for k in kernels if k.kernel == name and k.dtype == self.dtype)
-
     def typed_kernel(self, fused_kernel: FusedKernelPlan) -> KernelPlan:
-        """The variant of a fused kernel for the dtype of this bucket."""
+        """Return the variant of a fused kernel for the dtype of this bucket."""
         return next(k for k in fused_kernel.kernels if k.dtype == self.dtype)
 
     def segments(
         self, kernel: KernelPlan, ranges: Iterable[Range], bind: Callable[[Operand, Range], native.Operand]
     ) -> list[native.Segment]:
         """Make a segment for each range. `bind` gives the memory of one of the kernel's operands in a range."""
-        return [
-            native.Segment(
-                r.parameter,
-                r.first,
-                r.elements,
-                [bind(name, r) for name in kernel.operands],
-                self.sources[r.parameter].offset,
-            )
-            for r in ranges
-        ]
+        segments = []
+        for r in ranges:
+            operands, offset = [bind(operand, r) for operand in kernel.operands], self.sources[r.parameter].offset
+            segments.append(native.Segment(r.parameter, r.first, r.elements, operands, offset))
+        return segments
 
     def errors_of(self, transfer: int) -> SquaredErrors:
         if transfer not in self.errors:
@@ -188,7 +178,7 @@ class BoundBucket:
         self, call: native.Call, kernel: KernelPlan, transfer: int, ranges: Iterable[Range],
         bind: Callable[[Operand, Range], native.Operand], output: torch.Tensor | None,
     ) -> None:  # fmt: skip
-        """Let `call`, made from the other arguments, measure its compression error now and then if it encodes."""
+        """If `call` encodes, let it measure its compression error now and then. The other arguments describe `call`."""
         if kernel.measure is None:
             return
         errors, encoding_id = self.errors_of(transfer), self.program.transfers[transfer].exchange.encoding_id
@@ -207,7 +197,7 @@ class BoundBucket:
         return native.Operand("buffer", flat.tensor, flat.position(parameter, element))
 
     def codec_state_operand(self, name: str, transfer: int, range: Range) -> native.Operand:
-        """A codec's state has one element for each block, so this starts at the first block of the range."""
+        """Bind a codec's state, which has one element for each block, from the first block of the range on."""
         flat = self.memory.codecs[transfer][name]
         codec = self.program.transfers[transfer].exchange.codec
         assert codec is not None
@@ -251,39 +241,32 @@ class BoundBucket:
 
 
 def plain_calls(bucket: BoundBucket, number: int, versions: BufferVersions) -> list[native.Call]:
-    """The call of a fused kernel that neither encodes nor decodes messages."""
+    """Return the call of a fused kernel that neither encodes nor decodes messages."""
     fused_kernel = bucket.program.fused_kernels[number]
     ranges = [Range(p.number, 0, p.elements) for p in bucket.members if p.elements or fused_kernel.writes_scalars]
-    return [_call(bucket, number, bucket.typed_kernel(fused_kernel), ranges, versions)]
+    return [fused_call(bucket, number, ranges, versions)]
 
 
 def zero_copy_send(bucket: BoundBucket, number: int, range: Range, message: torch.Tensor) -> native.Call:
-    """A call that makes `message` a view of a weight's memory, so that the weight is sent without a copy."""
+    """Return a call that makes `message` a view of a weight's memory, so that the weight is sent without a copy."""
     fused_kernel = bucket.program.fused_kernels[number]
     operand = bucket.operand(WEIGHT, range, {}, (), fused_kernel.encodes)
     segment = native.Segment(range.parameter, range.first, range.elements, [operand])
     return bucket.engine.call("", f"relaxc::zero_copy/bucket{bucket.number}", [segment], [], message)
 
 
-def message_call(
-    bucket: BoundBucket, number: int, ranges: Sequence[Range], versions: BufferVersions, inputs: Sequence[torch.Tensor],
-    output: torch.Tensor | None, decode_reference: native.DecodeReferences | None = None, own_input: int = -1,
+def fused_call(
+    bucket: BoundBucket, number: int, ranges: Sequence[Range], versions: BufferVersions,
+    inputs: Sequence[torch.Tensor] = (), output: torch.Tensor | None = None,
+    decode_reference: native.DecodeReferences | None = None, own_input: int = -1,
 ) -> native.Call:  # fmt: skip
-    """The call of a fused kernel that encodes the message `output`, or decodes the messages `inputs` of one piece.
+    """Return the call of a fused kernel. It may encode the message `output`, or decode the `inputs` of one piece.
 
     `decode_reference` is for a codec that decodes with the receiver's value.
     `own_input` is the position of this worker's own message in `inputs`, or -1.
     """
-    kernel = bucket.typed_kernel(bucket.program.fused_kernels[number])
-    return _call(bucket, number, kernel, ranges, versions, inputs, output, decode_reference, own_input)
-
-
-def _call(
-    bucket: BoundBucket, number: int, kernel: KernelPlan, ranges: Sequence[Range], versions: BufferVersions,
-    inputs: Sequence[torch.Tensor] = (), output: torch.Tensor | None = None,
-    decode_reference: native.DecodeReferences | None = None, own_input: int = -1,
-) -> native.Call:  # fmt: skip
     fused_kernel = bucket.program.fused_kernels[number]
+    kernel = bucket.typed_kernel(fused_kernel)
 
     def bind(operand: Operand, range: Range) -> native.Operand:
         return bucket.operand(operand, range, versions, fused_kernel.writes, fused_kernel.encodes)
@@ -306,7 +289,7 @@ def route_kernel_call(
     """Return the call of the route's kernel that `action` runs, for transfer `number` of a bucket."""
     exchange, kernel = bucket.program.transfers[number].exchange, action.kernel
     assert kernel is not None
-    plan = bucket.kernel(exchange.kernels, kernel.name)
+    plan = next(k for k in exchange.kernels if k.kernel == kernel.name and k.dtype == bucket.dtype)
     residual = bucket.memory.residuals[number]
     inputs = [messages[i] for i in action.inputs]
 
@@ -369,7 +352,7 @@ def chunk_calls(
     decoded, calls = bucket.memory.exchange_buffers[number][0].tensor.new_empty(largest), []
     for call in decodes:
         narrow = _with_buffer(bucket, number, decoded, call.ranges)
-        reads = message_call(narrow, kernel, call.ranges, versions, (), None)
+        reads = fused_call(narrow, kernel, call.ranges, versions)
         calls.append((decode_call(narrow, number, 0, call, messages), reads))
     return ChunkCalls(release(decoded), calls)
 

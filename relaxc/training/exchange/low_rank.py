@@ -61,7 +61,7 @@ class _Matrix:
     p: torch.Tensor
     q: torch.Tensor
     squares: torch.Tensor
-    """The two sums of kernel_calls.py."""
+    """This parameter's column of `SquaredErrors.sums`."""
 
     def _as_matrix(self) -> torch.Tensor:
         return self._shaped(self.buffer).reshape(self.factors.rows, self.factors.columns)
@@ -106,7 +106,7 @@ class _Matrix:
             shaped.copy_((self.p @ self.q.T).view(self.shape))
 
     def _write_product_and_finite_residual(self) -> None:
-        """An element of the residual keeps its old value if the new one is not finite."""
+        """Write P Q' and the new residual. An element keeps its old residual if the new residual is not finite."""
         error = self.buffer.clone()
         self._write_product()
         error.sub_(self.buffer)
@@ -115,13 +115,13 @@ class _Matrix:
 
 
 def _scale(largest: torch.Tensor) -> torch.Tensor:
-    """The power of two that brings the largest element of Q between 1/2 and 1, so that products stay finite."""
+    """Return the power of two that brings the largest element of Q between 1/2 and 1, so that products stay finite."""
     clamped = largest.clamp(2.0 ** -(LARGEST_EXPONENT + 1), 2.0 ** (LARGEST_EXPONENT - 1))
     return torch.frexp(clamped).mantissa / clamped
 
 
 def orthonormal(p: torch.Tensor) -> torch.Tensor:
-    """An orthonormal basis of the columns of `p`, or NaN if an element of `p` is not finite."""
+    """Return an orthonormal basis of the columns of `p`, or NaN if an element of `p` is not finite."""
     is_finite = torch.isfinite(p).all()
     basis: torch.Tensor = torch.linalg.qr(torch.where(is_finite, p, 0.0))[0]
     return torch.where(is_finite, basis, torch.nan)
@@ -161,7 +161,7 @@ class LowRank:
 
 
 def _matrices(bucket: BoundBucket, number: int, rank: int) -> Iterator[_Matrix]:
-    """The parameters with elements. Their P follow one another in memory, and so do their Q."""
+    """Yield the parameters that have elements. Their P follow one another in memory, and so do their Q."""
     memory, errors = bucket.memory, bucket.errors_of(number)
     members = [(p, f) for p in bucket.members if (f := factors_of(p.shape, rank)).rank]
     like = memory.factors[number].tensor
@@ -180,5 +180,5 @@ def _matrices(bucket: BoundBucket, number: int, rank: int) -> Iterator[_Matrix]:
 
 
 def _flat_tensor(parts: list[torch.Tensor]) -> torch.Tensor:
-    """The flat tensor whose consecutive parts these are."""
+    """Return the flat tensor of which `parts` are consecutive views."""
     return parts[0].as_strided((sum(part.numel() for part in parts),), (1,), 0)

@@ -113,9 +113,9 @@ def piece_without_kernels(piece: Piece, sums: Sequence[torch.Tensor] = ()) -> na
 
 def sum_piece(bucket: int, schedule: TransferSchedule, sums: Sequence[torch.Tensor], position: int = 0) -> native.Piece:
     """Make the runtime's Piece of an uncompressed sum. The second sum of a low-rank exchange has the position 1."""
-    return (
-        piece_without_kernels(schedule.pieces[position], sums) if schedule.pieces else native.Piece(bucket, sums=sums)
-    )
+    if not schedule.pieces:
+        return native.Piece(bucket, sums=sums)
+    return piece_without_kernels(schedule.pieces[position], sums)
 
 
 def _action(

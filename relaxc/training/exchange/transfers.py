@@ -28,7 +28,7 @@ from relaxc.training.exchange.kernel_calls import (
     chunk_calls,
     decode_call,
     encode_call,
-    message_call,
+    fused_call,
     route_kernel_call,
     zero_copy_send,
 )
@@ -274,7 +274,7 @@ class TransferCache:
         message = transfer.messages[call.piece][call.buffers[0]]
         if call.piece in transfer.zero_copy:
             return zero_copy_send(bucket, kernel, call.ranges[0], message)
-        return message_call(bucket, kernel, call.ranges, versions, (), message)
+        return fused_call(bucket, kernel, call.ranges, versions, output=message)
 
     @staticmethod
     def _decode(
@@ -282,7 +282,7 @@ class TransferCache:
     ) -> native.Call:
         messages = [transfer.messages[call.piece][b] for b in call.buffers]
         reference = transfer.decode_references[call.piece]
-        return message_call(bucket, kernel, call.ranges, versions, messages, None, reference, call.own)
+        return fused_call(bucket, kernel, call.ranges, versions, messages, None, reference, call.own)
 
     # --- making transfers
 
@@ -314,9 +314,8 @@ class TransferCache:
         shared = self._storage(bucket, number, version)
         if exchange.rank:
             low_rank = LowRank(bucket, number, schedule)
-            return BoundTransfer(
-                schedule, peers, (sum_piece(bucket.number, schedule, [low_rank.p]),), shared, low_rank=low_rank
-            )
+            piece = sum_piece(bucket.number, schedule, [low_rank.p])
+            return BoundTransfer(schedule, peers, (piece,), shared, low_rank=low_rank)
         # The reducer has one job for all iterations, which takes the versions of the buffer in turn.
         versions = [flat.tensor for flat in bucket.memory.exchange_buffers[number]]
         sums = versions if bucket.bucket.holds_gradients else [versions[version]]
@@ -373,9 +372,8 @@ def make_reducer(
     The reducer hooks into all `parameters`, also if they are in no bucket: programs need the end of backward(), too.
     """
     bound = [[transfers.bound_transfer(b, 0, ALL_RANKS, v) for v in range(_message_versions(b))] for b in buckets]
-    last = (
-        [] if used_parameters is None else [piece_without_kernels(flags_of_process(used_parameters, transfers.hosts))]
-    )
+    flags = None if used_parameters is None else flags_of_process(used_parameters, transfers.hosts)
+    last = [] if flags is None else [piece_without_kernels(flags)]
     jobs = [
         engine.make_exchange([*(piece for versions in bound for piece in versions[t % len(versions)].pieces), *last])
         for t in range(math.lcm(*map(len, bound)))
@@ -385,11 +383,8 @@ def make_reducer(
     for parameter, source in zip(parameters, sources, strict=True):
         reducer.add_parameter(exchanged.get(parameter.number, source), parameter.name)
     for bucket, versions in zip(buckets, bound, strict=True):
-        (transfer,), (buffers,), (kept,) = (
-            bucket.program.transfers,
-            bucket.memory.exchange_buffers,
-            bucket.memory.residuals,
-        )
+        (transfer,) = bucket.program.transfers
+        buffers, kept = bucket.memory.exchange_buffers[0], bucket.memory.residuals[0]
         numbers, is_encoded = list(bucket.bucket.parameters), transfer.exchange.codec is not None
         residuals = [(kept.worker.view(p), kept.owner.view(p), kept.owner.owned_from[p]) for p in numbers]
         by_reducer = versions if bucket.stays_encoded(0) else []

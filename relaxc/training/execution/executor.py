@@ -83,7 +83,9 @@ class TemporaryMemory:
         busy = (block for block, exchange in group.async_exchanges.items() if not exchange.is_idle)
         in_flight = versions_in_flight(group.program, group.control.counts.queues, busy)
         for operand, plan in temporaries_of(group.program).items():
-            for version in range(plan.copies if plan.shape == Shape.TENSOR else 0):
+            if plan.shape != Shape.TENSOR:
+                continue
+            for version in range(plan.copies):
                 is_needed = (operand, version) in in_flight
                 for bucket in group.buckets:
                     if operand.kind == OperandKind.BUFFER:
@@ -183,7 +185,8 @@ class Executor:
                         self._compute(group, bucket, operation)
                     elif operation.waits:
                         self._transfers.wait(bucket, operation.number, operation.version)
-                    self.results += operation.applies_collective
+                    if operation.applies_collective:
+                        self.results += 1
                     done += 1
                     group.has_run[number] = True
             finally:  # if an exchange fails, the weights must still agree with the states that the kernels have written
@@ -209,9 +212,8 @@ class Executor:
         if operation.transfer is None:
             calls, weights = self._plain_calls(bucket, operation), None
         else:
-            calls, weights = self._transfers.message_calls(
-                bucket, number, operation.transfer, operation.version, versions
-            )
+            version = operation.version
+            calls, weights = self._transfers.message_calls(bucket, number, operation.transfer, version, versions)
         if bucket.offloaded is not None:
             bucket.offloaded.has_arrived(bucket.typed_kernel(fused_kernel).operands, wait=True)
         self._engine.run(calls, key, scalars, weights)
@@ -249,9 +251,7 @@ class DeferredWork:
 
     def __init__(self, groups: Sequence[LockstepGroup], executor: Executor) -> None:
         self._executor = executor
-        self.pending: dict[int, GroupBucket] = {
-            bucket.number: (group, bucket) for group in groups for bucket in group.buckets
-        }
+        self.pending = {bucket.number: (group, bucket) for group in groups for bucket in group.buckets}
 
     def complete_bucket(self, number: int) -> None:
         if number in self.pending:

@@ -70,7 +70,7 @@ class GroupSettings:
 
 
 def _applying_kernels(program: ProgramPlan, path: PathPlan) -> set[int]:
-    """The fused kernels that change weights, gradients or states, if a path has a synchronous mean or sum.
+    """Return the fused kernels that change weights, gradients or states, if a path has a synchronous mean or sum.
 
     A change of only the weights doesn't count before the wait for a delayed result.
     """
@@ -128,7 +128,8 @@ class PathScalars:
         self.numbers = []
         for name, value in path.numbers:
             self.numbers.append((name, value := folded(value, known)))
-            known |= {name: value} if isinstance(value, float) else {}
+            if isinstance(value, float):
+                known[name] = value
         self.of_kernels = [[folded(value, known) for value in kernel.numbers] for kernel in program.fused_kernels]
         self.constants = {n: values for n, values in enumerate(self.of_kernels) if not any(map(names, values))}
         """The scalars of the kernels whose scalars never change, by the number of the kernel."""
@@ -156,7 +157,7 @@ class LockstepGroup:
         self.captured_scalars: dict[tuple[int, int], dict[str, float]] = {}
         """The scalars that an `after` block will read, by the block and the iteration that started its exchange."""
         self.has_run: dict[int, bool] = {}
-        """Has the numbers of the buckets that have run an operation since the stage before the optimizer's step."""
+        """The keys are the numbers of the buckets that have run an operation since the stage `pre_step`."""
         self.peer_schedules = [
             PeerSchedule(t.exchange, worker.workers, worker.rank, worker.seed) for t in program.transfers
         ]
@@ -196,9 +197,8 @@ class LockstepGroup:
             return self.settings.read(self.program.settings[name])
         (topology, block), worker = self.program.self_weights[name], self.worker
         if block not in self.async_exchanges:
-            return self_weight(
-                self._topologies[name], worker.workers, self.flow.rounds[block], worker.seed, worker.rank
-            )
+            round = self.flow.rounds[block]
+            return self_weight(self._topologies[name], worker.workers, round, worker.seed, worker.rank)
         transfer = next(n for n, t in enumerate(self.program.transfers) if t.exchange.topology == topology)
         return self.async_exchanges[block].self_weight(transfer, self.worker.rank)
 
@@ -306,7 +306,6 @@ class LockstepGroup:
     # --- methods for the executor
 
     def stage(self, name: Stage) -> tuple[OperationPlan, ...]:
-        """The operations of a stage."""
         return self.path.stage(name)
 
     def bound(self, operations: Sequence[OperationPlan]) -> list[BoundOperation]:
@@ -349,7 +348,7 @@ class GroupSnapshot:
 
 
 def take_snapshot(group: LockstepGroup) -> GroupSnapshot:
-    """Called in every iteration, so it only copies."""
+    """Copy the scalars and counters of a group. Each iteration calls this, so `flatten` is a separate step."""
     counters = group.control.counts
     queues = {block: list(queue) for block, queue in counters.queues.items()}
     copied = BlockCounters(dict(counters.waited), dict(counters.reached), dict(counters.runs), queues)

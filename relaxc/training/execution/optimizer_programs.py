@@ -66,7 +66,7 @@ class OptimizerPrograms:
 
     @property
     def completed_steps(self) -> int:
-        return self.t + self.weights_pending
+        return self.t + 1 if self.weights_pending else self.t
 
     @property
     def weights_pending(self) -> bool:
@@ -156,7 +156,8 @@ class OptimizerPrograms:
         if self.reached is not Reached.POST_STEP_DONE:
             return
         if self.deferred is None:
-            self._refuse_changed_before_deferred()
+            if self.has_work(Stage.DEFERRED):
+                self._refuse_changed()
             self._run(Stage.DEFERRED, Reached.IDLE)
         else:
             self.deferred.complete_all()
@@ -169,7 +170,7 @@ class OptimizerPrograms:
     def complete_by_bucket(self) -> None:
         """From now on complete each bucket separately, in the module that reads it."""
         if self.deferred is None and self.weights_pending and self.has_work(Stage.DEFERRED):
-            self._refuse_changed_before_deferred()
+            self._refuse_changed()
             self.deferred = DeferredWork(self.lockstep_groups, self.executor)
 
     def _run(self, stage: Stage, reached: Reached) -> None:
@@ -228,13 +229,9 @@ class OptimizerPrograms:
         return True
 
     def apply_arrived(self) -> None:
-        """Apply the asynchronous exchanges that have completed, between two iterations. An iteration that has started
-        starts again, with the new weights."""
+        """Apply the completed asynchronous rounds between two iterations. A started iteration starts again."""
         if self.reached not in (Reached.IDLE, Reached.STARTED):
-            raise ExchangeError(
-                "RX0615", "the program is in the middle of an iteration, between backward() and optimizer.step()",
-                "call it after optimizer.step()",
-            )  # fmt: skip
+            raise within_iteration("it")
         if self.reached is Reached.STARTED:
             self.restore()
         for group in self.lockstep_groups:
@@ -319,12 +316,8 @@ class OptimizerPrograms:
             for kernel in group.program.fused_kernels[operation.number].kernels
         )
 
-    def _refuse_changed_before_deferred(self) -> None:
-        if self.has_work(Stage.DEFERRED):
-            self._refuse_changed()
-
     def changed_weight(self) -> str | None:
-        """The name of a parameter that was changed in place since the program last ran, or None."""
+        """Return the name of a parameter that was changed in place since the program last ran, or None."""
         return self._first_changed(self._versions) if self._current_versions() != self._versions else None
 
     def _refuse_changed(self) -> None:
@@ -347,6 +340,11 @@ class OptimizerPrograms:
                     "RX0409", f"the memory format (strides) of parameter {parameter.name} changed in training",
                     "convert the model (memory_format, to()) before training begins",
                 )  # fmt: skip
+
+
+def within_iteration(call: str) -> ExchangeError:
+    message = "the program is in the middle of an iteration, between backward() and optimizer.step()"
+    return ExchangeError("RX0615", message, f"call {call} after optimizer.step()")
 
 
 def _can_repeat_backward(group: LockstepGroup) -> bool:

@@ -30,7 +30,7 @@ class ModuleWaits:
     """Completes buckets during a forward. `modules` maps each module to the numbers of the buckets that it reads.
 
     The plan knows the first module that reads each weight from the trace of the model. Modules wait for their own
-    weights only if the hooks of all modules ran in the forward before; in a compiled model no hook runs. If other code
+    weights only if all their hooks ran in the previous forward; in a compiled model no hook runs. If other code
     reads a weight before its module does, and the weight gets a gradient, backward() raises an error.
     """
 
@@ -65,7 +65,7 @@ class ModuleWaits:
 
 
 def find_waits(manifest: Manifest, model: nn.Module, per_optimizer: Sequence[OptimizerPrograms]) -> ModuleWaits | None:
-    """Return None if a forward must wait for all weights at its start, as FSDP does when it gathers them."""
+    """Find the module that waits for each bucket. Return None if a forward must wait for all weights at its start."""
     groups = [group for programs in per_optimizer for group in programs.lockstep_groups]
     if any(map(is_sharded, model.parameters())) or not all(can_defer_by_bucket(group.program) for group in groups):
         return None
@@ -190,7 +190,7 @@ class PlanPrograms:
         return overlap is not None and overlap.send(self.early_buckets[count - 1].number, scale)
 
     def backward_done(self, used: Sequence[bool], scale: float = 1.0) -> None:
-        """`used[p]` says whether parameter p had a gradient in this backward pass, and `scale` is the loss scale."""
+        """End a backward pass with the loss scale `scale`. `used[p]` says whether parameter p had a gradient."""
         with torch.no_grad():
             for programs in self.per_optimizer:
                 if programs.weights_pending and programs.has_work(Stage.DEFERRED) and programs.deferred is None:
@@ -207,6 +207,11 @@ class PlanPrograms:
         programs.skip()
         self.complete_step(programs)
 
+    @torch.no_grad()
+    def end_interrupted_steps(self) -> None:
+        for programs in self.per_optimizer:
+            programs.end_interrupted_step()
+
     def complete_step(self, programs: OptimizerPrograms) -> None:
         """Complete the weights at the end of a step: the loop may read them, for example for a running average."""
         if self.waits is None:
@@ -221,9 +226,8 @@ class PlanPrograms:
     @property
     def waits_in_step(self) -> bool:
         """Whether the end of this iteration's step waits for other workers."""
-        deferred = [
-            group.path.stages.get(Stage.DEFERRED) for group in self.lockstep_groups if not group.async_exchanges
-        ]
+        synchronous = [group for group in self.lockstep_groups if not group.async_exchanges]
+        deferred = [group.path.stages.get(Stage.DEFERRED) for group in synchronous]
         return self.waits is None and any(deferred)
 
     def complete(self) -> None:
@@ -304,13 +308,6 @@ class PlanPrograms:
         programs.backward()
         multiply_gradients(programs.sources, scale)
 
-    # --- steps that the optimizer doesn't make
-
-    @torch.no_grad()
-    def end_interrupted_steps(self) -> None:
-        for programs in self.per_optimizer:
-            programs.end_interrupted_step()
-
     # --- weights that the user replaces
 
     def accept_weights(self) -> None:
@@ -330,9 +327,7 @@ class PlanPrograms:
             return
         self.complete()
         self.async_exchanges.quiesce()
-        if any(
-            programs.has_work(Stage.START) for programs in self.per_optimizer if programs.reached is Reached.STARTED
-        ):
+        if any(p.reached is Reached.STARTED and p.has_work(Stage.START) for p in self.per_optimizer):
             self.transfers.discard()
         with torch.no_grad():
             for programs in self.per_optimizer:

@@ -126,7 +126,8 @@ class ResultInPlace(BucketResult):
         self._lost = None
         if may_be_edited:
             lost = self._copy_of_weights()
-            self._lost = lost if lost.sub_((lost - self._state).add_(self._state)).any() else None
+            lost.sub_((lost - self._state).add_(self._state))
+            self._lost = lost if lost.any() else None
         weights = self._flat_weights()
         if self.plan.is_lead:
             torch._foreach_sub_(weights, self._parts)
@@ -222,6 +223,5 @@ class Result:
 
 def _paths_that_write(group: LockstepGroup, state: str) -> set[tuple[bool, ...]]:
     kernels = {n for n, kernel in enumerate(group.program.fused_kernels) if Operand.state(state) in kernel.writes}
-    return {
-        p.predicate_values for p in group.program.paths if kernels.intersection(p.numbers_of(OperationKind.COMPUTE))
-    }
+    writing = (path for path in group.program.paths if kernels.intersection(path.numbers_of(OperationKind.COMPUTE)))
+    return {path.predicate_values for path in writing}

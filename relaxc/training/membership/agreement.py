@@ -75,7 +75,8 @@ class Verdicts:
 
     A silent socket doesn't prove that its process is lost, since the asking process may be the one that is cut off. So
     a member first names the silent process in its `LinkReport`. If the named process still reaches the store, it asks
-    all others and writes its own `LinkReport`. The reports of all processes then show which process to exclude.
+    all others and writes its own `LinkReport`. For example, rank 0 names ranks 1 and 2. If these ranks write no report,
+    they are lost. If both report that they miss only rank 0, then rank 0 has the most broken links, and is lost.
     """
 
     def __init__(self, member: Member, tracker: Tracker, limits: Limits) -> None:
@@ -90,7 +91,7 @@ class Verdicts:
         return {id: self._tracker[member.process] for id, member in self._others(tally).items()}
 
     def to_ask(self, tally: Tally, waits_since: float | None) -> dict[Process, float]:
-        """Return the processes to ask, each with a time. A process that was asked after its time is not asked again.
+        """Return the processes to ask, each with a time. A process is asked only if its last question was earlier.
 
         While all is well, each process asks only the next one. `waits_since` is the time at which this process began
         to wait for all others, or None. All times are seconds of the monotonic clock.
@@ -110,9 +111,8 @@ class Verdicts:
         """Return this process's `LinkReport`, unless the log has an up-to-date one."""
         histories, old = self.histories(tally), tally.links.get(self._id)
         unreached = tuple(id for id, history in histories.items() if history.no_answer is not None)
-        if tally.owes_link_report(self._id) and all(
-            time.monotonic() - h.asked < MAX_ANSWER_AGE for h in histories.values()
-        ):
+        has_asked_all = all(time.monotonic() - h.asked < MAX_ANSWER_AGE for h in histories.values())
+        if tally.owes_link_report(self._id) and has_asked_all:
             return [LinkReport(self._id, unreached, tally.count)]
         has_changed = set(unreached) != tally.unreached(self._id)
         return [LinkReport(self._id, unreached, old.seen if old else 0)] if has_changed else []
@@ -120,7 +120,7 @@ class Verdicts:
     def of_present_process(self, tally: Tally, is_active: bool) -> list[Lost]:
         """Return the verdicts of a member, or of a process that has joined.
 
-        `is_active` tells whether this process trains or waits for the next view. Otherwise it declares no
+        `is_active` tells whether this process trains or waits for the next view. An inactive process declares no
         member late, since all members may have paused together.
         """
         reasons = dict(self._unreached(tally))
@@ -238,7 +238,7 @@ class Agreement:
         self.publish(self.view, iteration)
 
     def _iterations_of(self, view: View, iteration: int) -> int:
-        """Return a lower bound of the iterations of `view`'s run, given this worker's own `iteration`."""
+        """Return how many iterations the run of `view` has finished at least. This worker has finished `iteration`."""
         return max(view.iteration, iteration if view.run and view.run == self._entered.run else 0)
 
     def publish(self, view: View, iteration: int) -> None:
@@ -317,20 +317,24 @@ class Agreement:
             self.has_left = True
             return []
         self._has_written = True
-        # The members ignore the records of an unknown process, so it applies first. They then log its reason.
+        # The members ignore the records of an unknown process, so an `Application` must precede its `Lost`.
         application = [] if is_known else [Application(self._member)]
         return [*application, Lost(own, own, reason)]
 
     def _ask_to_join(self, tally: Tally, request: Request) -> list[Record]:
-        """Return an `Application` first, and a `Join` once this process and all present ones reach each other."""
+        """Return an `Application` first, and a `Join` once this process and all present ones reach each other.
+
+        Each `Application` obliges the members to write a `LinkReport`, so repeating it finds members that have died.
+        With `silent` = 10, this process applies at 0 s. Ranks 0 and 1 report at 1 s, and are killed. This process
+        applies again at 20 s, gets neither a report nor an answer, and declares both ranks lost at 30 s.
+        """
         own, (silent, timeout), now = self._member.id, self._limits, time.monotonic()
         if not self.view.number:
             is_early = now - (self._store.connected_at or now) < RETURN_TIME and not tally.count
             return [] if is_early or self._store.published is None else self._join(request)
         self._refuse_unreachable(tally, request)
         since_application = self._timers.seconds("applied", own in tally.applicants)
-        # A repeated application shows whether the members are still alive.
-        if not 0 <= since_application < 2 * max(silent, MAX_ANSWER_AGE):
+        if own not in tally.applicants or since_application >= 2 * max(silent, MAX_ANSWER_AGE):
             self._timers.pop("applied", None)
             self._has_written = True
             return [Application(self._member)]
@@ -409,7 +413,7 @@ class Agreement:
         return ", ".join(f"{self.view.describe(known[id])} ({h})" for id, h in awaited.items()) or "the store"
 
     def _log_losses(self, tally: Tally) -> None:
-        """Log each lost or refused process on the first remaining process, and a lost process also on itself."""
+        """Log the lost and refused processes, if this process is the first remaining one or is lost itself."""
         own, is_first = self._member.id, next(iter(tally.present), None) == self._member.id
         for id, reason in tally.lost.items():
             if (is_first or (id == own and self.leave_reason is None)) and self._should_log(f"lost {id}"):
@@ -444,19 +448,18 @@ class Agreement:
 
 
 def poll_interval(workers: int) -> float:
-    """Seconds between two reads of the log. A run of 10 to 100 workers reads it 100 times a second in all."""
+    """Return the seconds between two reads of the log. 10 to 100 workers together read it 100 times a second."""
     return min(max(workers / 100, 0.1), 1.0)
 
 
 class Watcher:
     """Keeps the `CurrentView` in `watched` up to date. On shard 0 of a member it also runs the `agreement`.
 
-    One thread reads the log of the view, appends this process's records, and connects again when the store was lost. A
-    second thread asks the liveness sockets, because a question to a silent socket blocks.
+    It starts two threads. The first reads the log, appends this process's records, and connects again when the store
+    was lost. The second asks the liveness sockets, because a question to a silent socket blocks.
     """
 
     def __init__(self, store: RunStore, tracker: Tracker, timeout: float) -> None:
-        """Start the threads."""
         self.iteration, self.iteration_ended = 0, -inf
         """How many iterations this worker has finished, and when it finished the last one by the monotonic clock."""
         self.agreement: Agreement | None = None

@@ -1,8 +1,4 @@
-"""The duties of an attached plan as a member of a run: to notice a change of the members, and to leave in order.
-
-New processes must not train on with random weights after all members of a run were lost. At detach(), a member stays
-until no other member needs it.
-"""
+"""Lets an attached plan notice a change of the members, wait for the run's lost weights, and leave in order."""
 
 from __future__ import annotations
 
@@ -35,7 +31,7 @@ class ViewMonitor(FailureMonitor):
         self._membership, self._change_seen = membership, 0.0
 
     def start(self) -> None:
-        """The membership's watcher writes and reads the verdicts, in the log of the view."""
+        """Start no thread, since the membership's watcher writes and reads the verdicts."""
         self._detector.call = ""
 
     def share_end_of_view(self) -> None:
@@ -58,13 +54,13 @@ class ViewMonitor(FailureMonitor):
         raise WorkerLost("RX0603", message, "call it again after the next iteration, in which all members take part")
 
     def on_backward_exception(self, iteration: int) -> None:
-        """The user's exception ends this worker, which the others notice."""
+        """Report nothing. The user's exception ends this worker, and the other members notice that."""
 
 
 def wait_for_weights(membership: Membership, change_view: Callable[[], None]) -> None:
     """Before an iteration, wait until a member has resumed from a checkpoint or has come back with the run's weights.
 
-    Raises ExchangeError RX0651 after the timeout.
+    Otherwise new processes would train on with random weights. Raises ExchangeError RX0651 after the timeout.
     """
     if not (lost := membership.view.lost_iterations):
         return
@@ -92,9 +88,8 @@ def announce_detach(membership: Membership) -> None:
 def finish(membership: Membership, change_view: Callable[[], None]) -> None:
     """Wait until no other member needs this worker, at most for the timeout. `change_view` joins the next view.
 
-    If another member has left out the last iteration, it needs the state of the leaving member, which then stays for
-    one more view. If another member has finished that iteration and trains on, it ends the view, and the leaving member
-    can go.
+    For example, rank 0 calls detach() after 100 iterations. If rank 1 reports only 99 iterations, rank 0 stays for one
+    more view and hands its state over. If rank 1 reports 100 iterations, rank 0 leaves at once.
     """
     replica = membership.replica
     replica.any(False)  # all shards have finished

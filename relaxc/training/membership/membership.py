@@ -1,8 +1,4 @@
-"""`relaxc.membership`: a worker's part in the views of a run (protocol.py).
-
-This module also ends a worker's process: gracefully after SIGTERM, when it hangs and was excluded, or when torchrun has
-ended.
-"""
+"""`relaxc.membership`: a worker's part in the views of a run (protocol.py), and the end of the worker's process."""
 
 from __future__ import annotations
 
@@ -47,23 +43,23 @@ from relaxc.training.membership.store import CurrentView, RunStore, StoreLostErr
 from relaxc.training.network_interface import use_interface
 
 INTERVAL = 0.1
-"""Seconds."""
+"""Seconds between two checks whether the process has to end."""
 HANDLER_TIME = 10.0
 """Seconds to wait for the user's handler of SIGTERM before the process is killed."""
 
 
 class ProcessEnd:
-    """Watches for the reasons to end the process, in a thread of its own, since calls of the store may block."""
+    """Ends the process after SIGTERM, when it hangs and was excluded, or when torchrun has ended.
+
+    It has a thread of its own, since calls of the store may block.
+    """
 
     def __init__(
         self, limits: Limits, is_excluded: Callable[[], bool], announce_leave: Callable[[], bool],
         leave: Callable[[], None],
     ) -> None:  # fmt: skip
-        """Start the thread.
-
-        `announce_leave` tells the members that this worker leaves after one of its next iterations, and returns False
-        if the worker isn't training. `leave` tells the members that it leaves now.
-        """
+        """`announce_leave` tells the members that this worker leaves after one of its next iterations, and returns
+        False if the worker isn't training. `leave` tells the members that this worker leaves now."""
         self.terminated_at: float | None = None
         """When this process got SIGTERM, in seconds of the monotonic clock."""
         self._limits, self._is_excluded, self._announce_leave, self._leave = limits, is_excluded, announce_leave, leave
@@ -387,7 +383,7 @@ class Membership:
     def _announce_leave(self) -> bool:
         """Announce an iteration after which this worker leaves. Return False if this worker isn't training.
 
-        The iteration is far enough ahead for all members to read the record in time, so no member leaves one out.
+        The iteration is so far ahead that all members read the record in time, and so leave out no iteration.
         """
         agreement, current = self.watcher.agreement, self.current
         if agreement is not None and agreement.last_iteration is None and current.begun:

@@ -6,10 +6,8 @@ that account for all members determine the next view. So all workers find the sa
 A process that wants to join first writes an `Application`. The members then try to reach it, and each writes a
 `LinkReport`, while they train on. A view ends with the first `Join` or `Report`, or when a member is `Lost`. Then each
 member leaves its iteration and reports. The next view has the members that have reported and the processes that have
-joined, except the lost ones.
-
-A *view* says which processes train together. The *facts* of a run, such as the plan and the shapes of the parameters,
-must be equal on all of them.
+joined, except the lost ones. For example, view 4 has the members A, B and C, and C is killed. The log gets `Lost(C)`,
+`Report(B)` and `Report(A)`. After the third record each worker knows that view 5 has A and B, as ranks 0 and 1.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from relaxc.errors import ExchangeError
 from relaxc.training.detection import Lost, Process
 
 Facts = Mapping[str, str | list[str]]
-"""Facts are compared in their order. If a value is a list, an error names the first item that differs."""
+"""The values that all members must share, such as the plan. An error names the first item that differs."""
 
 LEFT = "it has left the run"
 
@@ -133,8 +131,7 @@ class Progress:
     """Steps of the optimizer that the plan has completed."""
     last_result: tuple[int, int] = (0, 0)
     """The view and the sequence number of the last collective result that this worker has applied. The worker with the
-    largest pair has the newest state. The view is needed because an excluded worker may have applied a result that
-    the others never got."""
+    largest pair has the newest state: (5, 1) is newer than (4, 90), which an excluded worker may have applied alone."""
     asked: dict[int, int] = field(default_factory=dict)
     """By period, the iteration in which `AttachedPlan.every` last returned True."""
 
@@ -222,7 +219,7 @@ class Tally:
         self.is_finished = False
         """Whether all members that are not lost have called detach(). No view follows then."""
         self._asked_at: dict[str, int] = {}
-        """The number of the last record that has named a process as unreached."""
+        """For each process, the number of the last record that has named it as unreached."""
         self._applied_at = 0
         """The number of the last `Application` record."""
         for record in records:
@@ -292,8 +289,8 @@ class Tally:
             self.refused[id] = self.applicants.pop(id), reason
         elif id in self.present:
             self.lost[id] = reason
-            for of_process in (self.present, self.reports, self.links, self.leaves):
-                of_process.pop(id, None)
+            for by_id in (self.present, self.reports, self.links, self.leaves):
+                by_id.pop(id, None)
 
     def _release_leavers(self) -> None:
         """Remove each member that has announced a `Leave`, once a staying member has finished as many iterations."""
@@ -311,7 +308,7 @@ class Tally:
 
     @property
     def obstacle(self) -> str | None:
-        """The reason why the next view can't form. None if there is none."""
+        """The reason why the next view can't form: it lacks "reports" or "workers". None if it can form."""
         if len(self.reports) < len(self.present):
             return "reports"
         if not (members := self.candidates) or len(members) < members[0].min_workers:
@@ -333,8 +330,8 @@ class Tally:
     def worst_connected(self) -> tuple[str, list[str]] | None:
         """Return the process to exclude because of broken links, and the processes at the other ends of these links.
 
-        It is the process with the most broken links. A tie goes to the process that the fewest others reach, and then
-        to the last one. The result is None if no link is broken, or while an unreached process may simply be stopped.
+        The process with the most broken links is chosen, then the process that the fewest others reach, then the last.
+        The result is None if no link is broken, or while an unreached process owes a report, since it may be stopped.
         """
         pairs = {(id, other) for id in self.present for other in self.unreached(id) if other in self.present}
         if not pairs or any(self.owes_link_report(other) for _, other in pairs):

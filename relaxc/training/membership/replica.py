@@ -29,11 +29,11 @@ from relaxc.training.membership.protocol import Member, View
 from relaxc.training.membership.store import StaleViewError
 
 SHORT_LIFE = 120.0
-"""Seconds. A process that has been a member for longer does not count as a failed start."""
+"""Seconds. A process counts as a failed start if it ends within this time after it has joined."""
 FREE_STARTS = 3
-"""How many processes may join in a row without a wait, although each had a short life."""
+"""How many processes of one worker may join in a row without a wait, although each has failed soon."""
 MAX_WAIT = 600.0
-"""Seconds."""
+"""The longest wait before a process joins, in seconds."""
 
 ASK_INTERVAL = 0.5
 """Seconds between two questions to the next shard."""
@@ -47,12 +47,12 @@ class Start(msgspec.Struct, frozen=True):
     time: float
     """By the clock of its host, in seconds."""
     count: int
-    """How many processes in a row had a short life, with this one."""
+    """The number of this start in a series of failed starts, from 1."""
     process: Process
 
 
 def count_start(previous: Start | None, now: float, process: Process) -> Start:
-    """The record of a `process` that joins `now`. A previous process that is still running has not failed."""
+    """Return the record of a `process` that joins `now`. A previous process that still runs has not failed."""
     if previous is None or not 0 <= now - previous.time < SHORT_LIFE:
         return Start(now, 1, process)
     is_running = isinstance(ask([previous.process])[previous.process], Answer)
@@ -68,9 +68,8 @@ def seconds_to_wait(start: Start) -> float:
 def wait_before_joining(previous: bytes, name: str, process: Process) -> bytes:
     """Wait if this worker's previous processes have failed repeatedly.
 
-    `previous` is the last `Start` of this worker as JSON, and the result is the new one.
-
-    The other workers stop for each process that joins, and once more when it fails.
+    The other workers stop for each process that joins, and once more when it fails. `previous` is the last `Start` of
+    this worker as JSON, and the result is the new `Start`.
     """
     try:
         start = count_start(msgspec.json.decode(previous, type=Start), time.time(), process)
@@ -164,7 +163,8 @@ class ShardedReplica(Replica):
             own = error if isinstance(error, RelaxError) else WorkerLost("RX0603", first_line(str(error)))
             self.gather([own.code, own.message, own.help, isinstance(own, WorkerLost)])
             raise
-        for code, message, help, is_lost in filter(None, self.gather(None)):
+        if errors := [other for other in self.gather(None) if other]:
+            code, message, help, is_lost = errors[0]
             if is_lost:
                 raise WorkerLost(code, message, help)
             raise (ModelError if code.startswith("RX04") else ExchangeError)(code, message, help)
@@ -186,7 +186,7 @@ class ShardedReplica(Replica):
         return self._detector
 
     def _ask_next_shard(self) -> float:
-        """Declare this replica lost if its next shard is. The other members may wait only for a healthy shard."""
+        """Declare this replica lost if its next shard is lost. The other members may never ask that shard."""
         assert self._detector is not None
         shard, tracker = (self.shard + 1) % self.shards, self._detector.tracker
         process = self._groups.detector.processes[shard]
@@ -213,8 +213,7 @@ class ShardDetector(FailureDetector):
 
 
 def _init_default_group(timeout: timedelta) -> None:
-    """Like `init_process_group` under torchrun, but with new keys after each restart. torchrun keeps its store, in
-    which Gloo would find the addresses of the processes that have ended."""
+    """Call `init_process_group` with new keys, since torchrun's store keeps the addresses from before a restart."""
     try:
         store, rank, shards = next(rendezvous("env://", timeout=timeout))
     except ValueError as error:

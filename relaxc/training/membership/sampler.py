@@ -47,7 +47,7 @@ class ElasticBatchSampler(Sampler[list[int]]):
         self._order: tuple[int, list[int]] = (-1, [])
 
     def _batch_numbers(self) -> Iterator[int]:
-        """Count the batches of the run. The number doesn't follow from the iteration, since a DataLoader prefetches."""
+        """Yield the number of each batch. The iteration is only a lower bound, since a DataLoader prefetches."""
         membership = self._membership
         number, left_out = 0, membership.left_out_count
         while True:
@@ -71,7 +71,7 @@ class ElasticBatchSampler(Sampler[list[int]]):
             yield [self._sample(position) for position in range(first + rank, first + self._batch_size, workers)]
 
     def _sample(self, position: int) -> int:
-        """The sample at a position of the endless sequence of epochs. Each epoch has its own random order."""
+        """Return the sample at a position of the endless sequence of epochs. Each epoch has its own random order."""
         epoch, index = divmod(position, self._samples)
         if self._order[0] != epoch:
             generator = torch.Generator().manual_seed(self._seed + epoch)

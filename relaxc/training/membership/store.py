@@ -22,30 +22,24 @@ from torch._C._distributed_c10d import PrefixStore, Store, TCPStore  # not expor
 from relaxc.training.comm.failure import first_line
 from relaxc.training.membership.protocol import Record, View
 
-WAIT_INTERVAL = 0.05
-"""Seconds."""
-ABSENT = b"\0absent"
-"""No key has this value."""
-
-T = TypeVar("T")
-
+WAIT_INTERVAL, POLL_INTERVAL = 0.05, 0.02
+"""Seconds between two checks whether a call has returned, and whether a key or another state has changed."""
+CONNECT_TIMEOUT = 2.0
+"""Seconds to wait until the store's port accepts a connection."""
 CALL_TIMEOUT = 10.0
 """Seconds without an answer after which a connection to the store is given up. Each new attempt waits twice as long."""
-CONNECT_TIMEOUT = 2.0
-"""Seconds."""
-RECORDS = msgspec.json.Decoder(Record)
-
-POLL_INTERVAL = 0.02
-"""Seconds."""
 UNAVAILABLE_AFTER = 2.0
 """Seconds without an answer after which the store counts as unavailable."""
+ABSENT = b"\0absent"
+"""No key has this value."""
+RECORDS = msgspec.json.Decoder(Record)
+T = TypeVar("T")
 
 
 class StoreConnection:
     """Runs calls of a store in a thread, one after the other. No call completes after the first error.
 
-    torch's own calls wait forever if the host of the store has lost its network, and ignore Ctrl-C. So a thread makes
-    them.
+    The thread is needed since torch's calls ignore Ctrl-C, and wait forever if the store's host has lost its network.
     """
 
     def __init__(self, open_store: Callable[[], Any]) -> None:
@@ -246,7 +240,7 @@ class CurrentView:
         self.last_iteration = inf
         """The view ends after this many iterations of the run, because a member leaves then."""
         self.last_exchange = inf
-        """Exchanges of later iterations than this one fail, because a member has left by then.
+        """The last iteration whose exchanges can succeed, because a member leaves after it.
 
         Unlike `last_iteration`, it is also set if fewer than `min_workers` would remain. The view then ends only when
         an exchange waits, so that a forward pass after the end of the loop doesn't wait for new members.
@@ -272,7 +266,7 @@ class ViewStore(Store):
     """
 
     def __init__(self, current: CurrentView, prefix: str, timeout: float, for_connecting: bool = True) -> None:
-        """With `for_connecting`, waits fail when the view ends. Otherwise they fail only when it is aborted."""
+        """With `for_connecting`, waits fail when the view ends. Otherwise they fail only when the view is aborted."""
         super().__init__()
         self._current, self._timeout, self._for_connecting = current, timeout, for_connecting
         self._prefix = f"view/{current.view.number}/{prefix}/"

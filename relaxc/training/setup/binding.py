@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import torch
 import torch.distributed as dist
@@ -87,81 +87,57 @@ def make_programs(
         assert isinstance(bucket.group, OptimizerGroup)
         bound = bind_bucket(checked, bucket, sources, engine, training.optimizers[bucket.group.optimizer])
         buckets.setdefault((bucket.body, bucket.group), []).append(bound)
-
-    def async_engine(group: dist.ProcessGroup | None) -> native.Engine:
-        channel = native.Channel(group, window=window)
-        return make_engine(checked, groups, failures, channel, tolerates_failures=True)
-
-    executor, exchanges = (
-        Executor(engine, transfers),
-        _AsyncExchangeMaker(groups, failures, membership, transfers, async_engine),
-    )
+    executor, all_groups = Executor(engine, transfers), list[LockstepGroup]()
     lockstep_groups: dict[int, list[LockstepGroup]] = {}
     for (_body, group), members in buckets.items():
         settings = GroupSettings(training.optimizers[group.optimizer], group.group)
         lockstep = LockstepGroup(members[0].program, members, settings, Worker(rank, workers, manifest.seed))
         for block, offset in group.stagger_offsets:
             lockstep.control.start_staggered(block, offset)
-        lockstep.set_async_exchanges(exchanges.make(lockstep))
+        all_groups.append(lockstep)
         lockstep_groups.setdefault(group.optimizer, []).append(lockstep)
+    exchanges = _make_async_exchanges(checked, all_groups, groups, failures, transfers, window, membership)
     by_number = {n: OptimizerPrograms(lockstep_groups[n], executor, manifest.bodies) for n in sorted(lockstep_groups)}
-    programs = PlanPrograms(engine, transfers, by_number, exchanges.all())
+    programs = PlanPrograms(engine, transfers, by_number, exchanges)
     programs.waits = find_waits(manifest, training.model, programs.per_optimizer)
-    if programs.async_exchanges is not None:
-        programs.async_exchanges.set_has_sync_exchanges(manifest.exchanges_gradients or programs.is_synchronous)
+    if exchanges is not None:
+        exchanges.set_has_sync_exchanges(manifest.exchanges_gradients or programs.is_synchronous)
         if membership is None:  # a membership has its own limit
-            programs.async_exchanges.drop_silent_workers()
+            exchanges.drop_silent_workers()
     with torch.no_grad():
         executor.initialize_states(programs.lockstep_groups)
     return programs
 
 
-class _AsyncExchangeMaker:
-    """Makes the asynchronous exchanges of lockstep groups, in the same order on all workers.
+def _make_async_exchanges(
+    checked: CheckedModel, lockstep_groups: Sequence[LockstepGroup], groups: ProcessGroups, failures: FailureMonitor,
+    transfers: TransferCache, window: int, membership: Membership | None,
+) -> AsyncExchanges | None:  # fmt: skip
+    """Give each lockstep group its asynchronous exchanges, in the same order on all workers. Collective."""
+    timeout = groups.timeout.total_seconds()
+    if membership is None:
+        matchmaker = Matchmaker(PrefixStore("asynchronous", groups.store), groups.detector, timeout)
+    else:  # `groups.store` fails as soon as the view ends, but this worker completes its iteration
+        store = ViewStore(membership.current, "asynchronous", timeout, for_connecting=False)
+        matchmaker = Matchmaker(store, groups.detector, timeout)
+    exchanges: list[AsyncExchange] = []
+    for group in lockstep_groups:
+        by_block = {}
+        for block in sorted({t.block for t in group.program.transfers if t.asynchronous}):
+            channel = native.Channel(_async_process_group(groups, len(exchanges)), window=window)
+            engine = make_engine(checked, groups, failures, channel, tolerates_failures=True)
+            by_block[block] = AsyncExchange(
+                group.program, block, group.buckets, group.peer_schedules, engine, transfers, matchmaker, failures
+            )
+            exchanges.append(by_block[block])
+        group.set_async_exchanges(by_block)
+    return AsyncExchanges(exchanges, matchmaker, groups, failures) if exchanges else None
 
-    Each exchange has a process group of its own.
-    """
 
-    def __init__(
-        self,
-        groups: ProcessGroups,
-        failures: FailureMonitor,
-        membership: Membership | None,
-        transfers: TransferCache,
-        make_engine: Callable[[dist.ProcessGroup | None], native.Engine],
-    ) -> None:
-        """`make_engine` makes the engine of one exchange from its process group."""
-        self._groups, self._failures, self._transfers, self._make_engine = groups, failures, transfers, make_engine
-        self._exchanges: list[AsyncExchange] = []
-        timeout = groups.timeout.total_seconds()
-        if membership is None:
-            self._matchmaker = Matchmaker(PrefixStore("asynchronous", groups.store), groups.detector, timeout)
-        else:  # `groups.store` fails as soon as the view ends, but this worker completes its iteration
-            store = ViewStore(membership.current, "asynchronous", timeout, for_connecting=False)
-            self._matchmaker = Matchmaker(store, groups.detector, timeout)
-
-    def make(self, group: LockstepGroup) -> dict[int, AsyncExchange]:
-        blocks = sorted({t.block for t in group.program.transfers if t.asynchronous})
-        return {block: self._exchange(group, block) for block in blocks}
-
-    def _exchange(self, group: LockstepGroup, block: int) -> AsyncExchange:
-        engine = self._make_engine(self._process_group())
-        exchange = AsyncExchange(
-            group.program, block, group.buckets, group.peer_schedules, engine, self._transfers, self._matchmaker,
-            self._failures,
-        )  # fmt: skip
-        self._exchanges.append(exchange)
-        return exchange
-
-    def _process_group(self) -> dist.ProcessGroup | None:
-        groups = self._groups
-        if groups.workers == 1:
-            return None
-        name, limit = f"async-exchange/{len(self._exchanges)}", BACKEND_TIMEOUT_FACTOR * groups.timeout
-        with groups.detector.waiting():
-            return join_group(groups.store, name, groups.rank, groups.workers, limit)
-
-    def all(self) -> AsyncExchanges | None:
-        if not self._exchanges:
-            return None
-        return AsyncExchanges(self._exchanges, self._matchmaker, self._groups, self._failures)
+def _async_process_group(groups: ProcessGroups, number: int) -> dist.ProcessGroup | None:
+    """Make the process group of asynchronous exchange `number`. A single worker needs none."""
+    if groups.workers == 1:
+        return None
+    name, limit = f"async-exchange/{number}", BACKEND_TIMEOUT_FACTOR * groups.timeout
+    with groups.detector.waiting():
+        return join_group(groups.store, name, groups.rank, groups.workers, limit)

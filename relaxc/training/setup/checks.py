@@ -35,7 +35,7 @@ PASS_REPLICAS = 'give all calls of fully_shard the same replicas, and with attac
 
 OPTIMIZER_STATE = "state of an optimizer"
 SAMPLE = 1024
-"""Elements of a state that are compared. A worker that has loaded another checkpoint, or none, differs in these."""
+"""How many elements of an optimizer's state are compared. That suffices to find another checkpoint, or none."""
 
 
 @dataclass(frozen=True)
@@ -68,10 +68,8 @@ class AttachOptions:
 
 def check_arguments(model: Any, optimizer: Any, scaler: Any, check_every: Any) -> tuple[torch.optim.Optimizer, ...]:
     """Return the optimizers. Raises ExchangeError (RX0607) for an argument of the wrong type."""
-    single = isinstance(optimizer, torch.optim.Optimizer)
-    optimizers: tuple[Any, ...] = (
-        (optimizer,) if single else tuple(optimizer if isinstance(optimizer, Iterable) else ())
-    )
+    is_single = isinstance(optimizer, torch.optim.Optimizer)
+    optimizers = tuple(optimizer) if isinstance(optimizer, Iterable) and not is_single else (optimizer,)
     if not isinstance(model, nn.Module):
         raise ExchangeError("RX0607", f"the model is a {type(model).__name__}", "call attach(model, optimizer)")
     if not optimizers or not all(isinstance(o, torch.optim.Optimizer) for o in optimizers):
@@ -93,7 +91,7 @@ def bits_per_second(bandwidth: str | float) -> float:
 
 
 def _unwrapped(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-    """The optimizer whose step runs torch's hooks. The wrapper of Hugging Face accelerate has it as `optimizer`."""
+    """Return the optimizer whose step runs torch's hooks. The wrapper of accelerate has it as `optimizer`."""
     if hasattr(optimizer, "_optimizer_step_pre_hooks"):
         return optimizer
     inner = getattr(optimizer, "optimizer", None)
@@ -106,7 +104,7 @@ def _unwrapped(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
 
 
 def process_group(group: Any) -> dist.ProcessGroup | None:
-    """The process group of `group`, which may be a DeviceMesh of one dimension.
+    """Return the process group of `group`, which may be a DeviceMesh of one dimension.
 
     Raises ExchangeError (RX0607) for a mesh with more dimensions.
     """
@@ -190,8 +188,7 @@ def _check_ranks(name: str, tensor: Any, other_workers: frozenset[int]) -> None:
 
 
 def part_facts(parameters: ModelParameters) -> list[str]:
-    """The part of each sharded parameter that this worker has, in words. All workers of a group must have the same
-    parts."""
+    """Describe this worker's part of each sharded parameter. All workers of a group must have the same parts."""
     named = zip(parameters.parameters, parameters.tensors, strict=True)
     parts = [(f"{p.name} {list(t.shape)}", *part_of(t)) for p, t in named if is_sharded(t)]
     return [f"part {number + 1} of {count} of {name}" for name, number, count in parts]
@@ -255,8 +252,7 @@ def _communicates(optimizer: torch.optim.Optimizer) -> bool:
 def optimizer_facts(
     manifest: Manifest, model: ModelParameters, optimizers: Sequence[torch.optim.Optimizer]
 ) -> dict[str, list[str]]:
-    """The facts that must be equal on all workers if the weights are to stay equal: settings, and states from a
-    checkpoint."""
+    """Return the settings and states of the optimizers, if the plan needs them to be equal on all workers."""
     if any(body.replication != "replicated" for body in manifest.bodies):
         return {}
     names = {id(t): p.name for p, t in zip(model.parameters, model.tensors, strict=True)}

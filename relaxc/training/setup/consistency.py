@@ -63,16 +63,15 @@ def compare_workers(
     checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups, vote: Vote,
     is_running: bool = False,
 ) -> Comparison:  # fmt: skip
-    """Raises ExchangeError (RX0601) on every worker if two workers differ. The error names the first difference.
+    """Compare all workers. Raises ExchangeError (RX0601) on each of them, with the first difference.
 
     `is_running` marks a change of the plan, in which the values of the models and the optimizers are not compared.
     """
     is_handed_over = options.membership is not None  # the workers then take over the donor's state
     is_start = not (is_handed_over or is_running)
-    optimizers = (
-        optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers) if is_start else {}
-    )
-    facts = model_facts(checked, options.check_every) | _schedule_facts(scheduled) | optimizers
+    facts = model_facts(checked, options.check_every) | _schedule_facts(scheduled)
+    if is_start:
+        facts |= optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
     if is_handed_over:  # they were compared in detail before the workers joined
         facts = {"facts": hash_of(facts)}
     messages = _message_sizes(scheduled.schedule.pieces)
@@ -108,7 +107,7 @@ def _gather(groups: ProcessGroups, answer: Mapping[str, Any]) -> list[Any]:
 
 
 def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
-    """The facts that a worker knows before it communicates with the others."""
+    """Return the facts that a worker knows before it communicates with the others."""
     parameters, training = checked.parameters, checked.training
     return {
         "version of relaxc": version.__version__,
@@ -126,7 +125,7 @@ def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
 
 
 def _low_rank_device(checked: CheckedModel) -> str:
-    """Each worker multiplies the factors itself, and a CPU rounds the products differently from a GPU."""
+    """Return the device type, if the plan has a low-rank exchange. A CPU and a GPU round its products differently."""
     has_low_rank = any(exchange.rank for body in checked.compiled.bodies for exchange in body.exchanges)
     return checked.device.type if has_low_rank else ""
 
@@ -161,7 +160,7 @@ def _message_sizes(pieces: Iterable[Piece]) -> dict[str, dict[int, list[tuple[in
 
 
 def run_facts(checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions) -> Facts:
-    """The facts that a process must share with the members before it may join. `scheduled` is for `min_workers`.
+    """Return the facts that a process must share with the members to join. `scheduled` is for `min_workers`.
 
     The settings and states of the optimizers are not among them, since the process takes them over.
     """

@@ -44,7 +44,9 @@ def worker_hosts_obstacle(checked: CheckedModel, options: AttachOptions, hosts: 
     if options.worker_per != "host" or obstacle is None:
         return obstacle
     # A process that joins later must not end the run, so a membership is judged without its present hosts.
-    refused = obstacle if membership is None else Obstacle() if membership.replica.is_sharded else MEMBERSHIP
+    refused = obstacle
+    if membership is not None:
+        refused = Obstacle() if membership.replica.is_sharded else MEMBERSHIP
     if refused.reason:
         raise ExchangeError(
             "RX0607", f'worker_per is "host", but the processes of a host can\'t act as one worker: {refused.reason}',

@@ -88,14 +88,13 @@ def _load(
     try:
         return load(rebuilt_cubin(folder, plan, capability, None, driver.version // 1000))
     except native.DriverError as error:
-        refused = error
+        raise refusal(error, driver.version) from error
     except BuildError as error:  # there is no NVRTC: report why the driver refuses the plan's own cubin
         raise refusal(refused, driver.version) from error
-    raise refusal(refused, driver.version) from refused
 
 
 def refusal(error: Exception, version: int) -> BuildError | ModelError:
-    """The error for a driver that loads no kernels."""
+    """Return the error for a driver that loads no kernels."""
     if "OUT_OF_MEMORY" in str(error):
         return ModelError(
             "RX0425", f"no room for the plan's kernels on the GPU: {_one_line(error)}",
@@ -126,7 +125,7 @@ def _launch(plan: LaunchPlan) -> dict[str, Any]:
 
 
 def _field(field: Field, real_bytes: int) -> dict[str, Any]:
-    """The arguments of the runtime's FieldBytes."""
+    """Return the arguments of the runtime's FieldBytes."""
     values = field.wire.values
     return {
         "per_element": field.per_element,
@@ -204,7 +203,7 @@ def differing_kernels(
 
 def _numbers(random: np.random.Generator, size: int, signed: bool) -> torch.Tensor:
     """Return `size` random bytes that are finite numbers, whether they are read as f16, bf16, f32 or f64."""
-    words = random.integers(0x3E00, 0x4000, size // 2) | random.integers(0, 1 + signed, size // 2) << 15
+    words = random.integers(0x3E00, 0x4000, size // 2) | random.integers(0, 2 if signed else 1, size // 2) << 15
     return torch.from_numpy(words.astype(np.uint16).view(np.uint8))
 
 
@@ -297,7 +296,7 @@ def _self_test(
 
 
 def large_block_warnings(manifest: Manifest, schedule: Schedule) -> Iterator[str]:
-    """Yield a warning for each statement with such kernels. The warning names the statement's largest tensor."""
+    """Yield a warning for each statement whose largest tensor has a block that is too large for one thread block."""
     for number, body in enumerate(manifest.bodies):
         members = (p for bucket in schedule.buckets if bucket.body == number for p in bucket.members)
         largest = max(members, key=lambda p: p.elements, default=None)

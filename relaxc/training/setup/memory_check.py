@@ -65,11 +65,14 @@ def check_memory(scheduled: ScheduledPlan, device: torch.device) -> None:
 
     Raises ModelError (RX0425) if the plan needs more.
     """
-    if device.type == "cuda":
-        schedule, parameters, hosts = scheduled.schedule, scheduled.parameters.parameters, scheduled.worker_hosts
-        use = count_memory(scheduled.manifest, parameters, schedule.workers, schedule.rank, hosts)
-        of_host_mean = [sum(parameters[p].bytes for p in b.parameters) for b in host_buckets(scheduled) if hosts]
-        require_free_memory(use.total + sum(sorted(of_host_mean)[-2:]), device)  # two buckets are in flight
+    if device.type != "cuda":
+        return
+    schedule, parameters, hosts = scheduled.schedule, scheduled.parameters.parameters, scheduled.worker_hosts
+    needed = count_memory(scheduled.manifest, parameters, schedule.workers, schedule.rank, hosts).total
+    if hosts:
+        sizes = sorted(sum(parameters[p].bytes for p in bucket.parameters) for bucket in host_buckets(scheduled))
+        needed += sum(sizes[-2:])  # two buckets of the host mean are in flight
+    require_free_memory(needed, device)
 
 
 def require_free_memory(needed: int, device: torch.device) -> None:

@@ -32,8 +32,8 @@ from relaxc.training.state.handover_messages import align_shards
 MAX_FAILURES = 3
 """How often connecting may fail again with the same members before a process without the state of the run ends.
 
-A lost worker can't be the cause of such failures. Members with the state make more attempts, the more the lower their
-rank is, so that only one member ends at a time.
+A member with the state may repeat `workers - rank` more times, so that only one member ends at a time. For example,
+ranks 0 and 1 have the state, and rank 2 is new. Rank 2 ends after 3 repetitions, rank 1 after 5, and rank 0 after 6.
 """
 
 

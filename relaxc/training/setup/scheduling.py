@@ -15,12 +15,7 @@ from torch import nn
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import ExchangeKind
 from relaxc.manifest import BodyPlan, Manifest, ModelTrace, ProgramPlan
-from relaxc.protocol.topology.mixing import (
-    EIGENVALUE_MARGIN,
-    EIGENVALUE_TOLERANCE,
-    connected,
-    smallest_eigenvalue,
-)
+from relaxc.protocol.topology.mixing import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE, connected, smallest_eigenvalue
 from relaxc.protocol.topology.registry import changes, directed, unsupported_size
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.schedule.plan_schedule import Schedule, govern, schedule_plan
@@ -42,8 +37,7 @@ def refuse_topologies(program: ProgramPlan, workers: int) -> None:
     """Raises ExchangeError (RX0608) if a topology does not exist for this number of workers."""
     for transfer in program.transfers:
         if transfer.exchange.topology is not None:
-            topology = from_plain(transfer.exchange.topology)
-            reason = unsupported_size(topology, workers)
+            reason = unsupported_size(from_plain(transfer.exchange.topology), workers)
             if reason is not None:
                 raise ExchangeError("RX0608", reason, "start another number of workers, or take another topology")
 
@@ -77,12 +71,11 @@ def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:
 
 
 def _unstable_mixing(body: BodyPlan, workers: int) -> Iterator[str]:
-    """Compares the smallest eigenvalue of a mixing matrix with the bound of the body, which holds for a symmetric
-    matrix that is the same in each round. If the bound is 1, the compiler has warned already."""
-    transfers = [] if body.program is None or body.min_eigenvalue == 1 or workers == 1 else body.program.transfers
-    for topology in dict.fromkeys(
-        from_plain(t.exchange.topology) for t in transfers if t.exchange.kind == ExchangeKind.MIX
-    ):
+    """Compare the smallest eigenvalue of each fixed, symmetric mixing matrix with the bound of the body."""
+    if body.program is None or body.min_eigenvalue == 1 or workers == 1:  # the compiler warns of a bound of 1
+        return
+    mixes = (t.exchange for t in body.program.transfers if t.exchange.kind == ExchangeKind.MIX)
+    for topology in dict.fromkeys(from_plain(mix.topology) for mix in mixes):
         if changes(topology) or directed(topology):
             continue
         eigenvalue = smallest_eigenvalue(topology, workers)
@@ -120,7 +113,7 @@ def schedule_model(
 
 
 def _lockstep_key(program: ProgramPlan | None, group: OptimizerGroup) -> OptimizerGroup:
-    """Parameters of several groups of an optimizer take the same path unless the program reads settings of a group."""
+    """Return the key of a parameter's lockstep group. The optimizer's group counts only if settings are read."""
     return group if program is not None and program.settings else replace(group, group=0)
 
 
@@ -175,6 +168,6 @@ def trace_facts(manifest: Manifest) -> tuple[str, str]:
 
 def compare_traces(facts: Sequence[Sequence[str]]) -> None:
     """Raises TracesDifferError unless all workers have the same order. `facts` has `trace_facts` of each rank."""
-    if other := next((rank for rank, (order, _) in enumerate(facts) if order != facts[0][0]), 0):
+    if (other := next((rank for rank, (order, _) in enumerate(facts) if order != facts[0][0]), None)) is not None:
         failures = (f"on rank {rank} {failure}" for rank, (_, failure) in enumerate(facts) if failure)
         raise TracesDifferError(next(failures, f"the FX graphs of ranks 0 and {other} read the weights differently"))

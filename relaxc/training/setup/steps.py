@@ -85,7 +85,7 @@ def _has_programs(manifest: Manifest) -> bool:
 
 
 def _timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:
-    """The timeout that the user's process group was created with. None if its backend doesn't say."""
+    """Return the timeout of the user's process group, or None if its backend doesn't say."""
     users = group if group is not None else dist.group.WORLD
     for device in ("cpu", "cuda"):
         with suppress(RuntimeError):  # the group has no backend for this device
@@ -232,7 +232,7 @@ def connect(
 
 
 def _sources(model: nn.Module, parameters: ModelParameters, as_bucket_view: bool) -> tuple[native.GradientSource, ...]:
-    """The C++ runtime's access to each parameter."""
+    """Return the objects through which the C++ runtime reads and writes each parameter."""
     groups = fsdp_groups(model)
     return tuple(
         native.ShardedSource(ShardedParameter(p, groups.get(id(p)), parameters.worker_ranks))

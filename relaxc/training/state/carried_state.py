@@ -2,7 +2,7 @@
 
 `CarriedState` serves a change of the members, and `Unsent` a change of the plan. The engines are made anew for the new
 members. Exchanges in flight are dropped on all workers, with the values that were saved for their results. The updates
-that they carried then count as unsent, so the next round sends them again.
+of these exchanges count as unsent, so the next round sends them again.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from relaxc.build import native
 from relaxc.kinds import OperationKind
 from relaxc.manifest import Operand, ProgramPlan
 from relaxc.protocol.parameters import Parameter
@@ -58,8 +59,9 @@ class CarriedState:
     backwards: int = 0
     """How many backward passes have exchanged gradients since the run began."""
     has_lost_a_round: bool = False
-    """Whether a dropped exchange has left states that only its result could make equal on all workers again. All
-    workers then take over the state of one worker."""
+    """Whether a dropped round has left states that differ between the workers. For example, ranks 0 and 1 start a
+    round by adding their own updates, 3 and 5, to a state. The round's result would replace both by the mean, 4, but
+    it never arrives. So rank 1 takes over the whole state of rank 0."""
     checksum: int = 0
     is_finite: bool = True
     is_outvoted: bool = False
@@ -92,9 +94,8 @@ def collect(scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
     kept = [entry for entry in entries(connection) if entry.buffer.kind not in IN_FLIGHT]
     values = {entry.key: entry.unscaled() for entry in kept} | dict(_control(connection.programs.per_optimizer))
     owned_from = {entry.key: entry.first for entry in kept if entry.buffer.kind == "owner"}
-    return _drop_rounds(
-        CarriedState(values, owned_from, connection.reducer.iterations, checksum=of_replicated), scheduled
-    )
+    state = CarriedState(values, owned_from, connection.reducer.iterations, checksum=of_replicated)
+    return _drop_rounds(state, scheduled)
 
 
 def _free_device(connection: Connection) -> None:
@@ -154,10 +155,8 @@ def states_changed_at_start(program: ProgramPlan) -> set[str]:
     if any(transfer.exchange.topology is not None for transfer in program.transfers):
         return set()
     starting = (path for path in program.paths if program.starts_exchange(path))
-    operations = (
-        o for path in starting for stage in path.stages.values() for o in stage if o.kind == OperationKind.COMPUTE
-    )
-    kernels = (program.fused_kernels[o.number] for o in operations)
+    operations = (operation for path in starting for stage in path.stages.values() for operation in stage)
+    kernels = (program.fused_kernels[o.number] for o in operations if o.kind == OperationKind.COMPUTE)
     written = {operand for kernel in kernels if not kernel.delayed_operands for operand in kernel.writes}
     return {state.name for state in program.states if Operand.state(state.name) in written}
 
@@ -187,7 +186,7 @@ def skip_iterations(groups: Sequence[LockstepGroup], count: int) -> bool:
 
 
 class Unsent:
-    """Holds the values that this worker owes. It assumes that a plan's update is the change of `weight`.
+    """Carries unsent values from one plan to the next. It assumes that a plan's update is the change of `weight`.
 
     The old plan applies its rounds in flight, and the new plan starts from the result. Each worker then has unsent
     values, which it *owes*: their mean over the workers must still reach the result. For example, two workers leave
@@ -235,17 +234,19 @@ class Unsent:
                 owed = _owed_for(self.gradients if entry.bucket.holds_gradients else self._updates, entry.parameter)
                 factor = entry.bucket.workers if entry.buffer.kind == "owner" else 1
                 owed[entry.first : entry.first + entry.elements].add_(entry.host_copy(), alpha=factor)
-        for age, scales in enumerate(connection.reducer.in_flight(), start=1):
-            for bucket in scheduled.schedule.gradient_buckets:
-                means = (
-                    connection.reducer.results(bucket.number, age) if age <= bucket.program.transfers[0].delay else {}
-                )
-                for number, mean in means.items():
-                    if mean.isfinite().all():  # A GradScaler would have skipped the step.
-                        owed = _owed_for(self.gradients, parameters.parameters[number])
-                        owed.add_(_flat(mean).cpu(), alpha=1 / float(scales[number]))
+        self._take_delayed_means(scheduled, connection.reducer)
         if scheduled.worker_hosts is not None:
             self._take_from_leader(scheduled.worker_hosts.local, connection.groups)
+
+    def _take_delayed_means(self, scheduled: ScheduledPlan, reducer: native.GradientReducer) -> None:
+        for age, scales in enumerate(reducer.in_flight(), start=1):
+            for bucket in scheduled.schedule.gradient_buckets:
+                if age > bucket.program.transfers[0].delay:
+                    continue
+                for number, mean in reducer.results(bucket.number, age).items():
+                    if mean.isfinite().all():  # A GradScaler would have skipped the step.
+                        owed = _owed_for(self.gradients, scheduled.parameters.parameters[number])
+                        owed.add_(_flat(mean).cpu(), alpha=1 / float(scales[number]))
 
     def _take_from_leader(self, host: list[int], groups: ProcessGroups) -> None:
         """Give all processes of a host the same values. Only the leader has the owner's residuals."""

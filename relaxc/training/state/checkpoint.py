@@ -7,9 +7,8 @@ The state is a flat dictionary. It has the entries of entries.py, whose residual
     delayed/B/scales        each parameter's loss scale in delayed exchange B (0 is the newest), or 0 without a mean
     workers, iterations, delayed, hosts, format, rung
 
-Keys end in `/rankR`, except the keys of the last line. If other workers load the state, each gets
-the replicated values, and the mean of each local value. The mean of the residuals is preserved, since error feedback
-has yet to add it to later results.
+Keys end in `/rankR`, except the keys of the last line. If another number of workers loads the state, each worker gets
+the replicated values, and the mean of each local value. `SavedState.worker_residual` explains the residuals.
 
 The host scalars and counters belong to the last complete iteration. An iteration that has started, but not stepped, is
 not part of the state: it starts again.
@@ -32,7 +31,7 @@ from relaxc.schedule.routes import on_route, residual_of
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.exchange.buffers import real_type
 from relaxc.training.execution.lockstep_group import LockstepGroup, flatten, restore, take_snapshot
-from relaxc.training.execution.optimizer_programs import OptimizerPrograms, Reached
+from relaxc.training.execution.optimizer_programs import OptimizerPrograms, Reached, within_iteration
 from relaxc.training.execution.result import BucketResult
 from relaxc.training.model.sharded_parameter import as_dtensor, is_sharded, local_part, part_of
 from relaxc.training.state.entries import KINDS, RESIDUAL_KINDS, Entry, Key, entries, release_unused, values_of_rank
@@ -42,7 +41,7 @@ HOSTS = "hosts"
 STATE_DICT = "pass the result of relaxed.state_dict()"
 
 KINDS_OF_BLOCKS = frozenset({"owner", "codec", "factor"})
-"""The kinds of keys whose values belong to the blocks of a part."""
+"""The kinds of keys whose values depend on the codec blocks of a shard, and lack the shape of a parameter."""
 SHARD = "shard/"
 
 FORMAT = 2
@@ -56,7 +55,7 @@ USE_RESUME = "with a membership, use relaxed.save() and relaxed.resume()"
 
 
 class SavedState:
-    """A state, and which worker reads it. `workers` describes the current run.
+    """Reads the values of this worker from a saved state. `workers` describes the current run.
 
     If each host was one worker, a run with other workers reads only the values of the saved leaders.
 
@@ -67,8 +66,7 @@ class SavedState:
     def __init__(self, state: Mapping[str, Any], workers: Placement, other_parts: frozenset[str] = frozenset()) -> None:
         self.state = state
         self.other_parts = other_parts
-        """The keys for which the checkpoint only has the shards of other ranks. These keys keep their current
-        values."""
+        """The keys that were saved with another number of shards. They keep their current values."""
         self._saved = saved_workers(state)
         self.workers = self._saved.count
         """The number of workers that saved the state."""
@@ -78,7 +76,7 @@ class SavedState:
         self._rank, self._worker, self._new_workers = workers.rank, workers.number, workers.count
 
     def own(self, key: str, elements: int) -> torch.Tensor:
-        """The value that this rank saved."""
+        """Return the value that this rank saved."""
         return self.of_rank(key, self._rank, elements)
 
     def of_rank(self, key: str, rank: int, elements: int) -> torch.Tensor:
@@ -96,11 +94,11 @@ class SavedState:
         return _check_size(key, tensor, elements)
 
     def of_any_rank(self, key: str, elements: int) -> torch.Tensor:
-        """A value that is equal on all workers."""
+        """Return a value that is equal on all workers."""
         return _check_size(key, self.state[f"{key}/rank{self.find_rank(key)}"], elements)
 
     def find_rank(self, key: str) -> int:
-        """A rank whose value the state has: if possible, this worker's."""
+        """Return a rank that has saved a value for `key`, if possible this worker's rank."""
         ranks = [self._rank, *range(len(self._saved.by_rank))] if self.same_workers else self._saved.leaders
         rank: int | None = next((r for r in ranks if f"{key}/rank{r}" in self.state), None)
         if rank is None:
@@ -108,7 +106,7 @@ class SavedState:
         return rank
 
     def mean(self, key: str, elements: int, replicated: bool) -> torch.Tensor:
-        """A value of this worker. For another number of workers it is the mean, or any copy if it is `replicated`."""
+        """Return this worker's value. For another number of workers it is the mean, or any copy if `replicated`."""
         if self.same_workers:
             return self.own(key, elements)
         if replicated:
@@ -120,10 +118,10 @@ class SavedState:
         return (total / self.workers).to(values[0].dtype)
 
     def worker_residual(self, key: str, parameter: Parameter) -> torch.Tensor:
-        """The residual of this worker's messages.
+        """Return the residual of this worker's messages.
 
-        For another number of workers the mean of the residuals is preserved, since error feedback has yet to add it to
-        later results.
+        Another number of workers keeps the mean of the residuals, since error feedback has yet to add it to results.
+        If 4 workers saved 1, 2, 3 and 6, then of 2 workers rank 0 gets (1 + 3) / 2, and rank 1 gets (2 + 6) / 2.
         """
         if self.same_workers:
             return self.own(key, parameter.elements)
@@ -135,10 +133,9 @@ class SavedState:
     def owner_residual(
         self, key: str, parameter: Parameter, owned: tuple[int, int], saved: Iterable[tuple[int, int]]
     ) -> torch.Tensor:
-        """The residual of the means that this worker encodes as their owner: elements [first, end) of the parameter.
+        """Return the residual of the means that this worker encodes as their owner.
 
-        `owned` are the elements that this worker owns, `saved` the elements that each rank owned when the state was
-        saved.
+        `owned` is the range of elements that this worker owns, and `saved` has the range of each worker that saved.
         """
         if self.same_workers:
             return self.own(key, owned[1] - owned[0])
@@ -169,23 +166,19 @@ def another_plan(difference: str) -> ExchangeError:
 
 
 def control_prefix(group: LockstepGroup) -> str:
-    """The start of the keys of the host scalars and counters of a lockstep group."""
+    """Return the start of the keys of a lockstep group's host scalars and counters."""
     first = min((p for bucket in group.buckets for p in bucket.members), key=lambda p: p.number)
     return f"control/{first.name}/"
 
 
 def current_scalars(programs: OptimizerPrograms) -> list[dict[str, float]]:
-    """The host scalars and counters of each lockstep group at the start of the iteration. An asynchronous round that
-    has not been matched is started again."""
+    """Return each group's scalars and counters from the start of the iteration. An unmatched round starts again."""
     if programs.reached is Reached.IDLE:
         all_scalars = [flatten(take_snapshot(group)) for group in programs.lockstep_groups]
     elif programs.reached is Reached.STARTED or not programs.has_work(Stage.BACKWARD):
         all_scalars = [flatten(snapshot) for snapshot in programs.snapshots]
     else:
-        raise ExchangeError(
-            "RX0615", "the program is in the middle of an iteration, between backward() and optimizer.step()",
-            "call state_dict() after optimizer.step()",
-        )  # fmt: skip
+        raise within_iteration("state_dict()")
     for group, scalars in zip(programs.lockstep_groups, all_scalars, strict=True):
         for block, exchange in group.async_exchanges.items():
             work = exchange.in_flight
@@ -206,10 +199,12 @@ def saved_scalars(saved: SavedState, group: LockstepGroup) -> dict[str, float]:
 class ShardedState:
     """Converts the state of a plan between the flat values of this rank and DTensors.
 
-    Values with the shape of a parameter are DTensors, sharded like it, under the keys of entries.py. So they can be
-    loaded with another number of shards. Values of another size belong to the blocks of one part, and their keys end in
-    `/shardP.N`, part P of N. With another number of shards they are not loaded. The key `shard/P` says which part the
-    local values of the DTensors are, since a file of `torch.save` has only these.
+    A value with the shape of a parameter becomes a DTensor, which any number of shards can load. The other values
+    (`KINDS_OF_BLOCKS`) fit only the shard that saved them. For example, shard 1 of 2 of worker 0 saves:
+
+        residual/grad/bias/rank0           a DTensor, which a run with 4 shards loads too
+        owner/grad/bias/rank0/shard1.2     a flat tensor, which only shard 1 of 2 loads
+        shard/1                            names the shard, since a file of `torch.save` has only the local values
     """
 
     def __init__(
@@ -223,8 +218,7 @@ class ShardedState:
         self._shard = {f"{SHARD}{max(parts)}": 1} if parts else {}
 
     def to_distributed(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return `state`, which has the flat values of this rank, with DTensors for the values of sharded
-        parameters."""
+        """Return `state` with DTensors in place of the flat values of sharded parameters."""
         return dict(self._convert(Key.parse(key), value) for key, value in state.items()) | self._shard
 
     def _convert(self, key: Key, value: Any) -> tuple[str, Any]:
@@ -236,8 +230,7 @@ class ShardedState:
         return str(key), _distributed(source, value)
 
     def to_local(self, state: Mapping[str, Any]) -> tuple[dict[str, Any], frozenset[str]]:
-        """Return the flat values of this rank, and the keys, without the rank, that were saved with another number of
-        shards and are not loaded.
+        """Return the flat values of this rank, and the stems of the keys that only another number of shards can load.
 
         Raises ExchangeError (RX0606) if `state` is from files of other shards.
         """
@@ -262,7 +255,7 @@ class ShardedState:
         return None if key.rank is None else self._sources.get(key.parameter)
 
     def _flat(self, key: Key, value: Any) -> Any:
-        """This rank's part of a saved value, in the memory order of the weights."""
+        """Return this rank's part of a saved value, in the memory order of the weights."""
         source = self._source_of(key)
         if not isinstance(value, torch.Tensor) or key.kind in KINDS_OF_BLOCKS:
             return value
@@ -331,7 +324,7 @@ class PlanState:
         self.sharding = ShardedState(scheduled.parameters.parameters, connection.sources, scalars)
 
     def state(self) -> State:
-        """The current state, after all exchanges have completed. Collective if some exchanges are asynchronous."""
+        """Wait for all exchanges, and return the state. Collective if some exchanges are asynchronous."""
         programs = self._programs
         self._connection.reducer.drain()
         programs.end_interrupted_steps()
@@ -394,7 +387,7 @@ class PlanState:
         self._programs.resume_async()
 
     def _own_weights(self, saved: SavedState, result: BucketResult) -> torch.Tensor | None:
-        """Return the saved own weights of a bucket, or None if the model held them, and not the result, at the save."""
+        """Return the saved own weights of a bucket, or None if the result was not shown at the save."""
         members = result.bucket.members
         if not any(key.startswith(f"{OWN}{members[0].name}/") for key in saved.state):
             return None
@@ -419,14 +412,13 @@ class PlanState:
                 raise another_plan(f"{key}, which this plan does not use")
 
     def _value(self, saved: SavedState, entry: Entry) -> torch.Tensor:
-        """The saved value of an entry for this worker."""
+        """Return this worker's saved value of an entry."""
         parameter, transfer = entry.parameter, entry.buffer.transfer
         if transfer is None or not entry.is_residual:
+            if entry.bucket.holds_gradients:
+                return saved.mean(entry.key, entry.elements, replicated=entry.buffer.kind == "buffer")
             body = self._scheduled.manifest.bodies[entry.bucket.body]
-            replicated = (
-                entry.buffer.kind == "buffer" if entry.bucket.holds_gradients else body.replication == "replicated"
-            )
-            return saved.mean(entry.key, entry.elements, replicated)
+            return saved.mean(entry.key, entry.elements, replicated=body.replication == "replicated")
         exchange = transfer.exchange
         as_saved = on_route(exchange, saved.workers)
         saved_owned = [residual_of(as_saved, parameter, saved.workers, rank).owner for rank in range(saved.workers)]

@@ -45,7 +45,7 @@ class Place(NamedTuple):
 
     @property
     def run(self) -> tuple[int, int]:
-        """Equal for two runs in which each rank has the same part of the plan's state."""
+        """A value that is equal for two runs if each rank has the same part of the plan's state in both."""
         return self.workers, self.grouping
 
     def __str__(self) -> str:
@@ -91,7 +91,7 @@ def address_of(folder: str | Path) -> str:
 
 
 def checkpoint_name(iteration: int, seconds: float) -> str:
-    """The name of a checkpoint. The alphabetical order of the names is the order of their iterations."""
+    """Return the name of a checkpoint. The alphabetical order of the names is the order of their iterations."""
     return f"iteration-{iteration:09d}-{datetime.fromtimestamp(seconds, UTC):{TIME_FORMAT}}"[:-3]
 
 
@@ -121,9 +121,8 @@ def stored_checkpoints(folder: str) -> dict[str, StoredCheckpoint]:
             "RX0703", f"{folder} is a file or a single checkpoint, and not a folder of checkpoints",
             "pass the folder that has folders named iteration-*; to go back, move the newer ones out of it",
         )  # fmt: skip
-    return {
-        name: stored_checkpoint(f"{folder}/{name}") for name in filter(CHECKPOINT_NAME.fullmatch, _names_in(folder))
-    }
+    names = filter(CHECKPOINT_NAME.fullmatch, _names_in(folder))
+    return {name: stored_checkpoint(f"{folder}/{name}") for name in names}
 
 
 @contextmanager

@@ -121,14 +121,13 @@ def _empty(stored: StoredTensor, like: Any) -> torch.Tensor:
         return torch.empty(stored.shape, dtype=stored.dtype, device="cpu")
     placements: Any = like.placements if stored.shape == like.shape else stored.placements
     shape, _ = compute_local_shape_and_global_offset(stored.shape, like.device_mesh, placements)
-    empty: torch.Tensor = as_dtensor(
-        torch.empty(shape, dtype=stored.dtype, device="cpu"), like, placements, stored.shape
-    )
+    part = torch.empty(shape, dtype=stored.dtype, device="cpu")
+    empty: torch.Tensor = as_dtensor(part, like, placements, stored.shape)
     return empty
 
 
 def _names(path: Sequence[Any]) -> list[Any]:
-    """The keys, indices or attribute names of a path of torch's pytree."""
+    """Return the keys, indices or attribute names of a path of torch's pytree."""
     return [next(getattr(step, field) for field in ("key", "idx", "name") if hasattr(step, field)) for step in path]
 
 

@@ -10,8 +10,6 @@ parameter. T is the number of a transfer in its program, or `grad` for the gradi
     factor/T           the matrix Q of a low-rank exchange
     residual/T         the compression error of the worker's own messages
     owner/T            the compression error of the means that the worker encodes, for the elements that it owns
-
-Some values must be equal on all workers. If they differ, the workers vote.
 """
 
 from __future__ import annotations
@@ -49,7 +47,7 @@ class Key(NamedTuple):
     rank: int | None = None
     """The worker that the value belongs to."""
     part: tuple[int, int] | None = None
-    """For a value that belongs to the blocks of a shard: the number of the shard, and the number of all shards."""
+    """For a value that fits only one shard: the number of this shard, and the number of all shards."""
 
     @classmethod
     def parse(cls, text: str) -> Key:
@@ -113,18 +111,18 @@ class Entry:
         return self.buffer.flat.owned_from.get(self.parameter.number, 0)
 
     def unscaled(self) -> torch.Tensor:
-        """The values without the loss scale. They may share the memory of `view`."""
+        """Return the values without the loss scale. They may share the memory of `view`."""
         values = self.read(self.parameter.number)
         return values if self.scale == 1 else values / self.scale
 
     def host_copy(self) -> torch.Tensor:
-        """The values as a checkpoint holds them. All residuals and saved values have the arithmetic type there."""
+        """Return the values as a checkpoint holds them: residuals and saved values have the arithmetic type."""
         values = self.unscaled().to("cpu", copy=True)
         return values.to(real_type(self.bucket.dtype)) if self.is_residual or values.dtype == F8 else values
 
 
 def entries(connection: Connection) -> Iterator[Entry]:
-    """All entries of a worker. Their values are complete only while no exchange is in flight."""
+    """Yield all entries of a worker. Their values are complete only while no exchange is in flight."""
     in_model = {(r.bucket.number, r.plan.state): r.states_in_model() for r in connection.programs.result_buckets}
     for bound in connection.buckets:
         bucket = bound.bucket
@@ -161,7 +159,7 @@ def _is_in_flight(connection: Connection, bucket: BoundBucket, temporary: Versio
 
 
 def _read(connection: Connection, bucket: BoundBucket, temporary: Version, parameter: int) -> torch.Tensor:
-    """The values of a parameter in a temporary. A result that stays encoded is decoded for the moment."""
+    """Return the values of a parameter in a temporary. A result that stays encoded is decoded into a copy."""
     (operand, version), flat = temporary, bucket.memory.of(*temporary)
     if not _is_in_flight(connection, bucket, temporary):
         return flat.tensor.new_zeros(flat.numels[parameter])

@@ -108,8 +108,11 @@ def _begin_run(statuses: Sequence[MemberStatus], iterations: int) -> DonorChoice
 
 
 def _continue_run(statuses: Sequence[MemberStatus], trained: Sequence[int]) -> DonorChoice:
-    """Choose among the members with the latest result: the most frequent checksum wins, then the most iterations."""
-    # The new workers of a run that has lost its weights have been members, but have made no iteration.
+    """Choose among the members with the latest result: the most frequent checksum wins, then the most iterations.
+
+    Members without an iteration count last. For example, the run has lost its weights, and the new ranks 0 and 1 have
+    waited as members. Rank 2 returns with 500 iterations, and is the donor although ranks 0 and 1 are the majority.
+    """
     trained = [rank for rank in trained if statuses[rank].iterations] or trained
     trusted = [rank for rank in trained if not statuses[rank].is_outvoted] or trained
     latest = max(statuses[rank].last_result for rank in trusted)
@@ -148,12 +151,11 @@ class Handover:
             if best.iterations == 0:
                 broadcast_model(training.model, groups)
         is_donor = groups.rank == self._donor
-        common = broadcast_object(
-            self._common_state(carried) if carried is not None and is_donor else None, self._donor, groups
-        )
+        sent = self._common_state(carried) if carried is not None and is_donor else None
+        common = broadcast_object(sent, self._donor, groups)
         with received_from(self._donor):
             common = {key: common[key] for key in self._common_state(CarriedState())}
-            Progress(**common["progress"])
+            Progress(**common["progress"])  # fails if the fields are malformed
         self._sender = None
         if carried is not None and is_donor and behind:
             state = copy_state(training, scheduled.parameters, carried, behind)
@@ -173,7 +175,7 @@ class Handover:
             self._restart_mixes()
 
     def _common_state(self, carried: CarriedState) -> dict[str, Any]:
-        """The donor's counters and settings, which all workers take over."""
+        """Return the donor's counters and settings, which all workers take over."""
         counters = {"progress": vars(self._progress), "control": carried.without(KINDS), "backwards": carried.backwards}
         return counters | self._training.copy_settings()
 
@@ -193,9 +195,8 @@ class Handover:
     def _complete(self) -> CarriedState:
         """Return this worker's part of the plan's state. If it lacks the state of the run, wait for it."""
         if self._carried is None:
-            self._carried, self._latest = receive_state(
-                self._training, self._scheduled.parameters, self._donor, self._groups
-            )
+            parameters = self._scheduled.parameters
+            self._carried, self._latest = receive_state(self._training, parameters, self._donor, self._groups)
         self._progress.take_over(Progress(**self._common["progress"]))
         values = self._carried.without({"control"}) | self._common["control"]
         return replace(self._carried, values=values, backwards=self._common["backwards"])
@@ -217,9 +218,7 @@ class Handover:
         scheduled = self._scheduled
         bodies = [scheduled.manifest.bodies[body] for body in scheduled.schedule.bodies]
         parameters = zip(scheduled.parameters.parameters, scheduled.parameters.local, bodies, strict=True)
-        restarted = {
-            parameter.name: tensor.data for parameter, tensor, body in parameters if depends_on_neighbours(body)
-        }
+        restarted = {p.name: tensor.data for p, tensor, body in parameters if depends_on_neighbours(body)}
         if restarted:
             carried = self._complete()
             with torch.no_grad():

@@ -82,8 +82,10 @@ def wrap(parameter: Any, value: Any) -> Any:
 def align_shards(replica: Replica, training: TrainingObjects, progress: Progress, connection: Connection) -> None:
     """Give all shards the counters and settings of one shard, after their handovers and before the programs start.
 
-    If a round has completed on some shards only, all shards repeat it, as the buckets of one worker do. Among shards
-    that agree on the rounds, the shard that has caught up furthest with its donor is chosen, in all replicas.
+    The shard that has completed the fewest rounds is chosen, and then the shard with the most iterations. For example:
+
+        The round of iteration 8 has completed on shard 0, but not on shard 1. Both shards then repeat this round.
+        Shard 0 has skipped to iteration 12 of its donor, and shard 1 to iteration 10. Both shards continue from 12.
     """
     if not replica.is_sharded:
         return
@@ -183,9 +185,7 @@ def receive_state(
 ) -> tuple[CarriedState, dict[str, Any]]:
     """Take over the state of worker `rank`.
 
-    Return the plan's part of the state, and a dictionary with the sender's new settings and the number of `iterations`
-    that the sender has made meanwhile.
-
+    Return the plan's part of the state, and the sender's newest settings with the `iterations` that it has made since.
     Raises CollectiveError if the view ends first, or the state arrives damaged. This worker's state is then unchanged.
     """
     started = time.monotonic()
@@ -249,8 +249,8 @@ def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]
     """Load the state of an optimizer without a change of its values.
 
     `load_state_dict` casts each state to the dtype of its parameter. This worker alone would then train with rounded
-    states, and its weights would drift away from the weights of the others. It also keeps the strides of a state,
-    and a fused optimizer would mix up the elements of a contiguous state and of a parameter with `channels_last`.
+    states, and its weights would drift away from the weights of the others. The call also keeps a state's strides,
+    so a fused optimizer would mix up the elements of a contiguous state and of a parameter with `channels_last`.
     """
     parameters, states = list(parameters_of(optimizer)), state_dict["state"]
     optimizer.state.clear()  # else the old and the new states would be on the device together
@@ -259,9 +259,8 @@ def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]
     for position, parameter in enumerate(parameters):
         for key, sent in states.get(position, {}).items():
             if _dtypes(sent) != _dtypes(optimizer.state[parameter].get(key, sent)):
-                optimizer.state[parameter][key] = tree_map_only(
-                    torch.Tensor, methodcaller("to", parameter.device), sent
-                )
+                to_device = methodcaller("to", parameter.device)
+                optimizer.state[parameter][key] = tree_map_only(torch.Tensor, to_device, sent)
             state: Any = optimizer.state[parameter].get(key)
             if _has_other_strides(state, parameter):
                 aligned = torch.empty_like(parameter, dtype=state.dtype, device=state.device)

@@ -63,8 +63,7 @@ class TrainingState:
             others = [pickle.dumps(leaf) for leaf in leaves if not isinstance(leaf, torch.Tensor)]
             return combined([int(checksum([leaf for leaf in leaves if isinstance(leaf, torch.Tensor)])), *others])
 
-        states = {names[0]: item.state_dict() for item, names in self._objects.values()}
-        return {name: of_state(state) for name, state in states.items()}
+        return {names[0]: of_state(item.state_dict()) for item, names in self._objects.values()}
 
     def _optimizer_kinds(self) -> list[str]:
         return [
