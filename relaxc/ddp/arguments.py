@@ -45,7 +45,11 @@ def sort_arguments(
         TypeError: Neither function has an argument of this name.
         ModelError: (RX0457) relaxc doesn't support one of the arguments, or the module.
     """
-    _refuse_module(module)
+    if ignored := ignored_names(module) & dict(module.named_parameters()).keys():
+        raise ModelError(
+            "RX0457", f"DDP is told to ignore parameter {min(ignored)}, but a plan serves all parameters of its model",
+            "wrap only the modules whose parameters all workers share",
+        )  # fmt: skip
     attach_names = inspect.signature(relaxc.Plan.attach).parameters.keys() - {"self", "model"}
     attach_arguments = {name: value for name, value in kwargs.items() if name in attach_names}
     signature = inspect.signature(ddp_init)
@@ -68,21 +72,12 @@ def sort_arguments(
         bucket_bytes=int(given.pop("bucket_cap_mb", 25) * 2**20),
         attach_arguments=attach_arguments,
     )
-    for name in (name for name in given if name not in WITHOUT_EFFECT):
-        raise ModelError(
-            "RX0457", f"relaxc has no counterpart of DDP's argument {name}", REMEDIES.get(name, "leave it out")
-        )
+    if unsupported := [name for name in given if name not in WITHOUT_EFFECT]:
+        remedy = REMEDIES.get(unsupported[0], "leave it out")
+        raise ModelError("RX0457", f"relaxc has no counterpart of DDP's argument {unsupported[0]}", remedy)
     return arguments
 
 
 def ignored_names(module: nn.Module) -> set[str]:
     """Return the names of the parameters and buffers that the script has told DDP to leave alone."""
     return set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
-
-
-def _refuse_module(module: nn.Module) -> None:
-    for name in sorted(ignored_names(module) & dict(module.named_parameters()).keys()):
-        raise ModelError(
-            "RX0457", f"DDP is told to ignore parameter {name}, but a plan serves all parameters of its model",
-            "wrap only the modules whose parameters all workers share",
-        )  # fmt: skip

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 from relaxc.ddp import flat_mesh
 from relaxc.ddp.optimizers import find_optimizers
-from relaxc.ddp.wrapper import DistributedDataParallel, _new_attachment, _plan_of
+from relaxc.ddp.wrapper import DistributedDataParallel, new_attacher, plan_of
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.run_environment import ATTACH
 from relaxc.trace.graph import tensors_in
@@ -38,13 +38,13 @@ from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.remedies import COMPOSED_KEY
 
 if TYPE_CHECKING:
-    from relaxc.ddp.lazy_attachment import LazyAttachment
+    from relaxc.ddp.attacher import Attacher
 
 _outermost: weakref.WeakKeyDictionary[nn.Module, Callable[[nn.Module], None]] = weakref.WeakKeyDictionary()
 """The outermost modules that have not trained yet, each with the function that prepares its training."""
 
 
-def _note(module: nn.Module, prepare: Callable[[nn.Module], None], call: Callable[..., Any]) -> None:
+def _note_outermost(module: nn.Module, prepare: Callable[[nn.Module], None], call: Callable[..., Any]) -> None:
     """Record `module` as outermost, in place of its submodules. `call` is its new `__call__`."""
     from torch._dynamo.eval_frame import skip_code
 
@@ -67,13 +67,13 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
         for module, prepare in list(_outermost.items()):
             prepare(module)
             if (prepared := vars(module).get(COMPOSED_KEY)) is not None:
-                prepared._attachment._before_step(optimizer, args, kwargs)  # noqa: SLF001 - its hook missed this step
+                prepared._attacher.before_step(optimizer, args, kwargs)  # noqa: SLF001 - its watcher missed this step
 
 
-def _name_plan(module: nn.Module, attachment: LazyAttachment) -> None:
+def _expose_plan(module: nn.Module, attacher: Attacher) -> None:
     """Give the model the attribute `relaxed` of the wrapper, unless the model has its own attribute of this name."""
-    if attachment.relaxed and isinstance(getattr(module, "relaxed", attachment.relaxed), type(attachment.relaxed)):
-        vars(module)["relaxed"] = attachment.relaxed
+    if (relaxed := attacher.relaxed) is not None and isinstance(getattr(module, "relaxed", relaxed), type(relaxed)):
+        vars(module)["relaxed"] = relaxed
 
 
 # --- fully_shard, and the replicate that is built on FSDP
@@ -87,7 +87,7 @@ def reach_fully_shard(source: Any) -> None:
     def init_and_note(state: Any, modules: tuple[nn.Module, ...], *args: Any, **kwargs: Any) -> None:
         init_state(state, modules, *args, **kwargs)
         for module in modules:
-            _note(module, _prepare_sharded, call)
+            _note_outermost(module, _prepare_sharded, call)
 
     def call(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         forward = super(source.FSDPModule, module).__call__
@@ -153,8 +153,9 @@ def _prepare_sharded(module: Any) -> None:
         return
     module._get_fsdp_state()._lazy_init()  # noqa: SLF001 - it may move the shards to new memory
     model = ShardedModel(module, group)
-    for part in (part for part in module.modules() if hasattr(part, "_get_fsdp_state")):
-        vars(part)[COMPOSED_KEY] = model
+    for part in module.modules():
+        if hasattr(part, "_get_fsdp_state"):
+            vars(part)[COMPOSED_KEY] = model
 
 
 class ShardedModel:
@@ -169,24 +170,24 @@ class ShardedModel:
 
         arguments = {**json.loads(os.environ.get(ATTACH, "{}")), "group": replicas}
         self._module = module
-        self._attachment = _new_attachment(module, _plan_of(None, None), arguments, advise=True)
-        self.is_in_forward = self._awaits_backward = self._holds_back = False
+        self._attacher = new_attacher(module, plan_of(None, None), arguments, advise=True)
+        self.is_in_forward = self._awaits_backward = self._has_unsent_part = False
         weakref.finalize(self, watch_steps(weak_call(self._before_step)).remove)
 
     def before_forward(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if module is self._module:
-            if not self._attachment._is_current():  # noqa: SLF001
+            if not self._attacher.is_current():
                 drop_gathered_weights(module)
-            self._attachment.before_training_pass(args, kwargs)
-            self._attachment.set_sync(True, once=False)
-            _name_plan(module, self._attachment)
+            self._attacher.before_training_pass(args, kwargs)
+            self._attacher.set_sync(True, once=False)
+            _expose_plan(module, self._attacher)
         self.is_in_forward = True
 
     @contextmanager
     def forward_hooks(self, module: nn.Module) -> Iterator[None]:
         """Run the plan's hooks around a method other than `forward`, since FSDP must gather the own weights."""
         with ExitStack() as stack:
-            if module is self._module and (relaxed := self._attachment.relaxed) is not None:
+            if module is self._module and (relaxed := self._attacher.relaxed) is not None:
                 stack.callback(relaxed._attachment.iteration.post_forward)  # noqa: SLF001
                 relaxed._attachment.iteration.pre_forward(module)  # noqa: SLF001
             yield
@@ -203,17 +204,17 @@ class ShardedModel:
 
     def _part_backward(self, _gradient: torch.Tensor) -> None:
         if self._awaits_backward:
-            self._holds_back = True
-            self._attachment.set_sync(False)
+            self._has_unsent_part = True
+            self._attacher.set_sync(False)
 
     def _model_backward(self, _gradient: torch.Tensor) -> None:
-        self._awaits_backward = self._holds_back = False
-        self._attachment.set_sync(True, once=False)
+        self._awaits_backward = self._has_unsent_part = False
+        self._attacher.set_sync(True, once=False)
 
     def _before_step(self, optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
-        if self._attachment._updates_model(optimizer):  # noqa: SLF001
+        if self._attacher.updates_model(optimizer):
             self._awaits_backward = False
-            if self._holds_back:
+            if self._has_unsent_part:
                 raise ExchangeError(
                     "RX0613", "optimizer.step() on gradients that were not exchanged: a backward pass has gone through "
                     "a part of the model, and none has gone through the last output of the whole model",
@@ -228,14 +229,14 @@ def reach_replicate(source: Any) -> None:
     """Change `source`, the module of torch that defines `replicate`, so that a call goes through relaxc's wrapper."""
 
     def record(state: Any, module: nn.Module, ignored_modules: set[nn.Module], **arguments: Any) -> None:
-        _note(module, lambda module: _wrap(module, state, ignored_modules, arguments), call)
+        _note_outermost(module, lambda module: _wrap(module, state, ignored_modules, arguments), call)
 
     def call(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         wrapper = _wrapper_of(module, source.replicate.state(module))
         if wrapper is None:
             return super(source.DDP, module).__call__(*args, **kwargs)
         output = wrapper(*args, **kwargs)
-        _disable_dynamo(_name_plan)(module, wrapper._attachment)  # noqa: SLF001
+        _disable_dynamo(_expose_plan)(module, wrapper._attacher)  # noqa: SLF001
         return output
 
     source.DDP.__call__, source._ReplicateState.record_init_args = call, record  # noqa: SLF001

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import nn
 
 import relaxc
-from relaxc.ddp.wrapper import _advise_unused_shards, _plan_of
+from relaxc.ddp.wrapper import advise_unused_shards, plan_of
 from relaxc.errors import ModelError, RelaxError
 from relaxc.log import advise
 from relaxc.run_environment import SHARDS
@@ -40,7 +40,7 @@ def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
             if type(ranks := arguments.get("reshard_after_forward")) is int and ranks >= mesh.size(-1):
                 arguments["reshard_after_forward"] = True
         else:
-            _advise_unused_shards("a mesh that already has replicas")
+            advise_unused_shards("a mesh that already has replicas")
         return fully_shard(module, mesh=mesh, **arguments)
 
     return replaced
@@ -96,9 +96,9 @@ def _ranks_of_a_host(group: dist.ProcessGroup) -> int | None:
 
 def advise_replicas(model: nn.Module) -> None:
     """Say that the spec has no effect on a model with one replica, and what `--shards` would change. Collective."""
-    global has_advised
-    has_advised, groups = True, fsdp_groups(model)
-    ranks = getattr(next(iter(groups.values())).mesh_info, "shard_process_group", None)
+    global has_advised  # noqa: PLW0603
+    has_advised = True
+    ranks = getattr(next(iter(fsdp_groups(model).values())).mesh_info, "shard_process_group", None)
     count = 1 if ranks is None else ranks.size()
     shards = 1 if ranks is None else _ranks_of_a_host(ranks)
     if dist.get_rank() != 0:
@@ -120,23 +120,24 @@ def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
     parts = [(p, p.to_local().numel(), groups[id(p)]) for p in model.parameters() if id(p) in groups]  # type: ignore[attr-defined]
     sent = (ranks - 1) * sum(elements * _bytes_of_fsdp(p, group) for p, elements, group in parts)
     memory = sum(elements * p.element_size() * (4 if p.requires_grad else 1) for p, elements, _ in parts)
-    plan = _plan_of(None, None)  # A run that chooses its plan begins with allreduce.
+    plan = plan_of(None, None)  # A run that chooses its plan begins with allreduce.
     try:
         manifest = (plan or relaxc.compile("allreduce")).manifest
         larger = [replace(p, shape=(hosts * p.shape[0], *p.shape[1:])) for p in read_parameters(model).parameters]
         relaxed = shards * own_mean_bytes(schedule_plan(manifest, larger, hosts, 0)).size
-        of_plan = count_memory(manifest, larger, hosts).total
+        plan_memory = count_memory(manifest, larger, hosts).total
     except (RelaxError, ValueError, IndexError) as error:
         return f"`--shards host` makes a replica on each host, but the spec can't serve these replicas: {error}"
     return (
         f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {'' if plan else 'at most '}"
         f"{format_bytes(relaxed)} per iteration instead of at least {format_bytes(sent)}. A rank then needs "
         f"{format_bytes(hosts * memory)} instead of {format_bytes(memory)} for its weights, gradients and Adam's "
-        f"states, and {format_bytes(of_plan)} for {'the' if plan else 'its first'} plan"
+        f"states, and {format_bytes(plan_memory)} for {'the' if plan else 'its first'} plan"
     )
 
 
 def _bytes_of_fsdp(parameter: torch.Tensor, group: Any) -> int:
     """Return the bytes for one element in FSDP's messages: one all-gather, and one reduce-scatter if it trains."""
     gathered = group.mp_policy.param_dtype or parameter.dtype
-    return int(gathered.itemsize + parameter.requires_grad * (group.mp_policy.reduce_dtype or gathered).itemsize)
+    reduced = group.mp_policy.reduce_dtype or gathered
+    return int(gathered.itemsize + reduced.itemsize if parameter.requires_grad else gathered.itemsize)

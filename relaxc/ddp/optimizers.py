@@ -17,7 +17,7 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from relaxc.training.model.training_objects import inner_optimizers
+from relaxc.training.model.training_objects import inner_optimizers, parameters_of
 
 _numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 """The optimizers and scalers that exist, numbered in the order of their construction.
@@ -75,15 +75,14 @@ def _without_wrappers(optimizers: list[Optimizer]) -> list[Optimizer]:
     """
     left_out: list[Optimizer] = []
     for outer in optimizers:
-        inner = [o for o in inner_optimizers(outer) if o in optimizers]
-        if inner:
+        if inner := [o for o in inner_optimizers(outer) if o in optimizers]:
             is_covered = _parameter_ids(outer) <= set().union(*map(_parameter_ids, inner))
             left_out += [outer] if is_covered else inner
     return [optimizer for optimizer in optimizers if optimizer not in left_out]
 
 
 def _parameter_ids(optimizer: Optimizer) -> set[int]:
-    return {id(p) for group in optimizer.param_groups for p in group["params"]}
+    return set(map(id, parameters_of(optimizer)))
 
 
 def _existing() -> list[Any]:
@@ -91,7 +90,8 @@ def _existing() -> list[Any]:
     if not _has_searched:
         _has_searched = True
         # isinstance() would read `__class__`, which makes lazy modules and proxies load or warn.
-        for candidate in (c for c in gc.get_objects() if issubclass(type(c), Optimizer | GradScaler)):
+        candidates = (c for c in gc.get_objects() if issubclass(type(c), Optimizer | GradScaler))
+        for candidate in candidates:
             # The wrappers of accelerate and Lightning never call Optimizer.__init__, and have no hooks of their own.
             if isinstance(candidate, GradScaler) or "_optimizer_step_pre_hooks" in vars(candidate):
                 _numbers.setdefault(candidate, 0)

@@ -21,6 +21,7 @@ from relaxc.ddp.wrapper import DistributedDataParallel
 from relaxc.errors import ExchangeError
 from relaxc.log import advise
 from relaxc.run_environment import MARKER
+from relaxc.training.model.training_objects import parameters_of
 
 LIBRARIES = {"deepspeed": "DeepSpeed", "megatron": "Megatron"}
 """The packages that exchange gradients themselves and call the optimizer's step, with their names."""
@@ -66,8 +67,7 @@ def _other_exchange(optimizer: Optimizer) -> str:
     for frame, _ in traceback.walk_stack(None):
         if name := LIBRARIES.get(frame.f_globals.get("__name__", "").partition(".")[0]):
             return f"the script trains with {name}"
-    parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    if any(hasattr(p, "_is_flat_param") or hasattr(p, "_fsdp_flattened") for p in parameters):
+    if any(hasattr(p, "_is_flat_param") or hasattr(p, "_fsdp_flattened") for p in parameters_of(optimizer)):
         return "the script trains with the old FullyShardedDataParallel"
     return (
         "no forward pass has gone through DistributedDataParallel or the outermost module of fully_shard with this "

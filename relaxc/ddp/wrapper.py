@@ -27,7 +27,7 @@ from relaxc.errors import ModelError
 from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan
 
 if TYPE_CHECKING:
-    from relaxc.ddp.lazy_attachment import LazyAttachment
+    from relaxc.ddp.attacher import Attacher
 
 _TORCH_INIT = TorchDDP.__init__
 """The constructor of torch's class, which `relaxc run` overwrites."""
@@ -88,7 +88,7 @@ class DistributedDataParallel(TorchDDP):
         Joinable.__init__(self)
         arguments = sort_arguments(_TORCH_INIT, module, args, json.loads(os.environ.get(ATTACH, "{}")) | kwargs)
         self.module = module
-        self._given_plan = _plan_of(spec, settings)
+        self._given_plan = plan_of(spec, settings)
         self.device = next(module.parameters(), torch.empty(0)).device
         self.device_type = self.device.type
         self.device_ids = self.output_device = None
@@ -99,9 +99,9 @@ class DistributedDataParallel(TorchDDP):
         self.parameters_to_ignore = ignored_names(module)
         self.gradient_as_bucket_view = arguments.attach_arguments.get("gradient_as_bucket_view", False)
         self._join: ExitStack | None = None
-        self._attachment = _new_attachment(module, self._given_plan, arguments.attach_arguments, advise)
-        self._attachment.take_model(arguments.init_sync, arguments.init_sync_buffers)
-        _advise_unused_shards("a model of DistributedDataParallel")
+        self._attacher = new_attacher(module, self._given_plan, arguments.attach_arguments, advise)
+        self._attacher.take_model(arguments.init_sync, arguments.init_sync_buffers)
+        advise_unused_shards("a model of DistributedDataParallel")
 
     # --- the plan
 
@@ -116,7 +116,7 @@ class DistributedDataParallel(TorchDDP):
             >>> relaxc.DistributedDataParallel(model).plan.manifest.spec
             'allreduce.relax'
         """
-        return self._attachment.plan
+        return self._attacher.plan
 
     @property
     def relaxed(self) -> relaxc.AttachedPlan:
@@ -132,7 +132,7 @@ class DistributedDataParallel(TorchDDP):
             >>> with model.relaxed.consensus():
             ...     torch.save(model.module.state_dict(), f"average{dist.get_rank()}.pt")
         """
-        return self._attachment.relaxed or self.attach()
+        return self._attacher.relaxed or self.attach()
 
     @property
     def is_attached(self) -> bool:
@@ -145,7 +145,7 @@ class DistributedDataParallel(TorchDDP):
             >>> relaxc.DistributedDataParallel(model, spec="quickstart").is_attached
             False
         """
-        return self._attachment.relaxed is not None
+        return self._attacher.relaxed is not None
 
     def trained_parameters(self) -> list[nn.Parameter]:
         """Return the parameters that training may have changed.
@@ -157,7 +157,7 @@ class DistributedDataParallel(TorchDDP):
             >>> len(relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="quickstart").trained_parameters())
             2
         """
-        return self._attachment.trainable()
+        return self._attacher.trainable()
 
     def attach(self, optimizer: Any = None, **arguments: Any) -> relaxc.AttachedPlan:
         """Attach the plan now, and not in the next training pass. All workers must call it.
@@ -176,7 +176,7 @@ class DistributedDataParallel(TorchDDP):
             >>> model = relaxc.DistributedDataParallel(model, spec="quickstart")
             >>> relaxed = model.attach(optimizer, timeout=60)
         """
-        return self._attachment.attach(arguments if optimizer is None else {**arguments, "optimizer": optimizer})
+        return self._attacher.attach(arguments if optimizer is None else {**arguments, "optimizer": optimizer})
 
     def detach(self) -> None:
         """Detach the plan, so that `module` is a plain model. All workers must call it.
@@ -189,7 +189,7 @@ class DistributedDataParallel(TorchDDP):
             >>> optimizer.step()
             >>> model.detach()
         """
-        self._attachment.detach()
+        self._attacher.detach()
 
     # --- forward and backward
 
@@ -208,12 +208,12 @@ class DistributedDataParallel(TorchDDP):
     def _before_forward(self, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
         training = torch.is_grad_enabled()
         if training:
-            self._attachment.before_training_pass(inputs, kwargs, self._join_config.enable)
+            self._attacher.before_training_pass(inputs, kwargs, self._join_config.enable)
             if self._join_config.enable:
                 self._enter_join()
-            self._attachment.set_sync(self._require_backward_grad_sync)
+            self._attacher.set_sync(self._require_backward_grad_sync)
         if self.broadcast_buffers and self.require_forward_param_sync:
-            self._attachment.broadcast_buffers()
+            self._attacher.broadcast_buffers()
         self.require_forward_param_sync = training and self._require_backward_grad_sync
         if not self.device_ids:
             return inputs, kwargs
@@ -229,19 +229,19 @@ class DistributedDataParallel(TorchDDP):
     def require_backward_grad_sync(self, value: bool) -> None:
         self._require_backward_grad_sync = value
         if self._in_forward:  # With manual optimization, Lightning runs backward passes within the forward pass.
-            self._attachment.set_sync(value)
+            self._attacher.set_sync(value)
 
     @property
     def reducer(self) -> Any:  # type: ignore[override]
         """The part of DDP's reducer by which Lightning and accelerate ask for an exchange without a forward pass."""
         return SimpleNamespace(
-            prepare_for_backward=lambda _outputs: self._attachment.set_sync(True), _rebuild_buckets=lambda: False
+            prepare_for_backward=lambda _outputs: self._attacher.set_sync(True), _rebuild_buckets=lambda: False
         )
 
     @property
     def process_group(self) -> dist.ProcessGroup:  # type: ignore[override]
         """The process group of the workers."""
-        return self._attachment.group
+        return self._attacher.group
 
     # --- uneven inputs
 
@@ -249,7 +249,7 @@ class DistributedDataParallel(TorchDDP):
     def join(
         self, divide_by_initial_world_size: bool = True, enable: bool = True, throw_on_early_termination: bool = False
     ) -> Iterator[None]:
-        """Put this around a loop in which workers have different numbers of batches: see `AttachedPlan.join`.
+        """Let workers have different numbers of batches in the loop within the block. See `AttachedPlan.join`.
 
         Raises:
             ModelError: (RX0457) `divide_by_initial_world_size` is False, or `throw_on_early_termination` is True.
@@ -308,15 +308,14 @@ class DistributedDataParallel(TorchDDP):
         return {}
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the objects that belong to this process. A copy uses the default group, and attaches a plan of its
-        own."""
-        left_out = ("_attachment", "join_process_group", "_compiled_call_impl")
+        """Leave out the objects of this process. A copy uses the default group, and attaches its own plan."""
+        left_out = ("_attacher", "join_process_group", "_compiled_call_impl")
         return {**{k: v for k, v in self.__dict__.items() if k not in left_out}, "_join": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         nn.Module.__setstate__(self, state)  # type: ignore[no-untyped-call]
         self.require_forward_param_sync = False
-        self._attachment = _new_attachment(self.module, self._given_plan, {}, advise=False)
+        self._attacher = new_attacher(self.module, self._given_plan, {}, advise=False)
 
 
 class _EndOfJoin(JoinHook):
@@ -336,22 +335,20 @@ def _refuse_join_options(divide_by_initial_world_size: bool, throw_on_early_term
         )  # fmt: skip
 
 
-def _advise_unused_shards(subject: str) -> None:
+def advise_unused_shards(subject: str) -> None:
     """Warn that `--shards`, if it was given, doesn't apply to `subject`."""
     if os.environ.get(SHARDS) and dist.is_initialized() and dist.get_rank() == 0:
         log.advise(f"--shards doesn't change {subject}: it only cuts a flat mesh of fully_shard into replicas")
 
 
-def _new_attachment(
-    module: nn.Module, plan: relaxc.Plan | None, arguments: Mapping[str, Any], advise: bool
-) -> LazyAttachment:
+def new_attacher(module: nn.Module, plan: relaxc.Plan | None, arguments: Mapping[str, Any], advise: bool) -> Attacher:
     # Under `relaxc run` each process with torch imports this module. Only processes that wrap a model need the runtime.
-    from relaxc.ddp.lazy_attachment import LazyAttachment
+    from relaxc.ddp.attacher import Attacher
 
-    return LazyAttachment(module, plan, arguments, advise)
+    return Attacher(module, plan, arguments, advise)
 
 
-def _plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] | None) -> relaxc.Plan | None:
+def plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] | None) -> relaxc.Plan | None:
     if spec is None and SPEC in os.environ:
         spec = os.environ[SOURCE if lacks_plan() else SPEC]
     if spec is None:

@@ -65,15 +65,15 @@ def wrap_model(accelerator: Accelerator, model: nn.Module, run: TrainingRun) -> 
 class _AcceleratorHooks:
     """Adds the plan's state to the accelerator's checkpoints, and the plan's metrics to its logs.
 
-    With `register_for_checkpointing`, accelerate would no longer load a checkpoint of DDP. So a hook saves the state.
-    The state must be loaded at the end of `load_state`, where accelerate has no hook, so this method is wrapped.
+    A hook saves the state, because with `register_for_checkpointing` accelerate would refuse a checkpoint of DDP. The
+    state must be loaded at the end of `load_state`, where accelerate has no hook, so `load_state` is wrapped.
     """
 
     def __init__(self, accelerator: Accelerator, run: TrainingRun) -> None:
         self._run, self._folder = run, ""
         self._load_state, self._log = accelerator.load_state, accelerator.log
         position = len(accelerator._models) - 1  # noqa: SLF001 - the place of the model in a checkpoint
-        self._name = f"relaxc{position or ''}"
+        self._name = f"relaxc{position}" if position else "relaxc"
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._note_folder)
         accelerator.load_state, accelerator.log = self.load_state, self.log

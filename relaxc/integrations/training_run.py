@@ -39,7 +39,8 @@ USE_OWN_LOOP = "write the loop yourself, and call plan.attach"
 
 def changing_tensors(model: relaxc.DistributedDataParallel, with_weights: bool = True) -> dict[str, torch.Tensor]:
     """Return by name the tensors that training may change: persistent buffers, and the trained weights."""
-    wanted = {*map(id, model.module.buffers()), *map(id, model.trained_parameters() if with_weights else ())}
+    weights = model.trained_parameters() if with_weights else []
+    wanted = set(map(id, [*model.module.buffers(), *weights]))
     saved = model.module.state_dict(keep_vars=True)
     return {name: tensor.detach() for name, tensor in saved.items() if id(tensor) in wanted}
 
@@ -48,10 +49,8 @@ def save_worker(path: Path, model: relaxc.DistributedDataParallel, optimizers: S
     """Write the part of this worker. Only a plan with asynchronous exchanges needs the other workers for this."""
     saved: dict[str, Any] = {"plan": model.relaxed.state_dict()}
     if not model.plan.manifest.keeps_replicas_equal:
-        saved |= {
-            "model": changing_tensors(model),
-            "optimizers": {n: o.state_dict() for n, o in enumerate(optimizers)},
-        }
+        saved["model"] = changing_tensors(model)
+        saved["optimizers"] = {n: o.state_dict() for n, o in enumerate(optimizers)}
     folder, own = files.address_of(path), _place(model)
     write_part(saved, f"{folder}/{own}")
     for place in files.stored_checkpoint(folder).parts:
@@ -106,7 +105,7 @@ def _read(part: str, sections: Sequence[str] | None = None) -> dict[str, Any]:
 
 
 def _refuse_different_steps(path: Path, states: Sequence[Any], model: relaxc.DistributedDataParallel) -> None:
-    """The workers of an asynchronous plan are in different steps. A worker's own file is compared after the load."""
+    """Raises ExchangeError (RX0703) if the parts are of different steps, which only an asynchronous plan allows."""
     steps = {max((v for key, v in s.items() if "/t/rank" in key), default=s["iterations"]) for s in states}
     if len(steps) > 1 and not model.plan.manifest.has_asynchronous_exchanges:
         raise ExchangeError("RX0703", f"the files in {path} are of different steps", "resume from another checkpoint")
@@ -212,7 +211,7 @@ class TrainingRun:
 
     @contextmanager
     def evaluation(self) -> Iterator[None]:
-        """Like `average`, for a block that switches the optimizer to evaluation, as schedule-free optimizers need.
+        """Do the same as `average`, and also switch schedule-free optimizers to evaluation.
 
         The switch changes the weights, so it must come before the average, and be undone after it.
         """
@@ -248,13 +247,13 @@ class TrainingRun:
         return {f"relaxc/{name}": float(metrics[name]) for name in LOGGED_METRICS if name in metrics}
 
     def save(self, path: Path) -> None:
-        """Write this worker's file beside a checkpoint of the library."""
+        """Write this worker's part beside a checkpoint of the library."""
         if self.model is not None and self.is_training:
             save_worker(path, self.model, self._optimizers)
         else:
-            remove_worker(path)  # An existing file belongs to an older checkpoint with this name.
+            remove_worker(path)  # An existing part belongs to an older checkpoint with this name.
 
     def load(self, path: Path) -> None:
-        """Load this worker's file, after the library has loaded its checkpoint. Collective."""
+        """Load this worker's part, after the library has loaded its checkpoint. Collective."""
         assert self.model is not None
         load_worker(path, self.model, self._optimizers)

@@ -1,1 +1,1 @@
-"""A built plan at work on a training loop. Imports neither the compiler nor the planner."""
+"""Runs a built plan in a training loop. This package imports neither the compiler nor the planner."""

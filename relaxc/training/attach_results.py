@@ -67,7 +67,7 @@ class ScheduledPlan:
     parameters: ModelParameters
     schedule: Schedule
     optimizer_groups: tuple[OptimizerGroup, ...]
-    """By parameter."""
+    """The optimizer group of each parameter."""
     hosts: Placement
     warnings: tuple[str, ...] = ()
 
@@ -113,7 +113,7 @@ class HostConnection:
 
     @property
     def all_groups(self) -> list[ProcessGroups]:
-        return [self.groups, *filter(None, [self.leaders])]
+        return [self.groups] if self.leaders is None else [self.groups, self.leaders]
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class Connection:
     groups: ProcessGroups
     failures: FailureMonitor
     sources: tuple[native.GradientSource, ...]
-    """By parameter."""
+    """The access to the gradient of each parameter."""
     buckets: tuple[BoundBucket, ...]
     """The buckets of gradients and the buckets of programs, with their memory."""
     gradient_engine: native.Engine

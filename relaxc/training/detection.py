@@ -32,25 +32,20 @@ from relaxc.build import native
 from relaxc.log import logger
 from relaxc.training.network_interface import listen_as_gloo
 
-RETRY_INTERVAL = 1.0
-"""Seconds between an unexpected exception and the next call."""
-
-ANSWER_TIMEOUT = 1.0
-"""Seconds. A process that is alive answers within milliseconds, also while it computes."""
 HOST = "RELAXC_HOST"
 """The variable by which users say which processes are on one host."""
+ENDED = "its process has ended"
+
+RETRY_INTERVAL = 1.0
+"""Seconds between an unexpected exception in a `Poller` and its next call."""
+ANSWER_TIMEOUT = 1.0
+"""Seconds. A process that is alive answers within milliseconds, also while it computes."""
 WAITS_FOR = 2.0
 """Seconds for which a process counts as waiting after `record_wait`."""
-
-
-ENDED = "its process has ended"
 MAX_GAP = 5.0
 """Seconds. Two missing answers that are further apart don't show that the process was silent in between."""
-
 LONG_WAIT = 30.0
 """Seconds after which a wait is logged."""
-
-
 SILENT = 10.0
 """Seconds without an answer after which a worker is lost, if the run can go on without it."""
 INTERVAL = 0.25
@@ -60,7 +55,7 @@ ASK_AFTER = 0.5
 
 
 class Poller:
-    """Calls `poll`, which returns the seconds until the next call.
+    """A thread that calls `poll` repeatedly. `poll` returns the seconds until the next call.
 
     `poll` is a bound method. The thread ends when the object of that method is freed.
 
@@ -77,12 +72,11 @@ class Poller:
         self.start, self.wake, self.is_alive = self._thread.start, self._woken.set, self._thread.is_alive
 
     def stop(self, seconds: float = 1.0) -> None:
-        """End the thread, and wait `seconds` for it at most, since a store may not answer. If a thread returns from a
-        call of torch while the interpreter ends, the process aborts."""
+        """End the thread. The wait for its end is limited to `seconds`, since a store may not answer."""
         self._stopped = True
         self.wake()
         if self.is_alive() and self._thread is not threading.current_thread():
-            self._thread.join(seconds)
+            self._thread.join(seconds)  # a thread that returns from torch while Python exits would abort the process
 
     def _run(self) -> None:
         while not self._stopped and (poll := self._poll()) is not None:
@@ -179,18 +173,18 @@ def machine() -> str:
 
 @cache
 def own_socket() -> LivenessSocket:
-    """The liveness socket of this process."""
+    """Return the liveness socket of this process."""
     return LivenessSocket()
 
 
-def _forget() -> None:
+def _close_in_child() -> None:
     """Close the copy of the socket in a forked process. It would accept connections after its parent has ended."""
     if own_socket.cache_info().currsize:
         os.close(own_socket().descriptor)
         own_socket.cache_clear()
 
 
-os.register_at_fork(after_in_child=_forget)
+os.register_at_fork(after_in_child=_close_in_child)
 
 
 def ask(processes: Collection[Process], timeout: float = ANSWER_TIMEOUT) -> dict[Process, Answer | NoAnswer]:
@@ -240,10 +234,10 @@ class History:
     asked: float = -inf
     silent_since: float = 0.0
     silence: float = 0.0
-    """The seconds without an answer. One missing answer counts as 0, since this process may have been stopped."""
+    """The seconds without an answer. The first missing answer counts as 0: the asking process may have been stopped."""
 
     def verdict(self, silent: float) -> str | None:
-        """Why the process is lost, or None. `silent` is the number of seconds that it may give no answer.
+        """Return why the process is lost, or None. The process may give no answer for `silent` seconds.
 
         A firewall and a loopback address refuse connections too, so a refusal counts only after an earlier answer.
         """
@@ -318,8 +312,8 @@ class FailureDetector:
 
     Its thread asks the liveness sockets of the ranks that this worker waits for. A rank is lost if its process has
     ended, or has not answered for `silent` seconds. The verdict, `Lost`, counts only when it is in the run's log in the
-    store. So all workers have the same verdicts, and of two workers that accuse each other only one is lost. The thread
-    itself never uses the store, whose host may be the silent worker.
+    store, so all workers have the same verdicts. If ranks 0 and 1 accuse each other, only one of them is lost. The
+    thread never uses the store, whose host may be the silent worker.
 
     Three policies read the verdicts: raise an error (comm/failure.py), drop the peer (asynchronous/), or form the next
     view (membership/).
@@ -336,7 +330,7 @@ class FailureDetector:
         """Functions that return a current wait of this worker. The detector's thread calls them."""
         self._suspects: set[int] = set()
         self._found: dict[int, str] = {}
-        self._has_greeted, self._wait_log = False, WaitLog(f"rank {rank}")
+        self._has_asked_all, self._wait_log = False, WaitLog(f"rank {rank}")
         self._poller = Poller("relaxc detector", self._poll)
         if len(processes) > 1:
             self._poller.start()
@@ -383,9 +377,9 @@ class FailureDetector:
         return [Lost(self.processes[rank].name, self.processes[self.rank].name, reason) for rank, reason in found]
 
     def _poll(self) -> float:
-        if not self._has_greeted:  # a later refusal then shows that a process has ended
+        if not self._has_asked_all:  # after a first answer, a refusal shows that the process has ended
             self.tracker.ask((self.processes[rank] for rank in self.others), INTERVAL)
-            self._has_greeted = True
+            self._has_asked_all = True
         waits = [wait for source in list(self.wait_sources) if (wait := source()) is not None and wait.ranks]
         awaited = [wait.ranks for wait in waits if time.monotonic() - wait.since > ASK_AFTER]
         suspects, self._suspects = self._suspects, set()

@@ -34,7 +34,8 @@ def use_interface(host: str = "") -> None:
         return
     names, own = [name for _, name in socket.if_nameindex() if interface_addresses(name)], route_to(host)[0]
     routed = [name for name in names if name != "lo" and own in interface_addresses(name)]
-    if not routed and host.partition(".")[0] == socket.gethostname().partition(".")[0] != "localhost":
+    short_name = host.partition(".")[0]
+    if not routed and short_name != "localhost" and short_name == socket.gethostname().partition(".")[0]:
         routed = [name for name in names if name != "lo"]  # Other hosts know this name under another address.
     # NCCL takes prefixes, or whole names after "=". A list after "^" only excludes interfaces.
     text = os.environ.get("NCCL_SOCKET_IFNAME", "")
@@ -51,7 +52,7 @@ def _gloo_interface() -> str:
 def interface_speed(default: float) -> float:
     """Return the speed of Gloo's network interface in bits per second, or `default` if Linux reports none.
 
-    A tunnel or the interface of a container may report a speed far below its link's. So a speed below `default`
+    A tunnel or the interface of a container may report a speed far below the real one. So a speed below `default`
     counts only if the interface belongs to a hardware device.
     """
     folder = INTERFACES / _gloo_interface()
@@ -65,25 +66,20 @@ def interface_speed(default: float) -> float:
 def listen_as_gloo() -> socket.socket:
     """Listen on the address that Gloo uses, so that all workers reach it."""
     for host in (*interface_addresses(_gloo_interface()), socket.gethostname(), "127.0.0.1"):
-        try:
+        with suppress(OSError):
             family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
             return socket.create_server(address[:2], family=family, backlog=socket.SOMAXCONN)
-        except OSError:
-            continue
     raise OSError("no address to listen on")
 
 
 def interface_addresses(interface: str) -> list[str]:
-    """The addresses of a network interface. There are none if it doesn't exist."""
-    addresses = []
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        import fcntl
+    """Return the addresses of a network interface, or an empty list if the interface doesn't exist."""
+    import fcntl
 
-        try:
-            reply = fcntl.ioctl(probe, 0x8915, struct.pack("256s", interface.encode()[:15]))  # SIOCGIFADDR
-            addresses.append(socket.inet_ntoa(reply[20:24]))
-        except OSError:
-            pass  # it has no IPv4 address
+    addresses = []
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, suppress(OSError):  # it may have no IPv4 address
+        reply = fcntl.ioctl(probe, 0x8915, struct.pack("256s", interface.encode()[:15]))  # SIOCGIFADDR
+        addresses.append(socket.inet_ntoa(reply[20:24]))
     ipv6 = Path("/proc/net/if_inet6")
     if not ipv6.exists():
         return addresses

@@ -95,7 +95,7 @@ class Plan:
                 the FX graph. If the trace fails or differs between workers, they follow the order of registration.
             overlap_forward: Let an exchange after the step go on during the next forward pass, in which each module
                 waits for its weights. This needs a trace. Call `complete()` before you read weights between two steps.
-            worker_per: What a worker of the spec is, on several hosts. With "host", the processes of a host average
+            worker_per: The unit that is one worker, on several hosts. With "host", the processes of a host average
                 their gradients exactly, and only one of them sends messages to other hosts. With "process", each
                 process is a worker, as it always is on a single machine. "auto" means "host", except that a spec
                 without any relaxation, such as `allreduce`, keeps the all-reduce and the bits of DDP. With a membership
@@ -131,7 +131,7 @@ class Plan:
             raise ExchangeError(
                 "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
             )
-        build_error, progress = self._load_runtime(), Progress()  # no other worker should wait during a build
+        build_error, progress = self._load_runtime(), Progress()  # before any collective call: a build takes long
         trace = self.manifest.trace if sample is None else trace_sample(model, sample)
         options = replace(options, trace=trace, overlaps_forward=overlap_forward)
         if membership is None:

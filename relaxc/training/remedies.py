@@ -8,6 +8,7 @@ from relaxc.manifest import BodyPlan
 
 ONE_WORKER_PER_HOST = "the processes of a host act as one worker and must all make the same steps"
 WORKER_PER_PROCESS = 'keep each process a worker (worker_per="process", `relaxc run --worker-per process`)'
+USE_BARE_MODEL = "don't wrap it: attach the plan to the bare model, and call the bare model"
 WRAPPER_KEY = "_relaxc_wrapper_plan"
 """The attribute in which a module holds its plan, if relaxc.DistributedDataParallel has attached the plan."""
 COMPOSED_KEY = "_relaxc_composed"

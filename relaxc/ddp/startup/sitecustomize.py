@@ -23,8 +23,7 @@ CHANGES = {
 class TorchFinder:
     """Finds the modules of CHANGES as the other finders do, and adds a step to the end of their imports."""
 
-    def __init__(self) -> None:
-        self._is_searching = False
+    _is_searching = False
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> importlib.machinery.ModuleSpec | None:
         if name not in CHANGES or self._is_searching:

@@ -1,4 +1,4 @@
-"""The life of an attached plan: its start, each change of the members or of the plan, and its end."""
+"""The state behind an `AttachedPlan`: starts the plan, changes its members or the plan itself, and detaches it."""
 
 from __future__ import annotations
 
@@ -123,14 +123,9 @@ class Attachment:
         self._reducer.set_on_backward(weak_call(self.iteration.backward_done))
         if (processes := self.iteration.host_processes) is not None:
             self._reducer.set_host_callbacks(weak_call(processes.begin_pass), weak_call(processes.before_sending))
-        drift = self.iteration.drift.exchange
-        queues = [
-            self.connection.host and self.connection.host.engine,
-            self.connection.gradient_engine,
-            programs.async_exchanges,
-            programs.engine,
-            drift,
-        ]
+        host_engine = None if self.connection.host is None else self.connection.host.engine
+        sketches = self.iteration.drift.exchange
+        queues = [host_engine, self.connection.gradient_engine, programs.async_exchanges, programs.engine, sketches]
         self._finalizer = weakref.finalize(self, _stop, self._reducer, queues, self._failures)
         if programs.async_exchanges is not None:
             programs.async_exchanges.start()
@@ -263,17 +258,17 @@ class Attachment:
         return self._failures.collective(name, lambda: self._reducer.iterations)
 
     def take_longest_progress(self) -> None:
-        """Count on from the longest loop of join(), so that `every` and `resume` agree on all workers. Collective."""
+        """After join(), take the largest iteration count, so that `every` and `resume` agree. Collective."""
         by_worker = self.remaining_groups.gather([self.progress.iterations, self.progress.asked])
         self.iteration.continue_from(*max(by_worker, key=itemgetter(0)))
 
     def stats(self) -> dict[str, float | int]:
-        """The counters of all views so far."""
+        """Return the counters of all views so far."""
         stats, control = stats_of(self.scheduled, self.connection, self.iteration.steps), self.connection.groups.traffic
         stats["control_bytes"], stats["control_seconds"] = control.bytes_sent, control.exposed_seconds
         stats["skipped"] = self.skipped_iterations
-        of_step = ddp_bytes(self.checked.parameters.parameters, self.connection.groups.workers)
-        stats["ddp_bytes"] = self.iteration.steps * of_step
+        ddp_step_bytes = ddp_bytes(self.checked.parameters.parameters, self.connection.groups.workers)
+        stats["ddp_bytes"] = self.iteration.steps * ddp_step_bytes
         if self.scheduled.hosts.count > 1 or "host_bytes" in self._earlier_stats:
             stats["host_bytes"] = host_bytes(stats, self.scheduled, self.connection)
         stats["bytes_sent"] += control.bytes_sent
@@ -284,7 +279,8 @@ class Attachment:
     def metrics(self, reader: str) -> Metrics:
         """See AttachedPlan.metrics."""
         totals = self.stats()
-        grown, members = self._intervals.advance(reader, totals), int(totals["workers"] - totals.get("lost_workers", 0))
+        grown = self._intervals.advance(reader, totals)
+        members = int(totals["workers"] - totals.get("lost_workers", 0))
         return metrics_of(grown, members, self.iteration.drift.latest, self.scheduled, self.connection)
 
     def _log_metrics(self) -> None:
@@ -313,7 +309,8 @@ class Attachment:
             self._finalizer()
             if membership is not None:
                 self.connection.groups.abort()  # `lazy_gloo` says why
-            for groups in (self.connection.groups, *(self.connection.host.all_groups if self.connection.host else ())):
+            host_groups = [] if self.connection.host is None else self.connection.host.all_groups
+            for groups in (self.connection.groups, *host_groups):
                 groups.close()
             self._remove_hooks()
             if membership is not None:

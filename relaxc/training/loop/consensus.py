@@ -24,16 +24,16 @@ Tensors = Mapping[str, torch.Tensor]
 class Consensus:
     """Computes the average of the replicas, and puts values into the model for a while.
 
-    All copies are in host memory. Only persistent buffers count, since the others are caches. The
-    buffers are equal on all workers at attach, so each worker knows by itself whether a buffer has changed since.
+    All copies are in host memory. Only persistent buffers count, since the others are caches. The buffers are equal on
+    all workers at attach, so they can differ later only if a worker has changed them.
     """
 
     def __init__(self, model: nn.Module, scheduled: ScheduledPlan, host: HostConnection | None) -> None:
         parameters, differing = scheduled.parameters, scheduled.weights_with("local", "runs")
         # If the spec lets any parameter differ between workers, compare all: the loop may have made the rest differ.
         self._weights = {p.name: t for p, t in zip(parameters.parameters, parameters.local, strict=True) if differing}
-        self._host, self._hosts = host if differing else None, scheduled.hosts.count
-        """Each host that is a worker counts equally, as it does in the plan's exchanges of weights."""
+        self._host, self._hosts = (host if differing else None), scheduled.hosts.count
+        """If each host is a worker, all hosts count equally in the average, as they do in the plan's exchanges."""
         self._places = dict(_buffer_places(model))
         self._accept_buffers()
         self.last: tuple[torch.Tensor, Tensors] | None = None
@@ -51,8 +51,8 @@ class Consensus:
     def collective_call(self) -> str | None:
         """Return the name of the call for the lines about long waits, or None if the replicas are known to be equal.
 
-        Nothing is sent: workers that run the same code decide alike. For this reason a buffer that was replaced counts
-        as changed, even if its new values are the old ones on this worker.
+        Nothing is sent, so workers that run the same code must decide alike. Therefore a replaced buffer always counts
+        as changed: the new tensor may have the old values on rank 0, and other values on rank 1.
         """
         if self._weights:
             return "consensus()"
@@ -161,8 +161,7 @@ def _differing(names: list[str], replicas: torch.Tensor) -> Iterator[str]:
     """Yield the tensors whose values differ. `replicas` has the result of `_describe` for each worker."""
     for name, (layout, values) in zip(names, (replicas != replicas[0]).any(0).tolist(), strict=True):
         if layout:
-            message = f"the shape of buffer {name} differs between workers, so consensus() leaves it as it is"
-            advise(message)
+            advise(f"the shape of buffer {name} differs between workers, so consensus() leaves it as it is")
         elif values:
             yield name
 

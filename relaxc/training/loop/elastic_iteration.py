@@ -22,7 +22,7 @@ from relaxc.training.model.sharded_parameter import drop_gathered_weights
 from relaxc.training.setup.checks import AttachOptions
 
 MAX_STEPS_PER_ITERATION = 100
-"""How often the other optimizers may step before the last one does. The view can't change in that time."""
+"""The limit on steps of other optimizers before the last optimizer steps. The view can't change until then."""
 
 
 def _unless_left_out(event: Callable[..., None]) -> Callable[..., None]:
@@ -52,7 +52,7 @@ class ElasticIteration(Iteration):
         self._stepped: list[int] = []
         """The optimizers that have made a step in this iteration."""
         self._earlier_settings: dict[str, Any] | None = None
-        """In a left-out iteration, the settings from before the loop steps its scheduler."""
+        """The settings that the next iteration restores, so that a scheduler doesn't count a left-out iteration."""
 
     def connect(self, scheduled: ScheduledPlan, connection: Connection) -> None:
         super().connect(scheduled, connection)

@@ -81,7 +81,6 @@ class ScalerHooks:
             MethodWrapper(scaler, "update", self._update),
             *(optimizer.register_step_post_hook(self._post_step) for optimizer in optimizers),
         ]
-        """The handles that remove the hooks."""
 
     def _post_step(self, *_: Any) -> None:
         self._optimizer_stepped = True
@@ -100,8 +99,8 @@ class ScalerHooks:
     def _update(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Report the steps that the loop itself left out after an overflow.
 
-        After an overflow without any scaler.step(), all steps count as skipped. An overflow is one that unscale_()
-        found, or a decrease of the scale: a loop may check the gradients itself.
+        After an overflow without any scaler.step(), all steps count as skipped. A decrease of the scale also counts as
+        an overflow, since a loop may check the gradients itself instead of calling unscale_().
         """
         step_called, self._scaler_step_called = self._scaler_step_called, False
         overflowed = _overflowed_without_step(self._scaler)
@@ -121,19 +120,19 @@ def _without_fused_unscaling(optimizer: Any) -> Iterator[None]:
 
     Raises ExchangeError (RX0614) for a fused optimizer with float16 gradients, which the scaler refuses to unscale.
     """
-    is_fused = getattr(optimizer, FUSED_UNSCALING, False)
-    if is_fused and any(p.requires_grad and p.dtype == torch.float16 for p in parameters_of(optimizer)):
+    if not getattr(optimizer, FUSED_UNSCALING, False):
+        yield
+        return
+    if any(p.requires_grad and p.dtype == torch.float16 for p in parameters_of(optimizer)):
         raise ExchangeError(
             "RX0614", "relaxc must know of an overflow before the step, and a GradScaler can't unscale float16",
             "keep the parameters in float32 and use torch.autocast, or use bfloat16 without a GradScaler",
         )  # fmt: skip
-    if is_fused:
-        setattr(optimizer, FUSED_UNSCALING, False)
+    setattr(optimizer, FUSED_UNSCALING, False)
     try:
         yield
     finally:
-        if is_fused:
-            setattr(optimizer, FUSED_UNSCALING, True)
+        setattr(optimizer, FUSED_UNSCALING, True)
 
 
 def _overflowed_without_step(scaler: Any) -> set[int]:
@@ -215,10 +214,10 @@ class StepHooks:
 
 
 def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Iteration) -> list[Any]:
-    """Return the handles that remove the hooks.
+    """Register all hooks of a plan, and return the handles that remove them.
 
-    The hooks before a forward pass run before all other hooks, such as the hooks by which FSDP gathers the weights. The
-    last one that is registered with `prepend` runs first.
+    With `prepend`, the plan's forward pre-hooks run before all other hooks, such as the hooks by which FSDP gathers the
+    weights. The hook that is registered last runs first.
     """
     training, model, handles = checked.training, checked.training.model, []
     follows_all_steps = bool(programs) or isinstance(iteration, ElasticIteration)
@@ -231,10 +230,8 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Ite
         if programs.waits is not None or programs.result_buckets:
             handles.append(model.register_forward_hook(ModuleHook(iteration.post_forward), always_call=True))
         if programs.waits is not None:
-            readers = programs.waits.modules
-            handles += [
-                m.register_forward_pre_hook(ModuleHook(iteration.wait_for_module), prepend=True) for m in readers
-            ]
+            wait = ModuleHook(iteration.wait_for_module)
+            handles += [m.register_forward_pre_hook(wait, prepend=True) for m in programs.waits.modules]
     if isinstance(iteration, ElasticIteration):
         guard = weak_call(iteration.guard.check_gradient)
         handles += [p.register_post_accumulate_grad_hook(guard) for p in checked.parameters.tensors]  # type: ignore[no-untyped-call]
@@ -267,10 +264,10 @@ def _refuse_other_optimizers(
     The plan's step hooks would not run for such an optimizer. A plan that needs no step hooks only refuses a step
     during backward() (RX0475).
     """
-    references = weakref.ref(checked), weakref.ref(iteration)
+    weak_checked, weak_iteration = weakref.ref(checked), weakref.ref(iteration)
 
     def refuse(optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
-        checked, iteration = references[0](), references[1]()
+        checked, iteration = weak_checked(), weak_iteration()
         if checked is None or iteration is None:
             return
         if optimizer in checked.training.optimizers or any(hooks.running for hooks in step_hooks):
@@ -343,7 +340,7 @@ def unfrozen(parameters: Sequence[nn.Parameter]) -> Iterator[None]:
 
 
 def _refuse_unfrozen(name: str, parameter: nn.Parameter, model: nn.Module) -> Any:
-    """A parameter that was frozen at attach is not exchanged, so it must not get a gradient later."""
+    """Register a hook that refuses a gradient for a parameter that was frozen at attach, and so is not exchanged."""
     alive = weakref.ref(model)
 
     def refuse(_parameter: torch.Tensor) -> None:

@@ -45,7 +45,7 @@ class HostProcesses:
         self._weights = scheduled.weights_with("local", "runs") if self._groups.workers > 1 else []
         self._owes_report = False
         self._reports = torch.zeros(2, 2, dtype=torch.int64, device="cpu")
-        """The report of this process and of the previous one: 1 after a step, and the checksum or 0."""
+        """The reports of this process and of the previous one. A report is [1 if it has stepped, checksum or 0]."""
         self._messages: list[dist.Work] = []
 
     def begin_pass(self) -> bool:
@@ -74,7 +74,8 @@ class HostProcesses:
 
     def _report(self, has_stepped: int, total: int) -> None:
         groups, (own, previous) = self._groups, self._reports
-        self._owes_report, own[0], own[1] = False, has_stepped, total
+        self._owes_report = False
+        own[0], own[1] = has_stepped, total
         with suppress(RuntimeError):  # a process may have ended after its last step; the host mean notices a failure
             receive = groups.control.recv([previous], (groups.rank - 1) % groups.workers, 0)
             self._messages = [receive, groups.control.send([own], (groups.rank + 1) % groups.workers, 0)]

@@ -216,9 +216,8 @@ class Iteration:
             self.begin()
 
     def pre_module_forward(self, *_: Any) -> None:
-        """Before the forward of a module, which a loop may call without the whole model, as Lightning's training_step
-        does. In a compiled model only the forward of the whole model counts: each hook would break its graph."""
-        if torch.compiler.is_compiling() or self.phase is Phase.FORWARD:
+        """Before the forward of a submodule, which a loop may call directly, as Lightning's training_step does."""
+        if torch.compiler.is_compiling() or self.phase is Phase.FORWARD:  # each hook would break a compiled graph
             return
         is_ready = self.phase is Phase.TRAINING and self._programs.reads_are_safe
         if self.join or (self._programs and not is_ready):
@@ -376,7 +375,7 @@ class Iteration:
         return closure
 
     def _announce_step(self, number: int) -> None:
-        """All workers are about to step this optimizer."""
+        """Make the collective calls that precede a step of this optimizer."""
         if self.join:
             self.join.pre_step(number)
         if self.replicated_gradients.active:
@@ -409,7 +408,8 @@ class Iteration:
         self._finish_step(number)
 
     def _after_update(self, number: int) -> None:
-        own_socket().record_event(self._progress.iterations + int(self._is_last(number)))
+        finished = self._progress.iterations
+        own_socket().record_event(finished + 1 if self._is_last(number) else finished)
         self.consensus.last = None  # frees the average, which the step has made useless
         self.unsent.added.clear()
         self.passes.unhide(number)
@@ -439,7 +439,7 @@ class Iteration:
         self._finish_step(number)
 
     def scaler_skipped_step(self, number: int) -> None:
-        """A GradScaler has rejected the gradients in `.grad`. Unlike a skip by the loop, this advances a delay."""
+        """Called when a GradScaler has rejected `.grad`. Unlike a skip by the loop, this skip advances a delay."""
         self.passes.stepped(number)
         if self.unsent.added:
             self._reducer.watch(True)  # the next pass must call `pre_accumulate`
@@ -464,7 +464,7 @@ class Iteration:
         self._step_ended(number)
 
     def _step_ended(self, number: int) -> None:
-        """The plan has done its part of a step that was made or skipped."""
+        """Called when the plan has done its part of a step that was made or skipped."""
         self._begin_again()
         self.loads.step_ended()
         if self._is_last(number):
@@ -553,7 +553,7 @@ class Iteration:
             step_checks.state_loaded()
 
     def wait_for_module(self, module: nn.Module, *_: Any) -> None:
-        """Before a module reads weights, if each module waits for its own."""
+        """With `overlap_forward`, wait until the weights that `module` reads are complete."""
         if not (torch.compiler.is_compiling() or self.paused) and self._programs.waits is not None:
             with torch.no_grad():
                 self._programs.waits.read(module)

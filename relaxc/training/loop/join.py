@@ -65,7 +65,10 @@ class UnevenInputs:
         if self.has_announced_backward:
             self._shadow_backward()
         while (event := self._announce(DONE)) != DONE:
-            self._shadow_backward() if event == BACKWARD else self._shadow_step(event - STEP)
+            if event == BACKWARD:
+                self._shadow_backward()
+            else:
+                self._shadow_step(event - STEP)
         self._programs.complete()
         if self._last_rank >= 0:
             self._programs.hide_result()
@@ -73,7 +76,7 @@ class UnevenInputs:
             self._programs.show_result()
 
     def _copy_replicated(self) -> None:
-        """With other states of their optimizers, equal weights would drift apart in the next step."""
+        """Copy the replicated values from `_last_rank`. Without their optimizer states they would drift apart again."""
         scheduled = self._scheduled
         broadcast(list(replicated_values(scheduled, self._connection).values()), self._last_rank, self._groups)
         bodies = zip(scheduled.parameters.tensors, scheduled.schedule.bodies, strict=True)
@@ -95,9 +98,9 @@ class UnevenInputs:
                 owned.end_iteration()
         running = {n for n in events if n != DONE}
         if len(running) > 1:
-            names = ", ".join(map(_name, sorted(running)))
+            names = ["backward" if n == BACKWARD else f"a step of optimizer {n - STEP}" for n in sorted(running)]
             raise ExchangeError(
-                "RX0618", f"within join() workers do different things at a time: {names}",
+                "RX0618", f"within join() workers do different things at a time: {', '.join(names)}",
                 "give all workers the same loop; only the number of iterations may differ",
             )  # fmt: skip
         if not running:
@@ -107,10 +110,7 @@ class UnevenInputs:
         return int(running.pop())
 
     def _shadow_backward(self) -> None:
-        """Run a backward pass without gradients. Autograd needs one parameter to run at all: its gradient is zero.
-
-        The loop may have frozen some parameters since attach.
-        """
+        """Run a backward pass without gradients. Autograd needs one unfrozen parameter, which gets a zero gradient."""
         self._drop_gradients()
         self._passes.forget()
         with torch.no_grad():
@@ -119,7 +119,7 @@ class UnevenInputs:
             parameter = next(s.parameter for s in self._sources if s.parameter.requires_grad)
             was_enabled, self._reducer.enabled = self._reducer.enabled, True  # no forward pass has permitted this pass
             torch.autograd.backward([parameter], [torch.zeros_like(parameter)])
-            self._reducer.enabled &= was_enabled
+            self._reducer.enabled = was_enabled and self._reducer.enabled
         else:
             self._programs.backward_done([True] * len(self._sources))
             self._replicated_gradients.share_overflows()
@@ -133,7 +133,3 @@ class UnevenInputs:
     def _drop_gradients(self) -> None:
         for source in self._sources:
             source.grad = None
-
-
-def _name(event: int) -> str:
-    return "backward" if event == BACKWARD else f"a step of optimizer {event - STEP}"

@@ -8,8 +8,8 @@ without a message, even if only rank 0 has called `load_state_dict` and the scri
     0.3  -0.8  0.5       0.3  -0.4  0.4        An edit: like a clamp or a mask, it only moves weights toward zero.
     0.3  -0.8  0.5      -0.1  -0.9  0.2        A load, unless the script makes such changes all the time.
 
-After `load_state_dict` any change is a load. But if the script has also made a collective call, only the table decides,
-since that call may have brought the weights to workers that have not called `load_state_dict`.
+After `load_state_dict` any change is a load, unless the script has also made a collective call. For example, rank 0
+loads and broadcasts the weights. Rank 1 has seen no `load_state_dict` and follows the table, so rank 0 must too.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ class Loads:
         """Whether each pass looks at the weights. Other plans notice only `load_state_dict`."""
         self._restarts_alone = all(map(_can_restart_alone, manifest.bodies))
         sampled = [w for w in self._weights[:: len(self._weights) // SAMPLED_PARAMETERS + 1] if w.numel()]
-        self._sampled = [(w, (n,), (w.numel() // n,)) for w in sampled for n in [min(w.numel(), SAMPLED_ELEMENTS)]]
+        sizes = [min(w.numel(), SAMPLED_ELEMENTS) for w in sampled]
+        self._sampled = [(w, (size,), (w.numel() // size,)) for w, size in zip(sampled, sizes, strict=True)]
         """Some parameters, each with the size and the stride of its sample."""
         self._sample: torch.Tensor | None = None
         """The sample of the weights before any change by the script. It is valid while `_marks` is current."""
@@ -70,7 +71,7 @@ class Loads:
         """By the id of a module, the number of its `load_state_dict` calls since the last pass or step."""
         self._is_first, self._has_states = is_new, not is_new
         """If the plan's states were loaded, weights that are loaded before or after them cause no new start."""
-        self._before = int(checksum(self._weights)) if is_new and self._programs else None
+        self._old_checksum = int(checksum(self._weights)) if is_new and self._programs else None
         """The checksum of the weights at attach, or just before the first of `calls`."""
         self._was_written = False
         """Whether weights were written in place before the first of `calls`, as torch.distributed.checkpoint does."""
@@ -88,7 +89,7 @@ class Loads:
         self._sample = self.take_sample() if self._watches else None
         self._marks = list(map(_write_mark, self._programs.per_optimizer))
         self._user_calls = count_user_calls(self._options.group) if self._watches else 0
-        self._before, self._has_states, self._is_first = None, has_states, False
+        self._old_checksum, self._has_states, self._is_first = None, has_states, False
         self.calls.clear()
 
     def step_ended(self) -> None:
@@ -104,7 +105,8 @@ class Loads:
         """
         is_due = (t + 1) % STEPS_BETWEEN_LOOKS == 0 and self._programs.result_buckets
         if is_due and self._after_step is not None and self._last_write:
-            self._put_backs += _is_put_back(torch.stack([self._after_step, *self._last_write, self.take_sample()]))
+            if _is_put_back(torch.stack([self._after_step, *self._last_write, self.take_sample()])):
+                self._put_backs += 1
             if self._put_backs > 1:
                 raise ModelError(
                     "RX0474", "the script copies the weights before the forward pass and puts the copy back before "
@@ -135,8 +137,8 @@ class Loads:
             self._programs.complete()
             self.renew_sample()
         self.calls[id(module)] += 1
-        if self._before is None and not self._has_states:
-            self._before = int(checksum(self._weights))
+        if self._old_checksum is None and not self._has_states:
+            self._old_checksum = int(checksum(self._weights))
             self._sample = self.take_sample() if self._sample is None else self._sample
             self._was_written = any(programs.changed_weight() for programs in self._programs.per_optimizer)
 
@@ -148,9 +150,9 @@ class Loads:
     @property
     def has_loaded(self) -> bool:
         """Whether `load_state_dict` has changed the weights, or anything has before the first iteration."""
-        if self._before is None:
+        if self._old_checksum is None:
             return False
-        is_same = int(checksum(self._weights)) == self._before
+        is_same = int(checksum(self._weights)) == self._old_checksum
         if self._is_first or (is_same and max(self.calls.values()) > 1):  # two calls have swapped in and out
             return not is_same
         return not self.are_weights_untouched if self._watches else self._was_written or not is_same
@@ -252,7 +254,7 @@ class Habit:
     def includes(self, now: int, before: torch.Tensor, after: torch.Tensor) -> bool:
         """Note a change of the sample in round `now`, and return whether it is like the recent changes."""
         size = float((after.double() - before.double()).norm())
-        # The script goes back to the same checkpoint again. It only repeats a change if nothing has trained meanwhile.
+        # A second return to the same weights, after some training, is the load of a checkpoint and no habit.
         returns = size > 0 and torch.equal(after, self._last[1]) and not torch.equal(before, self._last[0])
         self._last = before, after
         recent = [(round, earlier) for round, earlier in self._recent if now - round < HABIT_ROUNDS]
@@ -263,10 +265,10 @@ class Habit:
 def _is_put_back(samples: torch.Tensor) -> bool:
     """Whether the script has copied the result, has trained on changed weights, and has put the copy back.
 
-    The copy replaces the own weights, so the step would lose the lead or the unsent updates. The four samples are:
+    The copy replaces the own weights, here 1.3, so the step would lose the lead or the unsent updates. The samples are:
 
         the result   with the script's noise   in the training pass   before the step
-        1.2          1.25                      1.35                   1.2, and not 1.3
+        1.2          1.25                      1.35                   1.2 instead of 1.3
     """
     result, edited, own, now = samples.cpu()
     is_hidden = own != edited

@@ -51,7 +51,7 @@ IDLE = 3600.0
 
 def carried_over(stats: dict[str, float | int], connection: Connection) -> dict[str, float | int]:
     """Return the counters of `stats` that restart at 0 in the next view. The reducer's `iterations` don't restart."""
-    names = (*COUNTERS, "staleness", *(("iterations",) if connection.programs else ()))
+    names = (*COUNTERS, "staleness", "iterations") if connection.programs else (*COUNTERS, "staleness")
     return {name: stats[name] for name in names if name in stats}
 
 
@@ -60,10 +60,10 @@ def host_bytes(stats: dict[str, float | int], scheduled: ScheduledPlan, connecti
     local, processes = len(scheduled.hosts.local), len(scheduled.hosts.by_rank)
     if local == processes:  # the members of other hosts have left
         return 0
-    of_worker = stats["predicted_bytes" if scheduled.worker_hosts else "bytes_sent"]  # a follower sends no message
+    worker_bytes = stats["predicted_bytes" if scheduled.worker_hosts else "bytes_sent"]  # a follower sends no message
     control = stats["control_bytes"] * local * (processes - local) / (processes - 1)
     consensus = 0 if connection.host is None else connection.host.consensus_bytes
-    return round(of_worker * scheduled.host_factor + control + consensus)
+    return round(worker_bytes * scheduled.host_factor + control + consensus)
 
 
 def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> dict[str, float | int]:
@@ -72,14 +72,14 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> di
     exchanges = () if asynchronous is None else asynchronous.exchanges
     engines = [connection.gradient_engine, programs.engine, *(e.engine for e in exchanges)]
     counters = [engine.counters() for engine in engines]
-    of_gradients = counters[0]["exchanges"]
+    gradient_exchanges = counters[0]["exchanges"]
     stats = {key: sum(each[key] for each in counters) for key in counters[0]} | {
-        "exchanges": of_gradients,
+        "exchanges": gradient_exchanges,
         "steps": steps,
         "iterations": steps if programs else connection.reducer.iterations,
         "staleness": max((body.staleness for body in scheduled.manifest.bodies), default=0),
         "predicted_bytes_per_iteration": schedule.sent_bytes,
-        "predicted_bytes": schedule.sent_bytes * of_gradients,
+        "predicted_bytes": schedule.sent_bytes * gradient_exchanges,
         "buckets": len(schedule.gradient_buckets),
         "workers": schedule.workers,
     }
@@ -141,8 +141,8 @@ def _compression_errors(buckets: Sequence[BoundBucket]) -> Metrics:
     ratios = [(error / value, name) for name, error, value in sums if value]
     if not ratios:
         return {}
-    (worst, name), (_, errors, values) = max(ratios), zip(*sums, strict=True)
-    overall = math.sqrt(sum(errors) / sum(values))
+    worst, name = max(ratios)
+    overall = math.sqrt(sum(error for _, error, _ in sums) / sum(value for _, _, value in sums))
     return {"compression_error": overall, "worst_compression_error": math.sqrt(worst), "worst_parameter": name}
 
 
@@ -172,7 +172,7 @@ def log_line(iteration: int, metrics: Metrics) -> str:
 
 
 class Sketch(msgspec.Struct, frozen=True):
-    """`moment` is equal for the sketches that are compared. `sums` are f32, and `norm` is the norm of the weights."""
+    """A summary of a worker's weights: f32 `sums`, and the `norm`. Sketches of the same `moment` are compared."""
 
     moment: int
     sums: bytes
@@ -192,17 +192,15 @@ def make_sketch(weights: Sequence[torch.Tensor], moment: int) -> Sketch:
     flats = (weight.detach().as_strided((weight.numel(),), (1,)) for weight in by_dtype)
     sums = torch.zeros(SUMS, dtype=torch.float32, device=device)
     norms = [sums.new_zeros(())]  # a shard may have no elements
-    for part, signs_of_part in zip(
-        in_parts(flats, rows_of_part * SUMS), torch.split(signs, rows_of_part), strict=False
-    ):
+    parts = in_parts(flats, rows_of_part * SUMS)
+    for part, signs_of_part in zip(parts, torch.split(signs, rows_of_part), strict=False):
         slices = [flat for _, flat in part]
         if missing := -sum(map(len, slices)) % SUMS:
             slices.append(slices[-1].new_zeros(missing))
         rows = torch.cat(slices).float().view(-1, SUMS)
         norms.append(rows.norm())
         sums += rows.mul_(signs_of_part).sum(0)
-    norm = torch.stack(norms).norm()
-    on_host = torch.cat([sums, norm.view(1)]).cpu().numpy()
+    on_host = torch.cat([sums, torch.stack(norms).norm().view(1)]).cpu().numpy()
     return Sketch(moment, on_host[:SUMS].tobytes(), float(on_host[SUMS]))
 
 
@@ -250,7 +248,8 @@ class SketchExchange:
 
     def _exchange(self) -> float:
         if self._unsent:
-            (self._moment, message), self._pauses = self._unsent.pop(), iter(PAUSES)
+            self._moment, message = self._unsent.pop()
+            self._pauses = iter(PAUSES)
             if message:
                 self._store.set(self._own_key, message)  # type: ignore[arg-type]  # the store takes bytes, too
             return next(self._pauses)
@@ -264,7 +263,9 @@ class SketchExchange:
     def _read(self) -> list[Sketch]:
         """Return the sketches of the current moment that have arrived."""
         keys = self._keys if self._store.check(self._keys) else [k for k in self._keys if self._store.check([k])]
-        latest = [msgspec.msgpack.decode(raw, type=Sketch) for raw in (self._store.multi_get(keys) if keys else ())]
+        if not keys:
+            return []
+        latest = [msgspec.msgpack.decode(raw, type=Sketch) for raw in self._store.multi_get(keys)]
         return [sketch for sketch in latest if sketch.moment == self._moment]
 
 

@@ -21,14 +21,14 @@ from relaxc.log import advise
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.collectives import checksums, count_user_calls
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.model.parameters import is_attached, refuse_under_ddp
+from relaxc.training.model.parameters import is_attached
 from relaxc.training.model.sharded_parameter import is_sharded, local_part
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
-from relaxc.training.remedies import begin_again, name_the_scaler, or_plain_delay
+from relaxc.training.remedies import USE_BARE_MODEL, begin_again, name_the_scaler, or_plain_delay
 
 Closure = Callable[[], Any]
 Place = tuple[dict[str, Any], str, object, str]
-"""A dictionary of a module, the key and the value of a parameter or child in it, and its name in the model."""
+"""Where a module holds a parameter or a child: the dictionary, the key, the value, and the name for messages."""
 
 WATCHED_ITERATIONS = 20
 """This many iterations are checked, since the first steps of a warm-up may change nothing."""
@@ -50,9 +50,11 @@ def check_forward(model: nn.Module, places: Sequence[Place], lacks_scaler: bool)
     """
     wrapper = DistributedDataParallel._active_ddp_module  # noqa: SLF001 - there is no public name
     if wrapper is not None and not hasattr(type(wrapper), "relaxed"):  # relaxc's wrapper has no second reducer
-        refuse_under_ddp()
+        message = "DistributedDataParallel calls this model, so each gradient is exchanged twice"
+        raise ModelError("RX0403", message, USE_BARE_MODEL)
     if torch.is_grad_enabled():
-        if _captures_graph():
+        # A build of torch without CUDA can't be asked whether a stream is captured.
+        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # type: ignore[no-untyped-call]
             raise ExchangeError(
                 "RX0631", "a step is captured in a CUDA graph, in whose replay no hook runs and nothing is exchanged",
                 "train without a graph",
@@ -88,12 +90,12 @@ def _refuse_replaced(model: nn.Module, places: Sequence[Place]) -> None:
 
 
 def _mesh_dimensions(value: Any) -> int:
-    """0 for all but DTensors."""
+    """Return the number of dimensions of a DTensor's mesh, or 0 for any other value."""
     return int(value.device_mesh.ndim) if is_sharded(value) else 0
 
 
 def parameter_places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place]:
-    """Where the model refers to its trained parameters and to the modules that have some."""
+    """Yield the place of each trained parameter, and of each module that contains a trained parameter."""
     ids = {id(p) for p in trained}
     for prefix, module in model.named_modules():
         path = f"{prefix}." if prefix else ""
@@ -114,11 +116,6 @@ def needs_scaler(scheduled: ScheduledPlan, connection: Connection, has_membershi
     return has_membership or connection.programs.has_backward_stage or any(g.is_remembered for g in gradients)
 
 
-def _captures_graph() -> bool:
-    """A build of torch without CUDA can't be asked whether a stream is captured."""
-    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
-
-
 def _uses_fp16_autocast(module: nn.Module) -> bool:
     device = next((p.device.type for p in module.parameters()), "cpu")
     return torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16
@@ -133,18 +130,15 @@ class StepChecks:
         optimizer = self._optimizer = training.optimizers[number]
         self._reducer, self._model = connection.reducer, training.model
         self._sources = {id(source.parameter): source for source in connection.sources}
-        self._known = {
-            *self._sources,
-            *(id(t) for _, t in scheduled.parameters.frozen),
-            *map(id, parameters_of(optimizer)),
-        }
+        frozen = [tensor for _, tensor in scheduled.parameters.frozen]
+        self._known = {*self._sources, *map(id, frozen), *map(id, parameters_of(optimizer))}
         foreign = (p for p in parameters_of(optimizer) if p.requires_grad and id(p) not in self._sources)
         self._foreign = list(foreign) if connection.groups.rank == 0 else []
         """The optimizer's parameters that no plan is known to exchange. Another model may get its plan later."""
         self._bodies = scheduled.manifest.bodies
         self._alone = connection.groups.workers == 1
         self._has_program = connection.programs.for_optimizer(number) is not None
-        self._group_sizes = _group_sizes(optimizer)
+        self._group_sizes = group_sizes(optimizer)
         self._passes = self._reducer.iterations
         """The number of backward passes with an exchange at the end of the last step."""
 
@@ -153,7 +147,7 @@ class StepChecks:
         optimizer = self._optimizer
         refuse_step_in_backward(optimizer)
         self._refuse_converted()
-        if self._group_sizes != _group_sizes(optimizer):
+        if self._group_sizes != group_sizes(optimizer):
             self._refuse_changed_groups(optimizer)
         if not has_closure:  # a closure runs backward() within the step
             self._refuse_unexchanged(optimizer)
@@ -164,8 +158,10 @@ class StepChecks:
             )  # fmt: skip
 
     def run_once(self, closure: Closure) -> Closure:
-        """Run the closure now, since a program must run between backward() and the update. Return a replacement that
-        returns the loss at its first call, and raises ExchangeError (RX0614) at its second call."""
+        """Run the closure now, since a program must run between backward() and the update, and return a new closure.
+
+        The new closure returns the loss. It raises ExchangeError (RX0614) if the optimizer calls it a second time.
+        """
         with torch.enable_grad():
             losses = [closure()]
 
@@ -190,12 +186,11 @@ class StepChecks:
             )
 
     def state_loaded(self) -> None:
-        """The number of backward passes may have gone back."""
+        """Follow the reducer's count of backward passes, which a load may have lowered."""
         self._passes = min(self._passes, self._reducer.iterations)
 
     def _refuse_converted(self) -> None:
-        name = self._reducer.first_lost_hook()
-        if name:
+        if name := self._reducer.first_lost_hook():
             raise ModelError(
                 "RX0409",
                 f"parameter {name} was converted after training began, so its gradients were not exchanged",
@@ -203,7 +198,7 @@ class StepChecks:
             )
 
     def _refuse_changed_groups(self, optimizer: torch.optim.Optimizer) -> None:
-        """Programs read the settings of the group that a parameter was in at attach."""
+        """Refuse new parameters. A program also needs fixed groups, since it reads the settings of each group."""
         names = {id(p): name for name, p in self._model.named_parameters()}
         for parameter in parameters_of(optimizer):
             if id(parameter) not in self._known and id(parameter) in names:
@@ -215,7 +210,7 @@ class StepChecks:
         if self._has_program:
             remedy = or_plain_delay(begin_again(self._model), self._bodies)
             raise ModelError("RX0418", "the optimizer's parameter groups changed after training began", remedy)
-        self._group_sizes = _group_sizes(optimizer)
+        self._group_sizes = group_sizes(optimizer)
 
     def _refuse_unexchanged(self, optimizer: torch.optim.Optimizer) -> None:
         """Raises ExchangeError (RX0613) if the step would use gradients that were not exchanged.
@@ -243,35 +238,8 @@ def refuse_step_in_backward(optimizer: torch.optim.Optimizer) -> None:
         )  # fmt: skip
 
 
-def _group_sizes(optimizer: torch.optim.Optimizer) -> list[int]:
-    return [len(group["params"]) for group in optimizer.param_groups]
-
-
-def first_checks(
-    optimizers: Sequence[torch.optim.Optimizer], workers: dist.ProcessGroup | None, scheduled: ScheduledPlan,
-    connection: Connection,
-) -> dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]:  # fmt: skip
-    """Return the checks by the number of their optimizer. `workers` is the user's process group.
-
-    `pre_update` and `post_update` of a check run around the optimizer's own update, between the plan's parts of a step.
-    """
-    programs, checks = connection.programs, dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]()
-    if not programs or connection.groups.workers == 1:
-        return checks
-    for number in range(len(optimizers)):
-        optimizer_programs = programs.for_optimizer(number)
-        groups = optimizer_programs.lockstep_groups if optimizer_programs is not None else ()
-        buckets = [bucket for group in groups for bucket in group.buckets]
-        local = [b for b in buckets if not scheduled.manifest.bodies[b.body].has_replicated_gradient]
-        checks[number] = []
-        if local:
-            sources = {p.name: bucket.sources[p.number] for bucket in local for p in bucket.members}
-            checks[number].append(GatheredWeights(optimizers[number], sources, workers, connection))
-        if written := [source for b in buckets if b.program.writes_weights for source in b.sources.values()]:
-            checks[number].append(MasterWeights(optimizers[number], written[-1]))  # it gets the densest gradients
-    if scheduled.manifest.exchanges_seldom:
-        checks[len(optimizers) - 1].append(BlockingCalls(workers, programs))
-    return checks
+def group_sizes(*optimizers: torch.optim.Optimizer) -> list[int]:
+    return [len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups]
 
 
 class GatheredWeights:
@@ -297,12 +265,11 @@ class GatheredWeights:
         self._communicates = count_user_calls(self._workers) > self._calls
         if self._communicates and self._before:  # all workers are here, since all have taken part in the calls
             with self._failures.collective(iteration=lambda: self._reducer.iterations - 1, reraise=True):
-                self._refuse_equal(
-                    torch.stack(self._groups.gather_tensors(torch.stack([*self._before, self._weight_sums()])))
-                )
+                own = torch.stack([*self._before, self._weight_sums()])
+                self._refuse_equal(torch.stack(self._groups.gather_tensors(own)))
 
     def _refuse_equal(self, sums: torch.Tensor) -> None:
-        """`sums` is i64[workers, 3, parameters]: checksums of the gradient, and of the weights before and after."""
+        """Raises RX0419. `sums` is i64[workers, 3, parameters]: checksums of gradient, old weights and new weights."""
         gradients, before, after = sums.unbind(1)
         gathered = (gradients != gradients[0]).any(0) & (after != before).any(0) & (after == after[0]).all(0)
         if gathered.any():
@@ -355,12 +322,9 @@ class MasterWeights:
         return [key for key, value in state.items() if key not in AVERAGES and self._is_copy(value, weights)]
 
     def _is_copy(self, value: Any, weights: torch.Tensor) -> bool:
-        is_like_weights = type(value) in {torch.Tensor, type(self._source.parameter)} and value.is_floating_point()
-        return (
-            is_like_weights
-            and value.shape == self._source.parameter.shape
-            and torch.equal(self._sample(value), weights)
-        )
+        if type(value) not in {torch.Tensor, type(self._source.parameter)} or not value.is_floating_point():
+            return False
+        return value.shape == self._source.parameter.shape and torch.equal(self._sample(value), weights)
 
     def _sample(self, tensor: torch.Tensor) -> torch.Tensor:
         like = self._source.local
@@ -390,3 +354,30 @@ class BlockingCalls:
                 "often, and don't use SyncBatchNorm. With a streamed data set, give Trainer or accelerate "
                 "dispatch_batches=False. Trainer also needs average_tokens_across_devices=False"
             )
+
+
+def first_checks(
+    optimizers: Sequence[torch.optim.Optimizer], workers: dist.ProcessGroup | None, scheduled: ScheduledPlan,
+    connection: Connection,
+) -> dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]:  # fmt: skip
+    """Return the checks by the number of their optimizer. `workers` is the user's process group.
+
+    `pre_update` and `post_update` of a check run around the optimizer's own update, between the plan's parts of a step.
+    """
+    programs, checks = connection.programs, dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]()
+    if not programs or connection.groups.workers == 1:
+        return checks
+    for number in range(len(optimizers)):
+        optimizer_programs = programs.for_optimizer(number)
+        groups = optimizer_programs.lockstep_groups if optimizer_programs is not None else ()
+        buckets = [bucket for group in groups for bucket in group.buckets]
+        local = [b for b in buckets if not scheduled.manifest.bodies[b.body].has_replicated_gradient]
+        checks[number] = []
+        if local:
+            sources = {p.name: bucket.sources[p.number] for bucket in local for p in bucket.members}
+            checks[number].append(GatheredWeights(optimizers[number], sources, workers, connection))
+        if written := [source for b in buckets if b.program.writes_weights for source in b.sources.values()]:
+            checks[number].append(MasterWeights(optimizers[number], written[-1]))  # its gradient is the densest
+    if scheduled.manifest.exchanges_seldom:
+        checks[len(optimizers) - 1].append(BlockingCalls(workers, programs))
+    return checks

@@ -1,8 +1,8 @@
 """Decides which iterations a worker computes, so that it keeps up with the fastest worker.
 
-The pace of a run is the time of a step of its fastest worker. A slower worker gains a lead over the run when it skips
-an iteration, and computes the next iteration when its lead is long enough to end the step in time. Only durations are
-compared, so the workers need no common clock.
+The pace of a run is the time of a step of its fastest worker, say 1 s on rank 0. Rank 1 needs 4 s. Each iteration that
+rank 1 skips gives it a *lead* of 1 s over rank 0. After 3 skips it computes a step, which ends when rank 0 ends its 4th
+step. Only durations are compared, so the workers need no common clock.
 
 The workers share their step times through the store, so that the training loop never waits for them.
 """
@@ -61,7 +61,11 @@ class Pace:
 
     @property
     def is_starved(self) -> bool:
-        """Whether waits for other workers keep using up the lead, so that no step fits between two waits."""
+        """Whether this worker would skip for ever, because the waits for exchanges keep using up its lead.
+
+        Rank 1 needs 4 s for a step, and rank 0 needs 1 s. So rank 1 should compute after 3 skips. But if it waits for
+        rank 0 in every 2nd iteration, its lead returns to 0 each time. After 2 * 4 skips it computes anyway.
+        """
         return self._slowness > 1 and self._skipped_with_lead >= 2 * self._slowness
 
     def should_compute(self) -> bool:

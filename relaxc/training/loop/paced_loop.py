@@ -2,7 +2,7 @@
 
 In a paced loop, slow workers skip forward and backward, while `t` is the same on all workers. A skipped iteration has
 all events of the plan, but no gradient and no update, like a step that a GradScaler skips. So messages, random numbers,
-checkpoints and changes of the members need not know of the pace.
+checkpoints and changes of the members don't depend on the pace.
 """
 
 from __future__ import annotations
@@ -202,7 +202,7 @@ class PacedLoop:
 
 
 def _waited(connection: Connection) -> float:
-    """The seconds for which the host has waited for other workers."""
+    """Return the seconds for which the host has waited for other workers."""
     in_exchanges = connection.programs.engine.counters()["exposed_seconds"]
     return float(in_exchanges + connection.groups.traffic.exposed_seconds)
 
@@ -221,19 +221,6 @@ def _ends_round(connection: Connection) -> bool:
 
 def share_of(samples: float, attachment: Attachment) -> float:
     """Return `samples` divided by its mean over all ranks. Collective."""
-    _check_call(samples, attachment)
-    attachment.iteration.enter_view()
-    of_replica = mean_over_replica(samples, attachment.checked.parameters)
-    groups, failures = attachment.connection.groups, attachment.connection.failures
-    if not failures.view_ended:
-        with attachment.collective("share()"):
-            counts = groups.gather_tensors(torch.tensor([of_replica], dtype=torch.float64, device="cpu"))
-            total = float(torch.cat(counts).sum())
-            return samples * groups.workers / total if total else 0.0
-    return 1.0  # the iteration is left out
-
-
-def _check_call(samples: float, attachment: Attachment) -> None:
     if not 0 <= samples < math.inf:
         raise ExchangeError("RX0752", f"share() of {samples:g} samples", "give the size of this worker's batch")
     if attachment.scheduled.manifest.exchanges_seldom:
@@ -246,3 +233,12 @@ def _check_call(samples: float, attachment: Attachment) -> None:
             "RX0752", "share() within join(): workers that have run out of batches can't take part",
             "leave out join(), and let such a worker train on any batch with share(0)",
         )  # fmt: skip
+    attachment.iteration.enter_view()
+    replica_mean = mean_over_replica(samples, attachment.checked.parameters)
+    groups, failures = attachment.connection.groups, attachment.connection.failures
+    if not failures.view_ended:
+        with attachment.collective("share()"):
+            counts = groups.gather_tensors(torch.tensor([replica_mean], dtype=torch.float64, device="cpu"))
+            total = float(torch.cat(counts).sum())
+            return samples * groups.workers / total if total else 0.0
+    return 1.0  # the iteration is left out

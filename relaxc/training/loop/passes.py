@@ -68,7 +68,7 @@ class Passes:
         self._unused: tuple[native.GradientSource, object] | None = None
         """One of `_awaited` with the `change_mark` of its gradient, after a pass that no step has followed."""
         self.has_skipped_late = False
-        """Whether the loop has skipped a step, and has dropped its gradients after the forward of the running pass."""
+        """Whether the loop has skipped a step in this order: backward(), forward, zero_grad(), the running pass."""
         self._task, self._begun = -1, set[int]()
         """The running backward pass, and the optimizers for which it has begun."""
         self._hidden: dict[int, list[tuple[native.GradientSource, torch.Tensor | None]]] = {}
@@ -90,8 +90,8 @@ class Passes:
     def backward_done(self, expects_step: bool) -> None:
         for owned in self.all:
             owned.backward_done()
-        gradients = ((source, source.parameter.grad) for source in self._awaited if expects_step)
-        self._unused = next(((source, change_mark(g)) for source, g in gradients if g is not None), None)
+        source = next((s for s in self._awaited if s.parameter.grad is not None), None) if expects_step else None
+        self._unused = None if source is None else (source, change_mark(source.parameter.grad))
         self._update_watch()
 
     def has_skipped(self) -> bool:
@@ -174,15 +174,16 @@ class OptimizerGradients:
         self._reducer, self._sources = connection.reducer, connection.sources
         self._rank, self._tensors = connection.groups.rank, scheduled.parameters.tensors
         buckets = [b for b in connection.buckets if any(owners[p] == number for p in b.sources)]
-        of_gradients = [b for b in buckets if b.bucket.holds_gradients and b.program.transfers[0].is_remembered]
-        of_programs = [b for b in buckets if any(path.stage(Stage.BACKWARD) for path in b.program.paths)]
-        self.parameters = sorted({p for b in (*of_gradients, *of_programs) for p in b.sources if owners[p] == number})
-        self._delays = {b.number: delay for b in of_gradients if (delay := b.program.transfers[0].delay)}
-        self._programs = connection.programs.for_optimizer(number) if of_programs else None
+        gradient_buckets = [b for b in buckets if b.bucket.holds_gradients and b.program.transfers[0].is_remembered]
+        program_buckets = [b for b in buckets if any(path.stage(Stage.BACKWARD) for path in b.program.paths)]
+        followed = [*gradient_buckets, *program_buckets]
+        self.parameters = sorted({p for b in followed for p in b.sources if owners[p] == number})
+        self._delays = {b.number: delay for b in gradient_buckets if (delay := b.program.transfers[0].delay)}
+        self._programs = connection.programs.for_optimizer(number) if program_buckets else None
         bodies = scheduled.manifest.bodies
-        self._programs_only_average = all(bodies[b.bucket.body].only_averages_gradients for b in of_programs)
-        self._delayed = [p for b in of_gradients if b.number in self._delays for p in b.sources]
-        self.residuals = ResidualCopies([*of_gradients, *of_programs], set(self.parameters), connection)
+        self._programs_only_average = all(bodies[b.bucket.body].only_averages_gradients for b in program_buckets)
+        self._delayed = [p for b in gradient_buckets if b.number in self._delays for p in b.sources]
+        self.residuals = ResidualCopies(followed, set(self.parameters), connection)
         self.last, self._is_dropped = LastPass.USED, False
         self._delivered: dict[int, object] = {}
         """By parameter, the `change_mark` of the gradient that the last pass has left."""
@@ -272,7 +273,7 @@ class OptimizerGradients:
         self.drops_in_a_row, self._has_dropped = self.drops_in_a_row + 1, True
         if self.drops_in_a_row < self._drop_limit:
             return
-        self._drop_limit *= 2  # so a loop that drops 10 passes in each iteration loses a mean only in the first one
+        self._drop_limit *= 2  # a loop that always drops 10 passes then loses a mean only in its first iteration
         for bucket in self._delays:
             self._reducer.discard_due(bucket)
         if self._rank == 0:
@@ -346,5 +347,6 @@ def _residuals_of(bucket: BoundBucket) -> Iterator[tuple[int, torch.Tensor]]:
     """Yield each parameter with its residuals, for the transfers that start in backward()."""
     operations = (operation for path in bucket.program.paths for operation in path.stage(Stage.BACKWARD))
     numbers = {0} if bucket.bucket.holds_gradients else {o.number for o in operations if o.kind == OperationKind.START}
-    for kept in (bucket.memory.residuals[number] for number in numbers):
+    for number in numbers:
+        kept = bucket.memory.residuals[number]
         yield from ((p, flat.view(p)) for flat in (kept.worker, kept.owner) for p in bucket.sources)

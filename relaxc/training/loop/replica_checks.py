@@ -41,8 +41,8 @@ MAX_FAULTS, FAULTS_PER_HANDOVER = 100, 25
 REMEDY = "look at the data and the hardware of this worker, or lower the learning rate"
 
 CHECKSUM = "checksum/"
-"""The start of the keys that this check adds to the state of a plan."""
-OWN_KEY = "use relaxed.save() and relaxed.resume(), or save the model and the optimizer of each worker in its own file"
+"""The start of the keys that `ResumedReplica` adds to the state of a plan."""
+OWN_FILE = "use relaxed.save() and relaxed.resume(), or save the model and the optimizer of each worker in its own file"
 
 
 @dataclass
@@ -111,8 +111,7 @@ class EqualReplicas:
         Raises ExchangeError (RX0605) if the replicas of a run without a membership differ.
         """
         iteration, self._exchanged_in = self._exchanged_in, None
-        is_enabled = bool(self._period and self._names)
-        if is_enabled and iteration is not None and not is_uneven:
+        if self._period and self._names and iteration is not None and not is_uneven:
             before, self._interval = self._interval, iteration // self._period
             if before not in (None, self._interval):
                 self.finish()
@@ -167,7 +166,8 @@ class EqualReplicas:
     def _leave_if_outvoted(self, totals: list[int], moment: str) -> None:
         """End the view if this worker is in the minority.
 
-        The majority doesn't end the view, since a worker in the minority may not have received all checksums yet.
+        With the checksums 7, 7 and 9, only rank 2 ends the view. If rank 0 ended it, rank 2 might not have received all
+        checksums yet, and would not learn that it is in the minority.
         """
         common, rank = majority(totals), self._groups.rank
         if totals[rank] != common:
@@ -220,13 +220,13 @@ def _norms(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] 
         order = 2 if number < len(weights) else 1
         kinds.setdefault(tensor.device, {}).setdefault((tensor.dtype, order), []).append(number)
     norms: dict[int, float] = {}
-    for of_device in kinds.values():
+    for device_kinds in kinds.values():
         stacked = []
-        for (dtype, order), numbers in of_device.items():
+        for (dtype, order), numbers in device_kinds.items():
             wider = torch.float32 if dtype == torch.float16 else None
-            of_kind = torch._foreach_norm([tensors[n] for n in numbers], order, dtype=wider)  # noqa: SLF001 - as optimizers do
-            stacked.append(torch.stack(of_kind).double())
-        norms.update(zip(chain(*of_device.values()), torch.cat(stacked).tolist(), strict=True))
+            kind_norms = torch._foreach_norm([tensors[n] for n in numbers], order, dtype=wider)  # noqa: SLF001 - as optimizers do
+            stacked.append(torch.stack(kind_norms).double())
+        norms.update(zip(chain(*device_kinds.values()), torch.cat(stacked).tolist(), strict=True))
     return [norms[number] for number in range(len(tensors))]
 
 
@@ -311,7 +311,7 @@ def _summable(state: Any) -> list[torch.Tensor]:
 
 
 def can_drop_rounds(scheduled: ScheduledPlan) -> bool:
-    """Whether the plan has states that can drop a round. With other plans the loss becomes NaN, as with DDP."""
+    """Whether a program drops a round whose values aren't finite. Other plans give a loss of NaN, as DDP does."""
     programs = (b.program for b in scheduled.manifest.bodies if b.program and b.replication != "replicated")
     return any(p.transfers and any(state.shape == Shape.TENSOR for state in p.states) for p in programs)
 
@@ -389,10 +389,8 @@ class GradientGuard:
 
 def _sends_at_start(program: ProgramPlan) -> bool:
     """Whether an exchange may start before the end of backward(), in an iteration whose path is not chosen yet."""
-    early = (
-        operation for path in program.paths for operation in (*path.stage(Stage.START), *path.stage(Stage.BACKWARD))
-    )
-    return any(operation.kind == OperationKind.START for operation in early)
+    stages = (path.stage(stage) for path in program.paths for stage in (Stage.START, Stage.BACKWARD))
+    return any(operation.kind == OperationKind.START for stage in stages for operation in stage)
 
 
 class ResumedReplica:
@@ -419,7 +417,7 @@ class ResumedReplica:
     def expect(self, state: Mapping[str, Any]) -> None:
         """Note the checksums of a loaded state."""
         keys = {kind: f"{CHECKSUM}{kind}{self._key_end}" for kind in ("weights", "optimizers")}
-        # Values that are right already may still change before the iteration, as schedule-free optimizers do.
+        # A value that already matches is not checked again: a schedule-free optimizer changes it before the pass.
         current = self._current()
         self.expected = {
             kind: state[key] for kind, key in keys.items() if key in state and state[key] != current.get(kind)
@@ -433,10 +431,10 @@ class ResumedReplica:
             raise ExchangeError(
                 "RX0674", f"rank {self._rank} resumes with other weights than it had when the plan's state was saved; "
                 "by this plan each worker has its own",
-                f"{OWN_KEY}; to start anew from common weights, don't load the plan's state",
+                f"{OWN_FILE}; to start anew from common weights, don't load the plan's state",
             )  # fmt: skip
         if differ:
-            advise(f"rank {self._rank} resumes with another state of the optimizer than it had: {OWN_KEY}")
+            advise(f"rank {self._rank} resumes with another state of the optimizer than it had: {OWN_FILE}")
 
     def _current(self) -> dict[str, int]:
         if not self._replicas_differ:

@@ -26,12 +26,12 @@ class ReplicatedGradients:
         self._failures, self._reducer = connection.failures, connection.reducer
         self._replicated: list[list[native.GradientSource]] = [[] for _ in training.optimizers]
         self._local: list[list[native.GradientSource]] = [[] for _ in training.optimizers]
-        """By optimizer."""
+        """For each optimizer, the parameters whose gradients are replicated, and the other parameters."""
         numbers = (group.optimizer for group in scheduled.optimizer_groups)
         for source, body, number in zip(connection.sources, scheduled.schedule.bodies, numbers, strict=True):
             if number >= 0:
-                replicated = scheduled.manifest.bodies[body].has_replicated_gradient
-                (self._replicated if replicated else self._local)[number].append(source)
+                kind = self._replicated if scheduled.manifest.bodies[body].has_replicated_gradient else self._local
+                kind[number].append(source)
         self.active = self._groups.workers > 1 and any(self._replicated) and any(self._local)
 
     @torch.no_grad()

@@ -37,69 +37,6 @@ INTERVAL = 0.25
 BUSY = "busy"
 
 T = TypeVar("T")
-Gather = Callable[[Any], list[Any]]
-
-
-def run_file_work(action: Callable[[], T], gather: Gather, attachment: Attachment, folder: str, name: str) -> T:
-    """Run `action` in each process that `gather` reaches, and wait for all. Errors name this process `name`.
-
-    If the action raises an error in one process, all processes raise an error. OSError becomes RX0704.
-
-    The operation runs in a thread. Meanwhile the training threads of all processes gather their status: busy, done, or
-    an error. If rank 0 writes for 1 s and rank 1 for 60 s, rank 0 hears "busy" every 0.25 s, so none of its waits times
-    out.
-    """
-    future: Future[T] = Future()
-    arguments = action, future, attachment.checked.parameters.device
-    threading.Thread(target=_run, args=arguments, name="relaxc files", daemon=True).start()
-    limit = max(FILE_TIMEOUT, attachment.connection.groups.timeout.total_seconds())
-    deadline = time.monotonic() + limit
-
-    def is_busy() -> bool:
-        wait([future], INTERVAL)
-        own_socket().record_event(attachment.progress.iterations)
-        return not future.done() and time.monotonic() < deadline
-
-    def own_error() -> BaseException | None:
-        error = future.exception() if future.done() else TimeoutError(f"it has taken more than {limit:g} s")
-        return _file_error(folder, error) if isinstance(error, OSError) else error
-
-    answers: list[Any] = [BUSY]
-    try:
-        while BUSY in answers:
-            answers = gather(BUSY if is_busy() else _describe(own_error(), name))
-    finally:
-        while is_busy():  # another worker is lost, but the training must not change a tensor that is being written
-            pass
-    if (error := own_error()) is not None:
-        raise error
-    for code, message, help in filter(None, answers):
-        raise ExchangeError(code, message, help)
-    return future.result()
-
-
-def _run(action: Callable[[], T], future: Future[T], device: torch.device) -> None:
-    try:
-        if device.type == "cuda":
-            torch.cuda.set_device(device)  # a new thread would use GPU 0
-        future.set_result(action())
-    except Exception as error:  # noqa: BLE001 - the training thread raises it
-        future.set_exception(error)
-
-
-def _describe(error: BaseException | None, name: str) -> list[Any] | None:
-    if isinstance(error, RelaxError):
-        return [error.code, f"{name}: {error.message}", error.help]
-    return None if error is None else ["RX0704", f"{name} has failed with {error!r}", "look at its traceback"]
-
-
-def _file_error(folder: str, cause: OSError) -> ExchangeError:
-    error = ExchangeError(
-        "RX0704", f"a checkpoint in {folder} can't be written or read ({cause})",
-        "check the permissions and the free space; the last finished checkpoint is unchanged",
-    )  # fmt: skip
-    error.__cause__ = cause
-    return error
 
 
 def mean_over_replica(number: float, parameters: ModelParameters) -> float:
@@ -118,7 +55,7 @@ def gather_over_replica(value: Any, parameters: ModelParameters) -> list[Any]:
     for group in _groups_of(parameters):
         gathered: list[Any] = [None] * group.size()
         dist.all_gather_object(gathered, values, group=group)
-        values = [each for of_rank in gathered for each in of_rank]
+        values = [each for rank_values in gathered for each in rank_values]
     return values
 
 
@@ -140,7 +77,7 @@ def _groups_of(parameters: ModelParameters) -> list[dist.ProcessGroup]:
 class FolderAccess:
     """The base class of `Save` and `Resume`. An object serves one call.
 
-    Raises ExchangeError: RX0617 if the call is not possible now, RX0653 for an object that other members would lack.
+    Raises ExchangeError: RX0617 if the call is not possible now, RX0653 for an object that a new member would lack.
     """
 
     def __init__(self, attachment: Attachment, folder: str | Path, extra: Mapping[str, Any], call: str) -> None:
@@ -178,17 +115,75 @@ class FolderAccess:
 
     def _gather(self, value: T) -> list[T]:
         """Return the `value` of each process, or an empty list if the view has ended."""
-        of_replica, gathered = self._gather_shards(value), []
+        shard_values, gathered = self._gather_shards(value), []
         if self._failures.view_ended:
             self._attachment.connection.groups.abort()  # the others would wait until this worker changes the view
         else:
             with self._attachment.collective(self._call):
-                gathered = self._groups.gather(of_replica)
+                gathered = self._groups.gather(shard_values)
         self._failures.share_end_of_view()
-        return [] if self._failures.view_ended else [each for of_worker in gathered for each in of_worker]
+        return [] if self._failures.view_ended else [each for values in gathered for each in values]
 
-    def _with_files(self, action: Callable[[], T], gather: Gather) -> T:
-        return run_file_work(action, gather, self._attachment, self._folder, str(self._place))
+    def _with_files(self, action: Callable[[], T], gather: Callable[[Any], list[Any]]) -> T:
+        """Run `action` in a thread of each process that `gather` reaches, and wait for all.
+
+        Meanwhile the training threads gather their status: busy, done, or an error. If rank 0 writes for 1 s and rank 1
+        for 60 s, rank 0 hears "busy" every 0.25 s, so none of its waits times out.
+
+        If the action raises an error in one process, all processes raise an error. OSError becomes RX0704.
+        """
+        attachment, name = self._attachment, str(self._place)
+        future: Future[T] = Future()
+        arguments = action, future, attachment.checked.parameters.device
+        threading.Thread(target=_run, args=arguments, name="relaxc files", daemon=True).start()
+        limit = max(FILE_TIMEOUT, attachment.connection.groups.timeout.total_seconds())
+        deadline = time.monotonic() + limit
+
+        def is_busy() -> bool:
+            wait([future], INTERVAL)
+            own_socket().record_event(attachment.progress.iterations)
+            return not future.done() and time.monotonic() < deadline
+
+        def own_error() -> BaseException | None:
+            error = future.exception() if future.done() else TimeoutError(f"it has taken more than {limit:g} s")
+            return _file_error(self._folder, error) if isinstance(error, OSError) else error
+
+        answers: list[Any] = [BUSY]
+        try:
+            while BUSY in answers:
+                answers = gather(BUSY if is_busy() else _describe(own_error(), name))
+        finally:
+            while is_busy():  # even if a worker is lost, training must not change a tensor that is being written
+                pass
+        if (error := own_error()) is not None:
+            raise error
+        if failures := [answer for answer in answers if answer]:
+            raise ExchangeError(*failures[0])
+        return future.result()
+
+
+def _run(action: Callable[[], T], future: Future[T], device: torch.device) -> None:
+    try:
+        if device.type == "cuda":
+            torch.cuda.set_device(device)  # a new thread would use GPU 0
+        future.set_result(action())
+    except Exception as error:  # noqa: BLE001 - the training thread raises it
+        future.set_exception(error)
+
+
+def _describe(error: BaseException | None, name: str) -> list[Any] | None:
+    if isinstance(error, RelaxError):
+        return [error.code, f"{name}: {error.message}", error.help]
+    return None if error is None else ["RX0704", f"{name} has failed with {error!r}", "look at its traceback"]
+
+
+def _file_error(folder: str, cause: OSError) -> ExchangeError:
+    error = ExchangeError(
+        "RX0704", f"a checkpoint in {folder} can't be written or read ({cause})",
+        "check the permissions and the free space; the last finished checkpoint is unchanged",
+    )  # fmt: skip
+    error.__cause__ = cause
+    return error
 
 
 class Save(FolderAccess):
@@ -256,9 +251,8 @@ class Save(FolderAccess):
                 logger.warning("%s is ahead of the run, so it is kept, and resume() would take it", stored.path)
 
     def _not_finished(self, reason: str) -> bool:
-        logger.warning(
-            "the checkpoint of iteration %d is not complete: %s", self._attachment.progress.iterations, reason
-        )
+        iteration = self._attachment.progress.iterations
+        logger.warning("the checkpoint of iteration %d is not complete: %s", iteration, reason)
         return False
 
 
@@ -286,8 +280,8 @@ class Found(NamedTuple):
 
         A rank of the same host comes first, since the processes of a worker need equal optimizers and loss scales.
         """
-        of_host = {other for other, host in enumerate(self.hosts) if host == self.hosts[rank]}
-        return rank if rank in self.ranks else min(of_host & self.ranks or self.ranks)
+        same_host = {other for other, host in enumerate(self.hosts) if host == self.hosts[rank]}
+        return rank if rank in self.ranks else min((same_host & self.ranks) or self.ranks)
 
     @property
     def stand_ins(self) -> dict[int, int]:
@@ -301,7 +295,8 @@ class Resume(FolderAccess):
     def run(self) -> int:
         """Load the newest checkpoint that can be used, and return the iteration with which the loop continues."""
         if (found := self._choose()) is not None:
-            (self._resume_together if self._membership is None else self._resume_as_member)(found)
+            resume = self._resume_together if self._membership is None else self._resume_as_member
+            resume(found)
         return self._attachment.progress.iterations
 
     def _gather_readers(self, value: T) -> list[T]:
@@ -315,13 +310,12 @@ class Resume(FolderAccess):
         """
         stored = self._with_files(partial(files.stored_checkpoints, self._folder), self._gather_readers)
         own = [(name, max((p.run for p in c.parts), default=(0, 0)), c.is_finished) for name, c in stored.items()]
-        listed = [each for of_process in self._gather_readers(own) for each in of_process]
-        errors = []
-        for name, (workers, grouping) in sorted({name: run for name, run, _ in sorted(listed)}.items(), reverse=True):
+        listed = [each for entries in self._gather_readers(own) for each in entries]
+        runs, errors = {name: run for name, run, _ in sorted(listed)}, []
+        for name, (workers, grouping) in sorted(runs.items(), reverse=True):
             if self._attachment.choice:
-                self._attachment.take_saved_rung(
-                    max(self._gather(files.saved_rung(stored[name]) if name in stored else -1))
-                )
+                rung = files.saved_rung(stored[name]) if name in stored else -1
+                self._attachment.take_saved_rung(max(self._gather(rung)))
             self._has_other_workers = (workers, grouping) != self._place.run
             if self._membership is not None and files.iteration_of(name) <= self._attachment.progress.iterations:
                 return None
@@ -353,13 +347,15 @@ class Resume(FolderAccess):
             def read() -> None:
                 for rank in ranks:
                     parts = stored.parts_of(rank, place)
-                    damaged.extend(of_rank := list(filter(None, map(files.damaged_file, parts))))
-                    intact.extend([rank] if parts and not of_rank else [])
+                    if bad_files := [file for file in map(files.damaged_file, parts) if file]:
+                        damaged.extend(bad_files)
+                    elif parts:
+                        intact.append(rank)
 
             self._with_files(read, self._gather_readers)
             answers = self._gather_readers((intact, damaged))
-            of_workers = (answers[first : first + place.shards] for first in range(0, len(answers), place.shards))
-            readable = [set.intersection(*(set(ranks) for ranks, _ in shards)) for shards in of_workers]
+            by_worker = (answers[first : first + place.shards] for first in range(0, len(answers), place.shards))
+            readable = [set.intersection(*(set(ranks) for ranks, _ in shards)) for shards in by_worker]
             return Found(name, stored, workers, readable, [file for _, each in answers for file in each], hosts)
 
         found = verify(needed := self._needed(place.rank, workers))
@@ -390,7 +386,8 @@ class Resume(FolderAccess):
         self._load(state, place.rank in found.ranks)
         attachment.iteration.state_loaded({})
         attachment.iteration.equal_replicas.compare_after_load()  # now, since one worker may run a forward alone
-        own_objects |= self._differing_objects() if is_regrouped else set()
+        if is_regrouped:
+            own_objects |= self._differing_objects()
         attachment.connection.programs.show_result()
         if place.rank == place.shard == 0:
             _log_resume(found, own_objects)
@@ -423,23 +420,24 @@ class Resume(FolderAccess):
     def _state_of_worker(self, found: Found) -> dict[str, Any]:
         """Return the state that this worker continues with. It receives the states whose files it lacks.
 
-        With other workers, it has the plan's states of all saved workers, and the average of their weights. All
-        processes of a worker then take the optimizers and the GradScaler of the same saved process.
+        If 4 workers have saved and 2 resume, each gets the plan's states of all 4, and the average of their weights.
+        All processes of a worker then take the optimizers and the GradScaler of the same saved process.
         """
         place, state, plan = self._place, dict[str, Any](), dict[str, Any]()
         sources = [[*map(found.source_of, self._needed(rank, found.workers))] for rank in range(place.workers)]
         own, lacking = found.source_of(place.rank % found.workers), {*sources[place.rank]} - found.readable[place.rank]
         averaged, sums = self._averaged_weights() if self._has_other_workers else [], dict[str, Any]()
-        hosts, of_leader = self._attachment.scheduled.worker_hosts, dict[str, Any]()
+        hosts, leader_state = self._attachment.scheduled.worker_hosts, dict[str, Any]()
         leader = found.source_of(hosts.local[0] % found.workers) if hosts and self._has_other_workers else own
 
         def add(rank: int, saved: dict[str, Any]) -> None:
-            state.update(saved if rank == own else {})
-            of_leader.update(saved if rank == leader else {})
+            if rank == own:
+                state.update(saved)
+            if rank == leader:
+                leader_state.update(saved)
             plan.update(saved["plan"])
-            weight = _weight_in_average(
-                saved["plan"], [r for r, each in enumerate(sources[place.rank]) if each == rank]
-            )
+            represented = [r for r, source in enumerate(sources[place.rank]) if source == rank]
+            weight = _weight_in_average(saved["plan"], represented)
             for name in saved.get("model", {}).keys() & averaged:
                 sums[name] = sums.get(name, 0) + saved["model"][name].double() * weight
 
@@ -455,8 +453,8 @@ class Resume(FolderAccess):
                 add(rank, saved)
         self._with_files(partial(self._training.check, state), self._gather)
         state["model"] |= {name: (total / found.workers).to(state["model"][name].dtype) for name, total in sums.items()}
-        state["extra"] |= {names: each for names, each in of_leader["extra"].items() if "scaler" in names.split(",")}
-        return state | {"plan": plan, "optimizers": of_leader["optimizers"]}
+        state["extra"] |= {key: each for key, each in leader_state["extra"].items() if "scaler" in key.split(",")}
+        return state | {"plan": plan, "optimizers": leader_state["optimizers"]}
 
     def _share(self, found: Found, rank: int) -> dict[str, Any]:
         """Return the state of saved worker `rank` on all workers. The first worker that has its files sends it."""

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from torch import nn
@@ -16,14 +16,15 @@ from relaxc.errors import ModelError
 from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter, plain_name
 from relaxc.training.model.sharded_parameter import is_sharded, local_part
-from relaxc.training.remedies import COMPOSED_KEY
+from relaxc.training.remedies import COMPOSED_KEY, USE_BARE_MODEL
 
 DTYPES = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16", torch.float64: "f64"}
-
+WRAPPERS = ("torch.nn.parallel.", "torch.distributed.fsdp", "torch.distributed._composable")
+"""The modules of torch whose classes exchange gradients themselves."""
 KEY = "_relaxc_keep_alive"
 
 _attached: WeakIdKeyDictionary = WeakIdKeyDictionary()
-"""By parameter a weak reference to its plan. Parameters are compared by identity: `==` compares their elements."""
+"""A weak reference to the plan of each parameter. Parameters are compared by identity: `==` compares their elements."""
 
 
 def is_plain(tensor: torch.Tensor) -> bool:
@@ -77,7 +78,7 @@ class ModelParameters:
 
 
 def read_parameters(model: nn.Module) -> ModelParameters:
-    """Raises ModelError (RX04) if no plan can serve the model."""
+    """Describe the parameters of a model. Raises ModelError (RX04) if no plan can serve the model."""
     _refuse_wrapped(model)
     named = [(plain_name(name), tensor) for name, tensor in model.named_parameters()]
     for name, tensor in named:
@@ -122,29 +123,16 @@ def refuse_other_model(manifest: Manifest, model: ModelParameters) -> None:
 
 def _refuse_wrapped(model: nn.Module) -> None:
     for name, module in model.named_modules():
-        wrapper = _wrapper(module)
-        if wrapper:
+        if wrapper := _wrapper(module):
             where = f"module {name}" if name else "the model"
-            raise ModelError(
-                "RX0403", f"{where} is wrapped by {wrapper}, which exchanges gradients itself",
-                BARE,
-            )  # fmt: skip
-
-
-BARE = "don't wrap it: attach the plan to the bare model, and call the bare model"
-
-
-def refuse_under_ddp() -> NoReturn:
-    raise ModelError("RX0403", "DistributedDataParallel calls this model, so each gradient is exchanged twice", BARE)
+            message = f"{where} is wrapped by {wrapper}, which exchanges gradients itself"
+            raise ModelError("RX0403", message, USE_BARE_MODEL)
 
 
 def _wrapper(module: nn.Module) -> str | None:
-    """The class that wraps a module. FSDP2 is not refused, nor is `replicate` under `relaxc run`."""
+    """Return the name of the class that wraps a module. FSDP2 and `replicate` under `relaxc run` don't count."""
     classes = [c.__name__ for c in type(module).__mro__ if c.__module__.startswith(WRAPPERS)]
     return classes[0] if classes and "FSDPModule" not in classes and COMPOSED_KEY not in vars(module) else None
-
-
-WRAPPERS = ("torch.nn.parallel.", "torch.distributed.fsdp", "torch.distributed._composable")
 
 
 def _refuse_storage(name: str, tensor: torch.Tensor) -> None:
@@ -165,10 +153,10 @@ def _refuse_storage(name: str, tensor: torch.Tensor) -> None:
 
 def _refuse_several_devices(named: Sequence[tuple[str, torch.Tensor]]) -> None:
     for name, tensor in named[1:]:
-        first, device = named[0]
-        if tensor.device != device.device:
+        first_name, first = named[0]
+        if tensor.device != first.device:
             raise ModelError(
-                "RX0405", f"parameter {first} is on {device.device} and {name} on {tensor.device}",
+                "RX0405", f"parameter {first_name} is on {first.device} and {name} on {tensor.device}",
                 "keep the model of one worker on one device",
             )  # fmt: skip
 
@@ -227,7 +215,7 @@ def refuse_attached(parameters: Sequence[nn.Parameter]) -> None:
 
 
 def register(plan: Any, model: nn.Module, parameters: Sequence[nn.Parameter]) -> KeepAlive:
-    """Every module that owns one of `parameters` holds `plan`, until it is unregistered."""
+    """Let each module that owns one of `parameters` hold `plan`, until `unregister` is called."""
     keep_alive, ids = KeepAlive(plan), {id(p) for p in parameters}
     for module in model.modules():
         if any(id(p) in ids for p in module.parameters(recurse=False)):
@@ -237,7 +225,6 @@ def register(plan: Any, model: nn.Module, parameters: Sequence[nn.Parameter]) ->
 
 
 def unregister(keep_alive: KeepAlive, model: nn.Module, parameters: Sequence[nn.Parameter]) -> None:
-    """Undo `register`."""
     keep_alive.plan = None
     for module in model.modules():
         if module.__dict__.get(KEY) is keep_alive:

@@ -27,14 +27,14 @@ def is_sharded(tensor: Any) -> bool:
 
 
 def local_part(tensor: torch.Tensor) -> torch.Tensor:
-    """This rank's part of a DTensor, which shares its memory. Other tensors are returned as they are."""
+    """Return this rank's part of a DTensor, without a copy. Other tensors are returned as they are."""
     return tensor._local_tensor if is_sharded(tensor) else tensor  # type: ignore[attr-defined]  # noqa: SLF001 - to_local() takes longer
 
 
 def as_dtensor(part: torch.Tensor, like: Any, placements: Any = None, shape: Sequence[int] | None = None) -> Any:
-    """Return a DTensor whose local part is `part`, on the mesh of `like`. The other defaults come from `like`, too.
+    """Return a DTensor whose local part is `part`, with the mesh and by default the layout of `like`.
 
-    Unlike `DTensor.from_local`, it leaves a part in host memory there.
+    Unlike `DTensor.from_local`, this function doesn't move a part from host memory to the device.
     """
     whole = torch.empty(tuple(like.shape if shape is None else shape), device="meta")
     described = type(like).from_local(
@@ -45,7 +45,7 @@ def as_dtensor(part: torch.Tensor, like: Any, placements: Any = None, shape: Seq
 
 
 def part_of(parameter: Any) -> tuple[int, int]:
-    """The number of this rank's part of a DTensor, and the number of parts. Copies of a part have the same number."""
+    """Return the number of this rank's part of a DTensor, and the number of parts. Copies have the same number."""
     number, parts = 0, 1
     coordinate = parameter.device_mesh.get_coordinate()
     for size, position, placement in zip(parameter.device_mesh.shape, coordinate, parameter.placements, strict=True):
@@ -55,9 +55,9 @@ def part_of(parameter: Any) -> tuple[int, int]:
 
 
 def first_element(parameter: Any) -> int:
-    """The position of this rank's first element in the whole parameter, if its rows are divided.
+    """Return the position of this rank's first element in the whole parameter, if its rows are divided.
 
-    Random numbers depend on the position. If columns are divided, the result is another number, which also differs
+    Random numbers depend on the position. If columns are divided, the result is no true position, but it still differs
     between parts.
     """
     largest: list[int] = list(parameter.shape)
@@ -100,8 +100,8 @@ class ShardedParameter:
     def connect(self, before: Callable[[], None], on_ready: Callable[[], None]) -> None:
         """Call `before` before anything is added to the gradient, and `on_ready` when the gradient is complete.
 
-        FSDP completes it during backward, when it has summed the gradients of this replica's ranks. A loop
-        that has called `set_requires_all_reduce(False)` accumulates, so the gradient is not complete then.
+        The gradient is complete when FSDP has summed it over this replica's ranks during backward(). After
+        `set_requires_all_reduce(False)` the loop accumulates, so `on_ready` is not called.
         """
         alive = weakref.ref(self)  # the garbage collector doesn't see the objects that the hooks of a tensor hold
 

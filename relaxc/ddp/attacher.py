@@ -30,10 +30,12 @@ from relaxc.trace.tracer import trace_model
 from relaxc.training.comm.collectives import checksum, checksums, differing, own_calls
 from relaxc.training.loop.hooks import after_backward, unfrozen, weak_call
 from relaxc.training.loop.iteration import Sync
+from relaxc.training.loop.misuse import group_sizes
 from relaxc.training.loop.replica_checks import CHECKSUM
 from relaxc.training.model.parameters import KeepAlive, plain_parts
 from relaxc.training.model.sharded_parameter import is_sharded, local_part
 from relaxc.training.model.step_watchers import watch_steps
+from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.plan import Plan
 from relaxc.training.remedies import WRAPPER_KEY
 from relaxc.training.session import AttachedPlan
@@ -54,9 +56,9 @@ def refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> None
     own = torch.tensor([-1], device=next(module.parameters()).device)
     numbers = [torch.empty_like(own) for _ in range(group.size())]
     dist.all_gather(numbers, own, group)
-    for rank in (rank for rank, number in enumerate(numbers) if number != own):
+    if ranks := [rank for rank, number in enumerate(numbers) if number != own]:
         raise ExchangeError(
-            "RX0601", f"rank {rank} uses torch's DistributedDataParallel, and rank {group.rank()} uses relaxc",
+            "RX0601", f"rank {ranks[0]} uses torch's DistributedDataParallel, and rank {group.rank()} uses relaxc",
             "put `relaxc run` before the command on each machine",
         )  # fmt: skip
 
@@ -146,13 +148,13 @@ class _PassReached(BaseException):
     """Carries the arguments of a training pass out of a closure."""
 
 
-class LazyAttachment:
+class Attacher:
     """Attaches `plan` as late as possible, and again when the script changes its optimizers or its scaler.
 
     Without a plan, the run chooses its plan while it trains (choice.py).
 
-    `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, the search for
-    it is skipped. With `advises`, the first attach warns if the workers will evaluate different weights.
+    `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, that object is not
+    searched for. With `advises`, the first attach warns if the workers will evaluate different weights.
     """
 
     def __init__(self, module: nn.Module, plan: Plan | None, arguments: Mapping[str, Any], advises: bool) -> None:
@@ -171,7 +173,7 @@ class LazyAttachment:
         """The trace of the first batch, which also serves each later attach."""
         self._stops_at_pass = False
         """Set only in the process of a trace, which runs the closure of a step to get its batch."""
-        self._watcher = watch_steps(weak_call(self._before_step))
+        self._watcher = watch_steps(weak_call(self.before_step))
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """Stop exchanging, as DDP does when its wrapper is dropped. A detach would wait for the other workers."""
@@ -228,7 +230,7 @@ class LazyAttachment:
 
     def _update(self, get_sample: Callable[[], Sample] | None = None) -> None:
         """Attach if the model has an optimizer that the plan doesn't know. The first attach traces the sample."""
-        if self._is_current():
+        if self.is_current():
             return
         self._newest_number = newest_number()
         optimizers = self._find_optimizers()
@@ -239,7 +241,7 @@ class LazyAttachment:
             return
         scaler = self._find_scaler()
         same_objects = optimizers == self._optimizers and scaler is self._scaler
-        if self.relaxed is None or not same_objects or self._group_sizes != _group_sizes(optimizers):
+        if self.relaxed is None or not same_objects or self._group_sizes != group_sizes(*optimizers):
             if self._trace is None and get_sample is not None and "sample" not in self._arguments:
                 self._trace = trace_model(self._module, get_sample)
             self._attach(optimizers, scaler)
@@ -298,14 +300,18 @@ class LazyAttachment:
     # --- finding out when to attach
 
     @_disable_dynamo
-    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Attach before a step whose closure runs the forward pass, as in Lightning. The plan must see a whole step."""
+    def before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Attach before a step whose closure runs the forward pass, as in Lightning. The plan must see a whole step.
+
+        A step also corrects the choice of the optimizer. A script may create Adam and then SGD for the same parameters,
+        and use SGD only in later epochs. The newer SGD is chosen at first, but the first step of Adam replaces it.
+        """
         if optimizer not in self._optimizers and optimizer not in self._checked_optimizers:
             self._checked_optimizers.add(optimizer)  # Two optimizers that alternate must not cause an attach each time.
-            if self._updates_model(optimizer) and optimizer not in self._find_optimizers():
-                count_as_newest(optimizer)  # It seemed to be replaced, but the newer optimizer is for a later phase.
+            if self.updates_model(optimizer) and optimizer not in self._find_optimizers():
+                count_as_newest(optimizer)
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        if closure is not None and not self._is_current() and self._updates_model(optimizer):
+        if closure is not None and not self.is_current() and self.updates_model(optimizer):
             self._update(lambda: self._batch_of(closure))
         if closure is not None and optimizer in self._optimizers and self.relaxed is not None:
             self._chooser.before_step(has_closure=True)
@@ -320,14 +326,15 @@ class LazyAttachment:
             return Sample(*reached.args[0])
         raise LookupError("the closure of the step doesn't call the wrapped model")
 
-    def _updates_model(self, optimizer: Optimizer) -> bool:
+    def updates_model(self, optimizer: Optimizer) -> bool:
         own = set(map(id, self._module.parameters()))
-        return any(id(p) in own for group in optimizer.param_groups for p in group["params"])
+        return any(id(p) in own for p in parameters_of(optimizer))
 
-    def _is_current(self) -> bool:
+    def is_current(self) -> bool:
+        """Whether the plan is attached, and the script has no new optimizer, scaler or parameter since then."""
         if self.relaxed is None:
             return False
-        return newest_number() <= self._newest_number and _group_sizes(self._optimizers) == self._group_sizes
+        return newest_number() <= self._newest_number and group_sizes(*self._optimizers) == self._group_sizes
 
     def _find_optimizers(self) -> list[Optimizer]:
         given = self._arguments.get("optimizer")
@@ -354,7 +361,7 @@ class LazyAttachment:
     def _attach(self, optimizers: list[Optimizer], scaler: Any) -> None:
         """Attach, and continue from the state of the plan that was attached until now."""
         self._refuse_attach(optimizers)
-        optimized = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
+        optimized = {id(p) for optimizer in optimizers for p in parameters_of(optimizer)}
         trained = [p for p in self.trainable() if p.requires_grad or id(p) in optimized]
         previous, state = self.relaxed, None
         kept = [] if self._has_membership else [part for b in self._module.buffers() for part in plain_parts(b)]
@@ -368,7 +375,8 @@ class LazyAttachment:
             iteration.leave_result()  # as detach() does, so that the state belongs to the weights in the model
             # The checksums would report the state of the new optimizer as a wrong checkpoint.
             state = {key: value for key, value in previous.state_dict().items() if not key.startswith(CHECKSUM)}
-            kept += [] if self.plan.manifest.keeps_replicas_equal else map(local_part, trained)
+            if not self.plan.manifest.keeps_replicas_equal:
+                kept += map(local_part, trained)
         elif previous is not None and self.group.rank() == 0:
             advise("other parameters train now, so the plan starts anew from rank 0's weights")
         values = [tensor.detach().to("cpu", copy=True) for tensor in kept]  # attach overwrites them with rank 0's
@@ -383,7 +391,7 @@ class LazyAttachment:
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
         self.set_sync(False)  # until a forward pass through the wrapper
         self._module.__dict__[WRAPPER_KEY] = KeepAlive(self._relaxed)  # for a later wrapper to detach
-        self._optimizers, self._scaler, self._group_sizes = optimizers, scaler, _group_sizes(optimizers)
+        self._optimizers, self._scaler, self._group_sizes = optimizers, scaler, group_sizes(*optimizers)
         groups = self._relaxed._attachment.connection.groups  # noqa: SLF001
         groups.traffic.bytes_sent += averaged + self._uncounted_broadcasts * groups.copies_in_broadcast(0)
         self._uncounted_broadcasts = 0
@@ -434,7 +442,3 @@ def _restore(relaxed: AttachedPlan, tensors: Sequence[torch.Tensor], values: Seq
         attachment.iteration.consensus.expect_different_buffers()
         for tensor, value in zip(tensors, values, strict=True):
             tensor.data.copy_(value)
-
-
-def _group_sizes(optimizers: Sequence[Optimizer]) -> list[int]:
-    return [len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups]
