@@ -9,7 +9,7 @@ does one of three things:
   weight and the states of this iteration.
 - It does nothing and trains on.
 
-A result is applied in an iteration that does not run the surrounding block, too.
+A result is also applied in an iteration that does not run the surrounding block.
 """
 
 from __future__ import annotations
@@ -136,8 +136,7 @@ class AsyncInterpreter:
         return e.encoding_id in self._blocks(scope).exchanges
 
     def iteration_of(self, encoding: Encode, worker: int, scope: Scope) -> int:
-        """The number that selects the random numbers of an encoding: the iteration, or the round of an `after
-        async`."""
+        """The number that seeds the random numbers of an encoding: the iteration, or the round of an `after async`."""
         block = self._blocks(scope).messages.get(encoding.encoding_id)
         return self.interpreter.iteration if block is None else self._round(block, worker, scope)
 
@@ -154,7 +153,7 @@ class AsyncInterpreter:
             self._postpone(let, self._starting_scope(blocks.awaited[let.name], scope))
         elif let.name in blocks.encoded:
             starting = self._starting_scope(blocks.encoded[let.name], scope)
-            scope.lets[let.name] = self.interpreter._evaluate(let.value, starting)  # noqa: SLF001 - its other half
+            scope.lets[let.name] = self.interpreter._evaluate(let.value, starting)  # noqa: SLF001
         else:
             return False
         return True
@@ -178,8 +177,7 @@ class AsyncInterpreter:
             self.mailbox.put(instance, w)
 
     def _postpone(self, let: Let, scope: Scope) -> None:
-        """Send the values that a let exchanges, and store the other values that it reads. Its own value needs the
-        result."""
+        """Postpone a let until its result arrives: send the values that it exchanges, and store its other operands."""
         results: dict[str, Values] = {}
         value = self.interpreter._replace_exchanges(let.value, scope, results)  # noqa: SLF001
         block = self._blocks(scope).awaited[let.name]
@@ -202,7 +200,7 @@ class AsyncInterpreter:
             self._apply(after, w, scope)
 
     def _start(self, block: int, worker: int, scope: Scope) -> None:
-        """Store the lets of this iteration for the one in which the result arrives."""
+        """Store the lets of this iteration until the result arrives."""
         round = self._round(block, worker, scope)
         scope.store.rounds[block, worker] = round + 1
         neighbours = possible_peers(self._exchanges(block, scope), self.interpreter.workers, worker)

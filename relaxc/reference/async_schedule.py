@@ -1,4 +1,4 @@
-"""When asynchronous exchanges arrive, and with whom: the data of `after async` blocks and the messages between workers.
+"""The data of `after async` blocks, the messages between workers, and the models of their arrival.
 
 The text of a program does not say when an exchange arrives, or which neighbours meet under `ready_pairs`. An
 ArrivalModel decides both. With the same decisions a program gives the same bits.
@@ -89,8 +89,8 @@ Key = tuple[int, int, int, int]
 class Mailbox:
     """The messages of all asynchronous exchanges. All workers of a run share one mailbox.
 
-    `results` are means and sums, which are the same for everybody and computed once. `unread` has the workers that
-    still have to read a message or a result; afterwards it is deleted.
+    `results` are means and sums, which are the same on all workers and computed once. `unread` has the workers that
+    still have to read a message or a result. The last reader deletes the message or the result.
     """
 
     workers: int
@@ -120,8 +120,8 @@ class Mailbox:
             return False
         rounds = dict(peers or ())
         senders = [w for w, _ in self.row(exchange, worker, round, peers)]
-        return all((exchange.encoding_id, parameter, w, rounds.get(w, round)) in self.sent or
-                   (exchange.encoding_id, parameter, round) in self.results for w in senders)  # fmt: skip
+        is_sent = all((exchange.encoding_id, parameter, w, rounds.get(w, round)) in self.sent for w in senders)
+        return is_sent or (exchange.encoding_id, parameter, round) in self.results
 
     def receive(
         self, exchange: Exchange, parameter: Parameter, start: AsyncRound, peers: Peers | None, residuals: Residuals
@@ -147,12 +147,7 @@ class Mailbox:
         return self._shared_result(exchange, parameter, start, keys, residuals)
 
     def _shared_result(
-        self,
-        exchange: Exchange,
-        parameter: Parameter,
-        start: AsyncRound,
-        keys: Mapping[int, Key],
-        residuals: Residuals,
+        self, exchange: Exchange, parameter: Parameter, start: AsyncRound, keys: Mapping[int, Key], residuals: Residuals
     ) -> Array:
         """A mean or sum that is the same on all workers. The first worker that reads it computes it."""
         key = (exchange.encoding_id, parameter.number, start.round)
@@ -196,8 +191,8 @@ def possible_peers(exchanges: Sequence[Exchange], workers: int, worker: int) -> 
 class FixedDelay:
     """Applies an exchange in the first iteration that is at least `delay` after its start and in which it is complete.
 
-    Under `ready_pairs`, a worker is paired with the first of its neighbours that waits. The order of neighbours is
-    another one in each round.
+    Under `ready_pairs`, a worker is paired with the first of its neighbours that waits. The order rotates: a worker
+    with the neighbours 1, 2 and 3 tries rank 1 first in round 0, and rank 2 first in round 1.
     """
 
     delay: int = 1

@@ -7,15 +7,15 @@ a worker's own value and its neighbours' values, in rank order, each times its w
 Weights and 1 / n are rounded once to the type in which the parameter is computed.
 
 **With a codec, encoded once.** In a mix, in the exchange of an encoded message, and in a mean on the route `gather`,
-each worker encodes its value and sends it to all that need it. Each receiver decodes all messages, its own one too, and
+each worker encodes its value and sends it to its receivers. Each receiver decodes all messages, including its own, and
 adds them as above. A codec with `receive near` decodes relative to the value that the receiver has encoded itself.
 
 **With a codec, encoded twice.** In other means and sums, each worker owns some chunks of the tensor. The owner of a
 chunk decodes the messages of all workers, adds them in rank order, encodes the result again and sends it to everybody.
 
 **Error feedback.** An encoder adds its residual r to the value, v = x + r, and sends encode(v). Its new residual is the
-compression error, v - decode(encode(v)). With `feedback = worker` workers do so with their own values. With `both`,
-the workers that encode a sum do so, too. Residuals are rounded to bf16, unless the codec is sparse or the parameter is
+compression error, v - decode(encode(v)). With `feedback = worker` each worker has a residual. With `both`, the
+owner of each chunk has a residual too. Residuals are rounded to bf16, unless the codec is sparse or the parameter is
 f64 (`Layout.has_bf16_residuals`). A residual keeps its old elements where the new ones are not finite in its type.
 
 **Low rank** (PowerSGD, Vogels et al. 2019). M_w = x_w + r_w is a matrix (protocol/low_rank.py), and Q has a few
@@ -67,7 +67,7 @@ from relaxc.protocol.routes import (
     route_for,
 )
 
-ANY_RANK = -1
+OWNER = -1
 """Stands for the rank of the worker that owns a chunk."""
 Row = Sequence[tuple[int, float]]
 """The workers that a worker receives from, itself included, with the weight of each, in rank order."""
@@ -161,7 +161,7 @@ class ExchangeInstance:
 
     def __post_init__(self) -> None:
         route = route_for(self.exchange.route, self.exchange.has_open_route, self.workers)
-        object.__setattr__(self, "exchange", replace(self.exchange, route=route))
+        self.exchange = replace(self.exchange, route=route)
 
     @property
     def workers(self) -> int:
@@ -176,7 +176,7 @@ class ExchangeInstance:
 
     @property
     def gathers(self) -> bool:
-        """Whether each worker receives the messages of all that it needs, encoded once."""
+        """Whether each value is encoded once, and its message goes to every worker that needs it."""
         return gathers(self.exchange.kind, self.encoded, self.exchange.route)
 
     @property
@@ -211,11 +211,10 @@ class ExchangeInstance:
         return mean
 
     def keys(self, worker: int) -> tuple[int, int]:
-        """The keys of random numbers for a message of `worker`, or of an owner if it is ANY_RANK."""
-        encoding_id, rank = (
-            (self.exchange.encoding_id + 1, ALL_RANKS) if worker == ANY_RANK else (self.exchange.encoding_id, worker)
-        )
-        return encoding_keys(self.seed, self.iteration, encoding_id, rank, self.parameter)
+        """The keys of random numbers for a message of `worker`, which may be OWNER."""
+        if worker == OWNER:
+            return encoding_keys(self.seed, self.iteration, self.exchange.encoding_id + 1, ALL_RANKS, self.parameter)
+        return encoding_keys(self.seed, self.iteration, self.exchange.encoding_id, worker, self.parameter)
 
     @property
     def shared(self) -> tuple[int, int]:
@@ -229,15 +228,15 @@ class ExchangeInstance:
         return self.encode(value, slice(0, value.size), worker, self.exchange.feedback != "none")
 
     def encode(self, value: Array, at: slice, worker: int, feedback: bool) -> Encoded:
-        """Encode `value`, the part `at` of the parameter, on `worker` or on its owner (ANY_RANK).
+        """Encode `value`, the part `at` of the parameter, on `worker`, which may be OWNER.
 
         With `feedback` the residual is added first, and then replaced by the compression error.
         """
-        states = {} if worker == ANY_RANK else self.residuals.states[worker]
+        states = {} if worker == OWNER else self.residuals.states[worker]
         if not feedback:
             return self._encode(value, worker, at.start, states)
-        residual = self.residuals.owner[at] if worker == ANY_RANK else self.residuals.worker[worker][at]
-        keeps_residual = worker != ANY_RANK and self.has_gradient is not None and not self.has_gradient[worker]
+        residual = self.residuals.owner[at] if worker == OWNER else self.residuals.worker[worker][at]
+        keeps_residual = worker != OWNER and self.has_gradient is not None and not self.has_gradient[worker]
         with np.errstate(all="ignore"):
             value = value if keeps_residual else value + residual
         message = self._encode(value, worker, at.start, states)
@@ -324,7 +323,7 @@ def _reduce_to_owner(instance: ExchangeInstance, owner: int, at: slice) -> bytes
     feedback = instance.exchange.feedback
     messages = [instance.encode(instance.tensor(w)[at], at, w, feedback != "none") for w in range(instance.workers)]
     total = _total(instance, [message.decoded() for message in messages])
-    return instance.encode(total, at, ANY_RANK, feedback == "both").message
+    return instance.encode(total, at, OWNER, feedback == "both").message
 
 
 # --- low rank
@@ -341,14 +340,15 @@ def run_low_rank(instance: ExchangeInstance) -> list[Array]:
     with np.errstate(all="ignore"):
         matrices = [_matrix(instance, w).reshape(shape.rows, shape.columns) for w in range(instance.workers)]
         q = _last_factor(instance).reshape(shape.columns, shape.rank)
-        p = orthonormal(_mean([m @ q for m in matrices]))
-        q = _mean([m.T @ p for m in matrices])
+        p = orthonormal(instance.averaged(add([m @ q for m in matrices])))
+        q = instance.averaged(add([m.T @ p for m in matrices]))
         mean = (p @ q.T).ravel()
         if np.isfinite(q).all() and q.any():
             instance.residuals.factor = scaled(q).ravel()
-        for w, m in enumerate(matrices if instance.exchange.feedback == "worker" else ()):
-            error, residual = m.ravel() - mean, instance.residuals.worker[w]
-            residual[...] = np.where(np.isfinite(error), error, residual)
+        if instance.exchange.feedback == "worker":
+            for w, m in enumerate(matrices):
+                error, residual = m.ravel() - mean, instance.residuals.worker[w]
+                residual[...] = np.where(np.isfinite(error), error, residual)
         result = mean if instance.exchange.kind == ExchangeKind.MEAN else mean * mean.dtype.type(instance.workers)
     return [result] * instance.workers
 
@@ -383,17 +383,11 @@ def _last_factor(instance: ExchangeInstance) -> Array:
     return instance.residuals.factor
 
 
-def _mean(parts: Sequence[Array]) -> Array:
-    total = add(parts)
-    mean: Array = total * total.dtype.type(1 / len(parts))
-    return mean
+# --- an exchange as the messages of its route
 
 
 def run_messages(instance: ExchangeInstance) -> list[Array]:
-    """The result on each worker, as run_exchange gives it.
-
-    The result has the same bits as the definition in this module, which tests use to verify routes.
-    """
+    """Run the route of an exchange. Return the result on each worker, which has the same bits as run_exchange gives."""
     if instance.plain:
         return run_exchange(instance)
     workers = [_RouteWorker(instance, rank) for rank in range(instance.workers)]
@@ -481,7 +475,7 @@ class _RouteWorker:
             message = self.instance.contribution(self.rank)
             self.input, self.states = message.input, message.states
             return message.message
-        worker = ANY_RANK if kernel.owner else self.rank
+        worker = OWNER if kernel.owner else self.rank
         return self.instance.encode(self._value(run, kernel, at), at, worker, kernel.residual).message
 
     def _failed(self, receiver: int, sender: int) -> Array:

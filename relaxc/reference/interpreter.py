@@ -1,7 +1,7 @@
 """The meaning of programs: runs all workers of a training in one process, statement by statement.
 
 Everything else is compared with this module: generated kernels, routes, compiler passes and real workers have to give
-the same bits. `relaxc simulate` runs on it, too. The code is written to be read, so it does nothing quickly.
+the same bits. `relaxc simulate` runs on it, too. The code is written for clarity, not for speed.
 
 **Workers and parameters.** A program describes one iteration for one parameter on one worker. Each worker has, for
 each parameter, a weight, a gradient and the states that the program declares. Different parameters never influence each
@@ -15,10 +15,9 @@ bottom, each on all workers before the next one:
 - `weight = e`, `grad = e` and `state = e` assign. A state keeps its old value wherever the new one is not finite.
 - `step` runs the user's optimizer on `weight` and `grad`. It does nothing on a worker without a gradient.
 - `every n { }` counts the iterations that reach it, and runs in each n-th one. With `geometric(n)` it runs at random
-  with probability 1 / n, the same on all workers. With `staggered(n)` each parameter starts to count at another number,
+  with probability 1 / n, the same on all workers. With `staggered(n)` each parameter has its own offset in the count,
   so that the parameters of a model take turns.
-- `phase p for n { }` runs in n runs of the block around it (of the program, if there is none), after the phases above
-  it.
+- `phase p for n { }` runs for n runs of the enclosing block or program, after the `phase` blocks above it.
 - `after k { }` is a delayed block. When control reaches it, its lets are stored. k iterations later the block runs with
   these lets, and with the weight and the states of that later iteration. It also runs then if the block around it does
   not.
@@ -35,7 +34,7 @@ which selects the neighbours of a topology that changes. A plain mean adds in ra
 from it in the last bits.
 
 **Gradients that are missing.** A parameter may have no gradient on some workers. Most expressions read zeros for it.
-The exchange at the start of a program that runs during backward (compiler/analysis/summary.py) treats them better: a
+The exchange at the start of a program that runs during backward (compiler/analysis/summary.py) differs from this: a
 worker without a gradient sends zeros and keeps its residual for the next iteration. If no worker has a gradient, or if
 the exchange has a delay and nothing has arrived yet, then there is no gradient, and `step` does nothing.
 """
@@ -51,7 +50,6 @@ import numpy as np
 
 from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.ir.program import (
-    ASYNC,
     After,
     Assign,
     Body,
@@ -68,6 +66,7 @@ from relaxc.compiler.ir.program import (
     Read,
     Statement,
     Step,
+    assigns,
     flattened,
     map_children,
     name_of,
@@ -234,22 +233,24 @@ class Interpreter:
         yield from self._run(statements, replace(scope, last_gradient=last))
 
     def _exchange_gradient(self, gradient: GradientExchange, scope: Scope) -> None:
-        """The mean that runs during backward: `grad` becomes the mean of `gradient.delay` iterations ago."""
+        """Run the gradient exchange: `grad` becomes the mean of `gradient.delay` iterations ago."""
         exchange = gradient.exchange
         mean = self._exchange(exchange, list(scope.grad), scope, scope.has_gradient)
         if exchange.codec is not None and exchange.feedback == "both" and not any(scope.has_gradient):
-            # nobody will apply this result, which has the owners' residual in it: they get it back
+            # No worker will apply this mean. It contains the owners' residual, so it is added to that residual again.
             owner = self.residuals[exchange.encoding_id, scope.parameter.number].owner
             store_residual(owner, owner + scope.stored(mean[0]), exchange.codec, scope.parameter)
-        queue = scope.store.queues.setdefault(-1, deque())
-        queue.append(
-            DelayedLets(self.iteration + gradient.delay, {"grad": mean}, scope.round, tuple(scope.has_gradient))
-        )
-        arrived = queue.popleft() if queue[0].due <= self.iteration else None
+        arrived = self._delay_gradient(mean, gradient.delay, scope)
         exists = arrived is not None and any(arrived.has_gradient)
         for w in range(self.workers):
             scope.has_gradient[w] = exists
             scope.grad[w] = scope.stored(arrived.lets["grad"][w] if arrived is not None and exists else 0.0)
+
+    def _delay_gradient(self, mean: Values, delay: int, scope: Scope) -> DelayedLets | None:
+        """Queue this iteration's mean. Return the mean of `delay` iterations ago, or None if there is none yet."""
+        queue = scope.store.queues.setdefault(-1, deque())
+        queue.append(DelayedLets(self.iteration + delay, {"grad": mean}, scope.round, tuple(scope.has_gradient)))
+        return queue.popleft() if queue[0].due <= self.iteration else None
 
     # --- statements
 
@@ -274,7 +275,7 @@ class Interpreter:
                     yield from self._run_block(statement, scope)
                 case Every() | PhaseBlock():
                     yield from self._apply_within(statement.body, scope)
-                case After(delay=delay) if delay == ASYNC:
+                case After(asynchronous=True):
                     self.asynchronous.run_block(statement, scope)
                 case After():
                     yield from self._delay_block(statement, scope)
@@ -292,7 +293,7 @@ class Interpreter:
                 scope.store.states[name][w] = keep_if_nonfinite(scope.store.states[name][w], value)
 
     def _step(self, scope: Scope) -> None:
-        """A worker without a gradient keeps its weight, as with the optimizers of torch."""
+        """Run the optimizer. A worker without a gradient keeps its weight, as with the optimizers of torch."""
         if self.optimizer is None:
             return
         for w in scope.members:
@@ -301,7 +302,7 @@ class Interpreter:
                 scope.store.weight[w] = scope.stored(new)
 
     def _run_block(self, block: Every | PhaseBlock, scope: Scope) -> Run:
-        """The round number of exchanges in a block is the number of its earlier runs."""
+        """Run a block. The round number of its exchanges is the number of its earlier runs."""
         run = scope.store.runs.get(block.block, 0)
         scope.store.runs[block.block] = run + 1
         yield from self._run(block.body, replace(scope, round=run))
@@ -313,10 +314,7 @@ class Interpreter:
         return self._is_due(block, scope)
 
     def _is_due(self, every: Every, scope: Scope) -> bool:
-        """Count this iteration, and say whether it is an n-th one.
-
-        The period has the same value on all workers, so it is computed on one.
-        """
+        """Count this iteration, and return whether the block runs. One worker computes the period for all workers."""
         period = host_number(every.period, self._operands(every.period, scope, {}, scope.members[0])[0])
         store, block = scope.store, every.block
         reached = store.reached.get(block, 0)
@@ -341,7 +339,7 @@ class Interpreter:
         queue = scope.store.queues.setdefault(after.block, deque())
         queue.append(DelayedLets(due, dict(scope.lets), scope.round, tuple(scope.has_gradient)))
         applied = yield from self._apply_due(after, scope)
-        if not applied and any(isinstance(s, Assign) and s.name == "grad" for s in flattened(after.body)):
+        if not applied and any(assigns(s, "grad") for s in flattened(after.body)):
             scope.has_gradient[:] = [False] * self.workers
             scope.grad[:] = [scope.tensor(0.0) for _ in range(self.workers)]
 

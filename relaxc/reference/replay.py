@@ -28,8 +28,8 @@ FLUSH = "flush"
 class Event(msgspec.Struct, frozen=True):
     """A line of an event log, which `relaxed.record()` writes.
 
-    Parameters of one lockstep group have their events together, under the number of the first one. A line with the
-    event `group` lists the parameters of a group.
+    A lockstep group has one line for each event, with the number of its first parameter. A line with the event `group`
+    lists the parameters of a group.
     """
 
     t: int
@@ -156,7 +156,7 @@ def replay(
         interpreter.residuals = interpreters[0].residuals
     history: list[list[list[Array]]] = [[] for _ in range(workers)]
     # a worker may have started an exchange in an iteration that it did not finish
-    counts = [count + record.starts_in(w, count) for w, count in enumerate(iterations)]
+    counts = [count + 1 if record.starts_in(w, count) else count for w, count in enumerate(iterations)]
     while any(len(steps) < count for steps, count in zip(history, counts, strict=True)):
         done = [len(steps) for steps in history]
         worker = next((w for w in range(workers) if done[w] < counts[w] and record.can_run(w, done[w], done)), None)

@@ -8,7 +8,6 @@ in each iteration.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -34,7 +33,7 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.numerics.codecs import NO_KEYS, Blocks, Keys, round_to
-from relaxc.compiler.numerics.functions import Array, Evaluator, keep_where_nonfinite, no_round, norm
+from relaxc.compiler.numerics.functions import Array, Evaluator, keep_where_nonfinite, norm
 from relaxc.kinds import ExchangeKind
 from relaxc.protocol.message_layout import shares
 from relaxc.protocol.parameters import Parameter
@@ -43,9 +42,9 @@ from relaxc.protocol.topology.mixing import self_weight
 from relaxc.protocol.topology.registry import Rows as Matrix
 from relaxc.protocol.topology.registry import rows as rows_of
 from relaxc.protocol.topology.topology import Topology
-from relaxc.reference.environment import DelayedLets, OptimizerModel, ParameterState, Scope, Values, keep_if_nonfinite
+from relaxc.reference.environment import OptimizerModel, ParameterState, Scope, Values, keep_if_nonfinite
 from relaxc.reference.exchange import (
-    ANY_RANK,
+    OWNER,
     Encoded,
     ExchangeInstance,
     Residuals,
@@ -92,7 +91,7 @@ def can_vectorize_codec(codec: Codec) -> bool:
 
 
 def encode_all(codec: Codec, values: Rows, keys: tuple[Any, Any], first: int, shared: Keys) -> EncodedBatch:
-    """Encode a row for each worker. `keys` are arrays of each half of the workers' keys, for codecs that use them."""
+    """Encode a row for each worker. `keys` are two arrays: the first and the second key of each worker."""
     workers = len(values)
     parts = [np.zeros((workers, 0), np.uint8)]
     with np.errstate(all="ignore"):
@@ -120,7 +119,7 @@ def decode_all(codec: Codec, messages: Rows, near: Rows, first: int, shared: Key
 def _blocks(codec: Codec, values: Rows) -> Iterator[tuple[Rows, int, int]]:
     """The full blocks of all workers as rows, then their shorter last blocks.
 
-    Each comes with the first element, and with the number of blocks of a worker.
+    Each array comes with the index of its first element, and with its number of blocks for each worker.
     """
     elements = values.shape[1]
     block = codec.layout.block_of(elements)
@@ -145,7 +144,7 @@ def can_vectorize_exchange(exchange: Exchange, values: Rows | EncodedBatch | Seq
 class VectorizedExchange:
     """An exchange.ExchangeInstance for all workers.
 
-    `keys` are arrays of each half of the workers' keys. `matrix` has the rows of the topology's mixing matrix.
+    `keys` are two arrays: the first and the second key of each worker. `matrix` is the topology's mixing matrix.
     """
 
     exchange: Exchange
@@ -194,7 +193,7 @@ class VectorizedExchange:
     def _encode_result(self, total: Array, at: slice) -> Array:
         """Encode the sum as its owner does. Return the value that all workers decode."""
         instance = ExchangeInstance(self.exchange, [total], self.residuals, self.parameter, self.seed, self.iteration)
-        message = instance.encode(total, at, ANY_RANK, self.exchange.feedback == "both")
+        message = instance.encode(total, at, OWNER, self.exchange.feedback == "both")
         return instance.decode(message.message, at)
 
     def _encode(self, value: Rows, codec: Codec, at: slice) -> EncodedBatch:
@@ -336,11 +335,7 @@ class VectorizedInterpreter(Interpreter):
 
     def _exchange_gradient(self, gradient: GradientExchange, scope: Scope) -> None:
         mean = self._exchange(gradient.exchange, np.array(scope.grad), scope)
-        queue = scope.store.queues.setdefault(-1, deque())
-        queue.append(
-            DelayedLets(self.iteration + gradient.delay, {"grad": mean}, scope.round, tuple(scope.has_gradient))
-        )
-        arrived = queue.popleft() if queue[0].due <= self.iteration else None
+        arrived = self._delay_gradient(mean, gradient.delay, scope)
         scope.has_gradient[:] = [arrived is not None] * self.workers
         scope.grad[:] = 0 if arrived is None else self._stored(arrived.lets["grad"], scope)
 
@@ -388,7 +383,7 @@ class VectorizedInterpreter(Interpreter):
         return self._compute(e, scope, results)
 
     def _compute(self, e: Expression, scope: Scope, results: Mapping[str, Values]) -> Values:
-        """Compute the workers with equal numbers together."""
+        """Compute `e` on all workers. Workers whose host scalars are equal are computed together."""
         numbers, tensors = self._all_operands(e, scope, results)
         matrices = {
             own.topology: self._self_weights(own.topology, scope)
@@ -408,14 +403,13 @@ class VectorizedInterpreter(Interpreter):
         group: Any, first: int,
     ) -> float | Array:  # fmt: skip
         """The value of `e` on the workers `group`. `first` is one of them."""
-        topologies = any(isinstance(part, SelfWeight) for part in subexpressions(e))
 
         def own(topology: Topology) -> float:
             return self._self_weights(topology, scope)[first]
 
         rows = {name: values[group] for name, values in tensors.items()}
         scalars = {name: values[first] for name, values in numbers.items()}
-        return RowEvaluator(scope.real, scalars, rows, own if topologies else no_round).value(e)
+        return RowEvaluator(scope.real, scalars, rows, own).value(e)
 
     def _spread(self, value: float | Array) -> Values:
         if isinstance(value, float):
@@ -491,24 +485,17 @@ class VectorizedInterpreter(Interpreter):
         scalar = not coded and self._stacked(values, scope).shape[1] != scope.parameter.elements
         parameter = scalar_of(scope.parameter) if scalar else scope.parameter
         if can_vectorize_exchange(exchange, values):
-            matrix = None if exchange.topology is None else self._matrix_rows(exchange.topology, scope.round)
+            topology = exchange.topology
+            matrix = None if topology is None else rows_of(topology, self.workers, scope.round, self.seed)
             residuals = self.residuals_of(exchange.encoding_id, parameter)
             rows = values if coded else self._stacked(values, scope)
             keys = self._keys(exchange.encoding_id, parameter)
             return VectorizedExchange(
                 exchange, rows, residuals, parameter, self.seed, self.iteration, keys, matrix
             ).run()
-        return self._exchange_worker_by_worker(exchange, values, scope, coded, scalar)
-
-    def _exchange_worker_by_worker(
-        self, exchange: Exchange, values: Values, scope: Scope, coded: bool, scalar: bool
-    ) -> Values:
-        if coded:
+        if coded:  # the remaining exchanges run worker by worker
             operands = list(values)
         else:
             rows = self._stacked(values, scope)
             operands = [row[0] for row in rows] if scalar else list(rows)
         return np.stack([np.atleast_1d(v) for v in super()._exchange(exchange, operands, scope)])
-
-    def _matrix_rows(self, topology: Topology, round: int) -> Any:
-        return rows_of(topology, self.workers, round, self.seed)

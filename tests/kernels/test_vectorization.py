@@ -18,10 +18,11 @@ from relaxc import pipeline
 from relaxc.build.compiler import find
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, native_exchange
-from relaxc.compiler.codegen.kernel_ir import DTYPES, BlockKernel
+from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.compiler.codegen.plan import program_plan
 from relaxc.compiler.ir.program import Encode, Program, expressions
 from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.protocol.parameters import ITEM_BYTES
 from relaxc.protocol.routes import ROUTES, gather_kernels
 from relaxc.resources import folder
 
@@ -99,7 +100,7 @@ def test_the_kernels_of_dense_codecs(codec: str, processor: str, tmp_path: Path)
 @pytest.mark.parametrize("processor", PROCESSORS)
 @pytest.mark.parametrize("spec", RECOMMENDED)
 def test_the_kernels_of_recommended_specs(spec: str, processor: str, tmp_path: Path) -> None:
-    kernels = Kernels(DTYPES)
+    kernels = Kernels(tuple(ITEM_BYTES))
     for body in pipeline.to_paths(program_of((folder("specs") / f"{spec}.relax").read_text())).bodies:
         if body.gradient is not None:
             native_exchange(body.gradient.exchange, kernels)

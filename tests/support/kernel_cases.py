@@ -11,14 +11,16 @@ from fused_kernel_cases import modulo, per_tensor
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, native_exchange
-from relaxc.compiler.codegen.kernel_ir import DTYPES, BlockKernel
+from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.compiler.codegen.plan import program_plan
 from relaxc.compiler.codegen.program_kernels import build_fused_kernel
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.protocol.parameters import ITEM_BYTES
 from relaxc.protocol.routes import Kernel, gather_kernels
 from relaxc.resources import folder
 
+DTYPES = tuple(ITEM_BYTES)
 ROUTES = [
     Kernel("contribute_kept", "none", averages=False, residual=True, owner=False),
     Kernel("combine_kept", "many", averages=True, residual=True, owner=True),

@@ -1,7 +1,8 @@
 """Check `after async` blocks.
 
 An asynchronous exchange starts only if the previous one of its block has been applied, and each worker applies a result
-when it arrives. So workers run such a block in different iterations and not equally often. Therefore
+when it arrives. For example, ranks 0 and 1 both send in iteration 1. Rank 0 runs the block in iteration 2 and sends
+again in iteration 3, whereas rank 1 runs the block in iteration 5. Therefore
 
 - only the block itself may read the values that its exchange sends and receives;
 - the exchange may not depend on the result of another one that is in flight;
@@ -20,6 +21,7 @@ from relaxc.compiler.analysis.summary import (
     captured_expressions,
     outside_exchanges,
     span_of,
+    subexpressions_of,
     values,
 )
 from relaxc.compiler.ir.program import (
@@ -37,6 +39,7 @@ from relaxc.compiler.ir.program import (
     Step,
     flattened,
     nested,
+    reads,
     subexpressions,
 )
 from relaxc.compiler.syntax.diagnostics import Collector
@@ -76,16 +79,15 @@ def _check_content(after: After, report: Collector) -> None:
                 report.error("RX0352", "gradients can't be exchanged asynchronously", span_of(statement),
                              "the gradients of the iterations in between would be lost",
                              "use a fixed delay, or exchange weights")  # fmt: skip
-        for value in values(statement):
-            for e in subexpressions(value):
-                if isinstance(e, Exchange):
-                    report.error("RX0351", "an exchange inside of an `after async`", span_of(e),
-                                 "workers run this block in different iterations",
-                                 "exchange before the block")  # fmt: skip
+        for e in subexpressions_of(statement):
+            if isinstance(e, Exchange):
+                report.error("RX0351", "an exchange inside of an `after async`", span_of(e),
+                             "workers run this block in different iterations",
+                             "exchange before the block")  # fmt: skip
 
 
 def _check_has_exchange(typed: TypedBody, after: After, report: Collector) -> None:
-    inside = (e for s in flattened(after.body) for value in values(s) for e in subexpressions(value))
+    inside = (e for s in flattened(after.body) for e in subexpressions_of(s))
     if not any(isinstance(e, Exchange) for e in (*captured_expressions(after, typed.lets), *inside)):
         report.error("RX0350", "an `after async` without an exchange", span_of(after), "it reads no result",
                      "read the `let` of a mean or a mix in it, or run it in every iteration")  # fmt: skip
@@ -98,8 +100,7 @@ def _check_captured(typed: TypedBody, after: After, async_blocks: AsyncBlocks, r
     siblings = next((s for s in _blocks(typed.body.statements) if after in s), ())
     above = {s.name for s in siblings[: siblings.index(after)] if isinstance(s, Let)} if siblings else set()
     for let in typed.lets.values():
-        block = async_blocks.awaited.get(let.name, async_blocks.encoded.get(let.name))
-        if block == after.block and let.name not in above:
+        if async_blocks.block_of(let.name) == after.block and let.name not in above:
             report.error("RX0350", f"`{let.name}` is in another block than the `after async` that reads it",
                          span_of(let), "its exchange starts only if the previous one is applied", MOVE_LET)  # fmt: skip
     for e in captured_expressions(after, typed.lets):
@@ -143,16 +144,14 @@ def _overwritten_after_send(
         if async_blocks.exchanges.get(e.encoding_id) == after.block
         for name in typed.names_behind(e.value)
     }
-    return sent & {
-        s.name for s in siblings if isinstance(s, Assign) and isinstance(s.value, Read) and s.value.name == "weight"
-    }
+    return sent & {s.name for s in siblings if isinstance(s, Assign) and s.value == Read("weight")}
 
 
 def _check_sent_values(value: Expression, async_blocks: AsyncBlocks, report: Collector) -> None:
     for e in subexpressions(value):
         if not isinstance(e, Exchange):
             continue
-        sends_awaited = any(isinstance(p, Read) and p.name in async_blocks.awaited for p in subexpressions(e.value))
+        sends_awaited = any(name in async_blocks.awaited for name in reads(e.value))
         if e.encoding_id not in async_blocks.exchanges and not sends_awaited:
             continue
         if sends_awaited or any(isinstance(part, Exchange) for part in subexpressions(e.value)):
@@ -162,7 +161,7 @@ def _check_sent_values(value: Expression, async_blocks: AsyncBlocks, report: Col
 
 
 def _check_other_reads(typed: TypedBody, async_blocks: AsyncBlocks, report: Collector) -> None:
-    """Report lets of an asynchronous exchange that other statements than its own block read."""
+    """Report each let of an asynchronous exchange that is read outside of its `after async` block."""
     block_of_statement = {
         id(s): after.block for after in async_statements(typed.body.statements) for s in flattened(after.body)
     }
@@ -170,11 +169,9 @@ def _check_other_reads(typed: TypedBody, async_blocks: AsyncBlocks, report: Coll
     for statement in typed.statements:
         own_block = block_of_statement.get(id(statement))
         if isinstance(statement, Let):
-            own_block = async_blocks.awaited.get(statement.name, async_blocks.encoded.get(statement.name, own_block))
-        for name in sorted(
-            {e.name for value in values(statement) for e in subexpressions(value) if isinstance(e, Read)}
-        ):
-            block = async_blocks.awaited.get(name, async_blocks.encoded.get(name))
+            own_block = async_blocks.block_of(statement.name, own_block)
+        for name in sorted({name for value in values(statement) for name in reads(value)}):
+            block = async_blocks.block_of(name)
             if block is not None and block != own_block and name not in reported:
                 reported.add(name)
                 report.error("RX0350", f"`{name}` is only available inside of its `after async` block",

@@ -34,7 +34,7 @@ from relaxc.protocol.routes import DEFAULT_ROUTE
 NOT_BUILT = "in the language, but not in this version"
 SEND_IT = "send it by mean, sum, mix or push, or compute with the value itself"
 
-SIZES = (LARGE_FOR_THREAD_BLOCK + 1, 1 << 40)
+LARGE_SIZES = (LARGE_FOR_THREAD_BLOCK + 1, 1 << 40)
 """The elements of the smallest large tensor, and of a very large one."""
 REMEDY = "`relaxc explain RX0384` shows the same codec with blocks; on a CPU, or with `offload=True`, nothing is slow"
 
@@ -48,9 +48,9 @@ def check_encodings(typed: TypedBody, report: Collector) -> None:
     _check_each_sent_once(typed, report)
 
 
-def _check_expression(typed: TypedBody, e: Expression, code_allowed: bool, report: Collector) -> None:
-    """`code_allowed` tells whether `e` may be an encoded message."""
-    if typed.is_code(e) and not code_allowed:
+def _check_expression(typed: TypedBody, e: Expression, message_allowed: bool, report: Collector) -> None:
+    """Check `e` and its subexpressions. `e` itself may be an encoded message only if `message_allowed`."""
+    if typed.is_message(e) and not message_allowed:
         report.error("RX0315", "arithmetic with an encoded message", span_of(e), "these are the bytes that are sent",
                      "compute with decode(message)")  # fmt: skip
     for part in children(e):
@@ -63,7 +63,7 @@ def _check_expression(typed: TypedBody, e: Expression, code_allowed: bool, repor
                          "exchange the number itself, which is sent as it is")  # fmt: skip
         case Decode(message=Encode()):
             report.error("RX0319", "an encoded message is decoded and never sent", span_of(e), "", SEND_IT)
-        case Decode(message=code) if not typed.is_code(code):
+        case Decode(message=message) if not typed.is_message(message):
             report.error("RX0315", "decode() of a value that is not encoded", span_of(e), "",
                          "encode it first: let message = encode(x, 8bit)")  # fmt: skip
         case Reduce(argument=argument) if _is_scalar(typed, argument):
@@ -98,7 +98,7 @@ def _check_each_sent_once(typed: TypedBody, report: Collector) -> None:
             _check_is_sent(let, let.value.codec, sent[name] > 0, name in decoded, report)
     seen: Counter[str] = Counter()
     for e in typed.exchanges():
-        if isinstance(e.value, Read) and typed.is_code(e.value):
+        if isinstance(e.value, Read) and typed.is_message(e.value):
             name = e.value.name
             seen[name] += 1
             if seen[name] == 2:
@@ -121,7 +121,9 @@ def check_low_rank(typed: TypedBody, report: Collector) -> None:
             report.error("RX0380", "`lowrank` can't compress a number", span_of(e), "only a matrix has a rank",
                          "leave compress out")  # fmt: skip
     for after in typed.statements:
-        for name in captured_lets(after, typed.lets) if isinstance(after, After) else ():
+        if not isinstance(after, After):
+            continue
+        for name in captured_lets(after, typed.lets):
             for part in typed.dependencies(typed.lets[name].value):
                 if isinstance(part, Exchange) and part.matrix_rank:
                     report.error("RX0381", "`lowrank` can't be combined with a delay", span_of(part),
@@ -147,7 +149,9 @@ def large_block_warnings(program: Program) -> tuple[Diagnostic, ...]:
 
 def _whole_tensor_operations(body: Body) -> Iterator[str]:
     for statement in flattened(body.statements):
-        for e in subexpressions(statement.value) if isinstance(statement, Let | Assign) else ():
+        if not isinstance(statement, Let | Assign):
+            continue
+        for e in subexpressions(statement.value):
             if isinstance(e, Reduce):
                 yield "`norm`"
             elif isinstance(e, Exchange | Encode) and e.codec is not None and e.codec.layout.unit != "block":
@@ -157,7 +161,7 @@ def _whole_tensor_operations(body: Body) -> Iterator[str]:
 def _may_govern_large(body: Body, earlier: Sequence[Body]) -> bool:
     return any(
         _matches(body.selector, size) is not False and not any(_matches(other.selector, size) for other in earlier)
-        for size in SIZES
+        for size in LARGE_SIZES
     )
 
 
@@ -169,8 +173,10 @@ def _matches(selector: Any, elements: int) -> bool | None:
         case ("not", inner):
             return None if (value := _matches(inner, elements)) is None else not value
         case ("and" | "or" as kind, *parts):
-            values, decisive = {_matches(part, elements) for part in parts}, kind == "or"
-            return decisive if decisive in values else None if None in values else not decisive
+            values, decisive = {_matches(part, elements) for part in parts}, bool(kind == "or")
+            if decisive in values:  # one true part decides an `or`, and one false part decides an `and`
+                return decisive
+            return None if None in values else not decisive
         case (comparison, "numel", limit):
             from relaxc.protocol.parameters import COMPARE  # `relaxc check` imports as little as it can
 

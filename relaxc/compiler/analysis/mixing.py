@@ -1,7 +1,5 @@
 """Check that mixed, pushed and decoded values lead to an average of all workers.
 
-The checks warn where replicas don't reach consensus.
-
 A difference between workers can be split into the eigenvectors of the mixing matrix W. It dies out if each eigenvalue
 other than 1 is above a bound that follows from the algorithm (stability.py): -1 for a plain mix, -1/3 for the
 corrections of D2, 1 - 2 / gamma for steps of gamma towards the mix. RX0370 reports a W with a smaller eigenvalue.
@@ -24,10 +22,8 @@ from relaxc.compiler.analysis.stability import (
     mixing_topology,
     stability,
 )
-from relaxc.compiler.analysis.summary import TypedBody, span_of
+from relaxc.compiler.analysis.summary import TypedBody, async_statements, span_of
 from relaxc.compiler.ir.program import (
-    ASYNC,
-    After,
     Apply,
     Assign,
     Decode,
@@ -55,8 +51,8 @@ LAZY_PAIRS = 0.5
 
 # --- states that add up mixes (RX0314)
 #
-# An algorithm may use `s = s + mix(x)` to keep the mix of all that was added up, where x is an encoded message, a
-# difference to s itself, or a plain value. This is right only if the neighbours and their weights never change.
+# With `s = s + mix(x)`, the state s is the mix of the sum of all x so far. Here x is an encoded message, a difference
+# to s itself, or a plain value. This is right only if the neighbours and their weights never change.
 #
 # A *movement* may be added up over neighbours that change, since it is used up when it is applied: the mix of a
 # difference, or the difference of a mix and another value. Examples are the velocity of noloco, which is made of
@@ -104,7 +100,7 @@ def _mixes(typed: TypedBody, e: Expression) -> Iterator[tuple[Exchange, bool]]:
 def _is_movement(typed: TypedBody, mix: Exchange, in_difference: bool, state: str) -> bool:
     differences = [part for part in typed.dependencies(mix.value) if _is_difference(part)]
     subtracted = (typed.local_names_behind(part.arguments[1]) for part in differences if isinstance(part, Apply))
-    if typed.is_code(mix.value) or any(state in names for names in subtracted):
+    if typed.is_message(mix.value) or any(state in names for names in subtracted):
         return False
     return in_difference or bool(differences)
 
@@ -135,10 +131,11 @@ def _check_gradient_is_averaged(typed: TypedBody, report: Collector) -> None:
 
 def check_pushes(typed: TypedBody, report: Collector) -> None:
     unbalanced = [e for e in typed.exchanges() if e.topology is not None and not doubly_stochastic(e.topology)]
-    for e in (e for e in unbalanced if e.kind == ExchangeKind.MIX):
-        report.error("RX0364", f"a mix over {e.topology} does not keep the mean", span_of(e),
-                     "some workers receive more than others",
-                     "use push-sum, as specs/sgp.relax does, or another topology")  # fmt: skip
+    for e in unbalanced:
+        if e.kind == ExchangeKind.MIX:
+            report.error("RX0364", f"a mix over {e.topology} does not keep the mean", span_of(e),
+                         "some workers receive more than others",
+                         "use push-sum, as specs/sgp.relax does, or another topology")  # fmt: skip
     pushed = [e for e in unbalanced if e.kind == ExchangeKind.PUSH]
     if pushed and not _divides_by_pushed(typed):
         report.warn("RX0362", f"values are pushed over {pushed[0].topology} without their mass", span_of(pushed[0]),
@@ -174,8 +171,8 @@ def _depends_on_push(e: Expression, pushed: set[str]) -> bool:
 
 def check_asynchronous_sums(typed: TypedBody, report: Collector) -> None:
     states = {state.name for state in typed.body.states}
-    for after in typed.statements:
-        for statement in flattened(after.body) if isinstance(after, After) and after.delay == ASYNC else ():
+    for after in async_statements(typed.body.statements):
+        for statement in flattened(after.body):
             if isinstance(statement, Assign) and statement.name in states and adds_up_messages(typed, statement):
                 report.error("RX0374", f"`{statement.name}` needs every message, and asynchronous ones may be dropped",
                              span_of(statement), "one lost message makes it wrong for ever",
@@ -186,13 +183,16 @@ def check_asynchronous_sums(typed: TypedBody, report: Collector) -> None:
 def adds_up_messages(typed: TypedBody, statement: Assign) -> bool:
     """Whether the statement adds decoded messages, received or own ones, to the old value of its name."""
     return statement.name in typed.local_names_behind(statement.value) and any(
-        isinstance(part, Decode) or (isinstance(part, Exchange) and (typed.is_code(part.value) or _is_lossy(part)))
+        isinstance(part, Decode) or (isinstance(part, Exchange) and (typed.is_message(part.value) or _is_lossy(part)))
         for part in typed.dependencies(statement.value)
     )
 
 
 def _is_lossy(e: Exchange) -> bool:
     return e.kind == ExchangeKind.MIX and e.codec is not None and not e.codec.cast
+
+
+# --- differences between workers, and compression errors, that don't die out (RX0369, RX0370, RX0375)
 
 
 def check_consensus(typed: TypedBody, report: Collector) -> None:
@@ -232,7 +232,7 @@ def warnings_for_any_number(typed: TypedBody) -> tuple[Diagnostic, ...]:
 
 
 def _mixes_weights(typed: TypedBody) -> bool:
-    """Mixed gradients are reported by `_check_gradient_is_averaged` (RX0332)."""
+    """Whether some mix depends on the weights. A body that mixes only gradients gets RX0332 instead."""
     return any("weight" in typed.names_behind(e.value) for e in typed.exchanges() if e.kind == ExchangeKind.MIX)
 
 
@@ -257,7 +257,7 @@ def span_of_mix(typed: TypedBody, topology: Topology) -> Span:
 
 
 def _check_errors_accumulate(typed: TypedBody, report: Collector) -> None:
-    """Check the messages that their sender decodes, too. The others are reported by encodings.py (RX0331)."""
+    """Warn of biased errors that stay in the weights. A message that its sender never decodes gets RX0331 instead."""
     parts = list(typed.expressions())
     decoded = {e.message.name for e in parts if isinstance(e, Decode) and isinstance(e.message, Read)}
     sent = {e.value.name for e in parts if isinstance(e, Exchange) and isinstance(e.value, Read)}

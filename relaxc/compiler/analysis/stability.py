@@ -1,7 +1,7 @@
 """Find out if differences between workers and compression errors die out.
 
-The body is a linear recurrence. This module disturbs each input once, and follows how much of
-the disturbance remains in the weights. Plain Python is fast enough, since the matrices have one row for each state.
+The body is a linear recurrence. This module disturbs each input once, and computes how much of the disturbance remains
+in the weights. Plain Python is fast enough, since the matrices have one row for each state.
 
 The values of all workers are split into the eigenvectors of the mixing matrix W. For one eigenvector with eigenvalue
 `eigenvalue`, a mix multiplies by this number, so one iteration is a small matrix over weight and the states. The
@@ -49,7 +49,8 @@ from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.protocol.topology.topology import Topology
 
 MAX_CYCLE = 2000
-"""Iterations after which all blocks have to run as in the beginning."""
+"""The longest cycle that is analysed. A *cycle* is the iterations after which the blocks run in the same pattern again:
+a body with `every 2` and `every 3` has a cycle of 6 iterations."""
 
 Coefficients = Mapping[str, complex]
 """The coefficient of each input, and of the weight and each state at the start of the iteration, by name."""
@@ -57,9 +58,10 @@ Coefficients = Mapping[str, complex]
 Matrix = list[list[complex]]
 
 SQUARINGS = 20
-"""A push is followed for 2^20 cycles of blocks, after which a factor of 1 - 1e-5 a cycle leaves nothing."""
+"""The matrix of a cycle is squared this often, which gives its effect on a disturbance after 2^20 cycles. For example,
+a disturbance of 1 that shrinks by 0.002 % in each cycle ends below 1e-9, and so counts as vanished."""
 VANISHED = 1e-6
-"""The remaining share of a push that has died out."""
+"""A disturbance has died out if less than this share of it remains."""
 MIN_GROWTH = 1e-4
 """The least logarithm (base 2) of the factor per cycle that counts as growth."""
 MIDDLE = 0.5
@@ -70,7 +72,7 @@ BELOW_ALL = -2.0
 PRECISION = 1e-5
 """The precision to which the smallest stable eigenvalue is computed."""
 FIRST_ITERATION, ERROR_CYCLES = 100, 64
-"""Compression errors are tried from this iteration on, and followed for so many cycles."""
+"""A compression error is added in the cycle that begins at FIRST_ITERATION, and measured after ERROR_CYCLES cycles."""
 REMAINING_ERROR = 0.1
 """An error that leaves a larger share than this in the weights accumulates. SparseLoCo leaves 5 %, since its memory of
 errors decays."""
@@ -127,13 +129,12 @@ def iteration(
     return Recurrence({name: evaluation.names[name].coefficients for name in state_variables(body)})
 
 
-def block_period(body: Body, phase_block: str) -> list[frozenset[int]]:
-    """Return the blocks that run in each iteration of a cycle, after which all of them run as in the beginning. A block
-    with a random period counts as one that always runs.
+def cycle_of_blocks(body: Body, phase_block: str) -> list[frozenset[int]]:
+    """Return the blocks that run in each iteration of a cycle. A block with a random period counts as always running.
 
     Raises NonlinearBody for a period that is not constant, and for a cycle of more than MAX_CYCLE iterations.
     """
-    statements = tuple(s for s in body.statements if not isinstance(s, PhaseBlock) or s.name == phase_block)
+    statements = body.during(phase_block)
     length = _cycle_length(statements, 1)
     if length > MAX_CYCLE:
         raise NonlinearBody
@@ -198,7 +199,8 @@ class _Evaluation:
             case Every(block=block, body=body) if block in self.blocks:
                 self.statements(body, top=False)
             case PhaseBlock(name=name, body=body) if top:
-                self.statements(body if name == self.phase_block else (), top=False)
+                if name == self.phase_block:
+                    self.statements(body, top=False)
             case After() | PhaseBlock():
                 raise NonlinearBody
 
@@ -219,8 +221,8 @@ class _Evaluation:
                 return _apply(function, [self.value(a) for a in arguments])
             case Encode(value=value, encoding_id=encoding_id):
                 return _sum(self.value(value), Combination({f"+error.{encoding_id}": 1.0}), -1)
-            case Decode(message=code):
-                return self.value(code)
+            case Decode(message=message):
+                return self.value(message)
             case Exchange():
                 return self.exchange(e)
         raise NonlinearBody
@@ -285,26 +287,23 @@ def mixing_topology(body: Body) -> Topology | None:
 
 
 def stability(body: Body, eigenvalue: complex) -> Stability | None:
-    """How a difference develops in an eigenvector of W with this eigenvalue. The worst `phase` block of the body
-    counts; `phase` blocks without a mix don't. None if it can't be computed."""
+    """Return how a difference develops in an eigenvector of W with this eigenvalue, or None if that can't be computed.
+    If several `phase` blocks have a mix, the worst result counts."""
     if reads_time(body):
         return None
     try:
-        phase_blocks = [
-            _phase_block_stability(body, phase_block, eigenvalue)
-            for phase_block in phase_blocks_of(body.statements)
-            if _mixes(body, phase_block)
-        ]
+        mixing = [phase_block for phase_block in phase_blocks_of(body.statements) if _mixes(body, phase_block)]
+        results = [_phase_block_stability(body, phase_block, eigenvalue) for phase_block in mixing]
     except NonlinearBody:
         return None
-    return max(phase_blocks, key=lambda s: s.value, default=None)
+    return max(results, key=lambda s: s.value, default=None)
 
 
 def min_stable_eigenvalue(body: Body) -> float | None:
     """The bound above which an eigenvalue of W lets differences die out.
 
-    -1 if this holds for all eigenvalues between -1 and 1, BELOW_ALL if it holds for -1 too, 1 if it holds for none,
-    None if it can't be computed.
+    The bound is -1 if they die out for all eigenvalues between -1 and 1, and BELOW_ALL if they die out for -1 too. It
+    is 1 if they never die out, and None if it can't be computed.
     """
     lowest, middle = stability(body, NEAR_LOWEST), stability(body, MIDDLE)
     if lowest is None or middle is None:
@@ -332,27 +331,25 @@ def accumulated_error(body: Body, encode: Encode) -> float:
 
 
 def _mixes(body: Body, phase_block: str) -> bool:
-    statements = tuple(s for s in body.statements if not isinstance(s, PhaseBlock) or s.name == phase_block)
-    return any(e.kind == ExchangeKind.MIX for e in exchanges(statements))
+    return any(e.kind == ExchangeKind.MIX for e in exchanges(body.during(phase_block)))
 
 
 def _phase_block_stability(body: Body, phase_block: str, eigenvalue: complex) -> Stability:
-    cycle, push = _cycle(body, phase_block, eigenvalue)
-    if not push[0]:
+    cycle, disturbance = _cycle(body, phase_block, eigenvalue)
+    if not disturbance[0]:
         return Stability.SETTLES
     power, exponent = cycle, 0.0
     for _ in range(SQUARINGS):
         power, more = _normalized(_product(power, power))
         exponent = 2 * exponent + more
-    remaining = _largest_weight(cycle, _product(power, push))
+    remaining = _largest_weight(cycle, _product(power, disturbance))
     if remaining == 0 or log2(remaining) + exponent < log2(VANISHED):
         return Stability.SETTLES
     return Stability.GROWS if (log2(remaining) + exponent) / 2**SQUARINGS > MIN_GROWTH else Stability.STAYS
 
 
 def _largest_weight(cycle: Matrix, state: Matrix) -> float:
-    """The size of the push in the weights, in this cycle or one of the next two: an oscillation may pass through
-    zero."""
+    """The largest disturbance of the weights in this cycle and the next two, since an oscillation passes through 0."""
     largest = 0.0
     for _ in range(3):
         largest = max(largest, *(abs(x) for x in state[0]))
@@ -364,25 +361,25 @@ def _cycle(body: Body, phase_block: str, eigenvalue: complex) -> tuple[Matrix, M
     """The matrix of a whole cycle of the body's blocks, and the result of disturbances in all of its iterations. The
     disturbances have different sizes, so that they don't cancel."""
     names, iterations = state_variables(body), {}
-    cycle = block_period(body, phase_block)
+    cycle = cycle_of_blocks(body, phase_block)
     for blocks in cycle:
         if blocks not in iterations:
             iterations[blocks] = iteration(body, phase_block, blocks, eigenvalue)
     inputs = sorted({name for i in iterations.values() for name in i.inputs() if not name.startswith("+error")})
-    matrix = [[complex(i == j) for j in range(len(names))] for i in range(len(names))]
-    push: Matrix = [[0j] * len(inputs) for _ in names]
+    matrix: Matrix = [[1 + 0j if i == j else 0j for j in range(len(names))] for i in range(len(names))]
+    disturbance: Matrix = [[0j] * len(inputs) for _ in names]
     for number, blocks in enumerate(cycle):
-        step, pushed = _matrix(iterations[blocks], names, names), _matrix(iterations[blocks], names, inputs)
+        step, added = _matrix(iterations[blocks], names, names), _matrix(iterations[blocks], names, inputs)
         size = 1 + (number * 0.618034) % 1
         matrix = _product(step, matrix)
-        carried = _product(step, push)
-        push = [[c + size * p for c, p in zip(*rows, strict=True)] for rows in zip(carried, pushed, strict=True)]
-    return matrix, push
+        carried = _product(step, disturbance)
+        disturbance = [[c + size * a for c, a in zip(*r, strict=True)] for r in zip(carried, added, strict=True)]
+    return matrix, disturbance
 
 
 def _share_in_weight(body: Body, phase_block: str, error: str) -> float:
     """The share of an error of the first cycle that is still in the weights after ERROR_CYCLES cycles."""
-    names, cycle, timed = state_variables(body), block_period(body, phase_block), reads_time(body)
+    names, cycle, timed = state_variables(body), cycle_of_blocks(body, phase_block), reads_time(body)
     iterations: dict[object, Recurrence] = {}
     state, largest = [[0j] for _ in names], 0.0
     for number in range(ERROR_CYCLES * len(cycle)):

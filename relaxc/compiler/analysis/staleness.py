@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from math import inf, isclose, pi, sin
 
-from relaxc.compiler.analysis.summary import TypedBody, captured_lets, span_of
+from relaxc.compiler.analysis.summary import TypedBody, captured_lets, lets_of_statements, span_of
 from relaxc.compiler.ir.program import (
     After,
     Apply,
@@ -21,6 +21,7 @@ from relaxc.compiler.ir.program import (
     Read,
     Statement,
     Step,
+    assigns,
     children,
     flattened,
     nested,
@@ -114,7 +115,7 @@ class Dependence:
                     self._run_block(nested(statement), current)
 
     def _run_block(self, statements: tuple[Statement, ...], current: dict[str, Shares]) -> None:
-        """A block doesn't run in every iteration, so its changes can't cancel with anything outside of it."""
+        """Evaluate a block. It doesn't run in every iteration, so its changes can't cancel with anything outside."""
         inside = dict(current)
         self._run(statements, inside)
         for name, value in inside.items():
@@ -178,7 +179,7 @@ def max_rounds_in_flight(body: Body) -> int:
 
 
 def _min_period(every: Every) -> float:
-    """A random period can be 1. A period that is computed in each iteration is assumed to be long."""
+    """The shortest possible period. A random period can be 1, and a computed period is assumed to be long."""
     if every.how == "geometric":
         return 1
     return every.period.value if isinstance(every.period, Constant) else inf
@@ -207,16 +208,14 @@ def _check_staggered(block: DelayedBlock, report: Collector) -> bool:
     return False
 
 
-# --- RX0313
+# --- a delayed result that overwrites the weights (RX0313)
 
 
 def _check_overwritten_weight(typed: TypedBody, block: DelayedBlock, report: Collector) -> None:
     after = block.after
-    inside = {s.name for s in flattened(after.body) if isinstance(s, Let)}
+    inside = set(lets_of_statements(after.body))
     for statement in flattened(after.body):
-        if not isinstance(statement, Assign) or statement.name != "weight":
-            continue
-        if "weight" not in _current_names(typed, statement.value, inside):
+        if assigns(statement, "weight") and "weight" not in _current_names(typed, statement.value, inside):
             updates = "of the iterations in between" if after.asynchronous else f"of {after.delay} iterations"
             report.error("RX0313", "a delayed result overwrites weight", span_of(statement),
                          f"the updates {updates} are lost",
@@ -237,10 +236,11 @@ def _current_names(typed: TypedBody, e: Expression, inside: set[str]) -> set[str
     return names
 
 
-# --- RX0330
+# --- a difference that is corrected more than once (RX0330)
 #
-# If a difference is sent again before its first correction is applied, the difference is corrected twice. The
-# progress of one worker, such as the change of its weights by `step`, contains no difference that is still pending.
+# For example, ranks 0 and 1 have the weights 0 and 2, and add `mean(weight) - weight` with a delay of 1. They send 0
+# and 2 twice before the first correction is applied. Rank 0 then adds 1 twice and rank 1 subtracts 1 twice, so they
+# have swapped their weights. This can't happen if each worker sends only its progress, such as the change by `step`.
 
 
 def _check_repeated_correction(typed: TypedBody, block: DelayedBlock, report: Collector) -> None:
@@ -290,7 +290,7 @@ def _is_weight(e: Expression) -> bool:
 
 
 def stability_limit(rounds: int) -> float:
-    """The recurrence x(t + 1) = x(t) + (W - I) x(t - rounds) is stable if all eigenvalues of I - W are below this."""
+    """The limit for the eigenvalues of I - W below which x(t + 1) = x(t) + (W - I) x(t - rounds) is stable."""
     return 2 * sin(pi / (2 * (2 * rounds + 1)))
 
 
@@ -324,10 +324,10 @@ def _exchange_less_often(delay: int) -> str:
 def correction_factor(typed: TypedBody, after: After) -> float | None:
     """Return f, or None if the update has another form or f is not a constant. With a large f and a long delay training
     diverges."""
-    updates = [s for s in flattened(after.body) if isinstance(s, Assign) and s.name == "weight"]
+    updates = [s for s in flattened(after.body) if assigns(s, "weight")]
     if len(updates) != 1 or updates[0] not in after.body:
         return None
-    inside = frozenset(s.name for s in flattened(after.body) if isinstance(s, Let))
+    inside = frozenset(lets_of_statements(after.body))
     shares = _shares(typed, updates[0].value, inside, delayed=True)
     if shares is None:
         return None
@@ -337,8 +337,8 @@ def correction_factor(typed: TypedBody, after: After) -> float | None:
 
 
 def _shares(typed: TypedBody, e: Expression, inside: frozenset[str], delayed: bool) -> Shares | None:
-    """`delayed` tells if `e` is evaluated when the `after` runs, as the lets in `inside` are. None if `e` is not a
-    linear combination."""
+    """Return `e` as a linear combination, or None if it isn't one. `delayed` tells whether `e` is evaluated when the
+    `after` runs. `inside` are the lets of the `after`."""
     match e:
         case Constant(value=value):
             return {"one": value}

@@ -27,6 +27,7 @@ from relaxc.compiler.ir.program import (
     PhaseBlock,
     Read,
     Statement,
+    assigns,
     children,
     expressions,
     flattened,
@@ -44,7 +45,7 @@ NOWHERE = Span(Source("", ""), 0, 0)
 class BodySummary:
     replication: str
     """How the weights agree at the end of an iteration: replicated (equal on all workers, to the bit), runs (equal
-    after each run of some block), or local. Of several `phase` blocks, the worst one counts."""
+    after each run of some block), or local. The worst `phase` block counts."""
     by_phase_block: tuple[tuple[str, str], ...]
     """The name of each `phase` block, and whether weights are replicated or local in it."""
     staleness: int
@@ -71,7 +72,7 @@ class BodySummary:
 def summarize(body: Body) -> BodySummary:
     facts = replication_facts(body)
     by_phase_block = tuple((name, str(replication)) for name, replication in facts.weight.items())
-    asynchronous = any(isinstance(s, After) and s.asynchronous for s in flattened(body.statements))
+    asynchronous = any(async_statements(body.statements))
     min_eigenvalue = min_stable_eigenvalue(body)
     if min_eigenvalue is None:
         min_eigenvalue = -1.0  # no mixing matrix may have -1: it would swap the values of two workers for ever
@@ -83,14 +84,14 @@ def summarize(body: Body) -> BodySummary:
 
 
 def _only_averages_gradients(body: Body) -> bool:
-    match [s.value for s in flattened(body.statements) if isinstance(s, Assign) and s.name == "grad"]:
+    match [s.value for s in flattened(body.statements) if assigns(s, "grad")]:
         case [Exchange(kind=ExchangeKind.MEAN, value=Read(name="grad"))]:
             return True
     return False
 
 
 def result_plan(body: Body) -> ResultPlan | None:
-    """Return None if the body has no result, or if its result has neither of the two forms (typecheck.py)."""
+    """Describe the body's `result = STATE` or `result = weight - STATE`. Return None for any other result, or none."""
     copies = tuple(state.name for state in body.states if state.initial == Read("weight"))
     match body.result and body.result.value:
         case Read(name=state):
@@ -104,8 +105,8 @@ def result_plan(body: Body) -> ResultPlan | None:
 
 
 def staleness(body: Body) -> int:
-    """See BodySummary.staleness. An `after` that takes no value from the iteration that started it adds nothing."""
-    if any(isinstance(s, After) and s.asynchronous and not s.max_staleness for s in flattened(body.statements)):
+    """Compute BodySummary.staleness. An `after` counts only if it reads a let of the iteration that started it."""
+    if any(not after.max_staleness for after in async_statements(body.statements)):
         return ASYNC
     return _staleness(body.statements, lets_of_statements(body.statements))
 
@@ -117,7 +118,7 @@ def lets_of_statements(statements: tuple[Statement, ...]) -> dict[str, Let]:
 def captured_lets(after: After, lets: Collection[str]) -> tuple[str, ...]:
     """The lets outside of the block that its content reads. The block sees their values from the iteration that started
     it."""
-    inside = {s.name for s in flattened(after.body) if isinstance(s, Let)}
+    inside = lets_of_statements(after.body)
     read = [
         part.name
         for statement in flattened(after.body)
@@ -169,13 +170,7 @@ def split_gradient_exchange(
 
 def is_mean_of_gradient(e: Expression) -> TypeGuard[Exchange]:
     """Whether `e` is a mean of `grad` that can be the gradient exchange."""
-    return (
-        isinstance(e, Exchange)
-        and e.kind == ExchangeKind.MEAN
-        and not e.matrix_rank
-        and isinstance(e.value, Read)
-        and e.value.name == "grad"
-    )
+    return isinstance(e, Exchange) and e.kind == ExchangeKind.MEAN and not e.matrix_rank and e.value == Read("grad")
 
 
 @dataclass(frozen=True)
@@ -195,6 +190,10 @@ class AsyncBlocks:
     awaited: dict[str, int] = field(default_factory=dict)
     """Lets that depend on the result of such an exchange, so that they are known only when it is applied."""
 
+    def block_of(self, let: str, default: int | None = None) -> int | None:
+        """The block to which a let belongs, because it depends on the block's message or result."""
+        return self.awaited.get(let, self.encoded.get(let, default))
+
 
 def async_blocks_of(statements: tuple[Statement, ...]) -> AsyncBlocks:
     lets = lets_of_statements(statements)
@@ -203,7 +202,7 @@ def async_blocks_of(statements: tuple[Statement, ...]) -> AsyncBlocks:
         for e in captured_expressions(after, lets):
             if isinstance(e, Exchange):
                 _add_exchange(e, after.block, lets, blocks)
-    inside = {s.name for after in async_statements(statements) for s in flattened(after.body) if isinstance(s, Let)}
+    inside = {name for after in async_statements(statements) for name in lets_of_statements(after.body)}
     _add_lets((let for name, let in lets.items() if name not in inside), blocks)
     return blocks
 
@@ -227,12 +226,12 @@ def captured_expressions(after: After, lets: Mapping[str, Let]) -> Iterator[Expr
 
 
 def direct_operands(e: Expression) -> tuple[Expression, ...]:
-    """The operands of `e`; none for an exchange, whose result is another value than the one that it sends."""
+    """The operands from which a worker computes `e` itself. An exchange has no such operands."""
     return () if isinstance(e, Exchange) else children(e)
 
 
 def outside_exchanges(e: Expression) -> Iterator[Expression]:
-    """`e` and its subexpressions, but for the values that exchanges send."""
+    """`e` and its subexpressions, except for the values that exchanges send."""
     yield e
     for part in direct_operands(e):
         yield from outside_exchanges(part)
@@ -248,7 +247,7 @@ def _add_exchange(e: Exchange, block: int, lets: Mapping[str, Let], blocks: Asyn
 
 
 def _add_lets(lets: Iterable[Let], blocks: AsyncBlocks) -> None:
-    """`lets` are in text order, so that each let comes after the lets that it reads."""
+    """Add the lets that depend on an asynchronous exchange. `lets` must be in text order."""
     for let in lets:
         for e in outside_exchanges(let.value):
             match e:
@@ -275,21 +274,12 @@ class TypedBody:
         """All statements in text order, including the statements inside blocks."""
         return list(flattened(self.body.statements))
 
-    def in_phase_block(self, phase_block: str) -> list[Statement]:
-        """The statements that can run during one of the body's `phase` blocks."""
-        return [
-            inner
-            for statement in self.body.statements
-            if not isinstance(statement, PhaseBlock) or statement.name == phase_block
-            for inner in flattened((statement,))
-        ]
-
-    def is_code(self, e: Expression) -> bool:
+    def is_message(self, e: Expression) -> bool:
         """Whether `e` is an encoded message."""
         return isinstance(e, Encode) or (isinstance(e, Read) and self.types[e.name].shape is Shape.MESSAGE)
 
     def encode_of(self, e: Expression) -> Encode | None:
-        """The `encode(...)` that an encoded message comes from; None if `e` is none."""
+        """The `encode(...)` that an encoded message comes from; None if `e` is no message."""
         if isinstance(e, Read) and e.name in self.lets:
             e = self.lets[e.name].value
         return e if isinstance(e, Encode) else None
@@ -299,7 +289,7 @@ class TypedBody:
 
     def expressions(self) -> Iterator[Expression]:
         """All expressions and subexpressions of the body, in text order."""
-        return (part for statement in self.statements for value in values(statement) for part in subexpressions(value))
+        return (part for statement in self.statements for part in subexpressions_of(statement))
 
     def dependencies(self, e: Expression) -> Iterator[Expression]:
         """`e` and all expressions that it is computed from, through lets and exchanges."""
@@ -343,6 +333,10 @@ def values(statement: Statement) -> tuple[Expression, ...]:
         case Every(period=period):
             return (period,)
     return ()
+
+
+def subexpressions_of(statement: Statement) -> Iterator[Expression]:
+    return (part for value in values(statement) for part in subexpressions(value))
 
 
 def span_of(node: Statement | Expression) -> Span:

@@ -17,12 +17,19 @@ from relaxc.compiler.analysis.asynchronous import check_asynchronous
 from relaxc.compiler.analysis.encodings import check_encodings, check_low_rank
 from relaxc.compiler.analysis.mixing import check_asynchronous_sums, check_consensus, check_mixing, check_pushes
 from relaxc.compiler.analysis.staleness import check_delays
-from relaxc.compiler.analysis.summary import BodySummary, TypedBody, result_plan, span_of, summarize, type_body, values
+from relaxc.compiler.analysis.summary import (
+    BodySummary,
+    TypedBody,
+    result_plan,
+    span_of,
+    subexpressions_of,
+    summarize,
+    type_body,
+)
 from relaxc.compiler.ir.inference import LOCAL, phase_blocks_of, type_of
 from relaxc.compiler.ir.printer import print_expression
 from relaxc.compiler.ir.program import (
     Apply,
-    Assign,
     Body,
     Constant,
     Every,
@@ -31,6 +38,9 @@ from relaxc.compiler.ir.program import (
     Read,
     Statement,
     Step,
+    assigns,
+    flattened,
+    name_of,
     reads,
     subexpressions,
 )
@@ -92,26 +102,22 @@ def _cause(typed: TypedBody, every: Every, late: bool) -> str:
 
 
 def check_order(typed: TypedBody, report: Collector) -> None:
-    if not any(isinstance(s, Step) or _assigns(s, "weight") for s in typed.statements):
+    if not any(isinstance(s, Step) or assigns(s, "weight") for s in typed.statements):
         span, *uses = typed.body.locations or (span_of(typed.statements[0] if typed.statements else Step()),)
         report.error("RX0316", "weights never change", span, "there is neither `step` nor an assignment to weight",
                      "add `step`, which runs the user's optimizer",
                      [Label(use, "run here") for use in uses])  # fmt: skip
     for phase_block in phase_blocks_of(typed.body.statements):
-        statements = typed.in_phase_block(phase_block)
-        last = max((n for n, s in enumerate(statements) if _assigns(s, "grad")), default=None)
+        statements = list(flattened(typed.body.during(phase_block)))
+        last = max((n for n, s in enumerate(statements) if assigns(s, "grad")), default=None)
         if last is not None:
             _check_weights_after_gradient(statements[:last], statements[last], report)
             for statement in statements[: last + 1]:
                 _check_settings_after_gradient(statement, statements[last], report)
 
 
-def _assigns(statement: Statement, name: str) -> bool:
-    return isinstance(statement, Assign) and statement.name == name
-
-
 def _check_weights_after_gradient(before: list[Statement], gradient: Statement, report: Collector) -> None:
-    first = next((s for s in before if isinstance(s, Step) or _assigns(s, "weight")), None)
+    first = next((s for s in before if isinstance(s, Step) or assigns(s, "weight")), None)
     if first is not None:
         also = [Label(span_of(first), "weights change here")]
         report.error("RX0312", "the gradient is assigned after weights have changed", span_of(gradient),
@@ -119,20 +125,16 @@ def _check_weights_after_gradient(before: list[Statement], gradient: Statement, 
 
 
 def _check_settings_after_gradient(statement: Statement, gradient: Statement, report: Collector) -> None:
-    for value in values(statement):
-        for e in subexpressions(value):
-            name = "lr" if isinstance(e, Read) and e.name == "lr" else None
-            if isinstance(e, Optimizer):
-                name = f"optimizer.{e.name}"
-            if name is not None:
-                also = [Label(span_of(gradient), "grad is assigned here, before backward() returns")]
-                report.error("RX0317", f"`{name}` is read before the gradient is final", span_of(e),
-                             "it is known in optimizer.step()",
-                             "read it below the last assignment to grad", also)  # fmt: skip
+    for e in subexpressions_of(statement):
+        if isinstance(e, Optimizer) or (isinstance(e, Read) and e.name == "lr"):
+            also = [Label(span_of(gradient), "grad is assigned here, before backward() returns")]
+            report.error("RX0317", f"`{name_of(e)}` is read before the gradient is final", span_of(e),
+                         "it is known in optimizer.step()",
+                         "read it below the last assignment to grad", also)  # fmt: skip
 
 
 def check_result(typed: TypedBody, report: Collector) -> None:
-    """Checks the `result` of an algorithm: the value that the model holds between two iterations.
+    """Check the `result` of an algorithm: the value that the model holds between two iterations.
 
     A result is a state that starts as the weights, or the weights minus a state that starts at 0. Training therefore
     starts from the weights that the model holds at attach or after a load. Each worker computes the result without a
@@ -212,5 +214,5 @@ def _origin(use: Use) -> tuple[str, ...]:
 
 
 def _without_repetitions(diagnostics: Iterable[Diagnostic]) -> list[Diagnostic]:
-    """Two uses of one algorithm have the same mistakes."""
+    """Keep each diagnostic once, since two uses of one algorithm have the same mistakes."""
     return list(dict.fromkeys(diagnostics))

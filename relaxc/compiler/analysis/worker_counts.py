@@ -12,18 +12,24 @@ from relaxc.compiler.analysis.mixing import adds_up_messages, help_for, span_of_
 from relaxc.compiler.analysis.stability import (
     NonlinearBody,
     accumulated_error,
-    block_period,
+    cycle_of_blocks,
     iteration,
     min_stable_eigenvalue,
 )
 from relaxc.compiler.analysis.summary import TypedBody, span_of, type_body
 from relaxc.compiler.ir.inference import phase_blocks_of
-from relaxc.compiler.ir.program import Assign, Codec, Encode, Exchange, Program
+from relaxc.compiler.ir.program import Assign, Codec, Encode, Exchange, Program, assigns
 from relaxc.compiler.lowering.codecs import USE_ANOTHER_CODEC
 from relaxc.compiler.numerics.contraction import contraction, may_amplify_error
 from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic
 from relaxc.kinds import ExchangeKind
-from relaxc.protocol.topology.mixing import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE, LARGEST_GRAPH
+from relaxc.protocol.topology.mixing import (
+    EIGENVALUE_MARGIN,
+    EIGENVALUE_TOLERANCE,
+    LARGEST_GRAPH,
+    connected,
+    smallest_eigenvalue,
+)
 from relaxc.protocol.topology.registry import Rows, base_period, changes, directed, rows, unsupported_size
 from relaxc.protocol.topology.topology import Topology
 
@@ -58,8 +64,6 @@ def _check_single_worker(typed: TypedBody, workers: int, report: Collector) -> N
 
 
 def _check_topology(typed: TypedBody, topology: Topology, workers: int, report: Collector) -> None:
-    from relaxc.protocol.topology.mixing import connected
-
     span = span_of_mix(typed, topology)
     if (reason := unsupported_size(topology, workers)) is not None:
         report.error("RX0376", f"{topology} doesn't work with {workers} workers", span, reason,
@@ -104,8 +108,6 @@ def idle_workers(rounds: Sequence[Rows]) -> tuple[str, str, str] | None:
 
 def _check_eigenvalues(topology: Topology, workers: int, typed: TypedBody, report: Collector) -> None:
     """Compare the smallest eigenvalue of a symmetric, constant mixing matrix with the bound of the algorithm."""
-    from relaxc.protocol.topology.mixing import smallest_eigenvalue
-
     bound = min_stable_eigenvalue(typed.body)
     bound = -1.0 if bound is None else bound
     if workers == 1 or bound == 1 or changes(topology) or directed(topology) or base_period(topology, workers) > 1:
@@ -127,25 +129,25 @@ def _check_eigenvalues(topology: Topology, workers: int, typed: TypedBody, repor
 
 
 def check_gamma(typed: TypedBody, report: Collector) -> None:
-    """RX0371: weights move by gamma towards a state that adds up decoded messages, and gamma is more than twice the
-    contraction of the codec.
+    """Warn if gamma is more than twice the contraction of the codec (RX0371). gamma is the factor by which the weights
+    move towards a state that adds up decoded messages.
 
-    Measured for CHOCO-SGD on a ring of 8: with half of the contraction it converges, with twice of it or more it
-    diverges. This holds for codecs of signs, levels, powers of two and random elements.
+    Measured for CHOCO-SGD on a ring of 8: it converges with half of the contraction, and diverges with twice the
+    contraction or more. This holds for codecs of signs, levels, powers of two and random elements.
     """
     for state, codec in _states_of_messages(typed):
         gamma, kept = _gamma(typed, state), contraction(codec)
         if gamma is None or kept is None or gamma <= 2 * kept:
             continue
-        update = next(s for s in typed.statements if isinstance(s, Assign) and s.name == "weight")
+        update = next(s for s in typed.statements if assigns(s, "weight"))
         help_ = "use gamma = auto, which is half of the share that the codec keeps" if kept else USE_ANOTHER_CODEC
         report.warn("RX0371", f"gamma = {gamma:g} is too large for {codec.text}, which keeps {kept:g} of a value",
                     span_of(update), f"above twice this share, {2 * kept:.3g}, weights may diverge", help_)  # fmt: skip
 
 
 def check_error_feedback(typed: TypedBody, report: Collector) -> None:
-    """RX0383: error feedback adds the compression error to the next value, and grows without end if the error can be as
-    large as the value.
+    """Warn of error feedback with a codec whose error can be as large as the value (RX0383). The residual then grows
+    without end.
 
     In the interpreter training diverges with levels that don't encode the sign, and stops making progress with a codec
     that always drops the same half of the elements.
@@ -183,7 +185,7 @@ def _gamma(typed: TypedBody, state: str) -> float | None:
         factors = [
             abs(iteration(body, phase_block, blocks, 0.0).after["weight"].get(state, 0))
             for phase_block in phase_blocks_of(body.statements)
-            for blocks in block_period(body, phase_block)
+            for blocks in cycle_of_blocks(body, phase_block)
         ]
     except NonlinearBody:
         return None

@@ -1,9 +1,7 @@
 """Collects the definitions of a file, and checks the body of an algorithm without its arguments.
 
-Algorithms are found by name, in the file or the library. The checks cover names, functions, and the order of
-statements.
-
-statements.py has the checks that depend on the arguments of a use, and relaxc/compiler/analysis/ the checks of types.
+The checks cover names, functions, and the order of statements. statements.py has the checks that depend on the
+arguments of a use, and relaxc/compiler/analysis/ has the checks of types.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ from relaxc.compiler.spec.builtins import (
     arguments_text,
     arity,
 )
-from relaxc.compiler.spec.expression_reader import is_condition, report_condition
+from relaxc.compiler.spec.expression_reader import is_condition, name_of, report_condition
 from relaxc.compiler.spec.parameter_kinds import (
     KEYWORD_KINDS,
     SECOND_ARGUMENT,
@@ -38,7 +36,7 @@ from relaxc.compiler.spec.parameter_kinds import (
     expected_kinds,
     nested_statements,
 )
-from relaxc.compiler.spec.params import ParamTable, name_span, parameter_spans, read_params, subexpressions
+from relaxc.compiler.spec.params import ParamTable, name_span, read_params, subexpressions
 from relaxc.compiler.spec.spec import FileNames
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Label, Span, did_you_mean, join_words, truncated
@@ -80,7 +78,7 @@ class Definitions:
             return None
         definitions = collect_definitions(file, read_params(file, {}, report), report)
         if name not in definitions.algorithms:
-            (statement,) = [item.span.text for item in file.items if isinstance(item, tree.Relax)][-1:]
+            statement = [item.span.text for item in file.items if isinstance(item, tree.Relax)][-1]
             message = f"the spec `{name}` of the library defines no algorithm"
             report.error("RX0112", message, span, help=f"write {truncated(statement, 100)}")
             return None
@@ -126,8 +124,8 @@ def _check_codec_name(item: tree.Codec, params: ParamTable, report: Collector) -
 
 def _check_parameter_names(parameters: Sequence[tree.FormalParameter], report: Collector) -> None:
     seen: dict[str, Span] = {}
-    for parameter, span in zip(parameters, parameter_spans(parameters), strict=True):
-        name = parameter.name
+    for parameter in parameters:
+        name, span = parameter.name, parameter.span.first_word(parameter.name)
         if name in BUILT_IN:
             label = "a parameter can't have this name"
             report.error("RX0104", f"`{name}` is a word of the language", span, label, "choose another name")
@@ -174,10 +172,11 @@ def _most_steps(body: Body) -> list[tree.Step]:
 
 
 def _check_phase_blocks(body: Body, report: Collector) -> None:
-    """`phase` blocks run one after the other, in text order. Blocks of the same name count as one; the last has no
-    length."""
+    """Report a `phase` block that never begins, and blocks of one name that have different lengths."""
     phase_blocks: dict[str, tree.PhaseBlock] = {}
-    for phase_block in (s for s in body if isinstance(s, tree.PhaseBlock)):
+    for phase_block in body:
+        if not isinstance(phase_block, tree.PhaseBlock):
+            continue
         earlier = phase_blocks.get(phase_block.name)
         if earlier is None:
             _check_reached(phase_block, list(phase_blocks.values()), report)
@@ -246,8 +245,7 @@ class _BodyChecker:
 
     def check(self) -> None:
         parameters = self.definition.parameters
-        spans = parameter_spans(parameters)
-        self.scopes = [{p.name: Variable("parameter", span) for p, span in zip(parameters, spans, strict=True)}]
+        self.scopes = [{p.name: Variable("parameter", p.span.first_word(p.name)) for p in parameters}]
         self.kinds = dict(_defined_kinds(self.definition.body))
         before = self.report.error_count
         self.block(self.definition.body, top_level=True)
@@ -325,8 +323,8 @@ class _BodyChecker:
         self.scopes[-1].setdefault(s.name, Variable(kind, span))
 
     def target(self, s: tree.Assign) -> None:
-        """The name that an assignment changes: weight, grad or a state."""
-        name, span = s.name, Span(s.span.source, s.span.start, s.span.start + len(s.name))
+        """Check that an assignment changes weight, grad or a state."""
+        name, span = s.name, s.span.first_word(s.name)
         variable = self.find(name)
         if name in ASSIGNABLE or (variable is not None and variable.kind == "state"):
             return
@@ -355,12 +353,12 @@ class _BodyChecker:
 
     def check_nested_delays(self, e: tree.Expression) -> None:
         for outer in _delays(e):
-            for inner in (call for argument in outer.arguments for call in _delays(argument)):
-                self.report_misplaced("a delay can't contain another delay", inner, "add the two up")
+            for argument in outer.arguments:
+                for inner in _delays(argument):
+                    self.report_misplaced("a delay can't contain another delay", inner, "add the two up")
 
     def report_misplaced(self, message: str, e: tree.Call, help_: str | None) -> None:
-        span = Span(e.span.source, e.span.start, e.span.start + len(e.function))
-        self.report.error("RX0115", message, span, "", help_)
+        self.report.error("RX0115", message, e.span.first_word(e.function), "", help_)
 
     def expression(self, e: tree.Expression, where: Where, may_delay: bool = False) -> None:
         """Check a value. `may_delay` allows the function `delay`, which can only stand in an assignment."""
@@ -490,7 +488,6 @@ class _BodyChecker:
 
     def report_no_function(self, e: tree.Call) -> None:
         name = e.function
-        span = Span(e.span.source, e.span.start, e.span.start + len(name))
         label, help_ = "", did_you_mean(name, FUNCTIONS)
         if name in PERIODS:
             label, help_ = "this is a period", f"use it after `every`: every {name}(8) {{ ... }}"
@@ -502,7 +499,7 @@ class _BodyChecker:
             label, help_ = "this is a codec", f"use it in an exchange: mean(grad, compress = {name}(...))"
         elif not help_:
             help_ = f"functions are {join_words(sorted(FUNCTIONS), 'and')}"
-        self.report.error("RX0105", f"no function `{truncated(name)}`", span, label, help_)
+        self.report.error("RX0105", f"no function `{truncated(name)}`", e.span.first_word(name), label, help_)
 
     def constant(self, kind: str, e: tree.Expression) -> None:
         """Check a codec, topology, delay or other value that must be known before training."""
@@ -525,8 +522,7 @@ def _delays(e: tree.Expression) -> Iterator[tree.Call]:
 
 
 def _is_topology(e: tree.Expression) -> bool:
-    name = e.function if isinstance(e, tree.Call) else e.name if isinstance(e, tree.Name) else ""
-    return name in TOPOLOGIES
+    return isinstance(e, tree.Name | tree.Call) and name_of(e) in TOPOLOGIES
 
 
 def _defined_kinds(body: Body) -> Iterator[tuple[str, str]]:

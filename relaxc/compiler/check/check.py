@@ -14,8 +14,8 @@ from relaxc.compiler.spec.spec import CodecUse, Spec, Use
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Label, Span, join_words
 
-CODE = "RX0334"
-MARK = "Caution:"
+CAUTION_CODE = "RX0334"
+CAUTION_MARK = "Caution:"
 
 
 def caution_above(span: Span) -> str | None:
@@ -25,7 +25,7 @@ def caution_above(span: Span) -> str | None:
         if not line.startswith("#"):
             break
         words[:0] = line[1:].split()
-        if words[:1] == [MARK]:
+        if words[:1] == [CAUTION_MARK]:
             return " ".join(words[1:])
     return None
 
@@ -38,19 +38,19 @@ def warn_of_cautions(use: Use, report: Collector) -> None:
         # Caution: a `momentum` of 0.9 needs hundreds of rounds. In a shorter run, set it to 0.5.
         algorithm diloco(period = 50, rate = 0.7, momentum = 0.9) { ... }
 
-    A statement that sets a parameter which the comment names in backticks gets no warning, since its author has made
-    the choice. If the comment names no parameter, setting any parameter has this effect.
+    This comment names `momentum` in backticks, so a statement that sets `momentum` gets no warning: its author has made
+    the choice. If a comment names no parameter, a statement that sets any parameter gets no warning.
     """
     if caution := caution_above(use.span):
         help_ = "to silence this warning, write the statement in your own spec, without the comment above it"
-        report.warn(CODE, caution, use.span.first_line, help=help_)
+        report.warn(CAUTION_CODE, caution, use.span.first_line, help=help_)
     if caution := caution_above(use.definition.span):
         parameters = [parameter.name for parameter in use.definition.parameters]
         settings = [name for name in parameters if name in re.findall(r"`(\w+)`", caution)] or parameters
         if _set_by_statement(use).isdisjoint(settings):
             names = join_words([f"`{name}`" for name in settings])
             help_ = f"to silence this warning, set {names} in the statement, to any value"
-            report.warn(CODE, caution, use.span.first_line, help=help_ if settings else None)
+            report.warn(CAUTION_CODE, caution, use.span.first_line, help=help_ if settings else None)
 
 
 def _set_by_statement(use: Use) -> set[str]:
@@ -60,11 +60,10 @@ def _set_by_statement(use: Use) -> set[str]:
 
 
 def cautions_of(spec: Spec) -> tuple[str, ...]:
-    """Return the spec's warnings of this kind as the sentences that `attach` shows."""
+    """Return the spec's cautions as the sentences that `attach` shows."""
+    cautions = [w for w in spec.warnings if w.code == CAUTION_CODE]
     return tuple(
-        f"[{CODE}] `{warning.labels[0].span.text}`: {warning.message}" + (f" ({warning.help})" if warning.help else "")
-        for warning in spec.warnings
-        if warning.code == CODE
+        f"[{w.code}] `{w.labels[0].span.text}`: {w.message}" + (f" ({w.help})" if w.help else "") for w in cautions
     )
 
 
@@ -88,8 +87,9 @@ def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
         help_ = "write `relax gradients`, for the exact mean of gradients"
         report.error("RX0108", "the spec has no `relax` statement", Span(file.source, 0, 0), help=help_)
     warn_unused(params, report)
-    for use in () if report.errors else uses:
-        warn_of_cautions(use, report)
+    if not report.errors:
+        for use in uses:
+            warn_of_cautions(use, report)
     algorithms, codecs = tuple(definitions.algorithms.values()), tuple(definitions.codecs.values())
     return Spec(
         file.source, param_values(params), uses, algorithms, codecs, unused, codec_uses, report.finish(),
@@ -113,8 +113,8 @@ def _check_codecs(definitions: Definitions, report: Collector) -> tuple[CodecUse
 
 
 def _check_coverage(uses: Sequence[Use], report: Collector) -> None:
-    """Each model parameter belongs to the first statement whose selector matches it. Report statements that can never
-    match, and warn if some parameters may belong to none."""
+    """Report statements that can never match, and warn if some model parameters may belong to no statement. Each
+    parameter belongs to the first statement whose selector matches it."""
     first_uses: dict[tree.Expression | None, Use] = {}
     for use in uses:
         earlier = first_uses.get(None) or first_uses.get(use.selector)

@@ -21,7 +21,7 @@ from relaxc.compiler.spec.builtins import (
     arity,
 )
 from relaxc.compiler.spec.codecs import MAX_FIELD_BITS
-from relaxc.compiler.spec.params import name_span, parameter_spans, subexpressions
+from relaxc.compiler.spec.params import name_span, subexpressions
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Label, Span, did_you_mean, join_words, truncated
 
@@ -57,8 +57,7 @@ class _CodecChecker:
 
     def check(self) -> None:
         parameters = self.definition.parameters
-        spans = parameter_spans(parameters)
-        self.variables = {p.name: CodecVariable("parameter", span) for p, span in zip(parameters, spans, strict=True)}
+        self.variables = {p.name: CodecVariable("parameter", p.span.first_word(p.name)) for p in parameters}
         self.variables["x"] = CodecVariable("input", self.definition.span)
         self.variables["index"] = CodecVariable("input", self.definition.span)
         before = self.report.error_count
@@ -90,21 +89,22 @@ class _CodecChecker:
         self.check_once(guards, "guard")
         if receives:
             self.check_after_receive(body[body.index(receives[-1]) + 1 :], has_guard=bool(guards))
-        for state in [s for s in body if isinstance(s, tree.State) and not guards]:
-            self.report.error("RX0368", "a codec with a state needs a guard", state.span,
-                              "the state changes only after a guard", "write a guard, or use a constant")  # fmt: skip
+        for s in body:
+            if isinstance(s, tree.State) and not guards:
+                label, help_ = "the state changes only after a guard", "write a guard, or use a constant"
+                self.report.error("RX0368", "a codec with a state needs a guard", s.span, label, help_)
         for guard in guards:
             self.check_guard(guard, decodes_near=any(s.near is not None for s in receives))
 
     def check_after_receive(self, statements: Sequence[tree.CodecStatement], has_guard: bool) -> None:
-        """After `receive`, a codec with a guard has lets, the guard and new values of states; others have nothing."""
+        """Check that only a guard, its lets and new values of states follow `receive`."""
         if statements and not has_guard:
             self.report.error("RX0230", "a statement after `receive`", statements[-1].span, "", "write `receive` last")
         elif has_guard and not any(isinstance(s, tree.Guard) for s in statements):
             last = self.definition.body[-1]
             self.report.error("RX0230", "a statement after `guard`", last.span, "", "write `guard` after `receive`")
-        for s in statements if has_guard else ():
-            if not isinstance(s, tree.Let | tree.Guard | tree.Assign):
+        for s in statements:
+            if has_guard and not isinstance(s, tree.Let | tree.Guard | tree.Assign):
                 self.report.error("RX0230", "a statement after `receive`", s.span, "",
                                   "only `let`, `guard` and new values of states can follow it")  # fmt: skip
 
@@ -186,7 +186,7 @@ class _CodecChecker:
                 self.report.error("RX0234", "the receiver does not have `x`", part.span, help=help_)
 
     def define(self, name: str, span: Span, kind: str) -> None:
-        """A field may replace a let of the same name: its name then stands for the value that the receiver has."""
+        """Define a name. A field may take the name of a let; the name then means the value that the receiver has."""
         earlier = self.variables.get(name)
         if name in BUILT_IN:
             label = f"a {kind} can't have this name"
@@ -277,8 +277,8 @@ class _CodecChecker:
             self.report.error("RX0231", f"no name `{truncated(e.name)}` in this codec", e.span, "", help_)
 
     def call(self, e: tree.Call) -> None:
-        span = Span(e.span.source, e.span.start, e.span.start + len(e.function))
-        count = arity(e.function, Where.CODEC) if e.function in FUNCTIONS else None
+        span = e.span.first_word(e.function)
+        count = arity(e.function, Where.CODEC)
         if count is None:
             known = [name for name in FUNCTIONS if arity(name, Where.CODEC)]
             help_ = did_you_mean(e.function, known) or f"functions are {join_words(known, 'and')}"

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from relaxc.compiler.check.algorithm_bodies import AlgorithmDefinition, Definitions
 from relaxc.compiler.spec import library
-from relaxc.compiler.spec.builtins import FUNCTIONS, PERIODS, QUANTITIES, Where, arity
+from relaxc.compiler.spec.builtins import PERIODS, QUANTITIES, Where, arity
 from relaxc.compiler.spec.codecs import decodes_near
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.parameter_kinds import Site, expected_kinds, parameter_kinds, sites
@@ -44,7 +44,7 @@ def check_values(use: Use, report: Collector) -> None:
 
 
 def _at_argument(error: Diagnostic, arguments: Sequence[Argument], use: Use) -> Diagnostic:
-    """An error in an algorithm of the library, moved to the user's argument that causes it."""
+    """Move an error from an algorithm of the library to the user's argument that causes it."""
     span = next((a.span for a in arguments if a.span.source is use.span.source), None)
     if span is None or error.labels[0].span.source is use.span.source:
         return error
@@ -95,7 +95,7 @@ def _is_constant(part: tree.Expression, reader: ValueReader) -> bool:
         case tree.Name(name=name):
             return name in reader.constants or name in reader.arguments
         case tree.Call(function=function):
-            return function in PERIODS or (function in FUNCTIONS and arity(function, Where.CONSTANT) is not None)
+            return function in PERIODS or arity(function, Where.CONSTANT) is not None
         case tree.Binary(operator=operator):
             return operator in ARITHMETIC
         case tree.Unary(operator=operator):
@@ -132,20 +132,19 @@ class Switch:
 
 @dataclass(frozen=True)
 class Knobs:
-    """The knobs of one statement.
-
-    `parameters` maps each knob to the parameter that it sets. `choose_algorithm` gives the name of the file in
-    specs/knobs/; its algorithm may lack some of the parameters. `ignored` are knobs without effect, `synchronous_only`
-    are algorithms that can't be asynchronous, both with the reason. `ranges` are the valid values of parameters.
-    `switches` are knobs that only choose the algorithm, and are no parameters of it.
-    """
+    """The knobs of one statement."""
 
     parameters: Mapping[str, str]
+    """The parameter that each knob sets."""
     choose_algorithm: Callable[[Clauses, FileNames], str]
+    """Returns the name of a file in specs/knobs/. Its algorithm may lack some of the parameters."""
     ignored: Mapping[str, str] = field(default_factory=dict)
+    """Knobs without effect, each with the reason."""
     synchronous_only: Mapping[str, str] = field(default_factory=dict)
+    """Algorithms that can't be asynchronous, each with the reason."""
     ranges: Mapping[str, Interval] = field(default_factory=dict)
     switches: Mapping[str, Switch] = field(default_factory=dict)
+    """Knobs that only choose the algorithm, and are no parameters of it."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -157,7 +156,7 @@ class Knobs:
 
 
 def _gradients(clauses: Clauses, names: FileNames) -> str:
-    """A delay is compensated, unless `compensate = none` asks for the plain delay."""
+    """Choose the algorithm of `relax gradients`. A delay is compensated, unless `compensate = none` is given."""
     is_compensated = _delay_suffix(clauses, names) == "_late" and not _is_none(clauses.get("compensate"), names)
     return COMPENSATED_DELAY if is_compensated else "gradients"
 
@@ -167,8 +166,8 @@ def _without_delay(clauses: Clauses, names: FileNames) -> str | None:
 
 
 def _weights(clauses: Clauses, names: FileNames) -> str:
-    """Without a codec, weights are mixed directly. With one, a direct mix would keep the compression error for ever:
-    then workers send their changes, or the codec decodes near the receiver's own value."""
+    """Choose the algorithm of `relax weights`. A direct mix of compressed weights would keep the compression error for
+    ever. So with a codec, workers send their changes, unless the codec decodes near the receiver's own value."""
     clause = clauses.get("compress")
     if clause is None or _is_none(clause, names):
         return f"weights{_delay_suffix(clauses, names)}"
@@ -188,10 +187,6 @@ def _is_none(clause: tree.Clause | None, names: FileNames) -> bool:
 
 def _updates(clauses: Clauses, names: FileNames) -> str:
     return f"updates{_delay_suffix(clauses, names)}"
-
-
-def _momentum(clauses: Clauses, names: FileNames) -> str:
-    return "momentum"
 
 
 def _delay_suffix(clauses: Clauses, names: FileNames) -> str:
@@ -239,7 +234,7 @@ KNOBS = {
     ),
     "momentum": Knobs(
         {"warmup": "warmup", "compress": "compress", "feedback": "feedback", "b1": "b1", "b2": "b2", "eps": "eps"},
-        _momentum,
+        lambda clauses, names: "momentum",
         {"topology": NO_TOPOLOGY},
         ranges={"b1": MOMENTUM, "b2": MOMENTUM, "eps": Interval(0.0, math.inf, "Adam divides by the root plus eps")},
     ),
@@ -430,9 +425,8 @@ class StatementChecker:
                 message = f"`{definition.name}` requires the parameter `{parameter.name}`"
                 help_ = f"write {parameter.name} = ..."
                 self.report.error("RX0107", message, target, help=help_)
-            elif kind is not None:
-                argument = self._argument(parameter, kind, clause, algorithm)
-                arguments += [] if argument is None else [argument]
+            elif kind is not None and (argument := self._argument(parameter, kind, clause, algorithm)) is not None:
+                arguments.append(argument)
         return tuple(arguments)
 
     def _argument(
@@ -450,5 +444,5 @@ class StatementChecker:
 
 
 def _has_all_arguments(use: Use) -> bool:
-    """Whether each parameter that the body names has a value. It has none if it comes from a param with an error."""
+    """Whether each parameter that the body names has a value. A param with an error gives no value."""
     return {argument.name for argument in use.arguments} >= parameter_kinds(use.definition).keys()

@@ -42,9 +42,11 @@ def scratch(section: Section) -> frozenset[int]:
 
 
 def uses_wide_vectors(operations: Sequence[str]) -> bool:
-    """Whether a kernel is compiled for the widest vectors of the processor. Ordered sums don't gain from them, other
-    work does. For 16 MB: encoding with modulo 8bit, which dithers and sums, takes 5.1 ms instead of 8.7; its decode
-    check, which only sums, 2.9 instead of 2.5; the mean of two exact messages 1.5 instead of 2.1."""
+    """Whether a kernel is compiled for the widest vectors of the processor. All work gains from them but ordered sums.
+
+    Times for 16 MB, with and without them: 5.1 and 8.7 ms to encode with modulo 8bit, which dithers and sums; 2.9 and
+    2.5 ms for its decode check, which only sums; 1.5 and 2.1 ms for the mean of two exact messages.
+    """
     return "reduce_sum" not in operations or "dither" in operations
 
 
@@ -145,8 +147,11 @@ class _KernelView(KernelView):
     def _max_scratch_count(self, kernel: BlockKernel) -> int:
         """An upper bound for the number of scratch arrays."""
         count = sum(len(s.scratch) for s in (self.main, self.gather) if s)
-        count += any(v.op in BLOCKWISE for s in sections(kernel) for v in s.values)
-        return count + 2 * len(self.items) + sum(map(self.is_converted, self.arrays)) + (kernel.gather is not None)
+        if any(v.op in BLOCKWISE for v in self.values):
+            count += 1
+        if kernel.gather is not None:
+            count += 1
+        return count + 2 * len(self.items) + sum(map(self.is_converted, self.arrays))
 
     def is_in_message(self, item: Item) -> bool:
         """Whether the elements of a field are read and written in the message itself."""
@@ -178,9 +183,8 @@ class _KernelView(KernelView):
 
     def store(self, store: Store, value: str) -> str:
         array = self.arrays[store.number]
-        return f"{self.element(array)} = " + (
-            f"relaxrt::{array.kind}_bits({value})" if array.kind in AS_BITS else value
-        )
+        converted = f"relaxrt::{array.kind}_bits({value})" if array.kind in AS_BITS else value
+        return f"{self.element(array)} = {converted}"
 
     def load(self, value: Value) -> str:
         array = self.arrays[int(value.detail or 0)]

@@ -34,8 +34,8 @@ MEMORY_READS = dict.fromkeys(("operand", "near", "field"), 10)
 EXPENSIVE = {"divide": 8, "over": 8, "sqrt": 8, "dither": 20, "exp": 50, "log": 50, "log2": 50, "power": 80}
 TOTAL_COST = 1000
 """The cost of a sum of messages that is computed where it is needed."""
-LIMIT = 3
-"""A value that costs more than this to compute again is kept (loops.Costs)."""
+COST_LIMIT = 3
+"""A value that costs more than this to compute again is kept in scratch."""
 
 WARP = 32
 MAX_THREADS = 256
@@ -47,7 +47,7 @@ SHARED_MEMORY_BYTES = 48 << 10
 """The shared memory that every GPU gives a thread block. Kernels that need more use global memory."""
 
 SMALL_TOP_BLOCK = 1024
-"""Elements of a block for which 2048 bins are too many."""
+"""Up to this block size, the largest elements are selected with 256 bins instead of 2048."""
 TOP_FIXED_NUMBERS = 2 * 32 + 2
 """Numbers of 4 bytes that selecting the largest elements needs beside its bins (relaxrt/cuda/top_k.h)."""
 
@@ -67,7 +67,7 @@ def emit_cuda(kernels: Sequence[BlockKernel]) -> tuple[str, tuple[LaunchPlan, ..
 def scratch(section: Section, total_in_registers: bool = False) -> frozenset[int]:
     total = TOTAL_COST if total_in_registers else 0
     costs = {"constant": 0, "total": total, **MEMORY_READS, **EXPENSIVE}
-    return choose_scratch(section, Costs(costs, LIMIT), sums=True)
+    return choose_scratch(section, Costs(costs, COST_LIMIT), sums=True)
 
 
 def sums_in_registers(kernel: BlockKernel) -> bool:
@@ -84,11 +84,11 @@ def elements_per_run(kernel: BlockKernel) -> int:
 
 
 def threads_per_group(kernel: BlockKernel) -> int:
-    """The largest power of two that leaves no thread without a run of a whole codec block."""
+    """The largest power of two for which each thread gets at least one run of a codec block."""
     if kernel.block is None:
         return SEGMENT_THREADS
     runs = -(-kernel.block // elements_per_run(kernel))
-    return min(MAX_THREADS, 1 << runs.bit_length() - 1)
+    return min(MAX_THREADS, 1 << (runs.bit_length() - 1))
 
 
 class _SectionView(SectionView):
@@ -99,7 +99,7 @@ class _SectionView(SectionView):
         super().__init__(section, scratch, items)
         self.prefix = prefix
         self.scalar_operand_stores = [s for s in section.stores if s.target == "operand" and not s.per_element]
-        """These come at the very end, because slower threads may still read the old value."""
+        """Stores of operands with one number. They come last, because slower threads may still read the old value."""
 
     def array(self, value: int) -> str:
         """The scratch array of a value."""

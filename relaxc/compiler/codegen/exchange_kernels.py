@@ -1,5 +1,4 @@
-"""The kernels of an exchange's route: encode, sum, decode, and the other kernels that protocol/routes.py
-asks for.
+"""The kernels of an exchange's route: encode, sum, decode, and the other kernels that protocol/routes.py asks for.
 
 `native_exchange` is for the gradient exchange, which works on `.grad` directly. `buffer_exchange` is for exchanges of a
 program, which work on exchange buffers; steps that a fused kernel does by itself are left out there.
@@ -85,8 +84,7 @@ class _RouteKernelBuilder:
         return self.operands.load(builder, VALUE, OperandType.TENSOR)
 
     def reference_of_message(self, builder: Builder) -> int:
-        """The decode reference for one of several messages. After a failed check it is another one than for the
-        others."""
+        """The decode reference for one of several messages. A message that fails its check has its own reference."""
         if self.codec.guard is None:
             return self.reference(builder)
         if self.dtype != real_of(self.dtype):
@@ -197,8 +195,7 @@ def _exchange_plan(
 
 
 def _kernel_type(step: Kernel, dtype: str) -> str:
-    """The dtype for which a kernel is built. A step that doesn't use the operand `value` depends on the arithmetic type
-    alone."""
+    """The dtype for which a kernel is built. Without the operand `value`, only the arithmetic type matters."""
     return dtype if step.reads_tensor or step.decodes or step.checks else real_of(dtype)
 
 

@@ -1,10 +1,9 @@
 """The kernel IR: one generated kernel in SSA form, the same for every target.
 
-A kernel works on blocks of elements; a codec's block is one of them. It consists of one or two sections. A section is a
+A kernel works on blocks of elements, such as the blocks of a codec. It consists of one or two sections. A section is a
 list of values, each of which is one number per element or one number per block. For a block, a section runs in
 *stages*: each stage computes its values per block, and then goes over the elements of the block once. A reduction over
-values of stage s, and an operation that needs all elements of a block, are available from stage s + 1 on. Where a later
-stage needs a value per element of an earlier one, the target either computes it again or keeps it in scratch memory.
+values of stage s, and an operation that needs all elements of a block, are available from stage s + 1 on.
 
 Operands are the tensors that a kernel reads and writes. All loads see the memory as it was before the kernel: operands
 are stored in the last stage, after all loads of the same element.
@@ -60,7 +59,6 @@ BOOLEANS = frozenset({"lt", "le", "gt", "ge", "eq", "ne", "and", "or", "not", "f
 REDUCTIONS = frozenset({"reduce_min", "reduce_max", "reduce_nan", "reduce_sum"})
 BLOCKWISE = frozenset({"top", "dct", "idct"})
 """Operations that need all elements of a block to compute any."""
-DTYPES = ("f32", "f16", "bf16", "f64")
 
 
 @dataclass(frozen=True)
@@ -166,11 +164,11 @@ class BlockKernel:
     text: str
     """A comment for readers of the generated code."""
     dtype: str
-    """The parameter's: f32, f16, bf16 or f64."""
+    """The dtype of the parameter: f32, f16, bf16 or f64."""
     block: int | None
-    """In elements. None where a segment of a parameter is one block, as long as it is."""
+    """The elements of a block. None if each segment of a parameter is one block, whatever its length."""
     fields: tuple[Field, ...]
-    """Of the messages that the kernel reads or writes."""
+    """The fields of the messages that the kernel reads or writes."""
     operands: tuple[TypedOperand, ...]
     inputs: str
     gather: Section | None
@@ -184,7 +182,7 @@ class BlockKernel:
 
     @property
     def digest(self) -> str:
-        """Equal for kernels that differ only in names."""
+        """A hash that is equal for kernels that differ only in names."""
         parts = (self.dtype, self.block, self.fields, [o.type.value for o in self.operands], self.inputs)
         sections = (self.gather.structure if self.gather else "", self.main.structure)
         return hashlib.sha256(repr((parts, sections)).encode()).hexdigest()[:10]
@@ -215,7 +213,9 @@ class Builder:
 
     def add(self, op: str, *arguments: int, detail: float | None = None, per_element: bool = False) -> int:
         operands = [self.values[a] for a in arguments]
-        stage = max((v.stage for v in operands), default=0) + (op in REDUCTIONS or op in BLOCKWISE)
+        stage = max((v.stage for v in operands), default=0)
+        if op in REDUCTIONS or op in BLOCKWISE:
+            stage += 1
         varies = per_element or op in PER_ELEMENT or (op not in REDUCTIONS and any(v.per_element for v in operands))
         value = Value(op, arguments, varies, stage, detail)
         if value not in self.indices:
@@ -341,7 +341,8 @@ class LoopNest:
     def from_scratch(self, number: int, stage: int, ordered: bool) -> bool:
         """Whether a loop of `stage` loads the value from scratch."""
         value = self.section.values[number]
-        return value.op in BLOCKWISE or (number in self.scratch and value.stage < stage + ordered)
+        last_written = stage if ordered else stage - 1  # the loop of sums comes after the other loop of its stage
+        return value.op in BLOCKWISE or (number in self.scratch and value.stage <= last_written)
 
 
 def is_blockwise(section: Section, store: Store) -> bool:
@@ -374,7 +375,7 @@ class Costs:
 
 
 def choose_scratch(section: Section, costs: Costs, sums: bool = False) -> frozenset[int]:
-    """Return the values that are kept in scratch. With `sums`, the arguments of sums always are."""
+    """Return the values that are kept in scratch. With `sums`, these include the arguments of all sums."""
     scratch: set[int] = set()
     for number, value in enumerate(section.values):
         if value.op in BLOCKWISE:

@@ -73,7 +73,7 @@ def program_plan(body: PathBody, kernels: Kernels) -> ProgramPlan:
 
 
 def _state(state: State, computed: set[str]) -> StatePlan:
-    """`computed` are the states that a kernel initializes."""
+    """Return the manifest's entry for a state. `computed` are the states that a kernel initializes."""
     return StatePlan(state.name, state.shape, None if state.name in computed else plain(state.initial))
 
 
@@ -120,8 +120,7 @@ def _rounds(kernel: FusedKernel) -> bool:
 
 
 def sends_weight_in_place(body: PathBody, number: int) -> bool:
-    """Whether the weights' memory can serve as the message of fused kernel `number`, for parameters in the arithmetic
-    type."""
+    """Whether weights of the arithmetic type can themselves be sent as the message of fused kernel `number`."""
     return _only_sends_weight(body, body.fused_kernels[number]) and all(
         _decodes_before_write(body, path.stage(Stage.POST_STEP) + path.stage(Stage.DEFERRED), number)
         for path in body.paths
@@ -132,21 +131,23 @@ def sends_weight_in_place(body: PathBody, number: int) -> bool:
 def _sent_saved_value(body: PathBody, kernel: FusedKernel) -> int | None:
     """The saved value in which a kernel keeps the exact value that it sends, until an asynchronous round has ended."""
     transfer = None if kernel.encodes is None else body.transfers[kernel.encodes]
-    if transfer is None or not transfer.asynchronous or transfer.exchange.codec != EXACT:
+    if transfer is None or not transfer.asynchronous or not _is_exact(transfer):
         return None
     saved = (s.target.number for s in kernel.stores if s.target.kind == OperandKind.SAVED and s.value == kernel.value)
-    is_plain = transfer.exchange.feedback == "none"
     plans = body.saved_values
-    return next((n for n in saved if is_plain and plans[n].after == transfer.after and not plans[n].is_f8), None)
+    return next((n for n in saved if plans[n].after == transfer.after and not plans[n].is_f8), None)
+
+
+def _is_exact(transfer: Transfer) -> bool:
+    return transfer.exchange.codec == EXACT and transfer.exchange.feedback == "none"
 
 
 def _only_sends_weight(body: PathBody, kernel: FusedKernel) -> bool:
     if kernel.encodes is None or kernel.value != Read(str(WEIGHT)) or kernel.stores:
         return False
     transfer = body.transfers[kernel.encodes]
-    is_exact = transfer.exchange.codec == EXACT and transfer.exchange.feedback == "none"
     uses_messages = transfer.sends_from == transfer.receives_into == Endpoint.MESSAGE
-    return is_exact and uses_messages and not transfer.asynchronous
+    return _is_exact(transfer) and uses_messages and not transfer.asynchronous
 
 
 def _decodes_before_write(body: PathBody, operations: Sequence[OperationPlan], number: int) -> bool:
@@ -206,7 +207,7 @@ def emit(
 def _hash(manifest: Manifest, program: str, *kernels: str) -> str:
     """A hash by which workers check that they run the same plan.
 
-    It covers all that decides the results. It leaves out the names of the spec and of the parameters, which workers
+    It covers everything that affects results. It leaves out the names of the spec and of the parameters, which workers
     compare on their own, and the binaries, which differ between processors. Both sources are always in a plan, so a
     worker on a CPU and one on a GPU have the same hash.
     """
@@ -240,7 +241,7 @@ def _body(body: PathBody, facts: BodySummary, kernels: Kernels) -> BodyPlan:
 
 
 def _gradient(gradient: GradientExchange, kernels: Kernels) -> TransferPlan:
-    """Encoded gradients need no exchange buffer unless they are delayed."""
+    """Plan the gradient exchange. Encoded gradients need no exchange buffer unless they are delayed."""
     exchange, delay = native_exchange(gradient.exchange, kernels), gradient.delay
     has_buffer = exchange.codec is None or delay > 0
     return TransferPlan(exchange, Endpoint.GRAD, Endpoint.GRAD, block=0, copies=delay + 1, has_buffer=has_buffer)

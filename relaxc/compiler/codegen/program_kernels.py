@@ -97,11 +97,9 @@ class AlgorithmExpressions(Arithmetic):
             if constant is not None:
                 return self.builder.constant(constant)
             return self.builder.add("given", detail=self.scope.scalars.setdefault(scalar, len(self.scope.scalars)))
-        match e:
-            case Optimizer(name=name):
-                return self.scope.operands.load(
-                    self.builder, Operand(OperandKind.OPTIMIZER, name=name), OperandType.TENSOR
-                )
+        if isinstance(e, Optimizer):
+            operand = Operand(OperandKind.OPTIMIZER, name=e.name)
+            return self.scope.operands.load(self.builder, operand, OperandType.TENSOR)
         return super().value(e)
 
     def folded(self, e: Expression) -> Expression:
@@ -214,10 +212,8 @@ class _KernelBuilder:
     def store(self, store: FusedStore) -> None:
         type = self.scope.type_of(store.target)
         value = self.expressions.number(store.value)
-        if self.corrected is not None and (store.target.kind, store.target.number) == (
-            OperandKind.BUFFER,
-            self.fused.encodes,
-        ):
+        is_own_buffer = store.target.kind == OperandKind.BUFFER and store.target.number == self.fused.encodes
+        if self.corrected is not None and is_own_buffer:
             value = self.corrected  # the buffer holds the decode reference, which is the encoded value
         if store.target.kind == OperandKind.STATE:
             value = where_finite(self.builder, value, self.scope.operands.load(self.builder, store.target, type))
@@ -236,7 +232,7 @@ class _KernelBuilder:
         return self.own_coded()
 
     def coded(self) -> int:
-        """Encode the message, at the first call; return its decoded value."""
+        """Return the decoded value of the kernel's own message. The first call encodes the message."""
         if self.message is None:
             self.message = self.encode()
         return self.message
@@ -285,8 +281,7 @@ class _KernelBuilder:
         return expressions.number(self.fused.near)
 
     def reference_of_message(self, builder: Builder) -> int:
-        """The decode reference for one of several messages. After a failed check it is another one than for the
-        others."""
+        """The decode reference for one of several messages. A message that fails its check has its own reference."""
         if self.codec.guard is None:
             return self.reference(builder)
         near = self.body.operands[self.fused.near.name] if isinstance(self.fused.near, Read) else None
@@ -304,5 +299,6 @@ class _KernelBuilder:
         if whole:
             raise TypeError("a kernel with messages computes a norm, which needs a whole parameter")
         layout = self.codec.layout
-        inputs = "none" if self.fused.encodes is not None else "many" if self.receives_many() else "one"
-        return block_of(layout), layout.fields, inputs
+        if self.fused.encodes is not None:
+            return block_of(layout), layout.fields, "none"
+        return block_of(layout), layout.fields, "many" if self.receives_many() else "one"

@@ -198,7 +198,7 @@ class KernelView:
             self.has, ("average", "dither", "chosen", "weight")
         )
         self.references = [self.arrays[int(v.detail or 0)] for v in self.values if v.op == "near"][:1]
-        """The operand that is the decode reference, where messages can have another one."""
+        """The operand that is the decode reference, if a message can have a reference of its own instead."""
         has_check = any(s.target == "failed_check" for s in kernel.main.stores)
         self.counts_blocks = bool(self.references) or has_check
         self.scalars = sorted({int(v.detail or 0) for v in self.values if v.op == "given"})

@@ -1,6 +1,6 @@
 """Writes the functions of the language, encoding, decoding and error feedback as values of the kernel IR.
 
-numerics/functions.py defines the same functions in numpy; tests hold the two together to the bit.
+numerics/functions.py defines the same functions in numpy; tests check that both give the same bits.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ LARGEST = 2.0**127
 
 
 def integral(values: Sequence[Value], known: Collection[int] = ()) -> frozenset[int]:
-    """Return the indices of the values that are integers, infinite or NaN. `known` are some of them."""
+    """Return the indices of the values that are integers, infinite or NaN. `known` are such indices already."""
     indices = set(known)
     for index, value in enumerate(values):
         constant = value.op == "constant" and value.detail is not None and value.detail.is_integer()
@@ -283,7 +283,7 @@ def error_measurement(
 
 
 def where_finite(builder: Builder, value: int, old: int) -> int:
-    """`value` where it is finite, else `old`. Returns `value` itself if it is known to be so."""
+    """`value` where it is finite, else `old`. A value that is known to be finite is returned as it is."""
     known = builder.values[value]
     if known.op == "where" and known.arguments == (builder.add("finite", known.arguments[1]), known.arguments[1], old):
         return value

@@ -10,7 +10,7 @@ statements of a body are followed until nothing changes any more. `phase` blocks
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
@@ -33,8 +33,9 @@ from relaxc.compiler.ir.program import (
     Statement,
     Step,
     StochasticRound,
+    children,
     flattened,
-    subexpressions,
+    reads,
 )
 from relaxc.compiler.spec.builtins import READABLE
 from relaxc.kinds import Shape, largest
@@ -43,11 +44,9 @@ from relaxc.protocol.routes import NEIGHBOURLY
 
 @dataclass(frozen=True)
 class ValueType:
-    """`known_at_step` tells that the value is not known before optimizer.step(): it depends on the learning rate, or on
-    a setting or state of the user's optimizer."""
-
     shape: Shape
     known_at_step: bool = False
+    """Whether the value is unknown before optimizer.step(), because it depends on `lr` or on `optimizer.NAME`."""
 
     def join(self, other: ValueType) -> ValueType:
         return ValueType(largest(self.shape, other.shape), self.known_at_step or other.known_at_step)
@@ -55,12 +54,8 @@ class ValueType:
 
 HOST_SCALAR, PARAMETER_SCALAR, TENSOR, MESSAGE = (ValueType(shape) for shape in Shape)
 
-BUILT_IN_TYPES = {
-    name: {"weight": TENSOR, "grad": TENSOR, "lr": ValueType(Shape.HOST_SCALAR, known_at_step=True)}.get(
-        name, HOST_SCALAR
-    )
-    for name in READABLE
-}
+LEARNING_RATE = ValueType(Shape.HOST_SCALAR, known_at_step=True)
+BUILT_IN_TYPES = dict.fromkeys(READABLE, HOST_SCALAR) | {"weight": TENSOR, "grad": TENSOR, "lr": LEARNING_RATE}
 """The types of the names that any algorithm can read."""
 
 Types = Mapping[str, ValueType]
@@ -75,9 +70,8 @@ def infer_types(body: Body) -> dict[str, ValueType]:
     definitions = [s for s in flattened(body.statements) if isinstance(s, Let | Assign)]
     readers: dict[str, list[Let | Assign]] = {}
     for statement in definitions:
-        for part in subexpressions(statement.value):
-            if isinstance(part, Read):
-                readers.setdefault(part.name, []).append(statement)
+        for name in reads(statement.value):
+            readers.setdefault(name, []).append(statement)
     pending = definitions[::-1]
     while pending:
         statement = pending.pop()
@@ -121,7 +115,7 @@ def type_of(e: Expression, types: Types) -> ValueType:
 
 
 def _tensor_for_message(value: ValueType) -> ValueType:
-    """A message in arithmetic counts as a tensor. It is an error that another check reports, and must not spread."""
+    """Treat a message in arithmetic as a tensor. Another check reports this error, which must cause no further ones."""
     return replace(value, shape=Shape.TENSOR) if value.shape == Shape.MESSAGE else value
 
 
@@ -147,23 +141,19 @@ Names = dict[str, Replication]
 
 @dataclass(slots=True)
 class ReplicationFacts:
-    """`weight` is the replication of the weights at the end of an iteration, by `phase` block of the body ("" for
-    none).
-
-    `replicated_after_block` tells that the weights are equal at least each time some block has run. `periods` is the
-    replication of the period of each `every`, by block number. `states` is the replication of each state in the worst
-    `phase` block.
-    """
-
     weight: dict[str, Replication] = field(default_factory=dict)
+    """The replication of the weights at the end of an iteration, by `phase` block of the body ("" for none)."""
     replicated_after_block: bool = False
+    """Whether some block makes the weights equal each time that it runs."""
     periods: dict[int, Replication] = field(default_factory=dict)
+    """The replication of the period of each `every`, by block number."""
     states: Names = field(default_factory=dict)
+    """The replication of each state in the worst `phase` block."""
 
     @property
     def summary(self) -> str:
-        """When the weights of the workers are equal: after each iteration (replicated), after the runs of some block
-        (runs), or never for sure (local)."""
+        """Say when the weights of the workers are certain to be equal: after each iteration (replicated), after each
+        run of some block (runs), or never (local)."""
         if max(self.weight.values()) < LOCAL:
             return "replicated"
         return "runs" if self.replicated_after_block else "local"
@@ -242,7 +232,8 @@ class _Iteration:
                 arrival = LOCAL if statement.asynchronous else condition
                 self.conditional(body, arrival, delayed=True)
             case PhaseBlock(name=name, body=body) if top_level:
-                self.statements(body if name == self.phase_block else (), condition)
+                if name == self.phase_block:
+                    self.statements(body, condition)
             case PhaseBlock(body=body):
                 self.conditional(body, condition)
 
@@ -259,7 +250,7 @@ class _Iteration:
         return due
 
     def conditional(self, body: tuple[Statement, ...], condition: Replication, delayed: bool = False) -> None:
-        """A block that runs in some iterations only: a name that it changes is as before, or as after the block.
+        """Follow a block that may not run. A name that it changes gets the worse of its old and its new replication.
 
         A delayed gradient always has its value from the block, because `step` waits for it.
         """
@@ -288,14 +279,4 @@ def replication_of(e: Expression, names: Mapping[str, Replication]) -> Replicati
             return LOCAL if codec.dithers else replication_of(value, names)
         case Exchange(kind=kind):
             return LOCAL if kind in NEIGHBOURLY else REPLICATED
-    return max((replication_of(operand, names) for operand in _operands(e)), default=STATIC)
-
-
-def _operands(e: Expression) -> Iterator[Expression]:
-    match e:
-        case Apply(arguments=arguments):
-            yield from arguments
-        case Reduce(argument=argument) | StochasticRound(argument=argument):
-            yield argument
-        case Decode(message=message):
-            yield message
+    return max((replication_of(operand, names) for operand in children(e)), default=STATIC)

@@ -37,8 +37,8 @@ MESSAGE_VALUES = (ARRIVED, CODED, OWN_CODED)
 class Transfer(TransferOf[Exchange], frozen=True):
     """An exchange in a path.
 
-    `exchange` has the codec and `encoding_id` of the message, also if the spec encodes the value itself by `encode`;
-    then `pre_encoded` is true, the value is encoded only once, and every worker receives the messages of all others.
+    `exchange` has the codec and `encoding_id` of the message. `pre_encoded` is true if the spec itself calls `encode`.
+    The value is then encoded only once, and every worker receives the messages of all others.
     Without a codec the exchange is an all-reduce of plain numbers; its result is the sum, which a fused kernel divides
     for a mean.
     """
@@ -59,7 +59,7 @@ class FusedKernel:
     """A generated function. It reads its operands, computes `lets` in order, and then writes `stores`.
 
     `encodes` is the transfer whose messages it encodes, with the value `value`; `decodes` is the transfer whose
-    messages it decodes. Only one of them can be set. `near` is the decode reference, if the codec needs one.
+    messages it decodes. A kernel never does both. `near` is the decode reference, if the codec needs one.
     `delayed_operands` are the saved values and exchange buffers that belong to the earlier iteration whose result is
     applied. If `writes_scalars`, the kernel stores parameter scalars only, and may reduce tensors to norms.
     """

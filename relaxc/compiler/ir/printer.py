@@ -21,19 +21,21 @@ from relaxc.compiler.ir.program import (
     Reduce,
     SelfWeight,
     SharedRandomMask,
-    State,
     Statement,
     Step,
     StochasticRound,
     Transform,
 )
+from relaxc.compiler.syntax.formatter import (
+    MAX_PRECEDENCE,
+    NEGATION_PRECEDENCE,
+    NOT_PRECEDENCE,
+    PRECEDENCE,
+    operand_precedences,
+)
 from relaxc.protocol.routes import NEIGHBOURLY
 from relaxc.protocol.topology.topology import FROM_FILE, Topology, argument_text
 
-PRECEDENCE = {
-    "or": 1, "and": 2, "<": 4, "<=": 4, ">": 4, ">=": 4, "==": 4, "!=": 4, "+": 5, "-": 5, "*": 6, "/": 6, "^": 8,
-}  # fmt: skip
-NOT_PRECEDENCE, COMPARISON_PRECEDENCE, NEGATION_PRECEDENCE, MAX_PRECEDENCE = 3, 4, 7, 9
 UPDATES = ("+", "-", "*", "/")
 
 
@@ -43,13 +45,9 @@ def print_program(program: Program) -> str:
 
 def _algorithm(body: Body, name: str) -> str:
     governs = f"# governs {print_selector(body.selector)}\n"
-    states = "".join(f"  {_state(state)}\n" for state in body.states)
+    states = "".join(f"  state {s.name} = {print_expression(s.initial)}\n" for s in body.states)
     statements = body.statements if body.result is None else (*body.statements, body.result)
     return f"{governs}algorithm {name}() {{\n{states}{_block(statements, 1)}}}\n"
-
-
-def _state(state: State) -> str:
-    return f"state {state.name} = {print_expression(state.initial)}"
 
 
 def _block(statements: tuple[Statement, ...], depth: int) -> str:
@@ -80,7 +78,7 @@ def _delay(after: After) -> str:
 
 
 def _assign(statement: Assign) -> str:
-    """An assignment such as x = x + e is printed as `x += e`."""
+    """The text of an assignment. x = x + e is printed as `x += e`."""
     match statement.value:
         case Apply(function=function, arguments=(Read(name=name), operand)):
             if function in UPDATES and name == statement.name:
@@ -119,10 +117,7 @@ def _text_and_precedence(e: Expression) -> tuple[str, int]:
 
 
 def _infix(function: str, left: Expression, right: Expression) -> str:
-    """Operators group to the left, except for `^`, which groups to the right, and comparisons, which don't group."""
-    precedence = PRECEDENCE[function]
-    first = precedence + (function == "^" or precedence == COMPARISON_PRECEDENCE)
-    second = NEGATION_PRECEDENCE if function == "^" else precedence + 1
+    first, second = operand_precedences(function)
     return f"{print_expression(left, first)} {function} {print_expression(right, second)}"
 
 
@@ -170,7 +165,7 @@ def _exchange(e: Exchange) -> str:
 
 
 def print_topology(topology: Topology) -> str:
-    """The text of a topology. Of one that was read from a file, only the number of edges is printed."""
+    """The text of a topology. A topology from a file is printed with the number of its edges."""
     if topology.name in FROM_FILE:
         return f'{topology.name}("{len(topology.arguments)} {topology.name}")'
     inner = ", ".join(print_topology(a) if isinstance(a, Topology) else argument_text(a) for a in topology.arguments)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from typing import TypeGuard
 
 from relaxc.compiler.syntax.diagnostics import Span
 from relaxc.kinds import ExchangeKind, Shape
@@ -139,7 +140,7 @@ class Exchange:
     span: Span | None = field(default=None, compare=False, repr=False)
     matrix_rank: int = 0
     has_open_route: bool = False
-    """Whether the number of workers decides the route (`route_for`). `route` then holds for all numbers but 2."""
+    """Whether the number of workers decides the route (`route_for`). `route` is for more than 2 workers."""
 
 
 Expression = (
@@ -283,7 +284,7 @@ class Step:
 class Every:
     """A block that runs in some iterations.
 
-    `how` is number (every `period`-th time that it is reached), geometric (with probability 1 / period, the same on all
+    `how` is number (once in `period` times that it is reached), geometric (with probability 1 / period, the same on all
     workers) or staggered (like number, but each parameter has its own offset).
 
     `block` numbers the blocks of a body, which itself has number 0. The runs of each block are counted.
@@ -371,8 +372,12 @@ class Body:
         use = self.span and self.span.first_line
         if use is None or self.title is None:
             return () if use is None else (use,)
-        runs = self.title.start < use.start or use.end <= self.title.start
-        return (self.title, use) if runs else (self.title,)
+        is_unused = use.start <= self.title.start < use.end  # `span` is then the definition of the algorithm
+        return (self.title,) if is_unused else (self.title, use)
+
+    def during(self, phase_block: str) -> tuple[Statement, ...]:
+        """The statements that can run during `phase_block`: all except the other `phase` blocks."""
+        return tuple(s for s in self.statements if not isinstance(s, PhaseBlock) or s.name == phase_block)
 
 
 @dataclass(frozen=True)
@@ -420,6 +425,10 @@ def subexpressions(e: Expression) -> Iterator[Expression]:
 def nested(statement: Statement) -> tuple[Statement, ...]:
     """The statements in the block of `statement`, if it has one."""
     return statement.body if isinstance(statement, Every | PhaseBlock | After) else ()
+
+
+def assigns(statement: Statement, name: str) -> TypeGuard[Assign]:
+    return isinstance(statement, Assign) and statement.name == name
 
 
 def flattened(statements: tuple[Statement, ...]) -> Iterator[Statement]:

@@ -23,7 +23,6 @@ from relaxc.compiler.ir.program import (
     Step,
     expressions,
     flattened,
-    nested,
     reads,
     subexpressions,
 )
@@ -44,21 +43,21 @@ def verify(program: Program) -> Program:
         _check_names(body)
         _check_states(body)
         _check_blocks(body)
-        _require(max(_step_counts(body.statements)) <= 1, "two steps on one path")
+        require(_most_steps(body.statements) <= 1, "two steps on one path")
         types = infer_types(body)
         for e in _all_expressions(body.statements):
             if isinstance(e, Decode):
-                _require(_is_message(e.message, types), "a value that is decoded is not an encoded message")
+                require(_is_message(e.message, types), "a value that is decoded is not an encoded message")
             elif isinstance(e, Exchange):
                 _check_exchange(e, types)
             if isinstance(e, Exchange | Encode):
                 encoding_ids.append(e.encoding_id)
-    _require(len(set(encoding_ids)) == len(encoding_ids), "two encodings share an id")
-    _require(all(number % 2 == 0 for number in encoding_ids), "an odd encoding id, which belongs to a re-encoding")
+    require(len(set(encoding_ids)) == len(encoding_ids), "two encodings share an id")
+    require(all(number % 2 == 0 for number in encoding_ids), "an odd encoding id, which belongs to a re-encoding")
     return program
 
 
-def _require(condition: bool, message: str) -> None:
+def require(condition: bool, message: str) -> None:
     if not condition:
         raise VerifyError(message)
 
@@ -72,54 +71,52 @@ def _check_names(body: Body) -> None:
     """Each name is defined before it is read, and names of lets and states are unique."""
     known = set(BUILT_IN_TYPES)
     for state in body.states:
-        _require(reads(state.initial) <= known, f"state {state.name} reads an unknown name")
-        _require(state.name not in known, f"state {state.name} is defined twice")
+        require(reads(state.initial) <= known, f"state {state.name} reads an unknown name")
+        require(state.name not in known, f"state {state.name} is defined twice")
         known.add(state.name)
     for statement in flattened(body.statements):
         match statement:
             case Let(name=name, value=value):
-                _require(reads(value) <= known, f"let {name} reads an unknown name")
-                _require(name not in known, f"let {name} is defined twice")
+                require(reads(value) <= known, f"let {name} reads an unknown name")
+                require(name not in known, f"let {name} is defined twice")
                 known.add(name)
             case Assign(name=name, value=value):
-                _require(name in known, f"assignment to unknown {name}")
-                _require(reads(value) <= known, f"assignment to {name} reads an unknown name")
+                require(name in known, f"assignment to unknown {name}")
+                require(reads(value) <= known, f"assignment to {name} reads an unknown name")
             case Every(period=period):
-                _require(reads(period) <= known, "a period reads an unknown name")
+                require(reads(period) <= known, "a period reads an unknown name")
 
 
 def _check_states(body: Body) -> None:
     types = infer_types(body)
     for state in body.states:
         shape = types[state.name].shape
-        _require(state.shape == shape, f"state {state.name} has another shape than its values")
-        _require(shape is not Shape.MESSAGE, f"state {state.name} is an encoded message")
+        require(state.shape == shape, f"state {state.name} has another shape than its values")
+        require(shape is not Shape.MESSAGE, f"state {state.name} is an encoded message")
 
 
 def _check_blocks(body: Body) -> None:
     numbers = [s.block for s in flattened(body.statements) if isinstance(s, Every | PhaseBlock | After)]
-    _require(len({0, *numbers}) == len(numbers) + 1, "two blocks share a number")
+    require(len({0, *numbers}) == len(numbers) + 1, "two blocks share a number")
     for statement in flattened(body.statements):
         match statement:
             case After(delay=delay):
-                _require(delay >= 1 or delay == ASYNC, "an `after` of less than one iteration")
+                require(delay >= 1 or delay == ASYNC, "an `after` of less than one iteration")
             case PhaseBlock(first=first, end=end):
-                _require(first >= 0 and (end is None or first < end), "an empty phase")
+                require(first >= 0 and (end is None or first < end), "an empty phase")
             case Every(how=how):
-                _require(how in ("number", "geometric", "staggered"), f"no period {how}")
+                require(how in ("number", "geometric", "staggered"), f"no period {how}")
 
 
-def _step_counts(statements: tuple[Statement, ...]) -> Iterator[int]:
-    """The number of steps on each path through some statements. Of `phase` blocks with different names, one runs at a
-    time."""
+def _most_steps(statements: tuple[Statement, ...]) -> int:
+    """The largest number of steps on a path. `phase` blocks with different names never run together."""
     always = sum(isinstance(s, Step) for s in statements)
-    always += sum(max(_step_counts(nested(s))) for s in statements if isinstance(s, Every | After))
+    always += sum(_most_steps(s.body) for s in statements if isinstance(s, Every | After))
     phase_blocks: Counter[str] = Counter()
     for statement in statements:
         if isinstance(statement, PhaseBlock):
-            phase_blocks[statement.name] += max(_step_counts(statement.body))
-    yield always
-    yield from (always + steps for steps in phase_blocks.values())
+            phase_blocks[statement.name] += _most_steps(statement.body)
+    return always + max(phase_blocks.values(), default=0)
 
 
 def _is_message(e: Expression, types: dict[str, ValueType]) -> bool:
@@ -127,18 +124,18 @@ def _is_message(e: Expression, types: dict[str, ValueType]) -> bool:
 
 
 def _check_exchange(e: Exchange, types: dict[str, ValueType]) -> None:
-    _require(e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM, *NEIGHBOURLY), f"no exchange {e.kind}")
+    require(e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM, *NEIGHBOURLY), f"no exchange {e.kind}")
     has_topology = e.kind in NEIGHBOURLY
-    _require((e.topology is not None) == has_topology, f"a {e.kind} with a missing or needless topology")
-    _require(e.route == "" if has_topology else e.route in ROUTES, f"a {e.kind} on route {e.route!r}")
-    _require(e.feedback in FEEDBACKS, f"no feedback {e.feedback}")
+    require((e.topology is not None) == has_topology, f"a {e.kind} with a missing or needless topology")
+    require(e.route == "" if has_topology else e.route in ROUTES, f"a {e.kind} on route {e.route!r}")
+    require(e.feedback in FEEDBACKS, f"no feedback {e.feedback}")
     encoded = _is_message(e.value, types)
-    _require(not encoded or e.codec is None, "an encoded message is encoded again")
-    _require(e.codec is not None or e.matrix_rank > 0 or e.feedback == "none", "feedback without a codec")
+    require(not encoded or e.codec is None, "an encoded message is encoded again")
+    require(e.codec is not None or e.matrix_rank > 0 or e.feedback == "none", "feedback without a codec")
     if e.matrix_rank:
-        _require(
+        require(
             e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM) and e.codec is None and not encoded,
             "a misplaced low-rank exchange",
         )
-        _require(e.feedback != "both", "a low-rank exchange with the feedback of an owner")
-    _require(encoded or e.codec is not None or not has_topology, f"a {e.kind} without a codec")
+        require(e.feedback != "both", "a low-rank exchange with the feedback of an owner")
+    require(encoded or e.codec is not None or not has_topology, f"a {e.kind} without a codec")

@@ -1,7 +1,7 @@
 """Lower a codec with its arguments to an ir.Codec: substitute arguments, fold constants, and compute `gamma = auto`.
 
-check/codec_bodies.py has already checked the definition. Here are the errors that depend on arguments, and on the
-values that the receiver has: fields, constants, and lets that depend only on these.
+check/codec_bodies.py has already checked the definition. This module reports the errors that depend on the arguments.
+It also checks that the receiver reads only fields, constants, and lets that depend only on fields and constants.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ from relaxc.protocol.message_layout import LARGEST_BLOCK, Field, Layout, WireTyp
 DEFAULT_BLOCK = 512
 """The block size of a codec without `per`. It decides how the work is divided, and doesn't change the message."""
 
-SHARE = 0.5
+GAMMA_SHARE = 0.5
+"""`gamma = auto` is this share of the codec's contraction."""
 WRITE_A_NUMBER = "write a number, such as 0.4"
 USE_ANOTHER_CODEC = "use another codec, such as 4bit, or one whose levels follow the values of a block"
 
@@ -166,8 +167,8 @@ class CodecExpressions:
 
 
 def fold(function: str, arguments: tuple[Expression, ...], span: Span | None = None) -> Expression:
-    """An Apply; or its value, computed in f64, if all arguments are constants. A `where` with a constant condition is
-    replaced by one of its branches."""
+    """Apply a function. If all arguments are constants, return its value, computed in f64. A `where` with a constant
+    condition is replaced by one of its branches."""
     values = [a.value for a in arguments if isinstance(a, Constant)]
     if len(values) == len(arguments):
         return Constant(scalar_expressions.evaluate((function, *values), {}))
@@ -217,7 +218,7 @@ class _CodecLowering(CodecExpressions):
             return None, ()
         lets = self.lets_for((self.check,))
         assert self.receive is not None
-        names = {name for e in (self.receive, self.check, *(let.value for let in lets)) for name in reads(e)}
+        names = set(reads(self.receive)).union(reads(self.check), *(reads(let.value) for let in lets))
         for step in reversed(self.steps):
             if isinstance(step, SendField) or step.name in names:
                 names |= reads(step.value)
@@ -249,7 +250,7 @@ class _CodecLowering(CodecExpressions):
                 self.receivable.add(statement.name)
 
     def report(self, mistake: Mistake) -> None:
-        """Errors in a codec of another file come from the arguments, so the use is shown first."""
+        """Add an error. In a codec of another file the arguments cause it, so the use of the codec is shown first."""
         diagnostic, use = mistake.diagnostic, self.use.span
         if use.source is not self.use.definition.span.source:
             diagnostic = replace(diagnostic, labels=(Label(use), *diagnostic.labels))
@@ -333,7 +334,7 @@ class _CodecLowering(CodecExpressions):
             help = "write a condition for the whole block: max(abs(x)) < 1, or a sum"
             raise Mistake("RX0232", statement.span, "a guard has one value per block, not one per element", help)
         lets = self.lets_for((value,))
-        if {name for e in (value, *(let.value for let in lets)) for name in reads(e)} & set(self.states):
+        if reads(value).union(*(reads(let.value) for let in lets)) & set(self.states):
             help = "compare the fields of the message with the receiver's value"
             raise Mistake("RX0368", statement.span, "a guard can't depend on a state", help)
         self.check = value
@@ -342,7 +343,10 @@ class _CodecLowering(CodecExpressions):
 
     def bind(self, name: str, value: Expression, is_receivable: bool) -> None:
         self.per_element_names[name] = self.is_per_element(value)
-        (self.receivable.add if is_receivable else self.receivable.discard)(name)
+        if is_receivable:
+            self.receivable.add(name)
+        else:
+            self.receivable.discard(name)
 
     def require_receivable(self, value: Expression, span: Span, blocks: bool = False) -> None:
         """Check that the receiver can compute `value`. `blocks` allows reductions: the decode check runs when the whole
@@ -420,17 +424,17 @@ def with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None]
 
 
 def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None], report: Collector) -> float:
-    """The value, or any number after an error."""
+    """Compute the number for `auto`. After an error, return any number."""
     codecs = [a for a in use.arguments if a.kind == "codec"]
     message = f"`{gamma.name} = auto` has no value here"
     if len(codecs) != 1:
         label = f"it follows from the codec of the algorithm, which has {'several' if codecs else 'none'}"
         report.error("RX0372", message, _span(use, gamma, gamma), label, WRITE_A_NUMBER)
-        return SHARE
+        return GAMMA_SHARE
     value = codecs[0].value
     codec = lowered(value) if isinstance(value, CodecUse) else None
     if codec is None:
-        return SHARE
+        return GAMMA_SHARE
     kept = contraction(codec)
     if not kept:
         label = f"the compression error of {codec.text} can be larger than the value"
@@ -438,7 +442,7 @@ def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None
             label = f"the compression error of {codec.text} does not depend on the value"
         report.error("RX0372", message, _span(use, codecs[0], gamma), label,
                      WRITE_A_NUMBER if kept is None else USE_ANOTHER_CODEC)  # fmt: skip
-    return SHARE * (kept or 1.0)
+    return GAMMA_SHARE * (kept or 1.0)
 
 
 def _span(use: Use, *arguments: Argument) -> Span:

@@ -25,6 +25,7 @@ from relaxc.compiler.lowering.leading_mean import simplified
 from relaxc.compiler.spec.builtins import AUTO, ELEMENTWISE, READABLE
 from relaxc.compiler.spec.codecs import rank_of
 from relaxc.compiler.spec.expression_reader import ValueReader
+from relaxc.compiler.spec.parameter_kinds import KEYWORD_KINDS
 from relaxc.compiler.spec.spec import Async, CodecUse, Feedback, Use
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Span, SpecError, did_you_mean
@@ -51,10 +52,8 @@ SIMILARITY = 0.8
 to the user's own optimizer."""
 
 IDS_PER_EXCHANGE = 2
-"""One for the messages of an exchange, the next one for encoding their sum again."""
+"""An exchange has one encoding id for its messages, and the next id for encoding their sum again."""
 
-KNOB_KINDS = {"compress": "codec", "feedback": "feedback", "route": "route"}
-"""The kind of value that each named argument of an exchange takes (ValueReader.value)."""
 
 INVALID = Constant(math.nan)
 """Stands for an expression with an error, which is reported."""
@@ -79,7 +78,7 @@ class Codecs:
     known: dict[tuple[int, object], Codec | None] = field(default_factory=dict)
 
     def lowered(self, use: CodecUse) -> Codec | None:
-        """None for a codec with errors, and for `lowrank`, which is not lowered as a codec."""
+        """Lower a codec. Return None for a codec with errors, and for `lowrank`, which has no body."""
         if rank_of(use):
             return None
         key = id(use.definition), use.arguments
@@ -149,7 +148,7 @@ class Expressions:
         self.use, self.encoding_ids, self.codecs, self.report = use, encoding_ids, codecs, report
         self.reader = ValueReader.for_use(use, report)
         self.names = LocalNames()
-        """The current scope. Statements enters and leaves scopes."""
+        """The current scope. The class `Statements` replaces it in each block."""
         self.messages: set[str] = set()
         """The lets that are encoded messages."""
         self.constants: dict[str, Constant] = {}
@@ -160,16 +159,13 @@ class Expressions:
         self.is_from_library = use.definition.span.source is not use.span.source
 
     def span_of(self, node: tree.Node) -> Span:
-        """Where to report an error of `node`. For an algorithm of the library this is the user's clause that sets one
-        of the names in it, or else the user's statement."""
+        """The span for an error in `node`. If the algorithm is from the library, the span is in the user's text: a
+        clause that sets a name in `node`, or else the whole statement."""
         if not self.is_from_library:
             return node.span
         clauses = (self.arguments.get(name) for name in names_in(node))
         own = (span for span in clauses if span is not None and span.source is self.use.span.source)
         return next(own, self.use.span.first_line)
-
-    def initial(self, e: tree.Expression | None) -> Expression:
-        return Constant(0.0) if e is None else self.expression(e)
 
     def expression(self, e: tree.Expression) -> Expression:
         match e:
@@ -211,7 +207,7 @@ class Expressions:
         return Optimizer(e.name, e.name in OPTIMIZER_TENSORS, self.span_of(e))
 
     def apply(self, function: str, arguments: tuple[tree.Expression, ...], e: tree.Expression) -> Expression:
-        """An Apply; or a Constant, computed in f64, if all arguments are constants."""
+        """Apply a function. If all arguments are constants, return its value, computed in f64."""
         lowered = tuple(map(self.expression, arguments))
         if function == "/" and lowered[1] == Constant(0.0):
             self.report.error("RX0208", "division by zero", self.span_of(e))
@@ -256,7 +252,7 @@ class Expressions:
     # --- encodings and exchanges
 
     def codec_of_encode(self, e: tree.Expression) -> Codec | None:
-        """None after an error. The codec `none` sends exact values."""
+        """Lower the codec of an `encode`. The codec `none` sends exact values. Return None after an error."""
         errors = len(self.report.errors)
         use = self.reader.codec(e)
         if use is not None and rank_of(use):
@@ -299,9 +295,9 @@ class Expressions:
         return route != AUTO or feedback is Feedback.BOTH or codec.layout.unit == "chunk" or bool(codec.states)
 
     def check_knobs_of_encoded(self, e: tree.Call, knobs: Mapping[str, tree.Expression]) -> None:
-        """An encoded message is sent as it is. Named arguments are allowed if they say the same."""
+        """Report named arguments that would change an encoded message, which is sent as it is."""
         for name, value in knobs.items():
-            meaning = self.reader.value(KNOB_KINDS[name], value)
+            meaning = self.reader.value(KEYWORD_KINDS[name], value)
             if meaning not in (None, Feedback.AUTO, Feedback.NONE, AUTO, DEFAULT_ROUTE, GATHER):
                 message = f"`{name}` has no effect on an encoded message, which is sent as it is"
                 help_ = f"delete it, or exchange the value itself: {e.function}(x, {name} = ...)"
@@ -363,8 +359,8 @@ class Expressions:
 
 
 def feedback_of(written: Feedback, codec: Codec) -> str:
-    """`auto` uses error feedback for biased codecs. The errors of other codecs are zero on average, or too small to be
-    worth the memory."""
+    """Resolve `feedback = auto`, which gives error feedback to biased codecs. The errors of other codecs are zero on
+    average, or too small to be worth the memory."""
     if written is not Feedback.AUTO:
         return str(written)
     return "both" if codec.biased else "none"

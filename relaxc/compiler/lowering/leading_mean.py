@@ -1,7 +1,7 @@
 """Rewrite a body that replaces the gradient by its mean, so that it begins with `grad = mean(grad)`.
 
 Only that statement and its delayed form are the gradient exchange (compiler/analysis/summary.py), which keeps the dtype
-of the parameter and knows about missing gradients. All ways to write the statement must therefore become this one:
+of the parameter and handles missing gradients. So all other ways to write the mean are rewritten:
 
     count += 1                      grad = mean(grad)
     let raw = grad          ->      count = count + 1
@@ -29,6 +29,7 @@ from relaxc.compiler.ir.program import (
     Read,
     Statement,
     Step,
+    assigns,
     exchanges,
     expressions,
     flattened,
@@ -72,7 +73,7 @@ def with_leading_mean(statements: tuple[Statement, ...]) -> tuple[Statement, ...
         return (Let(name, mean, mean.span), replace(update, body=(assignment,)), *others, *after)
     # The loop may clip `.grad` after the last assignment to it. A let must keep the unclipped mean, so `grad = grad`
     # follows the lets, and marks where backward() returns.
-    if copies and not any(_assigns(s, "grad") for s in flattened(after)):
+    if copies and not any(assigns(s, "grad") for s in flattened(after)):
         return (Assign("grad", mean, update.span), *copies, Assign("grad", GRAD, update.span), *others, *after)
     return (Assign("grad", mean, update.span), *copies, *others, *after)
 
@@ -104,11 +105,8 @@ def _simplified_call(function: str, arguments: Sequence[Expression]) -> Expressi
         case "/", _ if tuple(arguments) == ONE_OVER_WORKERS.arguments:
             return ONE_OVER_WORKERS
         case "*", [Exchange() as total, _] | [_, Exchange() as total] if ONE_OVER_WORKERS in arguments:
-            return (
-                replace(total, kind=ExchangeKind.MEAN)
-                if total.kind == ExchangeKind.SUM and total.codec is None
-                else None
-            )
+            is_plain_sum = total.kind == ExchangeKind.SUM and total.codec is None
+            return replace(total, kind=ExchangeKind.MEAN) if is_plain_sum else None
     return None
 
 
@@ -147,11 +145,7 @@ def _always_runs(statement: Statement) -> TypeGuard[PhaseBlock]:
 
 def _updates(statement: Statement) -> bool:
     """Whether a statement may change the gradient or the weight."""
-    return any(isinstance(s, Step) or _assigns(s, "grad") or _assigns(s, "weight") for s in flattened((statement,)))
-
-
-def _assigns(statement: Statement, name: str) -> bool:
-    return isinstance(statement, Assign) and statement.name == name
+    return any(isinstance(s, Step) or assigns(s, "grad") or assigns(s, "weight") for s in flattened((statement,)))
 
 
 def _names_read(statements: Sequence[Statement]) -> set[str]:

@@ -31,6 +31,7 @@ from relaxc.compiler.ir.program import (
     State,
     Statement,
     Step,
+    assigns,
 )
 from relaxc.compiler.lowering.codecs import with_automatic_numbers
 from relaxc.compiler.lowering.expressions import Codecs, DelayedValue, EncodingIds, Expressions
@@ -127,8 +128,8 @@ class Statements:
         yield Every(number, period.how, value, self.nested_block(s.body), span)
 
     def always(self, s: tree.Every | tree.After) -> Iterator[Statement]:
-        """A block that always runs is replaced by its content, unless it has `phase` blocks. These would otherwise
-        follow the `phase` blocks of the enclosing block."""
+        """Replace a block that always runs by its content. Keep the block if it has `phase` blocks, which would
+        otherwise follow the `phase` blocks of the enclosing block."""
         if not any(isinstance(inner, tree.PhaseBlock) for inner in s.body):
             yield from self.nested_block(s.body)
             return
@@ -166,8 +167,8 @@ def _after(block: int, delay: int | Async, body: tuple[Statement, ...], span: Sp
 
 
 class _PhaseBlockTimes:
-    """When the `phase` blocks of a block begin and end, in runs of this block. Several `phase` statements with one name
-    count as one."""
+    """Gives the `phase` blocks of a block their intervals, counted in runs of this block. For example, `phase a for 10`
+    and `phase b` get (0, 10) and (10, None). A further `phase a` gets (0, 10) again."""
 
     def __init__(self) -> None:
         self.next_start = 0
@@ -177,7 +178,8 @@ class _PhaseBlockTimes:
         if name not in self.intervals:
             end = None if length is None else self.next_start + length
             self.intervals[name] = self.next_start, end
-            self.next_start = self.next_start if end is None else end
+            if end is not None:
+                self.next_start = end
         return self.intervals[name]
 
 
@@ -200,7 +202,7 @@ def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector
     expressions = Expressions(use, encoding_ids, codecs, report)
     states = tuple(_states(use, expressions))
     lowered = Statements(expressions).block(use.definition.body)
-    result = next((s for s in lowered if isinstance(s, Assign) and s.name == RESULT), None)
+    result = next((s for s in lowered if assigns(s, RESULT)), None)
     statements = with_leading_mean(tuple(s for s in lowered if s is not result))
     selector = None if use.selector is None else lower_selector(use.selector)
     is_own = use.definition.span.source is use.span.source
@@ -214,14 +216,14 @@ def _states(use: Use, expressions: Expressions) -> Iterator[State]:
     for statement in use.definition.body:
         if isinstance(statement, tree.State):
             name = expressions.names.bind(statement.name)
-            initial = expressions.initial(statement.value)
+            initial = Constant(0.0) if statement.value is None else expressions.expression(statement.value)
             yield State(name, initial, Shape.TENSOR, expressions.span_of(statement))
 
 
 def with_state_shapes(body: Body) -> Body:
     """`body` with the shape of each state: the largest shape that is ever assigned to it."""
-    forms = infer_types(body)
-    states = tuple(replace(state, shape=forms[state.name].shape) for state in body.states)
+    types = infer_types(body)
+    states = tuple(replace(state, shape=types[state.name].shape) for state in body.states)
     return replace(body, states=states)
 
 

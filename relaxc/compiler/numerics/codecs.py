@@ -47,8 +47,6 @@ EXACT_VALUES = replace(EXACT, layout=replace(EXACT.layout, unit="tensor"))
 States = dict[str, Array]
 """The states of a codec, for one encoder and parameter: a number for each block."""
 
-ELEMENTS, SMALLEST, LARGEST, BISECTIONS = 512, 2.0**-24, 2.0**24, 20
-
 
 def round_float(value: Array, kind: str) -> Array:
     """Round `value` to the precision of `kind`, with ties to even. The dtype is unchanged."""
@@ -107,8 +105,8 @@ def positions_to_bytes(indices: Array, items: int) -> Array:
     """Encode sorted indices in [0, items) with Elias-Fano coding (see protocol/message_layout.py)."""
     blocks, count = indices.shape
     bits = low_bits(count, items)
-    low = indices[:, :, None] >> np.arange(bits) & 1
-    high = np.zeros((blocks, count + (items - 1 >> bits)), np.uint8)
+    low = (indices[:, :, None] >> np.arange(bits)) & 1
+    high = np.zeros((blocks, count + ((items - 1) >> bits)), np.uint8)
     np.put_along_axis(high, (indices >> bits) + np.arange(count), 1, axis=1)
     strings = [low.reshape(blocks, -1).astype(np.uint8), high]
     return np.concatenate([np.packbits(string, axis=1, bitorder="little") for string in strings], axis=1)
@@ -135,7 +133,7 @@ def _pack(levels: Array, bits: int) -> Array:
     for part in parts(bits):
         stride = -(-items * part // 8)
         padded = np.zeros((blocks, 8 // part * stride), np.int64)
-        padded[:, :items] = levels >> shift & (2**part - 1)
+        padded[:, :items] = (levels >> shift) & (2**part - 1)
         planes = padded.reshape(blocks, 8 // part, stride)
         out.append((planes << (part * np.arange(8 // part))[:, None]).sum(axis=1).astype(np.uint8))
         shift += part
@@ -148,7 +146,7 @@ def _unpack(message: Array, bits: int, items: int) -> Array:
     for part in parts(bits):
         stride = -(-items * part // 8)
         plane = message[:, begin : begin + stride].astype(np.int64)
-        values = np.concatenate([plane >> k * part & (2**part - 1) for k in range(8 // part)], axis=1)
+        values = np.concatenate([(plane >> (k * part)) & (2**part - 1) for k in range(8 // part)], axis=1)
         levels |= values[:, :items] << shift
         begin, shift = begin + stride, shift + part
     return levels
@@ -372,11 +370,10 @@ class Blocks:
                 field = self.codec.layout.fields[step.field]
                 value = self.broadcast(value, field.per_element)
                 fields.append(self.to_bytes(value, field.wire))
-                value = (
-                    self.from_bytes(fields[-1], field.wire, self.shape[1])
-                    if field.wire.kind == "top"
-                    else as_received(value, field.wire)
-                )
+                if field.wire.kind == "top":
+                    value = self.from_bytes(fields[-1], field.wire, self.shape[1])
+                else:
+                    value = as_received(value, field.wire)
             self.names[step.name] = value
         return np.concatenate(fields, axis=1)
 
@@ -508,13 +505,18 @@ class Blocks:
         return np.asarray((bits >> np.uint32(8)).astype(self.real) * self.real.type(2.0**-24))
 
 
+# --- how far apart workers may be for a codec with `receive near`
+
+ELEMENTS, SMALLEST, LARGEST, BISECTIONS = 512, 2.0**-24, 2.0**24, 20
+
+
 @cache
 def largest_distance(codec: Codec) -> float | None:
     """Return the largest difference between two workers' elements with which messages are decoded correctly. It is
     found by trying, with values between -1 and 1.
 
-    None for codecs that don't need this or adapt their range (`unit = auto`), and if there is no limit or no distance
-    that works.
+    Return None if the codec has no decode reference or adapts its range (`unit = auto`), and if all distances work or
+    none does.
     """
     if codec.near is None or codec.states:
         return None

@@ -22,7 +22,7 @@ ELEMENTS = 8192
 SEED = 0
 DIGITS = 3
 SCALES = (2.0**-10, 1.0, 2.0**10)
-"""The sample is tried in these sizes. Most codecs adapt to the size of a block, and keep the same of each."""
+"""The factors by which a sample is scaled. Most codecs adapt to the values of a block, so the factor doesn't matter."""
 LOG_DEVIATION = 0.65
 """The standard deviation of the logarithm of the factors that give the sample heavy tails. With this value, the
 relative squared error of 1bit is about the same for the sample as for the gradients of distilgpt2 (0.58)."""
@@ -45,8 +45,8 @@ def contraction(codec: Codec) -> float | None:
 def may_amplify_error(codec: Codec) -> bool:
     """Whether the error is at least as large as the value for some scale, for values of one sign, or for heavy tails.
 
-    Values of one sign find codecs that decode all negative values as 0. Heavy tails find codecs whose few levels follow
-    the largest elements of a long block, and are far from all other elements.
+    Values of one sign reveal codecs that decode all negative values as 0. Heavy tails reveal codecs whose few levels
+    follow the largest elements of a long block, and are far from all other elements.
     """
     if codec.near is not None:
         return False

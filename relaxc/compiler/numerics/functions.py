@@ -4,7 +4,7 @@ Where IEEE 754 and numpy leave a choice, these rules decide:
 
 - x / 0 is 0 in a codec, and infinite or NaN in an algorithm;
 - min(a, b) and max(a, b) are NaN if one argument is, and b if both are equal; clamp(x, a, b) is min(max(x, a), b);
-- round gives the nearest integer, and the even one of two;
+- round gives the nearest integer, with ties to even;
 - round8(x) is the float8 (E5M2) nearest to 256 x, divided by 256; its size is at most 224, and it is NaN for inf;
 - mod(x, m) is x - m * floor(x / m), which has the sign of m; wrap(x, m) is x - m * round(x / m), the number next to 0
   that differs from x by a multiple of m; both are exact if m is a power of two;

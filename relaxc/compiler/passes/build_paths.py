@@ -1,4 +1,4 @@
-"""Program -> Paths, the entry of the middle end.
+"""Turn a program into paths. `to_paths` is the entry of this folder.
 
 For each body and each combination of predicate values, the passes make one path: the fused kernels and exchanges of an
 iteration, in stages.
@@ -26,9 +26,9 @@ from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.ir.paths import ARRIVED, CODED, OWN_CODED, FusedKernel, PathBody, Paths, Transfer, expressions
 from relaxc.compiler.ir.program import EXACT, After, Body, Program, Reduce, Step, reads, subexpressions
 from relaxc.compiler.ir.scalars import plain
-from relaxc.compiler.ir.verifier import VerifyError
+from relaxc.compiler.ir.verifier import require
 from relaxc.compiler.passes.fused_kernels import AvailableValues, fused_kernel, initial_state_kernels, rematerialize
-from relaxc.compiler.passes.fusion import Boundary, Entry, FusionGroup, fuse, has_decode_reference
+from relaxc.compiler.passes.fusion import Boundary, Entry, FusionGroup, fuse, has_decode_reference, saves_of
 from relaxc.compiler.passes.normalize import BlockStep, ExchangeUse, NormalForm, all_items, normalize, spec_error
 from relaxc.compiler.passes.specialize import (
     Origin,
@@ -84,7 +84,7 @@ def reason(stage: Stage, entry: FusionGroup | OperationPlan, line: StraightLine)
 def _reason_for_early_start(line: StraightLine, number: int) -> str:
     value = next(e.value for e in line.events if isinstance(e, StartExchange) and e.number == number)
     operands = line.operands(value, Origin.INITIAL)
-    kinds = [*(["weights"] if WEIGHT in operands else []), *(["states"] if operands - {WEIGHT} else [])]
+    kinds = sorted({"weights" if operand == WEIGHT else "states" for operand in operands}, reverse=True)
     return f"it needs only {' and '.join(kinds) or 'numbers'}, so it overlaps with forward and backward"
 
 
@@ -165,7 +165,7 @@ def _stage_of(path: PathPlan, kind: OperationKind, number: int) -> Stage | None:
 def _first_exchange(body: PathBody, path: PathPlan) -> _FirstExchange | None:
     """Return the first exchange after the forward pass, or None if there is none.
 
-    A kernel sends the message that it encodes. So this exchange precedes other exchanges that the kernel prepares.
+    If one kernel prepares several exchanges, the exchange whose message it encodes is the first.
     """
     before: list[OperationPlan] = []
     for stage in tuple(Stage)[1:]:
@@ -212,41 +212,36 @@ def verify_paths(paths: Paths) -> Paths:
     return paths
 
 
-def _require(condition: bool, violation: str) -> None:
-    if not condition:
-        raise VerifyError(violation)
-
-
 def _operands(body: PathBody, kernel: FusedKernel) -> set[Operand]:
     """The operands that `kernel` reads."""
     return {body.operands[name] for e in expressions(kernel) for name in reads(e) if name in body.operands}
 
 
 def _verify_kernel(body: PathBody, kernel: FusedKernel) -> None:
-    _require(kernel.encodes is None or kernel.decodes is None, "a kernel encodes and decodes")
-    _require(
+    require(kernel.encodes is None or kernel.decodes is None, "a kernel encodes and decodes")
+    require(
         (kernel.encodes is None) == (kernel.value is None), "a kernel encodes without a value or without a transfer"
     )
     seen: set[str] = set()
     for let in kernel.lets:
-        _require(let.name not in seen, f"let {let.name} is defined twice in a kernel")
+        require(let.name not in seen, f"let {let.name} is defined twice in a kernel")
         later = {other.name for other in kernel.lets} - seen
-        _require(not later & reads(let.value), f"let {let.name} reads a later let")
+        require(not later & reads(let.value), f"let {let.name} reads a later let")
         seen.add(let.name)
     targets = [store.target for store in kernel.stores]
     delayed, operands = set(kernel.delayed_operands), _operands(body, kernel)
-    _require(len(set(targets)) == len(targets), "a kernel stores to one target twice")
-    _require(not delayed & set(targets), "a kernel uses one buffer for this and for an earlier iteration")
-    _require(delayed <= operands, "a delayed operand is not read")
+    require(len(set(targets)) == len(targets), "a kernel stores to one target twice")
+    require(not delayed & set(targets), "a kernel uses one buffer for this and for an earlier iteration")
+    require(delayed <= operands, "a delayed operand is not read")
     for target in targets:
-        _require(target in body.shapes, f"a store to {target}, which doesn't exist")
+        require(target in body.shapes, f"a store to {target}, which doesn't exist")
         is_scalar = body.shapes[target] == Shape.PARAMETER_SCALAR
-        _require(is_scalar == kernel.writes_scalars, f"{target} is stored by the wrong kind of kernel")
-    _require(ARRIVED not in operands or kernel.decodes is not None, "a kernel reads a result but decodes none")
-    _require(CODED not in operands or kernel.encodes is not None, "a kernel reads its message but encodes none")
-    _require(OWN_CODED not in operands or kernel.decodes is not None, "a kernel reads its own message but decodes none")
+        require(is_scalar == kernel.writes_scalars, f"{target} is stored by the wrong kind of kernel")
+    require(ARRIVED not in operands or kernel.decodes is not None, "a kernel reads a result but decodes none")
+    require(CODED not in operands or kernel.encodes is not None, "a kernel reads its message but encodes none")
+    require(OWN_CODED not in operands or kernel.decodes is not None, "a kernel reads its own message but decodes none")
     has_norm = any(isinstance(part, Reduce) for e in expressions(kernel) for part in subexpressions(e))
-    _require(kernel.writes_scalars or not has_norm, "a norm in a kernel for tensors")
+    require(kernel.writes_scalars or not has_norm, "a norm in a kernel for tensors")
 
 
 @dataclass
@@ -274,29 +269,30 @@ class _PathVerifier:
                     case OperationKind.FINISH:
                         self.finish(operation)
         for number in self.started - self.finished:
-            _require(self.body.transfers[number].after >= 0, f"transfer {number} is never finished")
+            require(self.body.transfers[number].after >= 0, f"transfer {number} is never finished")
         self.scalars()
 
     def compute(self, stage: Stage, kernel: FusedKernel) -> None:
         delayed, operands = set(kernel.delayed_operands), _operands(self.body, kernel)
-        for name in (operand for operand in operands - delayed if operand.is_temporary):
-            available = name in self.written if name.kind == OperandKind.SAVED else name.number in self.finished
-            _require(available, f"{name} is read before it is written")
+        for name in operands - delayed:
+            if name.is_temporary:
+                available = name in self.written if name.kind == OperandKind.SAVED else name.number in self.finished
+                require(available, f"{name} is read before it is written")
         for name in delayed:
             number, saved = name.number, name.kind == OperandKind.SAVED
             after = self.body.saved_values[number].after if saved else self.body.transfers[number].after
-            _require(self.runs_after(after), f"{name} is read where its `after` doesn't run")
+            require(self.runs_after(after), f"{name} is read where its `after` doesn't run")
             available = saved or number in self.finished_delayed or number not in self.awaited_delayed
-            _require(available, f"{name} is read before its exchange is finished")
+            require(available, f"{name} is read before its exchange is finished")
         if kernel.decodes is not None:
-            _require(kernel.decodes in self.finished, "a kernel decodes messages that have not arrived")
+            require(kernel.decodes in self.finished, "a kernel decodes messages that have not arrived")
         if kernel.encodes is not None:
-            _require(kernel.encodes not in self.encoded, "a transfer is encoded twice")
+            require(kernel.encodes not in self.encoded, "a transfer is encoded twice")
             self.encoded.add(kernel.encodes)
         targets = {store.target for store in kernel.stores}
         self.written |= targets
-        _require(stage not in (Stage.START, Stage.DEFERRED) or GRAD not in operands, f"the stage {stage} reads grad")
-        _require(stage != Stage.START or all(t.is_temporary for t in targets), "the first stage changes a state")
+        require(stage not in (Stage.START, Stage.DEFERRED) or GRAD not in operands, f"the stage {stage} reads grad")
+        require(stage != Stage.START or all(t.is_temporary for t in targets), "the first stage changes a state")
 
     def runs_after(self, block: int) -> bool:
         """Whether the `after` block runs in this path."""
@@ -307,24 +303,24 @@ class _PathVerifier:
         )
 
     def start(self, number: int) -> None:
-        _require(number not in self.started, f"transfer {number} starts twice")
+        require(number not in self.started, f"transfer {number} starts twice")
         encodes = self.body.transfers[number].sends_from == Endpoint.MESSAGE
         available = number in self.encoded if encodes else Operand.buffer(number) in self.written
-        _require(available, f"transfer {number} starts without a value")
+        require(available, f"transfer {number} starts without a value")
         self.started.add(number)
 
     def finish(self, operation: OperationPlan) -> None:
         number, finished = operation.number, self.finished_delayed if operation.delayed else self.finished
-        _require(number not in finished, f"transfer {number} is finished twice")
-        _require(operation.delayed or number in self.started, f"transfer {number} is finished before it starts")
+        require(number not in finished, f"transfer {number} is finished twice")
+        require(operation.delayed or number in self.started, f"transfer {number} is finished before it starts")
         finished.add(number)
 
     def scalars(self) -> None:
-        """Host scalars are defined once."""
+        """Check that each host scalar is defined once, and that each state has a last value."""
         names = [name for name, _ in self.path.numbers]
-        _require(len(set(names)) == len(names), "a host scalar is defined twice")
+        require(len(set(names)) == len(names), "a host scalar is defined twice")
         for state, name in self.path.states:
-            _require(name in names, f"state {state} has no last value")
+            require(name in names, f"state {state} has no last value")
 
 
 def to_paths(program: Program) -> Paths:
@@ -345,17 +341,12 @@ def _build_body(body: Body) -> PathBody:
 
 
 def _transfer(use: ExchangeUse) -> Transfer:
-    """Decide whether messages are encoded and decoded by fused kernels, or whether the exchange reads and writes a
-    buffer."""
+    """Decide whether fused kernels encode and decode the messages of an exchange, or whether it uses a buffer."""
     exchange = use.exchange
     if exchange.kind in NEIGHBOURLY and exchange.codec is None:
         exchange = replace(exchange, codec=EXACT, feedback="none")
     codec = exchange.codec
-    uses_buffers = (
-        codec is None
-        or exchange.route not in ("", DEFAULT_ROUTE)
-        or use.shape == Shape.PARAMETER_SCALAR
-    )  # fmt: skip
+    uses_buffers = codec is None or exchange.route not in ("", DEFAULT_ROUTE) or use.shape == Shape.PARAMETER_SCALAR
     # The decode reference of a codec with error feedback is value + residual, which no fused kernel has.
     reference_has_residual = has_decode_reference(exchange) and exchange.feedback != "none"
     if codec is not None and codec.states and use.copies > 1:
@@ -454,10 +445,8 @@ class _BodyBuilder:
         """The operand of each value that is saved within the path."""
         used: Counter[Shape] = Counter()
         operands: dict[str, Operand] = {}
-        for value in (v for entry in entries if isinstance(entry, FusionGroup) for v in entry.saves):
+        for value in dict.fromkeys(saves_of(entries)):
             shape = line.shapes[value]
-            if value in operands:
-                continue
             if used[shape] == len(self.reusable[shape]):
                 self.reusable[shape].append(len(self.saved))
                 self.saved.append(SavedValuePlan(shape, 1))

@@ -40,7 +40,7 @@ from relaxc.compiler.ir.program import (
     reads,
     subexpressions,
 )
-from relaxc.compiler.passes.fusion import Boundary, Entry, FusionGroup, needs_reference_buffer
+from relaxc.compiler.passes.fusion import Boundary, Entry, FusionGroup, needs_reference_buffer, saves_of
 from relaxc.compiler.passes.normalize import decoded_name, result_name
 from relaxc.compiler.passes.specialize import Origin, StraightLine
 from relaxc.kinds import Endpoint, OperandKind, OperationKind, Shape
@@ -53,7 +53,7 @@ Locations = dict[str, Operand]
 """For each value that a kernel can read, its operand."""
 
 MAX_INLINED = 12
-"""The most definitions that are put into one another before one of them becomes a let."""
+"""The largest depth to which definitions are inlined. A deeper definition becomes a let."""
 
 
 class AvailableValues:
@@ -123,8 +123,6 @@ class AvailableValues:
 def rematerialize(line: StraightLine, transfers: tuple[Transfer, ...], schedule: list[Entry]) -> list[Entry]:
     """Return the schedule with all values saved that later groups need.
 
-    States are stored later as long as this reduces the number of saved values.
-
     A kernel reads only memory. A value that an earlier kernel has computed is therefore read again, if memory still
     holds it; or computed again from values that memory holds; or else an earlier kernel saves it (`saved.N`). For
 
@@ -133,12 +131,12 @@ def rematerialize(line: StraightLine, transfers: tuple[Transfer, ...], schedule:
         weight = mix(2 * weight - old, ring)
 
     the user's optimizer overwrites `weight`, so a kernel before the step saves `old`. A value also has to be saved when
-    a state is stored while its old value is still needed. Where possible, the state is then stored later instead.
+    a state is stored while its old value is still needed. The state is stored later instead, if that needs fewer saves.
     """
     best = _with_saves(line, transfers, schedule)
     for _ in range(len(line.defined) + 1):
         candidates = _with_later_store(line, transfers, schedule, best)
-        better = next((c for c in candidates if _count_saves(c[1]) < _count_saves(best)), None)
+        better = next((c for c in candidates if len(saves_of(c[1])) < len(saves_of(best))), None)
         if better is None:
             return best
         schedule, best = better
@@ -186,7 +184,7 @@ class Rematerializer:
 
     def save(self, group: FusionGroup, value: str) -> bool:
         """Save `value` in the last group before `group` that can compute it, or in a new group. Return False if memory
-        never holds all that `value` needs."""
+        never holds all operands of `value` at once."""
         position = self.schedule.index(group)
         is_scalar = self.line.shapes[value] == Shape.PARAMETER_SCALAR
         for earlier in reversed(self.schedule[:position]):
@@ -208,10 +206,6 @@ class Rematerializer:
         return False
 
 
-def _count_saves(schedule: list[Entry]) -> int:
-    return sum(len(entry.saves) for entry in schedule if isinstance(entry, FusionGroup))
-
-
 def _with_saves(line: StraightLine, transfers: tuple[Transfer, ...], schedule: list[Entry]) -> list[Entry]:
     copy = [_copy(entry) for entry in schedule]
     Rematerializer(line, transfers, copy).run()
@@ -227,20 +221,20 @@ def _copy(entry: Entry) -> Entry:
 def _with_later_store(
     line: StraightLine, transfers: tuple[Transfer, ...], schedule: list[Entry], saved: list[Entry]
 ) -> Iterator[tuple[list[Entry], list[Entry]]]:
-    """Store one state in a later group, for each state whose old value is saved in `saved`, and for each such group.
+    """Yield each way to move the store of a state to a later group, if `saved` has to save the state's old value.
 
-    Yield the changed schedule without saves, and with the saves that it needs.
+    Each result is the changed schedule twice: without saves, and with the saves that it needs.
     """
-    saved_values = {v for e in saved if isinstance(e, FusionGroup) for v in e.saves}
+    saved_values = set(saves_of(saved))
     for position, entry in enumerate(schedule):
-        for target, value in entry.stores if isinstance(entry, FusionGroup) else ():
+        if not isinstance(entry, FusionGroup):
+            continue
+        for target, value in entry.stores:
             if target.kind != OperandKind.STATE or target.name not in saved_values:
                 continue
-            for later in range(position + 1, len(schedule)):
-                group = schedule[later]
-                if isinstance(group, FusionGroup) and group.writes_scalars == (
-                    line.shapes[value] == Shape.PARAMETER_SCALAR
-                ):
+            is_scalar = line.shapes[value] == Shape.PARAMETER_SCALAR
+            for later, group in enumerate(schedule[position + 1 :], position + 1):
+                if isinstance(group, FusionGroup) and group.writes_scalars == is_scalar:
                     moved = _with_store_moved(schedule, position, later, (target, value))
                     yield moved, _with_saves(line, transfers, moved)
 
@@ -279,8 +273,9 @@ class _KernelWriter:
     def run(self) -> FusedKernel:
         group = self.group
         self.uses = self.count_uses()
-        for value in (v for v in self.line.order if v in self.uses):
-            self.write(value)
+        for value in self.line.order:
+            if value in self.uses:
+                self.write(value)
         encoded = None if group.value is None else self.value(group.value)
         near = None if group.near is None else self.value(group.near)
         stores = [FusedStore(target, self.stored_value(v)) for target, v in group.stores]
@@ -310,7 +305,7 @@ class _KernelWriter:
         if e is None or (self.uses[value] == 1 and self.store_converts(value, e)):
             return
         depth = 1 + max((self.depths.get(name, 0) for name in _all_reads(e)), default=0)
-        expression = self.over_operands(e)
+        expression = self.with_operands(e)
         if self.uses[value] > 1 or value in self.line.norms or depth > MAX_INLINED:
             let = Let(self.let_name(value), expression)
             self.lets.append(let)
@@ -336,7 +331,7 @@ class _KernelWriter:
             return self.value(value)
         e = self.definition(value)
         assert isinstance(e, Apply), f"{value} is unknown in the kernel that stores it"
-        return self.over_operands(e.arguments[0])
+        return self.with_operands(e.arguments[0])
 
     def value(self, value: str) -> Expression:
         return self.operand(value) if value in self.operands else self.written[value]
@@ -352,18 +347,17 @@ class _KernelWriter:
         return Read(str(operand))
 
     def let_name(self, value: str) -> str:
-        """A name with a version that counts from 1 in each kernel, so that equal kernels of different paths are
-        equal."""
+        """Name the let of `value`. Versions count from 1 in each kernel, so that paths can share equal kernels."""
         base = self.line.variables.get(value)
         if base is None:
             return f"{value}@0" if value in map(str, MESSAGE_VALUES) else value
         self.versions[base] += 1
         return f"{base}@{self.versions[base]}"
 
-    def over_operands(self, e: Expression) -> Expression:
+    def with_operands(self, e: Expression) -> Expression:
         if isinstance(e, Read) and e.name in self.line.shapes:
             return self.value(e.name)
-        return map_children(e, self.over_operands)
+        return map_children(e, self.with_operands)
 
 
 def _all_reads(e: Expression) -> list[str]:
@@ -377,7 +371,9 @@ def initial_state_kernels(states: tuple[State, ...]) -> list[FusedKernel]:
     Neighbouring states of one shape share a kernel. A norm of a state needs the whole state, so it begins a new one.
     """
     groups: list[list[State]] = []
-    for state in (s for s in states if s.shape != Shape.HOST_SCALAR):
+    for state in states:
+        if state.shape == Shape.HOST_SCALAR:
+            continue
         previous = groups[-1] if groups else []
         fits = bool(previous) and previous[-1].shape == state.shape
         if fits and not (state.shape == Shape.PARAMETER_SCALAR and reads(state.initial) & {s.name for s in previous}):

@@ -1,9 +1,9 @@
 """Fuse the operations of a straight line into kernels.
 
-A fused kernel can read the result of one exchange and encode the message of another one, not more. So this pass walks
-the line in text order, adds each operation to the current FusionGroup, and begins a new group where an operation needs
-the result of an exchange in flight, where a second message has to be encoded, or where the user's code or optimizer has
-its turn. `step  weight = mix(weight, ring) + b` gives the schedule
+A fused kernel can decode the messages of one exchange, or encode one message. This pass walks the line in text order,
+and adds each operation to the current FusionGroup. It begins a new group where an operation needs the result of an
+exchange in flight, where a further message has to be encoded, or where the user's loop or optimizer runs.
+`step  weight = mix(weight, ring) + b` gives the schedule
 
     OPTIMIZER_STEPPED
     FusionGroup(encodes=0)        encode weight
@@ -94,6 +94,10 @@ Entry = FusionGroup | OperationPlan | Boundary
 """An entry of a schedule. An OperationPlan starts or finishes a transfer."""
 
 
+def saves_of(schedule: list[Entry]) -> list[str]:
+    return [value for entry in schedule if isinstance(entry, FusionGroup) for value in entry.saves]
+
+
 def fuse(line: StraightLine, exchanges: list[ExchangeUse], transfers: tuple[Transfer, ...]) -> list[Entry]:
     """Return the schedule of a path. `exchanges` and `transfers` describe the same exchanges of the body.
 
@@ -123,7 +127,7 @@ class _Fuser:
             if isinstance(event, StartExchange) and event.message is not None:
                 self.message_exchanges.setdefault(event.message, event)
         self.after_optimizer = not line.steps and not any(isinstance(e, BackwardReturned) for e in self.events)
-        """Whether the remaining events follow the last turn of the user's loop and optimizer."""
+        """Whether neither the user's loop nor the optimizer runs between the remaining events."""
         self.deferred = False
 
     def run(self) -> list[Entry]:
@@ -181,11 +185,10 @@ class _Fuser:
         if self.line.shapes[event.value] == Shape.PARAMETER_SCALAR or not self.is_initial(event.value):
             return False
         operands = self.external_operands(event.value)
-        for entry in self.schedule:
-            if isinstance(entry, FusionGroup) and operands <= {
-                operand for output in entry.outputs() for operand in self.external_operands(output)
-            }:
-                entry.stores.append((Operand.saved(event.number), event.value))
+        groups = [entry for entry in self.schedule if isinstance(entry, FusionGroup)]
+        for group in groups:
+            if operands <= {operand for output in group.outputs() for operand in self.external_operands(output)}:
+                group.stores.append((Operand.saved(event.number), event.value))
                 return True
         return False
 
@@ -237,7 +240,7 @@ class _Fuser:
         return {operand.number for operand in self.line.operands(value, origin) if operand.kind == OperandKind.BUFFER}
 
     def await_operands(self, value: str) -> None:
-        """Schedule all that `value` needs: encoding the messages that it decodes, finishing exchanges, and norms."""
+        """Prepare the operands of `value`: encode its messages, finish its exchanges, and compute its norms."""
         for message in self.decoded_messages(value):
             self.start(self.exchange_of_message(message))
         for number in sorted(self.transfers_of(value, Origin.RESULT)):
@@ -299,7 +302,8 @@ class _Fuser:
         """A group for norms that can compute `value` and store it to `target`. It runs before the current group, unless
         `value` needs a message that the current group encodes or decodes."""
         norm = self.line.norms.get(value)
-        for operand in sorted(self.line.values(norm)) if norm is not None else (value,):
+        operands = [value] if norm is None else sorted(self.line.values(norm))
+        for operand in operands:
             self.await_operands(operand)
         current = self.current
         if current is not None and (
@@ -354,7 +358,7 @@ class _Fuser:
             self.finished_delayed.add(number)
 
     def start_available(self) -> None:
-        """Before a wait, start all exchanges whose values are known, up to the next turn of the user's code."""
+        """Before a wait, start all exchanges whose values are known, up to where the user's code runs next."""
         for event in self.events[self.position :]:
             if isinstance(event, OptimizerStepped | BackwardReturned):
                 return
@@ -368,7 +372,7 @@ class _Fuser:
         return not awaited and not any(v in self.line.decoded or v in self.line.norms for v in self.line.closure(value))
 
     def wait(self, mark: OperationPlan) -> None:
-        """The first wait after the optimizer's step begins the deferred stage, which runs when weights are next needed.
+        """Add a wait to the schedule. The first wait after the optimizer's step begins the deferred stage.
 
         Low-rank exchanges are not deferred. Their steps are collective operations, which all workers reach together
         inside of optimizer.step(), whereas each worker needs weights at its own time.

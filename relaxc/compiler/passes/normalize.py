@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -43,6 +43,7 @@ from relaxc.compiler.ir.program import (
     SelfWeight,
     Statement,
     Step,
+    assigns,
     expressions,
     flattened,
     map_children,
@@ -183,7 +184,7 @@ class NormalForm:
     decoded: dict[str, str] = field(default_factory=dict)
     """The message of each name that stands for a decoded value."""
     self_weights: dict[str, tuple[Any, int]] = field(default_factory=dict)
-    """Topology, and the block whose runs count its rounds."""
+    """For each self weight, its topology and the block whose runs count the topology's rounds."""
     shapes: dict[str, Shape] = field(default_factory=dict)
     """The shape of each name. Encoded messages have no shape."""
     lets: dict[str, Expression] = field(default_factory=dict)
@@ -248,7 +249,7 @@ class _Scope:
 
 class _Normalizer:
     def __init__(self, body: Body, statements: tuple[Statement, ...]) -> None:
-        shapes = {name: form.shape for name, form in BUILT_IN_TYPES.items()} | {s.name: s.shape for s in body.states}
+        shapes = {name: type_.shape for name, type_ in BUILT_IN_TYPES.items()} | {s.name: s.shape for s in body.states}
         states = (Operand.state(s.name) for s in body.states if s.shape != Shape.HOST_SCALAR)
         self.normal = NormalForm(assignable=(WEIGHT, GRAD, *states), shapes=shapes)
         self.statements = statements
@@ -260,7 +261,7 @@ class _Normalizer:
         self.read_by_after = _read_by_after(statements)
         self.aliases: dict[str, str] = {}
         """Other names of encoded messages."""
-        gradients = [s for s in flattened(statements) if isinstance(s, Assign) and s.name == "grad"]
+        gradients = [s for s in flattened(statements) if assigns(s, "grad")]
         self.last_gradient = gradients[-1] if gradients else None
         self.items: list[Item] = []
         self.generated: Counter[str] = Counter()
@@ -400,7 +401,7 @@ class _Normalizer:
         """Whether `name` stays unknown until `after` runs, because all exchanges that it depends on are in flight.
 
         An exchange may stay in flight if the block around `after` starts it, and if no other `after` reads it. Any
-        other one is completed first, and its result is saved.
+        other exchange is completed first, and its result is saved.
         """
         if name not in self.exchanged or self.depths[name] != scope.depth:
             return False
@@ -502,18 +503,18 @@ def _read_by_after(statements: Sequence[Statement]) -> set[str]:
     """The names that some `after` reads, directly or through lets."""
     lets = {s.name: reads(s.value) for s in flattened(tuple(statements)) if isinstance(s, Let)}
     afters = [s for s in flattened(tuple(statements)) if isinstance(s, After)]
-    return _closure((n for after in afters for e in expressions(after.body) for n in reads(e)), lets)
+    return closure((n for after in afters for e in expressions(after.body) for n in reads(e)), lets)
 
 
-def _closure(names: Iterable[str], operands: dict[str, frozenset[str]]) -> set[str]:
-    """`names` and all names that they are computed from."""
-    closure: set[str] = set()
+def closure(names: Iterable[str], operands: Mapping[str, Iterable[str]]) -> set[str]:
+    """`names` and all names that they are computed from. `operands` has the names that each definition reads."""
+    found: set[str] = set()
     pending = set(names)
     while pending:
         name = pending.pop()
-        closure.add(name)
-        pending |= operands.get(name, frozenset()) - closure
-    return closure
+        found.add(name)
+        pending |= set(operands.get(name, ())) - found
+    return found
 
 
 def _mark_used_at_once(normal: NormalForm) -> None:
@@ -533,6 +534,6 @@ def _mark_used_at_once(normal: NormalForm) -> None:
                 used.update(reads(value) - captured)
 
     visit(normal.items, frozenset())
-    used = _closure(used, lets)
+    used = closure(used, lets)
     for number, use in enumerate(normal.exchanges):
         use.used_at_once = result_name(number) in used

@@ -55,6 +55,7 @@ from relaxc.compiler.passes.normalize import (
     NormalForm,
     NormStep,
     all_items,
+    closure,
     result_name,
     spec_error,
 )
@@ -69,17 +70,16 @@ LARGEST = sys.float_info.max
 
 
 def control_of(normal: NormalForm, span: Span | None) -> tuple[ControlPlan, ...]:
-    """Return the predicates of a body in text order, between them the host scalars that they read.
+    """Return the predicates of a body in text order, together with the host scalars that they read.
 
     Raises SpecError (RX0342) where a predicate depends on a scalar that an `after` took from an earlier iteration.
     """
     steps = _scalar_steps(normal, normal.items, -1)
-    needed: set[str] = set()
-    pending = {n for step in steps if step.kind == ControlKind.EVERY for n in names(step.value)}
-    while pending:
-        name = pending.pop()
-        needed.add(name)
-        pending |= {n for s in steps if s.name == name for n in names(s.value)} - needed
+    operands: dict[str, set[str]] = {}
+    for step in steps:
+        if step.kind == ControlKind.SET:
+            operands.setdefault(step.name, set()).update(names(step.value))
+    needed = closure((n for step in steps if step.kind == ControlKind.EVERY for n in names(step.value)), operands)
     captured = {n for item in all_items(normal.items) if isinstance(item, BlockStep) for n in item.captured.numbers}
     if unavailable := sorted(captured & needed):
         raise spec_error("RX0342", f"whether a block runs depends on `{unavailable[0]}` of an earlier iteration", span)
@@ -119,8 +119,8 @@ def reachable_combinations(predicates: list[ControlPlan], places: Sequence[Span]
 
 
 _Partial = tuple[tuple[bool, ...], dict[int, int]]
-"""Values of the first predicates; and, for each block with `phase` blocks, the run number that these values assume. All
-`phase` blocks of a block depend on the same run number."""
+"""The values of the first predicates, and the run number that these values assume for each block with `phase` blocks.
+For example, if `phase a for 10` is false, its block is in run 10 or later, so a following `phase b` is true."""
 
 
 def _extended(
@@ -159,11 +159,8 @@ def _distinct_runs(predicates: list[ControlPlan], parent: int) -> list[int]:
     return list(distinct.values())
 
 
-# The number of combinations is computed without listing them, since there can be very many.
-
-
 def _count(predicates: list[ControlPlan], parent: int) -> int:
-    """The number of combinations inside of a block that runs."""
+    """Count the combinations inside of a block that runs. There can be too many to list them."""
     children = [n for n, p in enumerate(predicates) if p.parent == parent]
     count = prod(
         _count(predicates, n) + (_count_skipped(predicates, n) if len(_possible_values(predicates[n])) == 2 else 0)
@@ -183,8 +180,7 @@ def _count(predicates: list[ControlPlan], parent: int) -> int:
 
 
 def _count_skipped(predicates: list[ControlPlan], number: int) -> int:
-    """The number of combinations where block `number` does not run. An `after async` may then start an exchange or
-    not."""
+    """Count the combinations in which block `number` does not run. An `after async` may then start its exchange."""
     return _count_idle(predicates, number) * (2 if predicates[number].delay == ASYNC else 1)
 
 
@@ -279,7 +275,7 @@ class StraightLine:
     spans: dict[str, Span | None] = field(default_factory=dict)
     """Where each message is encoded."""
     shapes: dict[str, Shape] = field(default_factory=dict)
-    """Of tensors and parameter scalars."""
+    """The shapes of tensors and parameter scalars."""
     numbers: dict[str, Expression] = field(default_factory=dict)
     """Definitions of host scalars."""
     settings: dict[str, str] = field(default_factory=lambda: {"lr": "lr"})
@@ -289,7 +285,7 @@ class StraightLine:
     last: dict[str, str] = field(default_factory=dict)
     """For each host scalar that is a state, the name of its last value."""
     captures: list[tuple[int, str, Expression]] = field(default_factory=list)
-    """Host scalars that an `after` block takes along: the block, the name there, the value."""
+    """Host scalars that are saved for an `after` block, as (block, name in the block, value)."""
     steps: bool = False
     """Whether the user's optimizer steps."""
 
@@ -317,14 +313,8 @@ class StraightLine:
     def scalar_closure(self, name: str) -> set[str]:
         """All host scalars that the value `name` is computed from."""
         definitions = [self.definition(value) for value in self.closure(name)]
-        pending = [n for e in definitions if e is not None for n in scalar_reads(e) if n not in self.shapes]
-        seen: set[str] = set()
-        while pending:
-            scalar = pending.pop()
-            if scalar not in seen:
-                seen.add(scalar)
-                pending += scalar_reads(self.numbers[scalar]) if scalar in self.numbers else []
-        return seen
+        direct = [n for e in definitions if e is not None for n in scalar_reads(e) if n not in self.shapes]
+        return closure(direct, {scalar: scalar_reads(e) for scalar, e in self.numbers.items()})
 
 
 def scalar_reads(e: Expression) -> list[str]:
@@ -418,7 +408,7 @@ class Specializer:
         return name
 
     def bind(self, name: str, value: str, origin: Origin, operand: Operand) -> None:
-        """From here on, `name` means `value`, which comes from outside."""
+        """Let `name` mean `value` from here on, which is an input of the line."""
         self.current[name] = value
         self.line.inputs[origin][value] = operand
         self.line.shapes[value] = self.normal.shapes[name]
@@ -436,7 +426,7 @@ class Specializer:
         self.line.shapes[name] = shape
 
     def value(self, name: str, e: Expression, shape: Shape = Shape.TENSOR) -> str:
-        """Define `name` as `e` and return it. Where `e` is only another value, return this one."""
+        """Define `name` as `e` and return it. If `e` only reads another value, return that value instead."""
         converted = self.convert(e)
         if isinstance(converted, Read) and converted.name in self.line.shapes:
             return converted.name
@@ -479,10 +469,10 @@ class Specializer:
             self.skip(block)
 
     def skip(self, block: BlockStep, lacks_gradient: bool = False) -> None:
-        """Pass a block that doesn't run. Only the `after` blocks in it can run, with values of earlier iterations.
+        """Skip a block that doesn't run. Only the `after` blocks in it can run, with values of earlier iterations.
 
-        `lacks_gradient`: the gradient of this iteration is still being exchanged, and no earlier one is applied. So the
-        optimizer doesn't step.
+        With `lacks_gradient`, the optimizer doesn't step: the gradient of this iteration is still being exchanged, and
+        no earlier gradient is applied.
         """
         has_boundary = self.run_delayed_content(block)
         if lacks_gradient:
@@ -542,7 +532,7 @@ class Specializer:
     # --- expressions
 
     def convert(self, e: Expression) -> Expression:
-        """`e` over current values. Its largest parts that are host scalars are replaced by names."""
+        """Return `e` with the current value of each name. Its largest parts that are host scalars get names."""
         if self.normal.shape(e) == Shape.HOST_SCALAR:
             return self.scalar(e)
         match e:

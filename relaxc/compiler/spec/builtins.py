@@ -24,11 +24,10 @@ IN_ALGORITHM = frozenset({Where.ALGORITHM, Where.HEADER, Where.INITIAL})
 
 @dataclass(frozen=True)
 class Function:
-    """`arities` maps each place where the function is allowed to the smallest and largest number of its arguments.
-    `keywords` are further arguments, given by name."""
-
     arities: dict[Where, tuple[int, int]]
+    """The smallest and largest number of arguments, for each place where the function is allowed."""
     keywords: tuple[str, ...] = ()
+    """Further arguments, given by name."""
 
 
 def _elementwise(count: int, constant: bool = True) -> Function:
@@ -88,12 +87,12 @@ EXCHANGES = ("mean", "sum", "mix", "push")
 
 
 def arity(function: str, where: Where) -> tuple[int, int] | None:
-    """The smallest and largest number of arguments; None where the function is not allowed."""
-    return FUNCTIONS[function].arities.get(where)
+    """The smallest and largest number of arguments; None if the function is unknown or not allowed there."""
+    return FUNCTIONS[function].arities.get(where) if function in FUNCTIONS else None
 
 
 def arguments_text(least: int, most: int) -> str:
-    """`one argument`, `2 or 3 arguments`, `1 to 4 arguments`"""
+    """The number of arguments in words: `one argument`, `2 or 3 arguments`, `1 to 4 arguments`."""
     if least == most:
         return "one argument" if most == 1 else f"{most} arguments"
     return f"{least} to {most} arguments" if most > least + 1 else f"{least} or {most} arguments"
@@ -133,5 +132,4 @@ BUILT_IN = frozenset(
     {*FIELDS, *DTYPES, *ROUTES, *TOPOLOGIES, *FEEDBACKS, *ROUNDINGS, *SCOPE, CHOSEN, *FUNCTIONS, *PERIODS, "async",
      *CODEC_WORDS, *BUILT_IN_CODECS} - NOT_RESERVED
 )  # fmt: skip
-"""Reserved names. Quantities are not reserved, since no other name can stand in their place, and neither are the codecs
-of the library."""
+"""Reserved names. The codecs of the library are not reserved. Nor are QUANTITIES, which stand only after `relax`."""

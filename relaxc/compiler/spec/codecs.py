@@ -66,8 +66,8 @@ def with_defaults(definition: tree.Codec, names: FileNames, report: Collector) -
     """The codec with the defaults of its parameters. None if a parameter has none, or after an error."""
     if any(p.default is None for p in definition.parameters):
         return None
-    span = Span(definition.span.source, definition.span.start, definition.span.start + len("codec"))
-    return _by_name(definition.name, (), (), tree.Name(span, definition.name), names, report)
+    name = tree.Name(definition.span.first_word("codec"), definition.name)
+    return _by_name(definition.name, (), (), name, names, report)
 
 
 def _by_width(e: tree.Quantity, report: Collector) -> CodecUse | None:
@@ -104,7 +104,7 @@ def _by_name(
 ) -> CodecUse | None:
     definition = names.codecs.get(name) or (LOWRANK_DEFINITION if name == LOWRANK else library.codec(name))
     if definition is None:
-        span = Span(e.span.source, e.span.start, e.span.start + len(name)) if isinstance(e, tree.Call) else e.span
+        span = e.span.first_word(name) if isinstance(e, tree.Call) else e.span
         label = "this is a topology, for mixing weights" if name in TOPOLOGIES else ""
         report.error("RX0202", f"no codec `{truncated(name)}`", span, label, _codec_help(name, names.codecs))
         return None
@@ -149,7 +149,7 @@ def _arguments(
 
 
 def _codecs_of_fields(definition: tree.Codec) -> list[tuple[str, tree.Expression]]:
-    """The codecs that `top` fields name without a parameter, with the names of the fields."""
+    """The fields that name their own codec, each with this codec: `send v: top(1%, 4bit)` gives ("v", 4bit)."""
     parameters = {p.name for p in definition.parameters}
     codecs = [(s.name, s.wire.values) for s in definition.body if isinstance(s, tree.SendField)]
     return [(n, e) for n, e in codecs if e is not None and not (isinstance(e, tree.Name) and e.name in parameters)]
@@ -184,7 +184,7 @@ def _unfit_for_values(s: tree.CodecStatement) -> bool:
 
 
 def _check_positive(name: str, e: tree.Expression, report: Collector) -> None:
-    """A number of a codec with states must be above 0, because 0 stands for `auto` in its body."""
+    """Report a number that is not above 0. In the body of a codec with states, 0 stands for `auto`."""
     value = number_of(e)
     if value is not None and value <= 0:
         message = f"`{name} = {short_text(e)}` is not above 0"
@@ -225,11 +225,8 @@ def _default(
     report: Collector,
 ) -> Argument | None:
     if parameter.default is None:
-        message, help_ = (
-            f"`{definition.name}` requires the argument `{parameter.name}`",
-            f"write {parameter.name} = ...",
-        )
-        report.error("RX0107", message, e.span, help=help_)
+        message = f"`{definition.name}` requires the argument `{parameter.name}`"
+        report.error("RX0107", message, e.span, help=f"write {parameter.name} = ...")
         return None
     params = names.params if names.codecs.get(definition.name) is definition else {}
     value = fold(parameter.default, params, report)
@@ -240,8 +237,7 @@ def _default(
 
 
 def codec_parameter_kinds(definition: tree.Codec) -> dict[str, str]:
-    """The kind of each parameter, by where the body uses it: width, part, codec, block, rounding, rank or
-    number."""
+    """The kind of each parameter, by its use in the body: width, part, codec, block, rounding, rank or number."""
     if definition is LOWRANK_DEFINITION:
         return {RANK: "rank"}
     kinds = {p.name: "number" for p in definition.parameters}
@@ -345,5 +341,4 @@ READERS: dict[str, Callable[[str, tree.Expression, Collector], Value | None]] = 
     "number": _number,
     "rank": _rank,
 }
-"""How an argument of each kind is read: (name of the codec, folded expression, report) -> value, or None after an
-error."""
+"""The reader for each kind of argument. It gets the codec's name and a folded expression, and fails with None."""

@@ -17,7 +17,7 @@ from relaxc.compiler.spec.params import ParamValues, fold, int_if_whole, number_
 from relaxc.compiler.spec.spec import Argument, ArgumentValue, Async, CodecUse, Feedback, FileNames, Period, Use
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Source, Span, decode, did_you_mean, join_words, truncated
-from relaxc.compiler.syntax.formatter import short_text
+from relaxc.compiler.syntax.formatter import COMPARISONS, short_text
 from relaxc.protocol.routes import ROUTES
 from relaxc.protocol.topology.topology import FROM_FILE, Topology
 
@@ -31,14 +31,13 @@ MAX_DELAY = 1000
 MAX_PERIOD = 10**9
 ASYNC = "async"
 HIERARCHY = "hierarchy"
+CONDITIONS = ("and", "or", "not", *COMPARISONS)
 PLACEHOLDER_FOR_AUTO = 0.5
-"""The value of a number that is `auto` while a spec is checked. Lowering computes the real one from the codec."""
+"""Stands for `auto` in arithmetic while a spec is checked. Lowering computes the real number from the codec."""
 
 
 def read_topology(e: tree.Expression, report: Collector) -> Topology | None:
-    """The topology that a folded expression names, except for WRAPPERS. Report an error and return None if it names
-    none.
-    """
+    """Read a folded expression as a topology that is not one of WRAPPERS. Return None after an error."""
     if not isinstance(e, tree.Name | tree.Call):
         report.error("RX0212", f"`{short_text(e)}` is not a topology", e.span, help=EXAMPLE)
         return None
@@ -68,8 +67,7 @@ def is_known(e: tree.Name | tree.Call, report: Collector) -> bool:
 
 
 def wrapped_topology(e: tree.Name | tree.Call, report: Collector) -> tree.Expression | None:
-    """The argument of one of WRAPPERS: `ring` of lazy(ring). Report an error and return None if there isn't exactly
-    one."""
+    """Read the only argument of one of WRAPPERS: `ring` of lazy(ring). Return None after an error."""
     if isinstance(e, tree.Call) and len(e.arguments) == 1 and not e.keywords:
         return e.arguments[0]
     message = f"`{name_of(e)}` takes another topology as its argument"
@@ -172,7 +170,7 @@ class ValueReader:
         return None if value is None else read_topology(value, self.report)
 
     def _wrapper(self, e: tree.Name | tree.Call) -> Topology | None:
-        """A topology of another one, such as lazy(ring)."""
+        """Read a topology that wraps another topology, such as lazy(ring)."""
         if name_of(e) == HIERARCHY:
             return self._hierarchy(e)
         if (argument := wrapped_topology(e, self.report)) is None:
@@ -185,7 +183,7 @@ class ValueReader:
         return None if inner is None else Topology(name_of(e), (inner,))
 
     def _hierarchy(self, e: tree.Name | tree.Call) -> Topology | None:
-        """hierarchy(T, inner = n), where the n workers of a node average and nodes mix along T."""
+        """Read hierarchy(T, inner = n), where the n workers of a node average and nodes mix along T."""
         example = "hierarchy(ring, inner = 4)"
         if not isinstance(e, tree.Call) or len(e.arguments) != 1 or [k.name for k in e.keywords] != ["inner"]:
             message = f"`{short_text(e)}` needs a topology for the nodes, and the number of workers on a node"
@@ -256,7 +254,7 @@ class ValueReader:
         return Period("number", e, e.span)
 
     def _period_function(self, e: tree.Call) -> Period | None:
-        """geometric(n) or staggered(n)"""
+        """Read geometric(n) or staggered(n)."""
         if len(e.arguments) != 1 or e.keywords:
             self.report.error("RX0107", f"`{e.function}` takes one argument", e.span, help=f"write {e.function}(8)")
             return None
@@ -287,7 +285,7 @@ class ValueReader:
         return None if value is None else self._iterations(value)
 
     def _async(self, e: tree.Name | tree.Call) -> Async | None:
-        """`async` or async(max = n)"""
+        """Read `async` or async(max = n)."""
         if isinstance(e, tree.Name):
             return Async()
         if e.arguments or [k.name for k in e.keywords] != ["max"]:
@@ -349,7 +347,7 @@ class ValueReader:
     # --- parts
 
     def _argument(self, e: tree.Expression, kind: str) -> Argument | None:
-        """The argument of that kind whose parameter `e` names."""
+        """The argument of the parameter that `e` names. None if `e` names no parameter of this kind."""
         argument = self.arguments.get(e.name) if isinstance(e, tree.Name) else None
         return argument if argument is not None and argument.kind == kind else None
 
@@ -371,16 +369,13 @@ class ValueReader:
 
 
 def wrong_period(how: str, number: float) -> tuple[str, str] | None:
-    """Why a period can't have this number, and what to write instead. None if it can."""
+    """Return the label and the help of an error if a period can't have this number, else None."""
     if number > MAX_PERIOD:
         return "too long", f"use at most {MAX_PERIOD}"
     if how == "geometric":
         return None if number >= 1 else ("not a number from 1 up", "write the mean period in iterations: 8 or 1.5")
     valid = number >= 1 and number.is_integer()
     return None if valid else ("not a whole number from 1 up", "write a number of iterations: 8")
-
-
-CONDITIONS = ("and", "or", "not", "<", "<=", ">", ">=", "==", "!=")
 
 
 def is_condition(e: tree.Expression) -> bool:

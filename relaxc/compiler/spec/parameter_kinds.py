@@ -1,5 +1,4 @@
-"""Finds the kind of each parameter of an algorithm (codec, topology, period, delay, number, ...) from where the body
-uses it.
+"""Finds the kind of each parameter of an algorithm (codec, topology, number, ...) from its use in the body.
 
 In `every period { weight = mix(weight, graph, compress = codec) }`, `period` is a period, `graph` a topology and
 `codec` a codec.
@@ -17,7 +16,7 @@ from relaxc.compiler.syntax.diagnostics import Collector, Label, Span
 
 class Site(NamedTuple):
     """An expression of a body, and the kind of value that must stand there: codec, topology, feedback, route, period,
-    delay, length (of a `phase` block), or number. Of arithmetic, each name is a site."""
+    delay, length (of a `phase` block), or number. In arithmetic, each name is a site."""
 
     kind: str
     value: tree.Expression
@@ -115,7 +114,7 @@ def parameter_kinds(definition: tree.Algorithm) -> dict[str, str]:
 
 
 NUMERIC = ("number", "length", "period", "delay")
-"""Kinds that a parameter can have together. The later one is the stricter one, and becomes its kind."""
+"""Kinds that one parameter can have together. The last one wins: a number that is also a delay is a delay."""
 
 
 def _common_kind(a: str, b: str) -> str | None:

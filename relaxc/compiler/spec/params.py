@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from relaxc import units
 from relaxc.compiler.spec import library
-from relaxc.compiler.spec.builtins import BUILT_IN, FIELDS, FUNCTIONS, SCOPE, Where, arguments_text, arity
+from relaxc.compiler.spec.builtins import BUILT_IN, FIELDS, SCOPE, Where, arguments_text, arity
 from relaxc.compiler.spec.spec import Value
 from relaxc.compiler.syntax import formatter, tree
 from relaxc.compiler.syntax.diagnostics import Collector, Label, Source, Span, SpecError, did_you_mean, join_words
@@ -113,7 +113,7 @@ def _call(e: tree.Call, params: ParamValues, report: Collector) -> tree.Expressi
     keywords = [replace(k, value=value) for k in e.keywords if (value := fold(k.value, params, report)) is not None]
     if len(arguments) + len(keywords) < len(e.arguments) + len(e.keywords):
         return None
-    count = arity(e.function, Where.CONSTANT) if e.function in FUNCTIONS else None
+    count = arity(e.function, Where.CONSTANT)
     if count is None:
         return replace(e, arguments=tuple(arguments), keywords=tuple(keywords))
     if len(arguments) != count[0] or keywords:
@@ -171,23 +171,16 @@ def name_span(node: Named, keyword: str) -> Span:
     return Span(source, start, start + len(node.name))
 
 
-def parameter_spans(parameters: Sequence[tree.FormalParameter]) -> Iterator[Span]:
-    """The span of each parameter's name, without its default."""
-    for p in parameters:
-        yield Span(p.span.source, p.span.start, p.span.start + len(p.name))
-
-
 @dataclass(slots=True)
 class ParamTable:
-    """The params of a file by name, with their values and spans. The value of a param with an error is None.
-
-    `used` are the params that some expression names, `overridden` the params that `--set` gives.
-    """
+    """The params of a file by name, with their values and spans. The value of a param with an error is None."""
 
     values: dict[str, tree.Expression | None] = field(default_factory=dict)
     spans: dict[str, Span] = field(default_factory=dict)
     used: set[str] = field(default_factory=set)
+    """The params that some expression names."""
     overridden: set[str] = field(default_factory=set)
+    """The params that `--set` gives."""
 
     def mark_used(self, e: tree.Expression) -> Sequence[str]:
         """Mark the params in `e` as used. Return notes on their values, for errors in `e`."""
@@ -205,7 +198,7 @@ class ParamTable:
 
 
 def subexpressions(e: tree.Expression) -> Iterator[tree.Expression]:
-    """`e` and all its subexpressions, in text order."""
+    """`e` and all its subexpressions, outer ones first."""
     pending: list[tree.Expression] = [e]
     while pending:
         part = pending.pop()
@@ -292,7 +285,7 @@ def _is_call_without_arguments(e: tree.Expression) -> bool:
 
 
 def _overrides(settings: Mapping[str, str], names: list[str], report: Collector) -> dict[str, tree.Expression | None]:
-    """The values that `--set` gives, by name. None stands for one with a syntax error, which is reported."""
+    """The values that `--set` gives, by name. A value with a syntax error is reported, and is None."""
     overrides: dict[str, tree.Expression | None] = {}
     for name, text in settings.items():
         source = Source("--set", f"{name}={text}")
@@ -316,7 +309,9 @@ def _parse_setting(source: Source, start: int, report: Collector) -> tree.Expres
 def with_settings(source: Source, settings: Mapping[str, str]) -> str:
     """Return the text of a correct spec with the values of `settings` (`--set`) written into its params."""
     text = source.text
-    for item in reversed(parse(source).items if settings else ()):
+    if not settings:
+        return text
+    for item in reversed(parse(source).items):
         if isinstance(item, tree.Param) and item.name in settings:
             text = text[: item.value.span.start] + settings[item.name].strip() + text[item.value.span.end :]
     return text
@@ -326,15 +321,12 @@ def read_cluster(file: tree.File, params: ParamTable, report: Collector) -> tupl
     """Return the counts in the file's `cluster` by their keys, and its bandwidth. Wrong values are reported."""
     items = [item for item in file.items if isinstance(item, tree.Cluster)]
     for again in items[1:]:
-        first = Label(_keyword_span(items[0]), "first described here")
-        report.error("RX0106", "the cluster is described twice", _keyword_span(again), "again", "delete one", [first])
+        span, first = again.span.first_word("cluster"), items[0].span.first_word("cluster")
+        also = [Label(first, "first described here")]
+        report.error("RX0106", "the cluster is described twice", span, "again", "delete one", also)
     clauses = _clauses_by_key(items[0], report) if items else {}
     values = {key: value for key, clause in clauses.items() if (value := _cluster_value(clause, params, report))}
     return {key: int(values[key]) for key in LIMITS if key in values}, values.get("bandwidth")
-
-
-def _keyword_span(item: tree.Cluster) -> Span:
-    return Span(item.span.source, item.span.start, item.span.start + len("cluster"))
 
 
 def _clauses_by_key(item: tree.Cluster, report: Collector) -> dict[str, tree.Clause]:

@@ -15,6 +15,12 @@ from relaxc.compiler.syntax.diagnostics import Collector, did_you_mean, join_wor
 from relaxc.compiler.syntax.formatter import short_text
 
 MIRRORED = {"<": ">", "<=": ">=", ">": "<", ">=": "<=", "==": "==", "!=": "!="}
+EXAMPLES = {
+    "name": 'write the name in quotes: "*.norm.*"',
+    "ndim": "write a test such as ndim < 2",
+    "numel": "write a test such as numel > 4096",
+    "dtype": "write a test such as dtype == bf16",
+}
 LONG_DTYPES = {
     "float16": "f16",
     "half": "f16",
@@ -49,21 +55,9 @@ def _check_test(e: tree.Expression, report: Collector) -> tree.Expression | None
         case tree.Name() if e.name not in FIELDS:
             _report_unknown_name(e, report)
         case _:
-            report.error(
-                "RX0210",
-                f"`{short_text(e)}` is not a test",
-                e.span,
-                help=EXAMPLES.get(short_text(e), EXAMPLES["ndim"]),
-            )
+            text = short_text(e)
+            report.error("RX0210", f"`{text}` is not a test", e.span, help=EXAMPLES.get(text, EXAMPLES["ndim"]))
     return None
-
-
-EXAMPLES = {
-    "name": 'write the name in quotes: "*.norm.*"',
-    "ndim": "write a test such as ndim < 2",
-    "numel": "write a test such as numel > 4096",
-    "dtype": "write a test such as dtype == bf16",
-}
 
 
 def _comparison(e: tree.Binary, report: Collector) -> tree.Expression | None:
@@ -128,13 +122,8 @@ def _number_test(e: tree.Binary, field: tree.Name, report: Collector) -> tree.Ex
         report.error("RX0210", message, e.right.span, help=f"write {field.name} {e.operator} 2")
         return None
     if _is_never_true(e.operator, e.right.value):
-        report.error(
-            "RX0305",
-            f"`{short_text(e)}` can never be true",
-            e.span,
-            f"{field.name} is a whole number from 0 up",
-            "delete it",
-        )
+        label = f"{field.name} is a whole number from 0 up"
+        report.error("RX0305", f"`{short_text(e)}` can never be true", e.span, label, "delete it")
         return None
     return e
 

@@ -58,10 +58,10 @@ class Period:
 
 @dataclass(frozen=True)
 class Async:
-    """The delay `async`: a result is applied when it has arrived. With `async(max = n)` it is awaited after n
-    iterations, which are `max_staleness`; 0 stands for no limit."""
+    """The delay `async`: a result is applied when it has arrived."""
 
     max_staleness: int = 0
+    """The n of `async(max = n)`: a worker waits for the result after n iterations. 0 stands for no limit."""
 
     def __str__(self) -> str:
         return f"async(max = {self.max_staleness})" if self.max_staleness else "async"
@@ -99,8 +99,8 @@ class Use:
     """One `relax` statement: an algorithm with its arguments, for the model parameters that `selector` matches and no
     earlier use does.
 
-    `arguments` has one argument for each parameter that the body of `definition` names. `relax gradients` and its like
-    are uses of the algorithms in specs/knobs/. `title` is the formatted statement on one line. `names` are the
+    `arguments` has one argument for each parameter that the body of `definition` names. A statement such as `relax
+    gradients` is a use of an algorithm in specs/knobs/. `title` is the formatted statement on one line. `names` are the
     definitions in the algorithm's file.
     """
 
@@ -117,8 +117,8 @@ class Spec:
     """A checked file.
 
     `uses` are its `relax` statements; `algorithms` and `codecs` are its definitions. Later stages also check
-    definitions that no statement runs: `unused` has a use of each such algorithm with its defaults, and `codec_uses`
-    one of each codec, if their parameters all have defaults.
+    definitions that no statement runs, if all their parameters have defaults. `unused` has a use of each such
+    algorithm with its defaults, and `codec_uses` has a use of each such codec.
     """
 
     source: Source = field(compare=False, repr=False)

@@ -25,7 +25,7 @@ from pathlib import Path
 from relaxc.errors import RelaxError
 
 MAX_SHOWN = 100
-"""The largest number of errors, and of warnings, that are reported of one file."""
+"""At most this many errors, and this many warnings, are reported for one file."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class Source:
 
 @lru_cache(maxsize=4)
 def _lines(text: str) -> list[str]:
-    """Cached, because many diagnostics may show lines of the same large file."""
+    """Split a text into lines. The result is cached, because many diagnostics may show lines of one large file."""
     return text.split("\n")
 
 
@@ -78,6 +78,10 @@ class Span:
         """The part of the span on its first line."""
         stop = self.source.text.find("\n", self.start, self.end)
         return self if stop < 0 else Span(self.source, self.start, stop)
+
+    def first_word(self, word: str) -> Span:
+        """The span of `word`, with which this span begins."""
+        return Span(self.source, self.start, self.start + len(word))
 
 
 class Severity(StrEnum):
@@ -122,7 +126,7 @@ class SpecError(RelaxError):
 
 TAB_WIDTH = 4
 MAX_WIDTH = 120
-"""Columns of a source line that are shown. Of a longer line, the part around the label is shown."""
+"""Columns of a source line that are shown. A longer line is cut to the part around the label."""
 
 CONTEXT = 40
 """Characters that are shown before the label of a shortened line."""
@@ -186,8 +190,8 @@ def _lines_of(d: Diagnostic, color: bool) -> Iterator[str]:
     yield paint(f"{d.severity}[{d.code}]", paint.main_color) + paint(f": {printable(d.message)}", BOLD)
     line_numbers = [label.span.source.position(label.span.start)[0] for label in d.labels]
     gutter = len(str(max(line_numbers, default=1)))
-    for index, (source, labels) in enumerate(_by_source(d.labels)):
-        yield from _snippet(source, labels, d.labels[0], gutter, ":::" if index else "-->", paint)
+    for index, labels in enumerate(_by_source(d.labels)):
+        yield from _snippet(labels, d.labels[0], gutter, ":::" if index else "-->", paint)
     margin = " " * (gutter + 1) + paint("=", BLUE)
     for note in d.notes:
         yield f"{margin} note: {printable(note)}"
@@ -195,21 +199,16 @@ def _lines_of(d: Diagnostic, color: bool) -> Iterator[str]:
         yield f"{margin} help: {printable(d.help)}"
 
 
-def _by_source(labels: Sequence[Label]) -> list[tuple[Source, list[Label]]]:
-    groups: list[tuple[Source, list[Label]]] = []
+def _by_source(labels: Sequence[Label]) -> list[list[Label]]:
+    groups: dict[int, list[Label]] = {}
     for label in labels:
-        group = next((group for source, group in groups if source is label.span.source), None)
-        if group is None:
-            groups.append((label.span.source, [label]))
-        else:
-            group.append(label)
-    return groups
+        groups.setdefault(id(label.span.source), []).append(label)
+    return list(groups.values())
 
 
-def _snippet(
-    source: Source, labels: list[Label], main: Label, gutter: int, arrow: str, paint: Painter
-) -> Iterator[str]:
-    """The place of the first label, and each source line that has labels with marks below it."""
+def _snippet(labels: list[Label], main: Label, gutter: int, arrow: str, paint: Painter) -> Iterator[str]:
+    """Show labels of one source: the place of the first label, and each line with marks below its labels."""
+    source = labels[0].span.source
     line, column = source.position(labels[0].span.start)
     yield f"{' ' * gutter}{paint(arrow, BLUE)} {printable(source.name)}:{line}:{column}"
     blank = " " * (gutter + 1) + paint("|", BLUE)
@@ -306,7 +305,9 @@ def _character_width(character: str) -> int:
     if unicodedata.combining(character):
         return 0
     escaped = _escaped(character)
-    return len(escaped) if len(escaped) > 1 else 1 + (unicodedata.east_asian_width(character) in "WF")
+    if len(escaped) > 1:
+        return len(escaped)
+    return 2 if unicodedata.east_asian_width(character) in "WF" else 1
 
 
 def _escaped(character: str) -> str:
@@ -339,7 +340,7 @@ class Collector:
     warnings: list[Diagnostic] = field(default_factory=list)
     notes: tuple[str, ...] = ()
     error_count: int = 0
-    """The number of errors with repeated ones. A caller compares it before and after a check to see if that failed."""
+    """The number of errors, including repeated errors. A check has failed if it has increased this number."""
     _seen: set[tuple[str, str, str, int, int]] = field(default_factory=set)
 
     def error(self, code: str, message: str, span: Span, label: str = "", help: str | None = None,
@@ -373,26 +374,23 @@ class Collector:
 
     def finish(self) -> tuple[Diagnostic, ...]:
         """Return the warnings. Raises SpecError with the errors, followed by the warnings, if there are errors."""
-        warnings = limited(_in_text_order(self.warnings), "warnings")
+        warnings = first_in_text(self.warnings, "warnings")
         if self.errors:
-            raise SpecError([*limited(_in_text_order(self.errors), "errors"), *warnings])
+            raise SpecError([*first_in_text(self.errors, "errors"), *warnings])
         return tuple(warnings)
 
 
-def limited(diagnostics: list[Diagnostic], kind: str) -> list[Diagnostic]:
-    """The first MAX_SHOWN diagnostics. If some are left out, the last one has a note that says so."""
+def first_in_text(diagnostics: list[Diagnostic], kind: str) -> list[Diagnostic]:
+    """The first MAX_SHOWN diagnostics in text order. If some are left out, the last one has a note that says so."""
+    diagnostics = sorted(diagnostics, key=lambda d: d.labels[0].span.start)
     if len(diagnostics) <= MAX_SHOWN:
         return diagnostics
     last = diagnostics[MAX_SHOWN - 1]
     return [*diagnostics[: MAX_SHOWN - 1], replace(last, notes=(*last.notes, f"there are more {kind} after this one"))]
 
 
-def _in_text_order(diagnostics: list[Diagnostic]) -> list[Diagnostic]:
-    return sorted(diagnostics, key=lambda d: d.labels[0].span.start)
-
-
 def join_words(words: Sequence[str], last: str = "or") -> str:
-    """`a`, `a or b`, `a, b or c`"""
+    """Join words as in a sentence: `a`, `a or b`, `a, b or c`."""
     return f" {last} ".join(part for part in (", ".join(words[:-1]), "".join(words[-1:])) if part)
 
 

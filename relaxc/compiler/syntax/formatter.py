@@ -17,10 +17,14 @@ WIDTH = 100
 """A longer statement gets one line for each clause."""
 
 INDENT = "  "
+Comments = Sequence[tree.Comment]
+Block = tree.Every | tree.After | tree.PhaseBlock
+Simple = tree.State | tree.Let | tree.Assign | tree.Step
 MIN_PRECEDENCE, MAX_PRECEDENCE = 1, 9
+NOT_PRECEDENCE, COMPARISON_PRECEDENCE, NEGATION_PRECEDENCE = 3, 4, 7
+COMPARISONS = ("<", "<=", ">", ">=", "==", "!=")
 PRECEDENCE = {"or": 1, "and": 2, "+": 5, "-": 5, "*": 6, "/": 6, "^": 8}
-COMPARISON_PRECEDENCE = 4
-NOT_PRECEDENCE, NEGATION_PRECEDENCE = 3, 7
+PRECEDENCE |= dict.fromkeys(COMPARISONS, COMPARISON_PRECEDENCE)
 
 
 def format(file: tree.File) -> str:
@@ -54,7 +58,8 @@ def short_text(e: tree.Expression) -> str:
 def _text_and_precedence(e: tree.Expression) -> tuple[str, int]:
     match e:
         case tree.Binary():
-            return _binary(e)
+            left, right = operand_precedences(e.operator)
+            return f"{expression(e.left, left)} {e.operator} {expression(e.right, right)}", PRECEDENCE[e.operator]
         case tree.Unary(operator="-", operand=operand):
             return f"-{expression(operand, NEGATION_PRECEDENCE)}", NEGATION_PRECEDENCE
         case tree.Unary(operand=operand):
@@ -65,13 +70,15 @@ def _text_and_precedence(e: tree.Expression) -> tuple[str, int]:
             return _atom(e), MAX_PRECEDENCE
 
 
-def _binary(e: tree.Binary) -> tuple[str, int]:
-    precedence = PRECEDENCE.get(e.operator, COMPARISON_PRECEDENCE)
-    if e.operator == "^":
-        left, right = MAX_PRECEDENCE, NEGATION_PRECEDENCE
-    else:
-        left, right = precedence + (precedence == COMPARISON_PRECEDENCE), precedence + 1
-    return f"{expression(e.left, left)} {e.operator} {expression(e.right, right)}", precedence
+def operand_precedences(operator: str) -> tuple[int, int]:
+    """The least precedences with which the left and the right operand need no parentheses.
+
+    Operators group to the left, except for `^`, which groups to the right, and comparisons, which don't group.
+    """
+    if operator == "^":
+        return MAX_PRECEDENCE, NEGATION_PRECEDENCE
+    precedence = PRECEDENCE[operator]
+    return precedence + 1 if operator in COMPARISONS else precedence, precedence + 1
 
 
 def _arguments(call: tree.Call) -> Iterator[str]:
@@ -107,7 +114,7 @@ def number(value: float) -> str:
 
 
 @dataclass(frozen=True)
-class SourceLine:
+class Row:
     """A line of the new text, which stands for `start` to `end` of the old text.
 
     `outer` is "first" or "last" for the ends of a top-level item of several rows.
@@ -124,7 +131,7 @@ class SourceLine:
         return self.text == "}"
 
 
-def _item(item: tree.Item, comments: Sequence[tree.Comment]) -> list[SourceLine]:
+def _item(item: tree.Item, comments: Comments) -> list[Row]:
     match item:
         case tree.Param():
             return [_row(0, item, f"param {item.name} = {expression(item.value)}")]
@@ -138,11 +145,11 @@ def _item(item: tree.Item, comments: Sequence[tree.Comment]) -> list[SourceLine]
             return _definition(item, "codec", [_row(1, s, _codec_statement(s)) for s in item.body])
 
 
-def _row(level: int, node: tree.Node, text: str) -> SourceLine:
-    return SourceLine(level, text, node.span.start, node.span.end)
+def _row(level: int, node: tree.Node, text: str) -> Row:
+    return Row(level, text, node.span.start, node.span.end)
 
 
-def _relax(item: tree.Relax, comments: Sequence[tree.Comment]) -> list[SourceLine]:
+def _relax(item: tree.Relax, comments: Comments) -> list[Row]:
     header = _header(item)
     end = item.target_span.end if item.selector is None else item.selector.span.end
     if item.clauses is None:
@@ -164,12 +171,8 @@ def _one_line(header: str, clauses: Sequence[str]) -> str:
 
 
 def _with_clauses(
-    item: tree.Node,
-    header: str,
-    header_end: int,
-    clauses: Sequence[tree.Clause],
-    comments: Sequence[tree.Comment],
-) -> list[SourceLine]:
+    item: tree.Node, header: str, header_end: int, clauses: Sequence[tree.Clause], comments: Comments
+) -> list[Row]:
     """One row if the statement is short and has no comment between its braces, else a row for each clause."""
     texts = [_clause(clause) for clause in clauses]
     line = _one_line(header, texts)
@@ -179,19 +182,19 @@ def _with_clauses(
     return _braced(0, item, header, header_end, body)
 
 
-def _has_comment(comments: Sequence[tree.Comment], start: int, end: int) -> bool:
+def _has_comment(comments: Comments, start: int, end: int) -> bool:
     """Whether a comment starts in that range. `comments` are in text order."""
     first = bisect_left(comments, start, key=lambda c: c.span.start)
     return first < len(comments) and comments[first].span.start < end
 
 
-def _braced(level: int, node: tree.Node, header: str, header_end: int, body: list[SourceLine]) -> list[SourceLine]:
+def _braced(level: int, node: tree.Node, header: str, header_end: int, body: list[Row]) -> list[Row]:
     outer = level == 0
-    opening = SourceLine(level, header + " {", node.span.start, header_end, "first" if outer else "")
-    return [opening, *body, SourceLine(level, "}", max(node.span.end - 1, 0), node.span.end, "last" if outer else "")]
+    opening = Row(level, header + " {", node.span.start, header_end, "first" if outer else "")
+    return [opening, *body, Row(level, "}", max(node.span.end - 1, 0), node.span.end, "last" if outer else "")]
 
 
-def _definition(item: tree.Algorithm | tree.Codec, word: str, body: list[SourceLine]) -> list[SourceLine]:
+def _definition(item: tree.Algorithm | tree.Codec, word: str, body: list[Row]) -> list[Row]:
     parameters = ", ".join(map(_parameter, item.parameters))
     end = item.parameters[-1].span.end if item.parameters else item.span.start + len(word)
     return _braced(0, item, f"{word} {item.name}({parameters})", end, body)
@@ -201,16 +204,11 @@ def _parameter(parameter: tree.FormalParameter) -> str:
     return parameter.name if parameter.default is None else f"{parameter.name} = {expression(parameter.default)}"
 
 
-Comments = Sequence[tree.Comment]
-Block = tree.Every | tree.After | tree.PhaseBlock
-Simple = tree.State | tree.Let | tree.Assign | tree.Step
-
-
-def _statements(level: int, body: Sequence[tree.Statement], comments: Comments) -> list[SourceLine]:
+def _statements(level: int, body: Sequence[tree.Statement], comments: Comments) -> list[Row]:
     return [row for statement in body for row in _statement(level, statement, comments)]
 
 
-def _statement(level: int, s: tree.Statement, comments: Comments) -> list[SourceLine]:
+def _statement(level: int, s: tree.Statement, comments: Comments) -> list[Row]:
     match s:
         case tree.Every():
             return _block(level, s, f"every {expression(s.period)}", s.period, comments)
@@ -229,20 +227,12 @@ def _simple(s: Simple) -> str:
         case tree.Assign():
             return f"{s.name} {s.operator} {expression(s.value)}"
         case tree.Let():
-            return _let(s)
+            return f"let {s.name} = {expression(s.value)}"
         case tree.State():
-            return f"state {s.name}" + _initial_value(s.value)
+            return f"state {s.name}" if s.value is None else f"state {s.name} = {expression(s.value)}"
 
 
-def _initial_value(value: tree.Expression | None) -> str:
-    return "" if value is None else f" = {expression(value)}"
-
-
-def _let(s: tree.Let) -> str:
-    return f"let {s.name} = {expression(s.value)}"
-
-
-def _block(level: int, s: Block, header: str, last: tree.Expression | None, comments: Comments) -> list[SourceLine]:
+def _block(level: int, s: Block, header: str, last: tree.Expression | None, comments: Comments) -> list[Row]:
     """One row if the block has one simple, short statement and no comment, else a row for each statement."""
     end = s.span.start + 1 if last is None else last.span.end
     only = s.body[0] if len(s.body) == 1 else None
@@ -284,11 +274,11 @@ class OutputLine:
     outer: str = ""
 
 
-def _with_comments(file: tree.File, rows: list[SourceLine]) -> Iterator[OutputLine]:
+def _with_comments(file: tree.File, rows: list[Row]) -> Iterator[OutputLine]:
     """The rows in order, each with its comments above it and at its end, then the comments at the end of the file."""
     above, trailing, after_last = _assign_comments(file.comments, rows)
     for row, comments, row_end in zip(rows, above, trailing, strict=True):
-        level = row.level + row.closes
+        level = row.level + 1 if row.closes else row.level
         for comment in [*comments, *row_end[:-1]]:
             yield OutputLine(INDENT * level + comment.text, _is_spaced(file.source, comment.span.start))
         text = INDENT * row.level + row.text + "".join(f"  {comment.text}" for comment in row_end[-1:])
@@ -298,7 +288,7 @@ def _with_comments(file: tree.File, rows: list[SourceLine]) -> Iterator[OutputLi
 
 
 def _assign_comments(
-    comments: Sequence[tree.Comment], rows: list[SourceLine]
+    comments: Comments, rows: list[Row]
 ) -> tuple[list[list[tree.Comment]], list[list[tree.Comment]], list[tree.Comment]]:
     """The comments above each row, at the end of each row, and after the last row; all in text order."""
     above: list[list[tree.Comment]] = [[] for _ in range(len(rows) + 1)]

@@ -32,12 +32,12 @@ UNKNOWN_HELP = {
     "\u00a0": "write a plain space",
 }
 
-MAX_ERRORS = MAX_SHOWN
-"""The number of syntax errors after which the search for more may stop."""
+TYPES_OF_MALFORMED = {"UNCLOSED": "STRING", "MALFORMED": "NUMBER", "UNKNOWN": "UNKNOWN"}
+"""The token type with which the parser continues after a malformed token, so that it reports no second error."""
 
 
 class Token(NamedTuple):
-    """`type` is the name of the terminal in the grammar."""
+    """A token. `type` is the name of its terminal in the grammar."""
 
     type: str
     text: str
@@ -47,14 +47,16 @@ class Token(NamedTuple):
 
 @dataclass(frozen=True)
 class Vocabulary:
-    """The terminals of the grammar. `pattern` matches any token; `literals` maps the text of keywords and symbols to
-    their type; `patterns` maps the other types to their regular expressions; tokens of the types `ignored` (blanks) are
-    dropped."""
+    """The terminals of the grammar."""
 
     pattern: re.Pattern[str]
+    """Matches any token."""
     literals: Mapping[str, str]
+    """The type of each keyword and symbol, by its text."""
     patterns: Mapping[str, str]
+    """The regular expression of each other type."""
     ignored: frozenset[str]
+    """The types of the tokens that are dropped, which are blanks."""
 
 
 def vocabulary_of(
@@ -89,14 +91,10 @@ def tokenize(
             comments.append(_comment(source, match))
         elif type_ not in vocabulary.ignored:
             token = Token(vocabulary.literals.get(text, type_), text, *match.span())
-            if len(errors) < 2 * MAX_ERRORS:
+            if len(errors) < 2 * MAX_SHOWN:
                 errors.extend(_errors_of(token, Span(source, *match.span())))
             result.append(token._replace(type=TYPES_OF_MALFORMED.get(token.type, token.type)))
     return result
-
-
-TYPES_OF_MALFORMED = {"UNCLOSED": "STRING", "MALFORMED": "NUMBER", "UNKNOWN": "UNKNOWN"}
-"""The token type with which the parser continues after a malformed token, so that it reports no second error."""
 
 
 def _comment(source: Source, match: re.Match[str]) -> Comment:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
 from itertools import islice, pairwise
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import lark
 from lark.exceptions import UnexpectedToken
@@ -22,18 +22,19 @@ from lark.exceptions import UnexpectedToken
 from relaxc import checked_files, resources
 from relaxc.compiler.syntax import tree as syntax
 from relaxc.compiler.syntax.diagnostics import (
+    MAX_SHOWN,
     Diagnostic,
     Label,
     Source,
     Span,
     SpecError,
     did_you_mean,
+    first_in_text,
     join_words,
-    limited,
     truncated,
 )
+from relaxc.compiler.syntax.formatter import COMPARISONS
 from relaxc.compiler.syntax.lexer import (
-    MAX_ERRORS,
     Token,
     Vocabulary,
     forbidden_characters,
@@ -47,8 +48,8 @@ OPTIONS: dict[str, Any] = {
     "parser": "lalr", "lexer": "basic", "start": ["item", "expr"], "keep_all_tokens": True, "maybe_placeholders": False,
 }  # fmt: skip
 ITEMS = {"RELAX": "relax", "PARAM": "param", "CLUSTER": "cluster", "ALGORITHM": "algorithm", "CODEC": "codec"}
-OPENING = {"LBRACE": "RBRACE", "LPAR": "RPAR"}
-CLOSING = {"RBRACE": "LBRACE", "RPAR": "LPAR"}
+OPENING, CLOSING = ("LBRACE", "LPAR"), ("RBRACE", "RPAR")
+NESTING = dict.fromkeys(OPENING, 1) | dict.fromkeys(CLOSING, -1)
 
 
 class Concrete(Protocol):
@@ -64,8 +65,6 @@ USUAL_DEPTH = 200
 """Later stages walk the tree recursively, with up to four calls for each level. Up to this depth, the 1000 nested calls
 that Python allows are enough. A deeper tree needs RECURSION_LIMIT."""
 RECURSION_LIMIT = 10 * MAX_DEPTH
-
-T = TypeVar("T", bound=syntax.Node)
 
 
 def depth(tree: Concrete) -> int:
@@ -256,13 +255,13 @@ def last_token(node: Concrete | Token) -> Token:
 
 def parse(source: Source) -> File:
     """The syntax tree of a file. Raises SpecError (RX00) with all its syntax errors, in text order."""
-    errors: list[Diagnostic] = list(islice(forbidden_characters(source), MAX_ERRORS))
+    errors: list[Diagnostic] = list(islice(forbidden_characters(source), MAX_SHOWN))
     comments: list[Comment] = []
     tokens = tokenize(source, _parser().vocabulary, 0, errors, comments)
     items = []
     for item in _split_into_items(source, tokens):
         items.append(_parse_item("item", source, item, errors))
-        if len(errors) > 2 * MAX_ERRORS:
+        if len(errors) > 2 * MAX_SHOWN:
             break
     _raise_errors(errors)
     return File(source, tuple(items), tuple(comments))
@@ -270,7 +269,7 @@ def parse(source: Source) -> File:
 
 def parse_expression(source: Source, start: int = 0) -> Expression:
     """The expression from offset `start` to the end of the text. Raises SpecError (RX00)."""
-    errors: list[Diagnostic] = list(islice(forbidden_characters(source), MAX_ERRORS))
+    errors: list[Diagnostic] = list(islice(forbidden_characters(source), MAX_SHOWN))
     tokens = tokenize(source, _parser().vocabulary, start, errors, [])
     expression: Expression = _parse_item("expr", source, ItemTokens(tokens, _end(source)), errors)
     _raise_errors(errors)
@@ -279,7 +278,7 @@ def parse_expression(source: Source, start: int = 0) -> Expression:
 
 def _raise_errors(errors: list[Diagnostic]) -> None:
     if errors:
-        raise SpecError(limited(sorted(errors, key=lambda d: d.labels[0].span.start), "errors"))
+        raise SpecError(first_in_text(errors, "errors"))
 
 
 # --- unfinished text, for editors
@@ -294,7 +293,7 @@ def correct_items(source: Source) -> list[Item]:
     """The items of a file that have no syntax error."""
     malformed: list[Diagnostic] = []
     tokens = tokenize(source, _parser().vocabulary, 0, malformed, [])
-    if len(malformed) >= MAX_ERRORS:  # the lexer may have left some malformed tokens unreported
+    if len(malformed) >= MAX_SHOWN:  # the lexer may have left some malformed tokens unreported
         return []
     starts = {error.labels[0].span.start for error in malformed}
     well_formed = (
@@ -317,7 +316,7 @@ def last_item(source: Source) -> tuple[list[Token], set[str]]:
     except UnexpectedToken:
         return tokens, set()
     accepted: set[str] = parser.accepts()  # type: ignore[no-untyped-call]
-    return tokens, accepted | ITEMS.keys() if "$END" in accepted else accepted
+    return tokens, (accepted | ITEMS.keys()) if "$END" in accepted else accepted
 
 
 # --- the parser of the grammar
@@ -388,8 +387,8 @@ def _split_into_items(source: Source, tokens: list[Token]) -> Iterator[ItemToken
 
 
 def _item_starts(source: Source, tokens: list[Token]) -> Iterator[int]:
-    """The indices of the tokens that start an item: its keywords. Within brackets, which may lack their end, a keyword
-    counts only if it is the first word of its line."""
+    """The indices of the keywords that start an item. Within brackets, only the first word of a line can start an
+    item, since the closing bracket may be missing."""
     level = 0
     for index, token in enumerate(tokens):
         if token.type in OPENING:
@@ -409,7 +408,7 @@ def _is_first_of_line(source: Source, tokens: list[Token], index: int) -> bool:
 
 
 def _parse_item(start: str, source: Source, item: ItemTokens, errors: list[Diagnostic]) -> Any:
-    """The item or expression, by the grammar's rule `start`. If it has errors, add them to `errors` and return None."""
+    """Parse an item or expression by the grammar's rule `start`. After an error, add it to `errors` and return None."""
     if any(token.type == "UNKNOWN" for token in item.tokens):
         return None
     too_deep = _bracket_too_deep(item)
@@ -437,7 +436,7 @@ def _nested_too_deeply(span: Span) -> Diagnostic:
 def _bracket_too_deep(item: ItemTokens) -> Token | None:
     level = 0
     for token in item.tokens:
-        level += (token.type in OPENING) - (token.type in CLOSING)
+        level += NESTING.get(token.type, 0)
         if level > MAX_DEPTH:
             return token
     return None
@@ -511,7 +510,7 @@ def _keyword_as_name(item: ItemTokens, token: Token, accepted: set[str], span: S
 
 def _nothing_to_close(item: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
     before = item.before(token) if token in item.tokens else []
-    open_brackets = sum((t.type in OPENING) - (t.type in CLOSING) for t in before)
+    open_brackets = sum(NESTING.get(t.type, 0) for t in before)
     if token.type not in CLOSING or open_brackets > 0:
         return None
     return Diagnostic("RX0004", f"`{token.text}` closes nothing", (Label(span),), help="delete it")
@@ -525,15 +524,12 @@ def _misspelt_item(item: ItemTokens, token: Token, accepted: set[str], span: Spa
     return Diagnostic("RX0002", f"{_found(token)}, expected a statement", (label,), help=help_)
 
 
-COMPARISON_OPERATORS = {"<", "<=", ">", ">=", "==", "!="}
-
-
 def _operator_help(token: Token, accepted: set[str]) -> str | None:
     if token.text == "=" and "LESSTHAN" in accepted:
         return "a comparison is written `==`"
     if token.text == "==" and "EQUAL" in accepted:
         return "a value is given with `=`"
-    if token.text in COMPARISON_OPERATORS and "AND" in accepted:
+    if token.text in COMPARISONS and "AND" in accepted:
         return "compare twice and join with `and`"
     if token.text in ("*", "**") and "STAR" not in accepted:
         return "a power is written `^`"
@@ -547,9 +543,11 @@ UNITS = {
 
 
 def _separate_unit_help(item: ItemTokens, token: Token) -> str | None:
-    """Help if a blank separates a number from its unit at or right before the error."""
+    """The help for a blank between a number and its unit, at the error or right before it."""
     before = item.before(token)
-    for number, unit in (before[-2:], [*before[-1:], token]) if len(before) > 1 else ():
+    if len(before) < 2:
+        return None
+    for number, unit in pairwise([*before[-2:], token]):
         if number.type == "NUMBER" and unit.text in UNITS:
             return f"write a unit right after its number: {number.text}{unit.text.removesuffix('s') or 's'}"
     return None

@@ -149,8 +149,7 @@ class Per(Node):
 
 @dataclass(frozen=True)
 class Wire(Node):
-    """The type of a sent field: `f32`, `uint(bits)`, `top(part, codec)`. `width` is the first argument, `values` the
-    second."""
+    """The type of a sent field: `f32`, `uint(width)` or `top(width, values)`."""
 
     name: str
     width: Expression | None
