@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from relaxc.training.plan import Plan
 
-# `compile` imports the compiler itself, so that `load` works where lark and jinja2 are not installed.
+# The compiler is imported inside `compile`, so that `load` works without lark and jinja2.
 
 
 def compile(
@@ -32,7 +32,7 @@ def compile(
         sample: An input of the model: a tensor, a tuple of positional arguments, or a mapping of named arguments.
         settings: Values that replace the defaults of the spec's params, by name.
         target: The devices to compile kernels for: "cpu", "cuda" or "cpu,cuda". Default: "cpu". `attach` compiles any
-            missing kernels, and knows the GPU and its driver then.
+            missing kernels for the GPU and the driver that it finds.
 
     Returns:
         The plan. Call `plan.attach(model, optimizer)` to train with it.

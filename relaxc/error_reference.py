@@ -1,4 +1,4 @@
-"""The explanation of each error code: reads docs/reference/errors.md, the one page that the wheel ships."""
+"""Reads the explanation of each error code from docs/reference/errors.md, the only page that the wheel ships."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ENTRY = re.compile(
 
 @dataclass(frozen=True)
 class ErrorEntry:
-    """`example` causes the error or warning. Its `language` is relax, python or console."""
+    """The explanation of a code. `example` causes the error or warning, and `language` is relax, python or console."""
 
     code: str
     title: str

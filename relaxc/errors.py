@@ -31,7 +31,7 @@ class ExchangeError(RelaxError):
 
 
 class WorkerLost(ExchangeError):
-    """Another worker has ended, hangs or can't be reached. A change of the members can cure only this error."""
+    """Another worker has ended, hangs or can't be reached. A run with a membership survives only this error."""
 
 
 class UsageError(Exception):

@@ -56,8 +56,8 @@ SQUARES = Operand(OperandKind.SQUARED_ERROR), Operand(OperandKind.SQUARED_VALUE)
 class KernelPlan(msgspec.Struct, frozen=True):
     """A generated function for tensors of one dtype (f32, f16, bf16 or f64).
 
-    `kernel` is its name in protocol/routes.py, or `fused` for a fused kernel. It gets `operands`
-    for each segment, in order. `measure` is the kernel that measures the compression error of this kernel's message.
+    `kernel` is its name in protocol/routes.py, or `fused` for a fused kernel. It gets `operands` for each segment, in
+    order. `measure` is the kernel that measures the compression error of this kernel's message.
     """
 
     symbol: str
@@ -107,10 +107,7 @@ def scratch_bytes(per_element: int, elements: int) -> int:
 
 
 class CodecPlan(msgspec.Struct, frozen=True):
-    """A codec with all its arguments, which `text` shows.
-
-    `states` are numbers that it keeps for each block, as (name, initial value).
-    """
+    """A codec. `text` shows its arguments, and `states` are its numbers for each block, as (name, initial value)."""
 
     text: str
     layout: Layout
@@ -123,9 +120,9 @@ class CodecPlan(msgspec.Struct, frozen=True):
 class ExchangePlan(msgspec.Struct, frozen=True):
     """An exchange of one value.
 
-    `topology` is [name, arguments], nested. `kernels` are the kernels that its route runs by name. `encoded`: the
-    program has encoded the value itself, so every worker receives each message as it was sent.
-    `rank` is the rank of the matrices that PowerSGD sends, else 0.
+    `topology` is [name, arguments], nested. `kernels` are the kernels that its route runs by name. If `encoded`, the
+    program has encoded the value itself, so every worker receives each message as it was sent. `rank` is the rank of
+    the matrices that PowerSGD sends, else 0.
     """
 
     kind: ExchangeKind
@@ -151,10 +148,10 @@ class TransferOf(msgspec.Struct, Generic[E], frozen=True):
     with `near` and feedback. A codec with `near` may need the buffer even if both endpoints are messages: the buffer
     holds the decode reference, or the values that are sent again if a decode check fails.
 
-    `block` is the block that contains the exchange; the number of its runs is the round r, which selects the
-    neighbours. There are `copies` buffers, so that several exchanges can be in flight; round r uses number r % copies.
-    `after` is the `after` block that reads the result (-1: none). If that block is `asynchronous`, the round is the
-    number of exchanges that this worker has started, and there is one copy.
+    `block` is the block that contains the exchange. The round r counts the runs of this block, and selects the
+    neighbours. There are `copies` buffers, so that several exchanges can be in flight. With 2 copies, rounds 0 and 2
+    use buffer 0, and rounds 1 and 3 use buffer 1. `after` is the `after` block that reads the result, or -1. If that
+    block is `asynchronous`, the round counts the exchanges that this worker has started, and there is one copy.
     """
 
     exchange: E
@@ -209,7 +206,7 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
     sends_weight_in_place: bool = False
     """Whether the weight's own memory may serve as the message, since it doesn't change until it has been sent."""
     sends_saved: int | None = None
-    """The saved value whose memory may serve as the message, since it has the same bytes for as long."""
+    """The saved value whose memory may serve as the message, since it has the message's bytes until they are sent."""
 
     @property
     def transfer(self) -> int | None:
@@ -232,7 +229,7 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
 class OperationPlan(msgspec.Struct, frozen=True):
     """An operation of a stage. `number` is the fused kernel that it runs, or the transfer that it starts or finishes.
 
-    `delayed`: it finishes an exchange of an earlier iteration. `why` is the reason for its place, for `relaxc explain`.
+    If `delayed`, it finishes an exchange of an earlier iteration. `relaxc explain` prints `why` it is at this place.
     """
 
     kind: OperationKind
@@ -247,8 +244,8 @@ class PathPlan(msgspec.Struct, frozen=True):
     """The operations of an iteration in which the predicates have these values.
 
     `numbers` are definitions of host scalars, in order; each name is assigned once. `states` maps each scalar state to
-    the scalar with its new value. `steps`: the user's optimizer runs. `captures` are scalars that an `after` block
-    reads when its result is applied: (block, name, value).
+    the scalar with its new value. `steps` says whether the user's optimizer runs. `captures` are the scalars that an
+    `after` block reads when its result is applied, as (block, name, value).
     """
 
     predicate_values: tuple[bool, ...]
@@ -350,8 +347,8 @@ class BodyPlan(msgspec.Struct, frozen=True):
     """The program of the parameters that `selector` matches and no earlier selector does.
 
     `replication` describes the weights after an iteration: `replicated` (equal on all workers), `local`, or `runs`
-    (equal after each run of an `every` block). `staleness` is in iterations, -1 without a limit. For the fields after
-    it see compiler/analysis/summary.py.
+    (equal after each run of an `every` block). `staleness` is in iterations, -1 without a limit. The remaining fields
+    are explained in compiler/analysis/summary.py.
     """
 
     selector: Any
@@ -368,8 +365,10 @@ class BodyPlan(msgspec.Struct, frozen=True):
     @property
     def has_replicated_gradient(self) -> bool:
         """Whether `.grad` is equal on all workers when backward() returns."""
-        if self.gradient is not None or self.program is None or self.replication != "replicated":
-            return self.gradient is not None
+        if self.gradient is not None:
+            return True
+        if self.program is None or self.replication != "replicated":
+            return False
         return all(path.steps and path.stage(Stage.BACKWARD) for path in self.program.paths)
 
     @property
@@ -386,7 +385,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
     @property
     def kernels(self) -> tuple[KernelPlan, ...]:
         fused = () if self.program is None else self.program.fused_kernels
-        kernels = [k for part in (self.exchanges, fused) for user in part for k in user.kernels]
+        kernels = [k for exchange in self.exchanges for k in exchange.kernels] + [k for f in fused for k in f.kernels]
         return (*kernels, *(k.measure for k in kernels if k.measure is not None))
 
 
@@ -421,7 +420,7 @@ class ModelTrace(msgspec.Struct, frozen=True):
     def ready(self, name: str) -> float:
         """Return a key that sorts weights by when their gradients are ready.
 
-        A weight without a gradient holds up its bucket, so it gets a key from 1 to 2, or 3 if it is never read.
+        A weight without a gradient delays its bucket, so it sorts last: from 1 to 2, or at 3 if it is never read.
         """
         use = self.weights.get(name, WeightUse(ready=3.0))
         return 2 - use.needed if use.ready is None else use.ready
@@ -510,5 +509,5 @@ def encode(manifest: Manifest) -> bytes:
 
 
 def decode(raw: bytes) -> Manifest:
-    """Raises msgspec.DecodeError, or its subclass ValidationError, if `raw` is not a manifest of this version."""
+    """Read a manifest. Raises msgspec.DecodeError if `raw` is not a manifest of this version."""
     return msgspec.json.decode(raw, type=Manifest)

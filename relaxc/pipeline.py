@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from relaxc.compiler.analysis.typecheck import CheckedProgram, check_program
 from relaxc.compiler.check.check import check
-from relaxc.compiler.ir.program import Program
+from relaxc.compiler.ir.program import Assign, Encode, Every, Let, PhaseBlock, Program, flattened, subexpressions
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.spec import Spec
 from relaxc.compiler.syntax.diagnostics import Source, did_you_mean
@@ -75,12 +76,7 @@ def to_checked(spec: Spec) -> CheckedProgram:
 
 
 def with_worker_counts(checked: CheckedProgram, workers: Sequence[int]) -> CheckedProgram:
-    """`checked` with the warnings that apply to these numbers of workers.
-
-    Raises SpecError if the program can't run on one of them.
-    """
-    from dataclasses import replace
-
+    """Add the warnings for these numbers of workers. Raises SpecError if the program can't run with one of them."""
     from relaxc.compiler.analysis.worker_counts import check_worker_counts, superseded_warnings
 
     superseded = {(w.code, w.message) for w in superseded_warnings(checked.program, workers)}
@@ -94,7 +90,8 @@ def to_accepted(spec: Spec, workers: Sequence[int] = ()) -> CheckedProgram:
     Raises SpecError with all mistakes of the first stage that finds one.
     """
     checked = to_checked(spec)
-    try_paths(checked.program)
+    if _paths_may_fail(checked.program):  # other programs skip the passes, which keeps `relaxc check` fast
+        to_paths(checked.program)
     counts = workers or counts_of(spec)
     return with_worker_counts(checked, counts) if counts else checked
 
@@ -113,33 +110,24 @@ def to_program(spec: Spec) -> Program:
 
 def to_paths(program: Program) -> Paths:
     """Straight-line code for each combination of blocks. Raises SpecError if there are too many combinations."""
-    from relaxc.compiler.passes.build_paths import to_paths as passes
+    from relaxc.compiler.passes import build_paths
 
-    return passes(program)
+    return build_paths.to_paths(program)
 
 
-def try_paths(program: Program) -> None:
-    """Raises the SpecError that `to_paths` would raise.
-
-    `relaxc check` calls this. Only programs with blocks or encoded messages can fail, and the others skip the passes.
-    """
-    from relaxc.compiler.ir.program import Assign, Encode, Every, Let, PhaseBlock, flattened, subexpressions
-
+def _paths_may_fail(program: Program) -> bool:
+    """Whether the program has blocks or encoded messages. Only then can `to_paths` raise a SpecError."""
     statements = [s for body in program.bodies for s in flattened(body.statements)]
-    encodes = (
-        isinstance(e, Encode) for s in statements if isinstance(s, Let | Assign) for e in subexpressions(s.value)
-    )
-    if any(isinstance(s, Every | PhaseBlock) for s in statements) or any(encodes):
-        to_paths(program)
+    expressions = (e for s in statements if isinstance(s, Let | Assign) for e in subexpressions(s.value))
+    return any(isinstance(s, Every | PhaseBlock) for s in statements) or any(isinstance(e, Encode) for e in expressions)
 
 
 def to_manifest(checked: CheckedProgram, name: str) -> Manifest:
     """The manifest of the plan for any model, without compiling kernels. Raises SpecError."""
     from relaxc.compiler.codegen.plan import emit
 
-    return emit(
-        checked.program, to_paths(checked.program), checked.facts, name, None, checked.spec.connections
-    ).manifest
+    paths = to_paths(checked.program)
+    return emit(checked.program, paths, checked.facts, name, None, checked.spec.connections).manifest
 
 
 def manifest_of(source: Source, settings: Mapping[str, str], name: str, workers: int | None = None) -> Manifest:

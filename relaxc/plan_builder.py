@@ -17,10 +17,8 @@ from relaxc.build.kernels import CUDA_SOURCE, LIBRARY, SOURCE, Targets, build_cu
 from relaxc.build.plan_directory import MANIFEST, write_plan
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.check.check import cautions_of
-from relaxc.compiler.ir.program import Program
 from relaxc.compiler.ir.verifier import verify
 from relaxc.compiler.spec.params import with_settings
-from relaxc.compiler.spec.spec import Spec
 from relaxc.errors import BuildError, ModelError
 from relaxc.manifest import Manifest, ModelTrace, encode
 from relaxc.protocol.parameters import Parameter
@@ -93,7 +91,7 @@ def build(
     trace: ModelTrace | None = None,
     targets: Targets | None = None,
 ) -> Path:
-    """The folder of the plan in the cache, which is built if it is not there.
+    """Build the plan unless the cache has it, and return its folder in the cache.
 
     `parameters` are a model's parameters, if the plan is for one model. `trace` gives the order of its buckets.
     `targets` are the processors that kernels are compiled for (default: this one). `report` gets a line about each file
@@ -102,25 +100,25 @@ def build(
     Raises SpecError, ModelError (RX0401) if no statement governs one of the parameters, and BuildError (RX05) if there
     is no working compiler.
     """
-    spec, compiled_for = checked.spec, targets or Targets()
+    compiled_for = targets or Targets()
 
     def write(folder: Path) -> None:
-        text = with_settings(spec.source, settings)
+        text = with_settings(checked.spec.source, settings)
         _write_plan(checked, text, name, parameters, report, compiled_for, folder, trace)
 
-    identity = _identity(checked.program, spec, settings, name, parameters, trace)
+    identity = _identity(checked, settings, name, parameters, trace)
     key = cache.key_of([*identity, repr(compiled_for)])
     return cache.get_or_build("plans", key, write, what=f"the plan {name}", report=report or on_stderr)
 
 
 def _identity(
-    program: Program, spec: Spec, settings: Mapping[str, str], name: str, parameters: Sequence[Parameter] | None,
+    checked: CheckedProgram, settings: Mapping[str, str], name: str, parameters: Sequence[Parameter] | None,
     trace: ModelTrace | None,
 ) -> Iterator[str]:  # fmt: skip
-    """All that a plan depends on. The program is part of it, because algorithms and edges come from other files."""
-    yield from (fingerprint(), spec.source.text, name, repr(parameters), repr(program), repr(trace))
+    """Yield all that a plan depends on. This includes the program, since algorithms and edges come from other files."""
+    yield from (fingerprint(), checked.spec.source.text, name, repr(parameters), repr(checked.program), repr(trace))
     yield from (f"{k}={v}" for k, v in sorted(settings.items()))
-    yield from cautions_of(spec)
+    yield from cautions_of(checked.spec)
     try:
         compiler = find()
     except BuildError as error:
@@ -140,7 +138,7 @@ def _write_plan(
     program = verify(checked.program)
     sources = emit(program, pipeline.to_paths(program), checked.facts, name, parameters, checked.spec.connections)
     if parameters is not None:
-        govern(sources.manifest, parameters)  # or attach would refuse the plan
+        govern(sources.manifest, parameters)  # raises RX0401 now, instead of at attach
     manifest = _compile(sources, targets, report, folder) if sources.kernels else sources.manifest
     spec = checked.spec
     manifest = msgspec.structs.replace(manifest, trace=trace, cautions=cautions_of(spec), bandwidth=spec.bandwidth)

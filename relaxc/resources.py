@@ -52,7 +52,7 @@ def cache_folder() -> Path:
 def why_untrusted(cache: Path) -> str | None:
     """The reason why code must not be loaded from the folder `cache`, or None if only this user and root can write it.
 
-    The owner's private group, which has the owner's number, may write it too.
+    The owner's private group, whose id equals the owner's id, may write it too.
     """
     try:
         status = cache.stat()

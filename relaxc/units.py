@@ -19,7 +19,7 @@ MAX_LATENCY = 10.0
 MAX_WORKERS = 2**20
 
 ROUNDS_UP = 0.9995
-"""From this part of a unit on, three digits show the unit itself: 999.6 Mbit/s is 1 Gbit/s."""
+"""A value of at least this share of the next unit is shown in that unit: 999.6 Mbit/s is 1 Gbit/s."""
 
 LARGEST_LOSS = 0.5
 """The largest share of lost packets that a network may have. With more, connections break."""
@@ -36,7 +36,7 @@ def measure(text: str) -> tuple[float, str] | None:
 
 
 def rate(value: float, unit: str) -> float | None:
-    """The rate in bits per second. A capital B means bytes. None if `unit` is not one of a rate."""
+    """The rate in bits per second. A capital B means bytes. None if `unit` is not a unit of rates."""
     match = RATE.fullmatch(unit)
     if match is None:
         return None
@@ -44,7 +44,7 @@ def rate(value: float, unit: str) -> float | None:
 
 
 def seconds(value: float, unit: str) -> float | None:
-    """The time in seconds. None if `unit` is not one of time."""
+    """The time in seconds. None if `unit` is not a unit of time."""
     return value * TIMES[unit] if unit in TIMES else None
 
 

@@ -54,7 +54,7 @@ def user_line(error: BaseException) -> str:
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
-    """The exception, its cause, and so on. A circle of causes ends the search."""
+    """Yield the exception, its cause, and so on, until an exception repeats."""
     seen: set[int] = set()
     cause: BaseException | None = error
     while cause is not None and id(cause) not in seen:

@@ -1,3 +1,3 @@
-"""The version of relaxc, in a module of its own that every other one can import."""
+"""The version of relaxc, in a separate module that all other modules can import."""
 
 __version__ = "0.2.0"

@@ -57,7 +57,7 @@ class ListedFile(msgspec.Struct, frozen=True):
 
 
 class Listing(msgspec.Struct, frozen=True):
-    """`files` are keyed by their relative POSIX path."""
+    """The files of a folder, by their relative POSIX path."""
 
     files: dict[str, ListedFile]
 
@@ -68,7 +68,8 @@ def write_listing(folder: Path, name: str) -> None:
     listing = Listing({p.relative_to(folder).as_posix(): ListedFile(p.stat().st_size, _sha256(p)) for p in paths})
     (folder / name).write_bytes(msgspec.json.format(msgspec.json.encode(listing), indent=2))
     for path in [*paths, folder / name]:
-        _flush_to_disk(path)
+        with path.open("rb") as file:
+            os.fsync(file)
 
 
 def read_listing(folder: Path, name: str) -> Listing | None:
@@ -102,14 +103,6 @@ def _sha256(path: Path) -> str:
         return hashlib.file_digest(stream, "sha256").hexdigest()
 
 
-def _flush_to_disk(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def on_stderr(line: str) -> None:
     """Print a line on stderr, in local rank 0 only: under torchrun all workers of a node request the same build."""
     if os.environ.get("LOCAL_RANK", "0") == "0":
@@ -117,7 +110,7 @@ def on_stderr(line: str) -> None:
 
 
 def on_any_rank(line: str) -> None:
-    """Print a line on stderr. Any rank may be the one that builds, since it got the lock first."""
+    """Print a line on stderr, in any rank. The rank that gets the lock first builds, so it has to report."""
     sys.stderr.write(f"relaxc: {line}\n")
     sys.stderr.flush()
 
@@ -173,7 +166,7 @@ def _build_entry(parent: Path, key: str, build: Build) -> Path:
     if is_complete(entry, LISTING):  # another process built it while this one waited for the lock
         return entry
     _remove_leftovers(parent, key)
-    with _temporary_folder(parent, key) as folder:
+    with temporary_folder(entry, stat.S_IMODE(parent.stat().st_mode)) as folder:  # a cache may be shared
         build(folder)
         write_listing(folder, LISTING)
         if os.path.lexists(entry) and not is_complete(entry, LISTING):
@@ -202,11 +195,11 @@ def _remove(path: Path) -> None:
 
 
 @contextmanager
-def _temporary_folder(parent: Path, key: str) -> Iterator[Path]:
-    """A new folder in `parent`, which is removed at the end unless it was renamed."""
-    folder = Path(tempfile.mkdtemp(prefix=f".{key}.", dir=parent))
+def temporary_folder(target: Path, mode: int) -> Iterator[Path]:
+    """Create a folder with this mode beside `target`, and remove it at the end unless it was renamed."""
+    folder = Path(tempfile.mkdtemp(prefix=f".{target.name}.", dir=target.parent))
     try:
-        folder.chmod(stat.S_IMODE(parent.stat().st_mode))  # mkdtemp's mode is private, and a cache may be shared
+        folder.chmod(mode)
         yield folder
     finally:
         shutil.rmtree(folder, ignore_errors=True)
@@ -216,14 +209,16 @@ def _temporary_folder(parent: Path, key: str) -> Iterator[Path]:
 def _locked(path: Path, what: str, report: Report, status: Status | None) -> Iterator[None]:
     from filelock import FileLock, Timeout  # imported here to keep cache hits fast
 
-    lock, deadline, reported = FileLock(path := _lockable(path)), time.monotonic() + LOCK_TIMEOUT, ""
+    path = _lockable(path)
+    lock, deadline, reported = FileLock(path), time.monotonic() + LOCK_TIMEOUT, ""
     while not lock.is_locked:
         try:
             lock.acquire(timeout=REPORT_WAIT_AFTER)
         except Timeout:
             line = f"waiting for another process that builds {what}" + (f": {status()}" if status else "")
             if line != reported:
-                report(reported := line)
+                report(line)
+                reported = line
             if time.monotonic() > deadline:
                 message = f"another process has been building {what} for {LOCK_TIMEOUT / 60:.0f} minutes"
                 raise BuildError("RX0505", message, f"end the process that holds {path}, then try again") from None
@@ -253,10 +248,9 @@ def _lockable(path: Path) -> Path:
 
 
 def writable_root(report: Report) -> Path:
-    """The user's cache folder. If it can't be written or trusted, a temporary folder that only this user can write,
-    with a progress line that says so.
+    """Return the user's cache folder. If it can't be written or trusted, report this and return a temporary cache.
 
-    Raises BuildError RX0504 if neither can be written.
+    Raises BuildError RX0504 if neither folder can be used.
     """
     first, second = _roots()
     reason = _why_not_writable(first) or _why_untrusted(first)
@@ -297,7 +291,7 @@ def _why_not_writable(root: Path) -> str | None:
 
 
 def _why_untrusted(root: Path) -> str | None:
-    """Anyone may create a link with the name of the temporary cache."""
+    """Like `why_untrusted`, but also refuse a link in place of the temporary cache, since anyone may create one."""
     return "it is a link" if root == fallback_root() and root.is_symlink() else why_untrusted(root)
 
 

@@ -1,7 +1,7 @@
 """Finds the C++ compiler and the processor's instruction sets, and runs the compiler.
 
-An instruction set counts only if compilers use it for ordinary loops. Otherwise a hypervisor that hides, say, `pku`
-would make a plan unusable.
+A plan requires only the instruction sets that compilers use for ordinary loops. Otherwise a hypervisor that hides a
+flag such as `pku` would make the plan unusable.
 """
 
 from __future__ import annotations
@@ -166,7 +166,8 @@ def _identify(command: tuple[str, ...]) -> Compiler | None:
         return None
     family = "clang" if "__clang__" in macros else "gcc"
     cpu = cpu_from_macros(frozenset(k for k, v in macros.items() if v == "1"), _architecture(macros))
-    return Compiler(command, f"{family} {macros.get('__VERSION__', '').strip(chr(34))}", cpu)
+    version = macros.get("__VERSION__", "").strip('"')
+    return Compiler(command, f"{family} {version}", cpu)
 
 
 def _architecture(macros: dict[str, str]) -> str:
@@ -190,7 +191,7 @@ def this_cpu() -> Cpu:
 def missing_flags(required: str) -> tuple[str, ...]:
     """The flags of `required`, a manifest's `cpu`, that this machine lacks. If there are none, it can run the plan."""
     cpu = parse_cpu(required)
-    # The compiler is a process of its own, so it is asked only if /proc/cpuinfo has not all flags.
+    # Asking the compiler starts a process, so it is asked only if /proc/cpuinfo lacks some of the flags.
     return missing_instructions(cpu, this_cpu()) if missing_instructions(cpu, cpu_from_system()) else ()
 
 
@@ -217,9 +218,8 @@ def compile_file(compiler: Compiler, arguments: list[str], folder: Path, log: Pa
         return
     log.parent.mkdir(parents=True, exist_ok=True)
     log.write_text(f"{shlex.join(command)}\n\n{output}")
-    raise BuildError(
-        "RX0503", f"{compiler.version} failed: {first_error(output, status)}", _advice(output, status, log)
-    )
+    message = f"{compiler.version} failed: {first_error(output, status)}"
+    raise BuildError("RX0503", message, _advice(output, status, log))
 
 
 def first_error(output: str, status: int) -> str:

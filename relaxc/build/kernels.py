@@ -39,7 +39,7 @@ FLAGS = (
     "--ptxas-options=-v",  # the log then has the registers and spills of each kernel
 )
 
-KNOWN = ("cpu", "cuda")
+TARGET_NAMES = ("cpu", "cuda")
 
 
 def build_kernels(source: str, report: Report | None = None) -> Path:
@@ -83,10 +83,8 @@ def build_cubin(source: str, architecture: str, report: Report | None = None, ma
         (folder / PTX).write_text(compiled.ptx)
         (folder / LOG).write_text(compiled.log)
 
-    return (
-        cache.get_or_build(CUBIN_KIND, key, build, what=f"kernels for {architecture}", report=report or on_stderr)
-        / CUBIN
-    )
+    what = f"kernels for {architecture}"
+    return cache.get_or_build(CUBIN_KIND, key, build, what=what, report=report or on_stderr) / CUBIN
 
 
 def compile_for(compiler: Nvrtc, source: str, architecture: str, log: Path) -> Compiled:
@@ -134,10 +132,7 @@ Capability = tuple[int, int]
 def usable_cubin(
     folder: Path, plan: Manifest, capability: Capability, report: Report | None = None, major: int | None = None
 ) -> Path:
-    """A cubin for a GPU of this capability: one in the plan's `folder`, or one that is built from the plan's source.
-
-    Raises BuildError as `rebuilt_cubin`.
-    """
+    """Return the plan's cubin for a GPU of this capability. If the plan has none, call `rebuilt_cubin`."""
     architecture = newest_compatible(plan.architectures, capability)
     if architecture is not None:
         return folder / cubin_name(architecture)
@@ -147,7 +142,7 @@ def usable_cubin(
 def rebuilt_cubin(
     folder: Path, plan: Manifest, capability: Capability, report: Report | None = None, major: int | None = None
 ) -> Path:
-    """A cubin that is built from the source in the plan's `folder`, if possible for a driver of CUDA version `major`.
+    """Build a cubin from the source in the plan's `folder`, if possible for a driver of CUDA version `major`.
 
     Raises BuildError RX0534 if there is no NVRTC, and as `build_cubin`.
     """
@@ -167,34 +162,29 @@ def rebuilt_cubin(
 
 def newest_compatible(architectures: tuple[str, ...], capability: Capability) -> str | None:
     """The newest architecture whose cubins a GPU runs: of the same major version, and not newer than the GPU."""
-    capabilities = {name: parsed for name in architectures if (parsed := _capability(name)) is not None}
-    compatible = [name for name, of in capabilities.items() if of[0] == capability[0] and of <= capability]
-    return max(compatible, key=capabilities.__getitem__, default=None)
-
-
-def _capability(architecture: str) -> Capability | None:
-    match = re.fullmatch(r"sm_(\d+)(\d)", architecture)
-    return (int(match[1]), int(match[2])) if match else None
+    matches = filter(None, (re.fullmatch(r"sm_(\d+)(\d)", name) for name in architectures))
+    minors = {match[0]: int(match[2]) for match in matches if int(match[1]) == capability[0]}
+    return max((name for name in minors if minors[name] <= capability[1]), key=minors.__getitem__, default=None)
 
 
 @dataclass(frozen=True, slots=True)
 class Targets:
-    """`cpu`: whether to compile for this machine's processor. `architectures`: the GPU architectures, such as sm_80."""
+    """The processors to compile for: this machine's processor if `cpu`, and GPU `architectures` such as sm_80."""
 
     cpu: bool = True
     architectures: tuple[str, ...] = ()
 
 
 def targets_of(names: Iterable[str], architectures: Iterable[str] | None = None) -> Targets:
-    """The targets for names from KNOWN. `architectures` belong to `cuda`; the default is ARCHITECTURES.
+    """The targets for names from TARGET_NAMES. `architectures` belong to `cuda`, and default to ARCHITECTURES.
 
     Raises BuildError: RX0533 if a name is unknown or missing, or if architectures are given without `cuda`; RX0530 if
     there is no NVRTC; RX0531 if no NVRTC knows an architecture.
     """
     targets, requested = dict.fromkeys(filter(None, names)), tuple(dict.fromkeys(architectures or ()))
-    help = f"the targets are {' and '.join(KNOWN)}"
+    help = f"the targets are {' and '.join(TARGET_NAMES)}"
     for name in targets:
-        if name not in KNOWN:
+        if name not in TARGET_NAMES:
             raise BuildError("RX0533", f"there is no target {name}", help)
     if not targets:
         raise BuildError("RX0533", "no target was given", help)

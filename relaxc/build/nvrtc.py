@@ -37,7 +37,7 @@ class Nvrtc:
 
 @dataclass(frozen=True, slots=True)
 class Compiled:
-    """`log` is the compiler's output, with the registers and spills of each kernel if the options ask for them."""
+    """The outputs of NVRTC. `log` has the registers and spills of each kernel if the options ask for them."""
 
     cubin: bytes
     ptx: str
@@ -84,7 +84,8 @@ def _candidates() -> Iterator[str]:
     for folder in dict.fromkeys(sys.path):
         yield from map(str, sorted(Path(folder or ".").glob("nvidia/*/lib/libnvrtc.so.*")))
     home = os.environ.get("CUDA_HOME", "")
-    for folder in (*([f"{home}/lib64"] if home else ()), *FOLDERS):
+    toolkits = (f"{home}/lib64", *FOLDERS) if home else FOLDERS
+    for folder in toolkits:
         yield from map(str, sorted(Path(folder).glob("libnvrtc.so.[0-9]*")))
     if name := ctypes.util.find_library("nvrtc"):
         yield name
@@ -107,9 +108,8 @@ def compile_source(nvrtc: Nvrtc, source: str, name: str, options: Sequence[str])
     """Compile `source`. Messages of the compiler call it `name`. Raises CompileError."""
     library = ctypes.CDLL(nvrtc.path)
     program = ctypes.c_void_p()
-    _check(library, library.nvrtcCreateProgram(
-        ctypes.byref(program), source.encode(), name.encode(), 0, None, None
-    ))  # fmt: skip
+    status = library.nvrtcCreateProgram(ctypes.byref(program), source.encode(), name.encode(), 0, None, None)
+    _check(library, status)
     try:
         encoded = [option.encode() for option in options]
         status = library.nvrtcCompileProgram(program, len(encoded), (ctypes.c_char_p * len(encoded))(*encoded))

@@ -8,14 +8,13 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 
 import msgspec
 
 from relaxc import manifest
-from relaxc.build.cache import Report, first_damaged, read_listing, write_listing
+from relaxc.build.cache import Report, first_damaged, read_listing, temporary_folder, write_listing
 from relaxc.build.compiler import missing_flags
 from relaxc.build.kernels import LIBRARY, SOURCE, build_kernels
 from relaxc.errors import BuildError
@@ -42,7 +41,7 @@ def write_plan(folder: Path, files: Mapping[str, bytes | Path]) -> None:
     _check_replaceable(target, folder)
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
-        with _temporary_folder(target) as temporary:
+        with temporary_folder(target, 0o777 & ~_umask()) as temporary:  # all workers must be able to read it
             for name, content in files.items():
                 _write_file(temporary, name, content)
             write_listing(temporary, LISTING)
@@ -77,7 +76,7 @@ def read_plan(folder: Path) -> Manifest:
 
 
 def usable_library(folder: Path, plan: Manifest, report: Report | None = None) -> Path:
-    """A library of the plan's kernels that this processor can run: the one in `folder`, or one built from its source.
+    """Return the plan's library of kernels if this processor can run it. Otherwise build a library from its source.
 
     Raises BuildError RX0514 if it has to be built and there is no compiler, and as `build_kernels`.
     """
@@ -140,36 +139,17 @@ def _check_replaceable(target: Path, shown: Path) -> None:
     """Raises BuildError RX0515 if `target` is anything but an empty folder or a plan."""
     if not target.exists():
         return
+    help = "give another folder with -o, or remove this one yourself"
     if not target.is_dir():
-        message = f"{shown} is a file"
-    elif (target / LISTING).is_file():
-        _check_no_other_files(target, shown)
-        return
-    elif any(target.iterdir()):
-        message = f"{shown} is not empty and is not a plan"
-    else:
-        return
-    raise BuildError("RX0515", message, "give another folder with -o, or remove this one yourself")
-
-
-def _check_no_other_files(target: Path, shown: Path) -> None:
-    """A plan's folder is replaced as a whole, which would delete files that the user has put there."""
+        raise BuildError("RX0515", f"{shown} is a file", help)
+    names = {path.name for path in target.iterdir()}
+    if names and not (target / LISTING).is_file():
+        raise BuildError("RX0515", f"{shown} is not empty and is not a plan", help)
+    # A plan's folder is replaced as a whole, which would delete files that the user has put there.
     listing = read_listing(target, LISTING)
-    others = sorted(path.name for path in target.iterdir() if listing and path.name not in {LISTING, *listing.files})
-    if others:
-        message = f"{shown} holds {others[0]}, which is not the plan's"
+    if listing is not None and (others := names - {LISTING, *listing.files}):
+        message = f"{shown} holds {min(others)}, which is not the plan's"
         raise BuildError("RX0515", message, "give another folder with -o, or move it away")
-
-
-@contextmanager
-def _temporary_folder(target: Path) -> Iterator[Path]:
-    """A new folder beside `target`, which is removed at the end unless it was renamed."""
-    folder = Path(tempfile.mkdtemp(prefix=f".{target.name}.", dir=target.parent))
-    try:
-        folder.chmod(0o777 & ~_umask())  # mkdtemp's mode is private, and all workers read a plan
-        yield folder
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _umask() -> int:

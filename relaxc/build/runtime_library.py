@@ -47,7 +47,7 @@ SECONDS_PER_FOLDER = 30
 
 @dataclass(frozen=True, slots=True)
 class TorchFlags:
-    """`binary` is a hash of all that a compiled runtime depends on: torch, Python, the architecture and the C++ ABI."""
+    """The compiler flags for a torch. `binary` is a hash of this torch, Python, the architecture and the C++ ABI."""
 
     version: str
     binary: str
@@ -110,7 +110,7 @@ def _folders(package: Path) -> list[Path]:
 
 
 def _pybind_defines(torch: ModuleType) -> list[str]:
-    """Up to torch 2.8, pybind11 shares types only between modules that claim the same compiler as torch."""
+    """The macros that name torch's compiler. Up to torch 2.8, pybind11 shares types only if these macros are equal."""
     names = ("PYBIND11_COMPILER_TYPE", "PYBIND11_STDLIB", "PYBIND11_BUILD_ABI")
     values = {name: getattr(torch._C, f"_{name}", None) for name in names}  # noqa: SLF001 - as cpp_extension does
     return [f'-D{name}="{value}"' for name, value in values.items() if value is not None]
@@ -133,9 +133,7 @@ def python_include() -> str:
 
 
 def build_runtime(report: Report | None = None) -> Path:
-    """Return the path of the runtime library for the installed torch.
-
-    The library is built if it is not in the cache, which takes about a minute.
+    """Return the runtime library for the installed torch. Unless the cache has it, building it takes about a minute.
 
     Raises BuildError: RX0501 if there is no compiler, RX0502 no torch, RX0503 if compiling fails, RX0504 and RX0505
     from the cache, RX0506 if Python's headers are missing, RX0569 if torch is too old.
@@ -156,8 +154,7 @@ def find_cached_runtime(torch: TorchFlags | None = None, sources: Sources | None
 
 
 def runtime_identity(torch: TorchFlags | None = None, sources: Sources | None = None) -> str:
-    """Return a hash of everything that a runtime library has to fit: relaxc's sources, torch, Python and the
-    architecture."""
+    """Return a hash of all that a runtime library depends on: its sources, torch, Python and the architecture."""
     return cache.key_of([(torch or torch_flags()).binary, (sources or Sources.read()).digest])
 
 
@@ -256,7 +253,7 @@ class _Build:
         """The files of each translation unit, by the cache key of its object file."""
 
     def status(self) -> str:
-        """Count the compiled files. The cache has the answer, so it does not matter which process compiles them."""
+        """Count the compiled files in the cache, so that the count also includes the work of other processes."""
         done = sum(len(files) for key, files in self.units.items() if cache.lookup(OBJECTS, key))
         return f"{done} of {len(self.sources.files)} files are compiled"
 

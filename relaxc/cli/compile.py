@@ -1,19 +1,19 @@
-"""`relaxc compile`. It runs in a loop of editing and trying, so it imports torch only for a model."""
+"""`relaxc compile`. Users run it after each edit of a spec, so it imports torch only if there is a model."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from relaxc import plan_builder
+from relaxc.build.kernels import CUDA_SOURCE, LOG, Targets, build_cubin, resources_in, targets_of
+from relaxc.build.plan_directory import MANIFEST
 from relaxc.cli import spec_commands
 from relaxc.cli.predict import load_model
-
-if TYPE_CHECKING:
-    from relaxc.build.kernels import Targets
-    from relaxc.protocol.parameters import Parameter
+from relaxc.manifest import decode
+from relaxc.protocol.parameters import Parameter
 
 
 def compile(
@@ -32,17 +32,16 @@ def compile(
     )  # fmt: skip
     folder = output or Path("build") / name
     plan_builder.deliver(built, folder, carry_runtime)
-    _print(f"{folder}: compiled {source.name}")
-    for statement in _idle_statements(built, parameters or ()):
+    print(f"{folder}: compiled {source.name}")
+    for statement in _unused_statements(built, parameters or ()):
         sys.stderr.write(f"warning: `{statement}` governs no parameter of the model\n")
     if profile is not None:
-        from relaxc.planner.profile.profile import describe as describe_profile
+        from relaxc.planner.profile.profile import describe
 
-        for line in describe_profile(profile):
-            _print(line)
+        print("\n".join(describe(profile)))
     if verbose and targets is not None:
         for line in _registers(built, targets):
-            _print(line)
+            print(line)
     return spec_commands.OK
 
 
@@ -55,28 +54,20 @@ def _sample(option: str | None) -> Any:
     return parse_sample(option)
 
 
-def _idle_statements(built: Path, parameters: Sequence[Parameter]) -> list[str]:
+def _unused_statements(built: Path, parameters: Sequence[Parameter]) -> list[str]:
     """The statements whose selector matches no parameter of the model."""
     if not parameters:
         return []
-    from relaxc.build.plan_directory import MANIFEST
-    from relaxc.manifest import decode
     from relaxc.schedule.plan_schedule import govern, unused_bodies
 
     manifest = decode((built / MANIFEST).read_bytes())
     return [body.statement for body in unused_bodies(manifest, govern(manifest, parameters))]
 
 
-def _print(line: str) -> None:
-    sys.stdout.write(f"{line}\n")
-
-
 def _targets(target: str | None, arch: str | None) -> Targets | None:
     """The processors in --target and --arch. Raises BuildError (RX053x) for unknown ones."""
     if target is None and arch is None:
         return None
-    from relaxc.build.kernels import targets_of
-
     return targets_of(_split("cpu" if target is None else target), None if arch is None else _split(arch))
 
 
@@ -86,10 +77,10 @@ def _split(text: str) -> list[str]:
 
 def _registers(built: Path, targets: Targets) -> Iterator[str]:
     """A line for each CUDA kernel, with the registers that it takes."""
-    from relaxc.build.kernels import CUDA_SOURCE, LOG, build_cubin, resources_in
-
     source = built / CUDA_SOURCE
-    for architecture in targets.architectures if source.is_file() else ():
+    if not source.is_file():
+        return
+    for architecture in targets.architectures:
         log = build_cubin(source.read_text(), architecture).with_name(LOG).read_text()
         for use in resources_in(log):
             spilled = f", {use.spills} bytes spilled" if use.spills else ""

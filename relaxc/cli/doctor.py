@@ -38,6 +38,35 @@ SELF_TEST_SECONDS = 900
 """The time limit for the self-test on a GPU, which may have to build the runtime first."""
 
 
+COLORS = {Level.OK: "green", Level.WARN: "yellow", Level.MISSING: "red"}
+
+
+def doctor(store: str | None = None) -> int:
+    """Print the table of findings, then the advice. `store` is the text of --store."""
+    if store is not None:
+        from relaxc.cli.reachability import examine_store
+
+        findings = list(examine_store(store))
+        _print(findings)
+        return 1 if any(finding.level is Level.MISSING for finding in findings) else 0
+    _print(examine())
+    print("To report a problem, paste this output into the issue.")
+    return 0
+
+
+def _print(findings: list[Finding]) -> None:
+    table = Table("", "part", box=None, pad_edge=False, header_style="bold")
+    table.add_column("found", overflow="fold")
+    for finding in findings:
+        color = COLORS[finding.level]
+        table.add_row(f"[{color}]{finding.level}[/{color}]", finding.name, escape(finding.detail))
+    console = Console()
+    console.print(table)
+    for finding in findings:
+        if finding.help:
+            console.print(f"{finding.name}: {finding.help}", highlight=False, markup=False, soft_wrap=True)
+
+
 def examine() -> list[Finding]:
     """All findings, in the order in which a user would fix them. With a GPU they include the kernels' self-test."""
     torch = _ask_torch()
@@ -49,7 +78,7 @@ def examine() -> list[Finding]:
         _headers(),
         *_torch(torch),
         *_gpu(torch),
-        *_caches(),
+        _cache(),
         *_runtime(torch),
         _package("lark", "pip install lark"),
         _package("jinja2", "pip install jinja2"),
@@ -162,18 +191,15 @@ def _runtime(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
 # --- files, packages and the demo
 
 
-def _caches() -> Iterator[Finding]:
+def _cache() -> Finding:
     warnings: list[str] = []
     try:
         root = cache.writable_root(warnings.append)
     except BuildError as error:
-        yield Finding("cache", Level.MISSING, error.message, error.help or cache.SET_CACHE)
-        return
-    detail = f"{root}, {format_bytes(_size(root))}, may be deleted at any time"
+        return Finding("cache", Level.MISSING, error.message, error.help or cache.SET_CACHE)
     if warnings:
-        yield Finding("cache", Level.WARN, warnings[0], cache.SET_CACHE)
-    else:
-        yield Finding("cache", Level.OK, detail)
+        return Finding("cache", Level.WARN, warnings[0], cache.SET_CACHE)
+    return Finding("cache", Level.OK, f"{root}, {format_bytes(_size(root))}, may be deleted at any time")
 
 
 def _size(root: Path) -> int:
@@ -193,7 +219,7 @@ def _package(name: str, help: str) -> Finding:
 
 
 def _hosts() -> Finding:
-    """Whether `relaxc hosts` and the demo can emulate hosts with slow links."""
+    """Check whether `relaxc hosts` and the demo can emulate hosts with slow links."""
     problem = help = ""
     if not os.access(TUN, os.R_OK | os.W_OK):
         problem, help = f"can't open {TUN}", "run it as root; in a container, add the device and CAP_NET_ADMIN"
@@ -209,38 +235,3 @@ def _may_unshare() -> bool:
         return subprocess.run(["unshare", "-Urn", "true"], capture_output=True, timeout=10, check=False).returncode == 0
     except (OSError, subprocess.TimeoutExpired):
         return False
-
-
-COLORS = {Level.OK: "green", Level.WARN: "yellow", Level.MISSING: "red"}
-
-
-def doctor(store: str | None = None) -> int:
-    """Print the table of findings, then the advice. `store` is the text of --store."""
-    if store is not None:
-        from relaxc.cli.reachability import examine_store
-
-        findings = list(examine_store(store))
-        _print(findings)
-        return int(any(finding.level is Level.MISSING for finding in findings))
-    _print(examine())
-    print("To report a problem, paste this output into the issue.")
-    return 0
-
-
-def _print(findings: list[Finding]) -> None:
-    console = Console()
-    console.print(findings_table(findings))
-    for finding in findings:
-        if finding.help:
-            console.print(f"{finding.name}: {finding.help}", highlight=False, markup=False, soft_wrap=True)
-
-
-def findings_table(findings: list[Finding]) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    table.add_column("")
-    table.add_column("part")
-    table.add_column("found", overflow="fold")
-    for finding in findings:
-        color = COLORS[finding.level]
-        table.add_row(f"[{color}]{finding.level}[/{color}]", finding.name, escape(finding.detail))
-    return table

@@ -12,7 +12,7 @@ from relaxc.compiler.codegen.plan import emit
 from relaxc.compiler.ir.inference import phase_blocks_of
 from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.printer import print_program, print_selector, print_topology
-from relaxc.compiler.ir.program import Body, Program, State
+from relaxc.compiler.ir.program import Body, Program, State, exchanges
 from relaxc.compiler.passes.build_paths import BY_BUCKET, describe_overlap
 from relaxc.kinds import ExchangeKind, OperationKind, Shape, Stage
 from relaxc.manifest import Manifest
@@ -29,7 +29,8 @@ from relaxc.planner.traffic import (
 )
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.routes import NEIGHBOURLY
-from relaxc.protocol.topology.mixing import LARGEST_GRAPH
+from relaxc.protocol.topology import mixing
+from relaxc.protocol.topology.mixing import LARGEST_GRAPH, connected, smallest_eigenvalue, spectral_gap
 from relaxc.protocol.topology.registry import base_period, period, unsupported_size
 from relaxc.protocol.topology.topology import Topology
 from relaxc.schedule.control_flow import can_defer_by_bucket
@@ -99,10 +100,9 @@ def explain(
 
 
 def _has_replicated_gradient(body: PathBody, summary: BodySummary) -> bool:
-    """As BodyPlan.has_replicated_gradient."""
-    if body.gradient is not None or summary.replication != "replicated":
-        return body.gradient is not None
-    return bool(body.paths) and all(path.steps and path.stage(Stage.BACKWARD) for path in body.paths)
+    """Whether `.grad` is equal on all workers when backward() returns, as `BodyPlan.has_replicated_gradient`."""
+    in_backward = bool(body.paths) and all(path.steps and path.stage(Stage.BACKWARD) for path in body.paths)
+    return body.gradient is not None or (summary.replication == "replicated" and in_backward)
 
 
 def explain_memory(
@@ -112,9 +112,7 @@ def explain_memory(
     """A table of the GPU memory of the whole spec, for `parameters` or else for GPT-2."""
 
     manifest = emit(program, paths, summaries, "", parameters or gpt2_parameters()).manifest
-    possible = [
-        count for count in workers if not any(traffic.impossible_counts(body, [count]) for body in program.bodies)
-    ]
+    possible = [n for n in workers if not any(traffic.impossible_counts(body, [n]) for body in program.bodies)]
     return f"\n{describe_memory(manifest, parameters, possible)}"
 
 
@@ -178,7 +176,7 @@ def _frequency(sent: Sent) -> str | None:
 
 
 def _schedule(paths: PathBody) -> Iterator[str]:
-    """When each exchange starts and completes, and why then, over all paths."""
+    """Describe when each exchange starts and completes on any path, with the reason for this time."""
     lines: dict[str, None] = {}
     for path in paths.paths:
         for stage in Stage:
@@ -194,7 +192,7 @@ def _schedule(paths: PathBody) -> Iterator[str]:
 
 
 def _overlap(paths: PathBody, manifest: Manifest) -> Iterator[str]:
-    """For each exchange, the computation that it overlaps with, or why it can't overlap."""
+    """Describe the computation that each exchange overlaps with, or why it can't overlap."""
     can_defer = all(can_defer_by_bucket(body.program) for body in manifest.bodies if body.program is not None)
     lines: dict[str, None] = {}
     if paths.gradient is not None:
@@ -236,7 +234,8 @@ def _replicas(summary: BodySummary) -> Iterator[str]:
         phase_blocks = (f"{name or 'afterwards'} {words[replication]}" for name, replication in summary.by_phase_block)
         yield f"    by phase: {', '.join(phase_blocks)}"
     if (result := summary.result) is not None:
-        yield f"  result: {'weight - ' * result.is_lead}{result.state}, which the model holds between iterations"
+        value = f"weight - {result.state}" if result.is_lead else result.state
+        yield f"  result: {value}, which the model holds between iterations"
     if summary.consensus:
         yield f"  {CONSENSUS}"
 
@@ -245,19 +244,18 @@ def _replicas(summary: BodySummary) -> Iterator[str]:
 
 
 def _topologies(body: Body, analyzed: Sequence[int]) -> Iterator[str]:
-    topologies = dict.fromkeys(e.topology for e in traffic.all_exchanges(body) if e.topology is not None)
-    mixed = {e.topology for e in traffic.all_exchanges(body) if e.kind == ExchangeKind.MIX}
+    topologies = dict.fromkeys(e.topology for e in exchanges(body.statements) if e.topology is not None)
+    mixed = {e.topology for e in exchanges(body.statements) if e.kind == ExchangeKind.MIX}
     min_eigenvalue = summarize(body).min_eigenvalue
+    counts = [count for count in analyzed if count <= LARGEST_GRAPH]
     for topology in topologies:
         delay = max_rounds_in_flight(body) if topology in mixed else 0
-        for count in (count for count in analyzed if count <= LARGEST_GRAPH):
+        for count in counts:
             yield from _topology(topology, count, delay, min_eigenvalue)
             yield from _decoding_range(body, topology, count)
 
 
 def _topology(topology: Topology, workers: int, delay: int, min_eigenvalue: float) -> Iterator[str]:
-    from relaxc.protocol.topology.mixing import connected, smallest_eigenvalue, spectral_gap
-
     yield f"  {print_topology(topology)} of {workers} workers:"
     why = unsupported_size(topology, workers)
     if why is not None:
@@ -279,23 +277,20 @@ def _topology(topology: Topology, workers: int, delay: int, min_eigenvalue: floa
 
 
 def _remaining_difference(topology: Topology, workers: int) -> Iterator[str]:
-    """Yields how much of a difference between workers remains after one period of a topology's rounds."""
-    from relaxc.protocol.topology.mixing import disagreement_after_period, exact
-
+    """Describe how much of a difference between workers remains after one period of a topology's rounds."""
     rounds = base_period(topology, workers)
     after = "1 round" if rounds == 1 else f"{rounds} rounds"
-    if exact(topology, workers):
+    if mixing.exact(topology, workers):
         yield f"exact mean after {after}"
     elif rounds > 1:
         bound = "on average" if period(topology, workers) is None else "at most"
-        remaining = 100 * disagreement_after_period(topology, workers)
+        remaining = 100 * mixing.disagreement_after_period(topology, workers)
         yield f"{bound} {remaining:.3g} % of a difference remains after {after}"
 
 
 def _decoding_range(body: Body, topology: Topology, workers: int) -> Iterator[str]:
-    """A rule of thumb: local steps of size s keep neighbours within about 2 s / gap of each other."""
+    """Estimate the largest step for a codec with `near`. Steps of size s keep neighbours within about 2 s / gap."""
     from relaxc.compiler.numerics.codecs import largest_distance
-    from relaxc.protocol.topology.mixing import connected, spectral_gap
 
     if unsupported_size(topology, workers) is not None or not connected(topology, workers):
         return
@@ -311,9 +306,7 @@ def _decoding_range(body: Body, topology: Topology, workers: int) -> Iterator[st
 
 def _costs(manifest: Manifest, body: Body, number: int, workers: Sequence[int]) -> Iterator[str]:
     """A table for each `phase` block, with a row for each number of workers."""
-    too_many = {
-        count: f"not counted for more than {LARGEST_GRAPH} workers" for count in workers if count > LARGEST_GRAPH
-    }
+    too_many = {n: f"not counted for more than {LARGEST_GRAPH} workers" for n in workers if n > LARGEST_GRAPH}
     impossible = too_many | traffic.impossible_counts(body, workers)
     schedules = [schedule_statement(manifest, number - 1, count) for count in workers if count not in impossible]
     for phase_block in phase_blocks_of(body.statements):

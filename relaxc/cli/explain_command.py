@@ -59,9 +59,8 @@ def explain(
 
 def _print_program(program: CheckedProgram, counts: list[int], parameters: Sequence[Parameter] | None) -> None:
     from relaxc import pipeline
-    from relaxc.cli.explain import explain as explain_program
-    from relaxc.cli.explain import explain_memory
+    from relaxc.cli.explain import explain, explain_memory
 
     paths = pipeline.to_paths(program.program)
-    print(explain_program(program.program, paths, program.facts, counts or [2, 4, 8], counts), end="")
+    print(explain(program.program, paths, program.facts, counts or [2, 4, 8], counts), end="")
     print(explain_memory(program.program, paths, program.facts, counts or [2, 4, 8], parameters), end="")

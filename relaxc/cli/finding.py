@@ -16,8 +16,7 @@ class Level(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`detail` describes the result of the check. `help` says how to improve it, and is empty if there is nothing to
-    do."""
+    """A row of the table. `detail` describes the result of the check, and `help` says what to do, if anything."""
 
     name: str
     level: Level

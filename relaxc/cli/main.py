@@ -1,4 +1,4 @@
-"""Runs one command of the command line, and turns its end into an exit status.
+"""Runs one command of the command line, and turns its result or its error into an exit status.
 
 0: done. 1: the spec has a mistake, or something that the command needs is missing. 2: the command was used wrongly.
 70: a bug in relaxc. 130: interrupted.
@@ -46,7 +46,7 @@ def status(arguments: Sequence[str]) -> int:
         _show(error)
         return FAILED
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or Python complains when it flushes at exit
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise Python's flush at exit fails
         return FAILED
     except KeyboardInterrupt:
         return INTERRUPTED
@@ -60,9 +60,9 @@ def run(arguments: Sequence[str]) -> int:
     values = vars(parser.parse_args(arguments or ["--help"]))
     del values["completion"]
     module, name = values.pop("function").split(":")
-    done: int = getattr(importlib.import_module(f"relaxc.cli.{module}"), name)(**values)
+    result: int = getattr(importlib.import_module(f"relaxc.cli.{module}"), name)(**values)
     sys.stdout.flush()
-    return done
+    return result
 
 
 def _show(error: RelaxError) -> None:

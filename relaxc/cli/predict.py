@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from relaxc.cli import spec_commands
 from relaxc.errors import BuildError, ModelError, UsageError
@@ -34,26 +34,17 @@ def load_model(option: str) -> nn.Module:
         import torch
     except ImportError as error:
         raise BuildError("RX0502", "torch is not installed", "pip install torch, or compile without --model") from error
-    model = _call_factory(option)
-    if not isinstance(model, torch.nn.Module):
-        raise ModelError(
-            "RX0420", f"{option} gives a {type(model).__name__}, not a torch.nn.Module", "return the model"
-        )
-    return model
-
-
-def _call_factory(option: str) -> Any:
-    import torch
-
     try:
-        factory = import_object(option)
-        is_model = isinstance(factory, torch.nn.Module)  # a model can be called, too
-        return factory() if callable(factory) and not is_model else factory
+        found = import_object(option)
+        is_factory = callable(found) and not isinstance(found, torch.nn.Module)  # a model can be called, too
+        model = found() if is_factory else found
     except (Exception, SystemExit) as error:
-        raise ModelError(
-            "RX0420", f"{option} failed: {describe(error)}",
-            "see that it can be imported and called without arguments",
-        ) from error  # fmt: skip
+        help = "see that it can be imported and called without arguments"
+        raise ModelError("RX0420", f"{option} failed: {describe(error)}", help) from error
+    if not isinstance(model, torch.nn.Module):
+        message = f"{option} gives a {type(model).__name__}, not a torch.nn.Module"
+        raise ModelError("RX0420", message, "return the model")
+    return model
 
 
 def profile_of(model: str, sample: str, shards: int = 1) -> Profile:
@@ -78,7 +69,7 @@ def console() -> Console:
 
 
 def write(*files: tuple[Path, str]) -> None:
-    """Write each text to its path. Raises UsageError if one can't be written; usually none is written then."""
+    """Write each text to its path. Raises UsageError if this fails; all paths are checked before any is written."""
     for path, _ in files:
         if path.is_dir():
             raise UsageError(f"can't write {str(path)!r}: it is a folder")

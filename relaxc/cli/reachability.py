@@ -1,9 +1,9 @@
 """`relaxc doctor --store`: whether other workers can connect to this host. It needs neither torch nor the runtime.
 
 `relaxc store` has a service that connects back to a host, so that the doctor can test the host's firewall. The service
-listens on the port after the port of the store. It tells a client the address from which the client has connected,
-reads a port number, and connects to that port of the same address. So a client can't name a third host. The new
-connection carries no data, and the client isn't told whether it has succeeded.
+listens on the port after the port of the store. A client at 10.0.0.2 connects, gets the line "relaxc sees 10.0.0.2",
+and sends a port number such as 4711. The service then connects to 10.0.0.2:4711, so a client can't name a third host.
+The new connection carries no data, and the service doesn't tell the client whether the connection has succeeded.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ NOTHING_ATTACHED = (
 )
 
 SAME_SIGNAL = 0.5
-"""The seconds that a sender may take to signal all processes of a job."""
+"""The seconds that a terminal or a job scheduler may take to signal all processes of a job."""
 
 WITNESS = """import os, signal
 while number := os.read(0, 1): os.write(1, b"y" if signal.sigtimedwait(number, 0) else b"n")"""
@@ -72,7 +72,7 @@ def run(spec: str | None, settings: dict[str, str], command: list[str], shards: 
         search_path = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
         own = {"PYTHONPATH": search_path, MARKER: str(marker), ATTACH: json.dumps(attach_arguments), SHARDS: shards}
         status = _run(command, environment | own)
-        if status == 0 and marker.exists() and not _only_hands_over(command):
+        if status == 0 and marker.exists() and not _only_submits_job(command):
             sys.stderr.write(NOTHING_ATTACHED)
     return status
 
@@ -118,17 +118,18 @@ def answer_inquiry(parent: int) -> None:
     print(msgspec.json.encode(answer).decode())
 
 
-def _only_hands_over(command: list[str]) -> bool:
+def _only_submits_job(command: list[str]) -> bool:
     """Whether the workers start after the command has ended, or on other machines, so that the marker says nothing."""
     name = Path(command[0]).name
     return name in ("sbatch", "ray") or (name == "srun" and "SLURMD_NODENAME" not in os.environ)
 
 
 class _Witness(subprocess.Popen[bytes]):
-    """A process that reports the signals that it gets. If it gets a signal, the command has got this signal too.
+    """A second child process, which shows whether a signal was sent to the whole job or only to `relaxc run`.
 
-    A terminal, Slurm and systemd signal each process of a job. Such a signal must not be passed on, since a second
-    signal may end a script at once. The witness has the command as its arguments, so `pkill -f` finds both or neither.
+    A terminal, Slurm and systemd signal each process of a job, so the command gets the signal too. Such a signal must
+    not be passed on, since a second signal may end a script at once. The witness has the command as its arguments, so
+    `pkill -f` signals the witness exactly if it signals the command.
     """
 
     def __init__(self, command: list[str]) -> None:
@@ -149,7 +150,7 @@ class _Witness(subprocess.Popen[bytes]):
 
 
 def _run(command: list[str], environment: Mapping[str, str]) -> int:
-    """Run the command as a child, and pass signals on to it. With exec, nobody would be left to check the marker."""
+    """Run the command as a child, and pass signals on to it. After an exec, no process could check the marker."""
     process: subprocess.Popen[bytes] | None = None
     early: list[int] = []
     queued: list[int] = []

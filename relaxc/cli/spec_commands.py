@@ -36,17 +36,14 @@ def check(specs: Sequence[str], settings: dict[str, str], workers: Sequence[int]
     results = [attempt(partial(check_spec, source, settings, workers)) for source in sources]
     found = [(*p.warnings, *large_block_warnings(p.program)) if p else errors for p, errors in results]
     show([diagnostic for diagnostics in found for diagnostic in diagnostics], json, color)
-    right = [source for source, (program, _) in zip(sources, results, strict=True) if program]
+    accepted = [source for source, (program, _) in zip(sources, results, strict=True) if program]
     if not json:
-        sys.stdout.writelines(f"{source.name}: ok\n" for source in right)
-    return OK if len(right) == len(sources) else WRONG_SPEC
+        sys.stdout.writelines(f"{source.name}: ok\n" for source in accepted)
+    return OK if len(accepted) == len(sources) else WRONG_SPEC
 
 
 def format_(specs: Sequence[str], check_only: bool, write: bool, json: bool, color: str) -> int:
-    """`relaxc format`: print specs in canonical layout, write them back, or name the specs that would change.
-
-    Return the exit status.
-    """
+    """`relaxc format`: print specs in canonical layout, write them back, or name the specs that would change."""
     sources = [read_spec(spec) for spec in specs]
     if write and (others := [spec for spec in specs if spec != STDIN and not os.path.isfile(spec)]):  # noqa: PTH113
         raise UsageError(f"--write changes files, and {others[0]!r} is not a file: leave out --write")
@@ -89,10 +86,7 @@ def unwritable(path: Path, error: OSError) -> UsageError:
 
 
 def check_spec(source: Source, settings: dict[str, str], workers: Sequence[int] = ()) -> CheckedProgram:
-    """The program of a spec that `relaxc check` accepts.
-
-    Raises SpecError with all mistakes of the first stage that finds one.
-    """
+    """Run all checks of `relaxc check`, and return the program. Raises SpecError."""
     from relaxc import pipeline
 
     return pipeline.to_accepted(pipeline.to_spec(source, settings), workers)
@@ -107,7 +101,7 @@ def formatted(source: Source) -> str:
 
 
 def attempt(make: Callable[[], T]) -> tuple[T | None, tuple[Diagnostic, ...]]:
-    """The result of `make` and no errors, or None and the errors of the spec."""
+    """Call `make`, and return (its result, ()). If it raises a SpecError, return (None, the diagnostics)."""
     from relaxc.compiler.syntax.diagnostics import SpecError
 
     try:
@@ -179,11 +173,8 @@ NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 def library_summaries() -> list[tuple[str, str]]:
     """The name and the summary of each spec of the library, in the order of names."""
-    return [(name, library.summary(text_of(name))) for name in library.specs()]
-
-
-def text_of(name: str) -> str:
-    return (resources.folder("specs") / f"{name}.relax").read_text(encoding="utf-8")
+    folder = resources.folder("specs")
+    return [(name, library.summary((folder / f"{name}.relax").read_text("utf-8"))) for name in library.specs()]
 
 
 def list_specs() -> int:
@@ -217,7 +208,7 @@ def new(name: str, origin: str) -> int:
 
 
 def copy_of(origin: Source, name: str) -> str:
-    """The text of a spec, in which an algorithm that has the name of the spec is renamed to `name`.
+    """Return the text of a spec. If the spec and its algorithm have the same name, rename the algorithm to `name`.
 
     Raises RelaxError (RX0112) if `name` can't be a name.
     """
@@ -232,9 +223,8 @@ def copy_of(origin: Source, name: str) -> str:
 def lsp() -> int:
     """Serve an editor on standard input and output until it exits. Raises RelaxError (RX0453) without pygls."""
     if find_spec("pygls") is None:
-        raise RelaxError(
-            "RX0453", "the language server needs pygls, which is not installed", "pip install 'relaxc[lsp]'"
-        )
+        message = "the language server needs pygls, which is not installed"
+        raise RelaxError("RX0453", message, "pip install 'relaxc[lsp]'")
     from relaxc.tools.editor.server import server
 
     # pygls closes its stream at the end, and main.py flushes sys.stdout afterwards.

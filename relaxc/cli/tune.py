@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from rich.table import Table
 
 from relaxc.cli import predict as prediction
-from relaxc.cli.predict import load_model
 from relaxc.errors import UsageError
 from relaxc.planner import ladder
 from relaxc.planner.ladder import Choice, Rung, Target
@@ -51,7 +50,8 @@ def _on_a_gpu(model: str, seconds: float, shards: int) -> Profile:
 
     if not 0 < seconds < float("inf"):
         raise UsageError("--computation takes seconds above 0")
-    return with_shards(estimated_profile(read_parameters(load_model(model)).parameters, seconds, "cuda"), shards)
+    parameters = read_parameters(prediction.load_model(model)).parameters
+    return with_shards(estimated_profile(parameters, seconds, "cuda"), shards)
 
 
 def _print_table(choice: Choice) -> None:

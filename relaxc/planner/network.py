@@ -6,7 +6,7 @@ All costs are linear, `fixed + each * n` seconds for n bytes (the alpha-beta mod
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 
@@ -50,7 +50,7 @@ class Network:
     per_machine: int = 1
     """Workers on a node. They share its link to other nodes."""
     inner: LinearCost | None = None
-    """A message within a node. None: as `link`."""
+    """A message within a node. If it is None, such a message costs the same as `link`."""
     loss: float = 0.0
     """The share of the packets between nodes that is lost."""
     offload: LinearCost | None = None
@@ -122,8 +122,10 @@ def _slowest_of_ring(network: Network, workers: int) -> tuple[float, float]:
 
 @dataclass(frozen=True, slots=True)
 class SharedLinks:
-    """For each message that a worker sends to another node (`out`) or receives from one (`into`), the number of
-    messages of its whole node."""
+    """How many messages cross the link of a node for each message of one worker, in each direction.
+
+    If 4 workers on a node each send 3 messages to other nodes, `out` is 4. If only this worker sends, `out` is 1.
+    """
 
     out: float = 1.0
     into: float = 1.0
@@ -133,7 +135,7 @@ NOT_SHARED = SharedLinks()
 
 
 def shared_links(exchange: ExchangePlan | None, workers: int, rank: int, per_machine: int) -> SharedLinks:
-    """Without an exchange, for messages from everyone to everyone. Raises KeyError for an unknown route."""
+    """Count how the messages of an exchange share the link. None stands for messages from everyone to everyone."""
     if per_machine == 1:
         return NOT_SHARED
     if exchange is None:
@@ -147,34 +149,26 @@ def shared_links(exchange: ExchangePlan | None, workers: int, rank: int, per_mac
 @cache
 def _routed_sharing(route: str, workers: int, rank: int, per_machine: int) -> SharedLinks:
     first = rank // per_machine * per_machine
-    ranks = range(first, min(first + per_machine, workers))
-    return _sharing(list(_connections(route, workers, ranks)), rank, per_machine)
-
-
-def _connections(route: str, workers: int, ranks: Sequence[int]) -> Iterator[RankPair]:
-    """The messages that these workers send and receive."""
-    for rank in ranks:
-        for phase in ROUTES[route].phases(rank, workers):
-            for operation in phase:
-                if isinstance(operation, Send):
-                    yield rank, operation.peer
-                elif isinstance(operation, Receive):
-                    yield operation.peer, rank
+    messages: list[RankPair] = []
+    for local in range(first, min(first + per_machine, workers)):
+        operations = [operation for phase in ROUTES[route].phases(local, workers) for operation in phase]
+        messages += [(local, o.peer) for o in operations if isinstance(o, Send)]
+        messages += [(o.peer, local) for o in operations if isinstance(o, Receive)]
+    return _sharing(messages, rank, per_machine)
 
 
 @cache
 def _gathered_sharing(topology: Topology | None, workers: int, rank: int, per_machine: int) -> SharedLinks:
-    """Pairs that are matched at run time count as being on different nodes."""
-    if topology is not None and has_dynamic_pairs(topology):
+    if topology is not None and has_dynamic_pairs(topology):  # assume that each pair is on two different nodes
         return SharedLinks(min(per_machine, workers), min(per_machine, workers))
     rounds = receivers_by_round(topology, workers)
-    connections = [(sender, peer) for round in rounds for sender, peers in enumerate(round) for peer in peers]
-    return _sharing(connections, rank, per_machine)
+    messages = [(sender, peer) for round in rounds for sender, peers in enumerate(round) for peer in peers]
+    return _sharing(messages, rank, per_machine)
 
 
-def _sharing(connections: Sequence[RankPair], rank: int, per_machine: int) -> SharedLinks:
+def _sharing(messages: Sequence[RankPair], rank: int, per_machine: int) -> SharedLinks:
     node = rank // per_machine
-    across = [(s, r) for s, r in connections if s // per_machine != r // per_machine]
-    out, into = ([c for c in across if c[end] // per_machine == node] for end in (0, 1))
+    out = [(s, r) for s, r in messages if s // per_machine == node and r // per_machine != node]
+    into = [(s, r) for s, r in messages if s // per_machine != node and r // per_machine == node]
     own_out, own_in = sum(s == rank for s, _ in out), sum(r == rank for _, r in into)
     return SharedLinks(len(out) / own_out if own_out else 1.0, len(into) / own_in if own_in else 1.0)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from relaxc.kinds import OperationKind, Stage
-from relaxc.manifest import ExchangePlan, Manifest
+from relaxc.manifest import ExchangePlan, Manifest, ProgramPlan
 from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.profile.profile import ParameterTimes, Profile
 from relaxc.protocol.message_layout import EXACT
@@ -24,7 +24,7 @@ STAGE_NAMES = {
 VERBS = {OperationKind.START: "starts", OperationKind.FINISH: "completes"}
 
 SHADES = " ░▒▓█"
-"""From idle to busy all the time that a column stands for."""
+"""The characters for a column of the chart, from always idle to always busy."""
 NAME_WIDTH = max(map(len, LANES))
 
 
@@ -81,13 +81,19 @@ def _codec_name(exchange: ExchangePlan) -> str:
 def schedule_reasons(manifest: Manifest) -> list[tuple[str, str, str, str]]:
     """Return the statement, the event, its stage and the reason for each start and end of an exchange in a program."""
     reasons = []
-    for body, program in ((body, body.program) for body in manifest.bodies if body.program is not None):
-        for stage, operations in (item for path in program.paths for item in path.stages.items()):
-            for operation in (o for o in operations if o.kind in VERBS and o.why):
-                event = f"the {program.transfers[operation.number].exchange.kind} {VERBS[operation.kind]}"
-                when = "during backward" if operation.is_early else STAGE_NAMES[stage]
-                reasons.append((body.statement, event, when, operation.why))
+    for body in manifest.bodies:
+        if body.program is not None:
+            reasons += [(body.statement, *reason) for reason in _reasons(body.program)]
     return list(dict.fromkeys(reasons))
+
+
+def _reasons(program: ProgramPlan) -> Iterator[tuple[str, str, str]]:
+    for path in program.paths:
+        for stage, operations in path.stages.items():
+            for operation in operations:
+                if operation.kind in VERBS and operation.why:
+                    event = f"the {program.transfers[operation.number].exchange.kind} {VERBS[operation.kind]}"
+                    yield event, "during backward" if operation.is_early else STAGE_NAMES[stage], operation.why
 
 
 def chart(timeline: Timeline, width: int = 64) -> str:

@@ -81,28 +81,30 @@ class Sent:
     coded: bool
     """Whether the program encodes the value itself, with `encode`."""
     share: float | None
-    """The share of iterations in which it runs. None where only a run can tell."""
+    """The share of iterations in which the exchange runs. None if the share is only known at run time."""
     is_scalar: bool = False
     """Whether it sends one scalar for each parameter."""
 
 
 def sent_in(body: Body, phase_block: str) -> tuple[Sent, ...]:
     """The exchanges of a body in one of its `phase` blocks, in the order in which they start."""
-    return tuple(_sent_in(body, 1.0, phase_block))
-
-
-def _sent_in(body: Body, share: float | None, phase_block: str | None) -> Iterator[Sent]:
-    lets = {s.name: s for s in flattened(body.statements) if isinstance(s, Let)}
     types, asynchronous = infer_types(body), async_blocks_of(body.statements).exchanges
-    for sent in _sent(body.statements, lets, share, phase_block):
-        known_share = None if sent.exchange.encoding_id in asynchronous else sent.share
-        yield replace(sent, share=known_share, is_scalar=type_of(sent.exchange, types).shape is Shape.PARAMETER_SCALAR)
+
+    def completed(sent: Sent) -> Sent:
+        share = None if sent.exchange.encoding_id in asynchronous else sent.share
+        return replace(sent, share=share, is_scalar=type_of(sent.exchange, types).shape is Shape.PARAMETER_SCALAR)
+
+    return tuple(map(completed, _sent(body.statements, _lets(body), 1.0, phase_block)))
+
+
+def _lets(body: Body) -> dict[str, Let]:
+    return {s.name: s for s in flattened(body.statements) if isinstance(s, Let)}
 
 
 def _sent(
     statements: tuple[Statement, ...], lets: dict[str, Let], share: float | None, phase_block: str | None
 ) -> Iterator[Sent]:
-    """The exchanges in these statements. `phase_block` None includes all `phase` blocks."""
+    """Yield the exchanges in these statements. If `phase_block` is None, all `phase` blocks are included."""
     for statement in statements:
         match statement:
             case Let(value=value) | Assign(value=value):
@@ -111,10 +113,10 @@ def _sent(
                         encoding = _encoding(e, lets)
                         codec = e.codec if encoding is None else encoding.codec
                         yield Sent(e, codec, encoding is not None, share)
-            case Every(body=inner, period=period):
-                constant = isinstance(period, Constant) and share is not None
-                inner_share = share / period.value if constant else None  # type: ignore[union-attr,operator]
-                yield from _sent(inner, lets, inner_share, None)
+            case Every(body=inner, period=Constant(value=period)) if share is not None:
+                yield from _sent(inner, lets, share / period, None)
+            case Every(body=inner):
+                yield from _sent(inner, lets, None, None)
             case After(body=inner):
                 yield from _sent(inner, lets, share, None)
             case PhaseBlock(name=name, body=inner) if phase_block is None or name == phase_block:
@@ -126,28 +128,19 @@ def _encoding(e: Exchange, lets: dict[str, Let]) -> Encode | None:
     return value if isinstance(value, Encode) else None
 
 
-def all_exchanges(body: Body) -> tuple[Exchange, ...]:
-    return tuple(exchanges(body.statements))
-
-
-def _gathers(sent: Sent) -> bool:
-    return gathers(sent.exchange.kind, sent.coded, sent.exchange.route)
-
-
 def is_with_neighbours(sent: Sent) -> bool:
     return sent.exchange.kind in NEIGHBOURLY
 
 
 def near_codecs(body: Body, topology: Topology) -> tuple[Codec, ...]:
     """The codecs of mixes over a topology that decode with a reference value (`receive near`)."""
-    lets = {s.name: s for s in flattened(body.statements) if isinstance(s, Let)}
-    sent = _sent(body.statements, lets, None, None)
+    sent = _sent(body.statements, _lets(body), None, None)
     codecs = (s.codec for s in sent if s.exchange.topology == topology and s.codec is not None and s.codec.near)
     return tuple(dict.fromkeys(codecs))
 
 
 def native_gradient(body: Body) -> Exchange | None:
-    """The exchange of gradients that runs bucket by bucket during backward, where the body begins with one."""
+    """The gradient exchange with which the body begins, or None."""
     gradient, _ = split_gradient_exchange(body.statements)
     return None if gradient is None else gradient.exchange
 
@@ -159,12 +152,12 @@ def roundings(sent: Sent, workers: int) -> int:
     if sent.codec is None or sent.codec == EXACT:
         return 0
     route = route_for(sent.exchange.route, sent.exchange.has_open_route, workers)
-    return 1 if _gathers(sent) else ROUTES[route].encodings
+    return 1 if gathers(sent.exchange.kind, sent.coded, sent.exchange.route) else ROUTES[route].encodings
 
 
 def impossible_counts(body: Body, workers: Sequence[int]) -> dict[int, str]:
     """The numbers of workers with which a topology does not work, and why."""
-    topologies = [e.topology for e in all_exchanges(body) if e.topology is not None]
+    topologies = [e.topology for e in exchanges(body.statements) if e.topology is not None]
     return {n: why for n in workers for topology in topologies if (why := unsupported_size(topology, n)) is not None}
 
 
@@ -181,9 +174,8 @@ def _sentences(body: Body, sent: Sent) -> tuple[str, ...]:
     is_native = exchange is native_gradient(body)
     if is_native and sent.codec is None:
         return ("each bucket is all-reduced as soon as its gradients are ready",)
-    if sent.codec is not None and not (
-        is_with_neighbours(sent) or sent.coded or sent.is_scalar or exchange.matrix_rank
-    ):
+    has_no_route = is_with_neighbours(sent) or sent.coded or sent.is_scalar or exchange.matrix_rank
+    if sent.codec is not None and not has_no_route:
         return ROUTES[exchange.route].describe(kind, WHEN if is_native else "each worker")
     return _sentences_without_route(sent)
 
@@ -266,11 +258,10 @@ def describe_memory(manifest: Manifest, parameters: Sequence[Parameter] | None, 
         f"GPU memory that the plan adds to {model}, in bytes per parameter (DDP adds 4 in f32):",
         "    workers   states and residuals   in flight   saved   workspace   total",
     ]
-    for count in (count for count in workers if count <= MOST_WORKERS):
-        states, in_flight, saved, workspace, total = bytes_per_parameter(
-            manifest, parameters or gpt2_parameters(), count
-        )
-        lines.append(
-            f"    {count:>7}   {states:>20.1f}   {in_flight:>9.1f}   {saved:>5.1f}   {workspace:>9.1f}   {total:>5.1f}"
-        )
+    model_parameters = parameters or gpt2_parameters()
+    for count in workers:
+        if count <= MOST_WORKERS:
+            states, in_flight, saved, workspace, total = bytes_per_parameter(manifest, model_parameters, count)
+            figures = f"{states:>20.1f}   {in_flight:>9.1f}   {saved:>5.1f}   {workspace:>9.1f}   {total:>5.1f}"
+            lines.append(f"    {count:>7}   {figures}")
     return "\n".join(lines) + "\n"

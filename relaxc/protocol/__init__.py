@@ -1,5 +1,1 @@
-"""Computations that must be bit-equal on all workers: message layouts, random numbers, ownership, routes and
-topologies.
-
-This package imports nothing else of relaxc.
-"""
+"""Computations that must be bit-equal on all workers: message layouts, random numbers, owners, routes, topologies."""

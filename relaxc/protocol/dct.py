@@ -20,7 +20,7 @@ LARGEST_SIDE = 128
 
 
 def matrices(elements: int, side: int) -> list[tuple[int, int, int]]:
-    """The matrices of a block with so many elements, as (first element, rows, columns)."""
+    """The matrices of a block with this number of elements, as (first element, rows, columns)."""
     rows, rest = divmod(elements, side)
     return [matrix for matrix in ((0, rows, side), (rows * side, 1, rest)) if matrix[1] and matrix[2]]
 
@@ -44,7 +44,7 @@ def cosine(turn: int, length: int) -> float:
 
 
 def _cosine_of_quarter(turn: int, length: int) -> float:
-    """For turn <= length. Uses the power series of the cosine up to pi / 4, and the series of the sine above."""
+    """Compute `cosine` for turn <= length: by the power series of the cosine up to pi / 4, and of the sine above."""
     by_sine = 2 * turn > length
     angle = math.pi * float(length - turn if by_sine else turn) / float(2 * length)
     square, result = angle * angle, 1.0

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import prod
 from typing import TYPE_CHECKING, Any
 
-from relaxc.protocol.random_numbers import random_bits
+from relaxc.protocol.random_numbers import random_bits, splitmix
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -39,11 +40,8 @@ class Factors:
 
 
 def factors_of(shape: Sequence[int], rank: int) -> Factors:
-    rows = shape[0] if shape else 1
-    columns = 1
-    for side in shape[1:]:
-        columns *= side
-    if not rows * columns:
+    rows, columns = prod(shape[:1]), prod(shape[1:])
+    if rows == 0 or columns == 0:
         return Factors(0, 0, 0)
     return Factors(rows, columns, min(rank, rows, columns))
 
@@ -55,8 +53,6 @@ def first_q(seed: int, encoding_id: int, parameter: int, elements: int) -> NDArr
     workers use the same exchanged Q.
     """
     import numpy as np
-
-    from relaxc.protocol.random_numbers import splitmix
 
     key = random_bits(seed, FIRST_Q, encoding_id, parameter)
     uniform = np.array([splitmix(key ^ k) >> 11 for k in range(2 * elements)], np.float64) * 2.0**-53

@@ -31,18 +31,19 @@ FLOAT_BYTES = {"f32": 4, "f16": 2, "bf16": 2}
 LARGEST_BF16 = (2 - 2.0**-7) * 2.0**127
 
 LARGEST_BLOCK = 1 << 20
-"""Elements of a block. A block is encoded at once and should fit into the cache, and f32 must represent its length."""
+"""The most elements of a block. A block should fit into the processor's cache, and f32 must represent its length."""
 LARGE_FOR_THREAD_BLOCK = 1 << 18
-"""One thread block of a GPU works on a block. With more elements, each of its 512 threads has more than 512."""
+"""One thread block of a GPU works on a block. In a larger block, each of its 512 threads has over 512 elements."""
 
 
 CHUNK_BORDER = 512
-"""With a codec `per chunk`, the range of each rank begins at a multiple of this."""
+"""With a codec `per chunk`, the range of each rank begins at a multiple of this number of elements."""
+LANES = 32
 
 
 @dataclass(frozen=True)
 class CodecFormat:
-    """A codec as far as its messages are concerned. `text` is its full form, `minmax(bits = 8, block = 512, ...)`."""
+    """The layout of a codec's messages, and its full `text`, such as `minmax(bits = 8, block = 512, ...)`."""
 
     text: str
     layout: Layout
@@ -57,13 +58,12 @@ class WireType:
     bits: int = 0
     """1 to 8 for uint and int."""
     part: float = 0.0
-    """For top: the share of the elements that it keeps, or their number from 1 on."""
+    """For top: the share of the elements that it keeps. A value of 1 or more is the number of these elements."""
     values: CodecFormat | None = field(default=None, repr=False)
     """For top: the codec of the values; None for the type of the arithmetic."""
 
     def __repr__(self) -> str:
-        """The names of kernels contain a hash of this text, so `part` and `values` appear only where they are
-        used."""
+        # The names of kernels contain a hash of this text, so `part` and `values` appear only if they are used.
         part = f", part={self.part!r}" if self.part else ""
         part += f", values={self.values!r}" if self.values else ""
         return f"WireType(kind={self.kind!r}, bits={self.bits!r}{part})"
@@ -89,12 +89,12 @@ class WireType:
 
 
 def low_bits(count: int, items: int) -> int:
-    """The bits of a position in the first string, for `count` positions below `items`."""
+    """The number b of low bits that are stored of each position, for `count` positions below `items`."""
     return (items // count).bit_length() - 1 if count else 0
 
 
 def position_bytes(count: int, items: int) -> tuple[int, int]:
-    """The bytes of both strings."""
+    """The bytes of the low bits and of the high bits of `count` positions below `items`."""
     if count == 0:
         return 0, 0
     bits = low_bits(count, items)
@@ -125,8 +125,8 @@ class Layout:
     """The elements of a block, for the unit "block". The last block of a parameter may be shorter."""
     fields: tuple[Field, ...]
     unit: str = "block"
-    """"block"; "tensor": the whole parameter is one block; "chunk": each run is one block. With the last two a run is
-    never divided into pieces."""
+    """With "block", a block has `block` elements. With "tensor", the whole parameter is one block, and with "chunk"
+    each run is one block. A run that is one block in this way is never divided into pieces."""
 
     def has_bf16_residuals(self, dtype: str) -> bool:
         """Whether error feedback rounds the residuals of a parameter of `dtype` to bf16.
@@ -142,11 +142,11 @@ class Layout:
         return self.block if self.unit == "block" else max(elements, 1)
 
     def block_bytes(self, elements: int, real_bytes: int = 4) -> int:
-        """The bytes of a block with so many elements."""
+        """The bytes of a block with this number of elements."""
         return sum(f.wire.bytes_of(elements if f.per_element else 1, real_bytes) for f in self.fields)
 
     def bytes_of(self, elements: int, real_bytes: int = 4) -> int:
-        """The bytes of a run with so many elements, which starts at the border of a block."""
+        """The bytes of a run with this number of elements, which starts at the border of a block."""
         block = self.block_of(elements)
         whole, rest = divmod(elements, block)
         size = whole * self.block_bytes(block, real_bytes)
@@ -155,9 +155,6 @@ class Layout:
 
 EXACT = Layout(512, (Field("value", WireType("real"), True),))
 """Uncompressed values in the type of the arithmetic."""
-
-
-LANES = 32
 
 
 def shares(parameter: int, elements: int, layout: Layout, workers: int) -> list[tuple[int, int]]:
@@ -173,11 +170,12 @@ def owned(parameter: int, elements: int, block: int, workers: int) -> list[tuple
     """The range of elements [first, end) that each rank owns, with borders at multiples of `block`.
 
     The ranges differ by at most one block. The first range belongs to rank `parameter % workers`, so that the larger
-    ranges of many small parameters are spread over all ranks.
+    ranges of many small parameters are spread over all ranks. With 3 workers and blocks of 512, the 1100 elements of
+    parameter 1 go to rank 1 (0 to 511), rank 2 (512 to 1023) and rank 0 (1024 to 1099).
     """
     blocks = -(-elements // block)
     ranges = [(0, 0)] * workers
-    for run in range(workers):
-        start, end = (blocks * k // workers * block for k in (run, run + 1))
-        ranges[(parameter + run) % workers] = (min(start, elements), min(end, elements))
+    for number in range(workers):
+        start, end = (blocks * k // workers * block for k in (number, number + 1))
+        ranges[(parameter + number) % workers] = (min(start, elements), min(end, elements))
     return ranges

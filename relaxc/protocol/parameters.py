@@ -42,8 +42,7 @@ class Parameter:
 
     @property
     def full_elements(self) -> int:
-        """The elements of the whole parameter. Selectors, staggered offsets and the sizes of buckets depend on them, so
-        that they don't depend on the number of shards."""
+        """The elements of the whole parameter. Selectors, stagger offsets and bucket sizes ignore shards."""
         return prod(self.full_shape)
 
     @property
@@ -85,23 +84,20 @@ def matches(selector: Any, parameter: Parameter) -> bool:
 
     In a pattern of names `*` and `?` also match dots, and brackets match themselves.
     """
-    if selector is None:
-        return True
     match selector:
-        case ("name" | "and" | "or" | "not" | "<" | "<=" | ">" | ">=" | "==" | "!=" as kind, *rest):
-            return _evaluate(kind, rest, parameter)
+        case None:
+            return True
+        case ("name", pattern):
+            return fnmatchcase(parameter.name, pattern.replace("[", "[[]"))
+        case ("not", inner):
+            return not matches(inner, parameter)
+        case ("and", *parts):
+            return all(matches(part, parameter) for part in parts)
+        case ("or", *parts):
+            return any(matches(part, parameter) for part in parts)
+        case (str(comparison), left, right) if comparison in COMPARE:
+            return COMPARE[comparison](_value(left, parameter), _value(right, parameter))
     raise ValueError(f"not a selector: {selector!r}")
-
-
-def _evaluate(kind: str, rest: Sequence[Any], parameter: Parameter) -> bool:
-    if kind == "name":
-        return fnmatchcase(parameter.name, rest[0].replace("[", "[[]"))
-    if kind == "not":
-        return not matches(rest[0], parameter)
-    if kind in ("and", "or"):
-        return (all if kind == "and" else any)(matches(part, parameter) for part in rest)
-    left, right = (_value(side, parameter) for side in rest)
-    return COMPARE[kind](left, right)
 
 
 def _value(side: Any, parameter: Parameter) -> Any:

@@ -21,7 +21,9 @@ MASK64 = 0xFFFFFFFFFFFFFFFF
 SHARED_SEED = MASK64
 """Separates the keys that all workers share from the keys of messages."""
 ALL_RANKS = MASK32
-"""Stands for the worker in the key of a mean that its owner encodes."""
+"""Takes the place of the worker's rank in `message_key` when the owner of a chunk encodes the mean."""
+GEOMETRIC = 3
+"""Separates the random numbers of `geometric` from others. topology/ uses 1 and 2, and low_rank.py uses 7."""
 
 
 def splitmix(state: int) -> int:
@@ -47,10 +49,6 @@ def parameter_keys(message: int, parameter: int) -> tuple[int, int]:
     """key0 and key1 of one parameter in a message."""
     key = splitmix(message ^ parameter)
     return key & MASK32, key >> 32
-
-
-GEOMETRIC = 3
-"""Separates these random numbers from others with the same seed. topology/ uses 1 and 2, low_rank.py uses 7."""
 
 
 def random_bits(seed: int, *coordinates: int) -> int:
@@ -84,7 +82,8 @@ def stagger_offset(before: int, total: int, period: float) -> int:
     """The first value of the iteration counter of `every staggered(period)`, for one parameter.
 
     `before` of the model's `total` elements belong to the parameters before it. The offsets ascend in [0, period), so
-    that about the same number of elements is exchanged in each iteration.
+    that about the same number of elements is exchanged in each iteration. With a period of 2, four parameters of
+    equal size get the offsets 0, 0, 1 and 1.
     """
     if not isfinite(period) or period < 1 or before >= total:
         return 0

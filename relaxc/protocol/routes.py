@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from relaxc.kinds import Endpoint, ExchangeKind
 
 NEIGHBOURLY = frozenset({ExchangeKind.MIX, ExchangeKind.PUSH})
-"""Exchanges that add the weighted values of neighbours in a topology. All others are with all workers."""
+"""Exchanges that add the weighted values of neighbours in a topology. All workers take part in a mean or a sum."""
 
 
 @dataclass(frozen=True)
@@ -67,8 +67,8 @@ class Message:
     """A message about one chunk. Together with the rank that made it, it identifies a buffer."""
 
     stage: int
-    """Distinguishes the messages that one worker makes of a chunk; 0 is its contribution. For "check" it is the rank
-    whose message was checked, for "values" the rank that receives them."""
+    """For "code", 0 is a worker's contribution to the chunk, and 1 is the owner's result. For "check" it is the rank
+    whose message was checked, and for "values" the rank that receives them."""
     chunk: int
     kind: str = "code"
     """"code": the encoded chunk. "check": the result of a decode check, one byte per block.
@@ -136,9 +136,7 @@ class Route:
     encodings: int
     """How often a value is encoded between a contribution and the result."""
     sentences: tuple[str, ...]
-    """Describe the route. {code} stands for the codec, {when} for when it starts and who does it."""
-    whole: bool = False
-    """Whether a piece is a single chunk, which every worker receives from every other."""
+    """The description of the route. {code} stands for the codec, and {when} for the subject of the first sentence."""
 
     def describe(self, kind: ExchangeKind, when: str) -> tuple[str, ...]:
         """Describe a "mean" or "sum". `when` is the subject of the first sentence, such as "each worker"."""
@@ -167,7 +165,11 @@ def _all_kernels(feedback: str) -> tuple[Kernel, ...]:
 
 
 def _all_phases(rank: int, workers: int) -> tuple[Phase, ...]:
-    """A direct reduce-scatter and all-gather: every worker sends each owner its chunk, and receives the result."""
+    """A direct reduce-scatter and all-gather: every worker sends each owner its chunk, and receives the result.
+
+    Rank 1 of 3 sends chunk 2 to rank 2 and chunk 0 to rank 0. In the next phase it receives chunk 1 from both, and
+    sends them the mean of chunk 1. In the last phase it receives the means of chunks 2 and 0.
+    """
     peers = other_ranks(rank, workers)
     result = Message(1, rank)
     scatter: list[RouteOperation] = []
@@ -264,7 +266,7 @@ def gather_phases(
 
 
 def other_ranks(rank: int, workers: int) -> list[int]:
-    """All other ranks. The list begins with the next one, so that not all workers send to the same one first."""
+    """All other ranks, such as [2, 3, 0] for rank 1 of 4. In this order each worker first sends to a different rank."""
     return [(rank + d) % workers for d in range(1, workers)]
 
 
@@ -284,7 +286,6 @@ _GATHER = Route(
         "{when} encodes its values ({code}) and sends the message to all other workers",
         "each worker decodes the messages of all workers, adds them in rank order, divides, and has the mean",
     ),
-    whole=True,
 )
 ROUTES = {route.name: route for route in (_ALL, _GATHER)}
 
@@ -314,7 +315,6 @@ def kernels_of(
 
 
 def replaced_kernels(sends_from: Endpoint, receives_into: Endpoint) -> frozenset[str]:
-    """The kernels whose work is done by fused kernels of a program, which encode (`sends_from` is "message") or
-    decode (`receives_into` is "message") the messages."""
+    """The kernels of a route that are left out, because fused kernels of a program encode or decode the messages."""
     encoding = {"contribute"} if sends_from == Endpoint.MESSAGE else set()
     return frozenset(encoding | ({"spread", "gather"} if receives_into == Endpoint.MESSAGE else set()))

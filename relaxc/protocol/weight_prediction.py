@@ -12,8 +12,7 @@ MIN_MOMENTUM = 0.7
 def momentum_warnings(groups: Iterable[tuple[object, Mapping[str, Any]]]) -> list[str]:
     """Return one warning if a parameter group has too little momentum for weight prediction, or else none.
 
-    Args:
-        groups: Pairs of an optimizer and one of its parameter groups, for the parameters with a compensated delay.
+    `groups` has pairs of an optimizer and one of its parameter groups, for the parameters with a compensated delay.
     """
     for optimizer, group in groups:
         if (momentum := _momentum(group)) < MIN_MOMENTUM:

@@ -23,12 +23,13 @@ from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.schedule.routes import full_bytes, is_gathered
 
 BUCKETS_IN_A_MODEL = 16
-"""Encoded buckets grow with the model, so that it has about this many. Each costs a GPU three launches and two waits.
-Fewer buckets would need more memory, and would overlap less."""
+"""Encoded buckets grow until the model has about this number of them. Each bucket costs a GPU three launches and two
+waits. Fewer buckets would need more memory, and would overlap less."""
 GROWTH_WITH_THE_MODEL = 16
 """The largest factor by which the size of the model enlarges buckets."""
 OWNERS_WITHOUT_GROWTH = 8
-"""If owners times shards exceeds this number, encoded buckets grow in proportion, so that messages keep their size."""
+"""Encoded buckets grow if owners times shards exceeds this number, so that messages keep their size. For example, 16
+owners with 2 shards each get buckets of 4 times the size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,27 +53,20 @@ def buckets_by_size(
 
     `bodies` and `groups` have an entry for each parameter. `first_bytes` is the limit of the first bucket and
     `limit_bytes` the limit of all others, by body. The parameter that reaches the limit is the last one of its bucket.
-    Sharded parameters count as a whole: as many of them are ready at the same time as without shards.
+    A sharded parameter counts with its whole size, so that the buckets have the same members as without shards.
     """
     groups = groups if groups is not None else [None] * len(parameters)
     open_: dict[_Key, list[Parameter]] = {}
     sizes: dict[_Key, int] = {}
-    closed: list[tuple[int, Bucket]] = []
-    first = True
-    for position, (parameter, body, group) in enumerate(
-        zip(reversed(parameters), reversed(bodies), reversed(groups), strict=True)
-    ):
+    closed: list[Bucket] = []
+    for parameter, body, group in zip(reversed(parameters), reversed(bodies), reversed(groups), strict=True):
         key = (body, parameter.dtype, group)
-        members = open_.setdefault(key, [])
-        limit = first_bytes if first else limit_bytes[body]
-        members.append(parameter)
+        open_.setdefault(key, []).append(parameter)
         sizes[key] = sizes.get(key, 0) + parameter.full_elements * ITEM_BYTES[parameter.dtype]
-        if sizes[key] >= limit:
-            closed.append((position, _bucket(key, open_.pop(key))))
+        if sizes[key] >= (limit_bytes[body] if closed else first_bytes):
+            closed.append(_bucket(key, open_.pop(key)))
             del sizes[key]
-            first = False
-    closed += [(len(parameters), _bucket(key, members)) for key, members in open_.items()]
-    return tuple(bucket for _, bucket in closed)
+    return (*closed, *(_bucket(key, members) for key, members in open_.items()))
 
 
 def _bucket(key: _Key, members: Sequence[Parameter]) -> Bucket:
@@ -111,7 +105,7 @@ def make_buckets(
         return buckets_by_size(members, [bodies[p.number] for p in members], first_bytes, limits, keys)
 
     def in_order(members: Sequence[Parameter], time: Callable[[str], float], due: int) -> list[Bucket]:
-        """Fill buckets in the order of `time`, and sort them by the time of their member at the position `due`."""
+        """Fill buckets in the order of `time`, and sort them by their first (`due` is 0) or last member (-1)."""
         buckets = divide(sorted(members, key=lambda p: time(p.name), reverse=True))
         return sorted(buckets, key=lambda bucket: time(parameters[bucket.parameters[due]].name))
 

@@ -23,7 +23,7 @@ ASYNC = -1
 class StartedRound(Protocol):
     @property
     def number(self) -> int:
-        """Counts the exchanges of the block."""
+        """The number of exchanges that the block has started before this one."""
 
     @property
     def rounds(self) -> Mapping[int, int]:
@@ -268,7 +268,7 @@ G = TypeVar("G", bound=LockstepParameters)
 
 @dataclass(frozen=True)
 class StagePart(Generic[G]):
-    """Operations of one group. The last operation starts the transfer with number `transfer`, unless that is None."""
+    """The operations of a group's stage up to the next start of a transfer. `transfer` is None if none follows."""
 
     group: G
     operations: Sequence[OperationPlan]
@@ -283,11 +283,9 @@ def stage_parts(
     `exchange_key(group, transfer)` is equal for transfers of several groups that are sent as one exchange. The groups
     in `started` have run their first part during the backward pass.
 
-    All groups advance to the next exchange that they start before any group goes further. Control flow is the same on
-    all workers, so they all start the same exchanges in the same order.
-
-    The runtime (training/execution/executor.py) and the prediction (planner/predict/programs.py) both walk through a
-    stage with these functions, so a prediction starts the same exchanges in the same order as a run.
+    The groups take turns. If groups A and B each start a mean and then a mix, the order is: A and B up to the mean, A
+    and B up to the mix, the rest of A and B. Control flow is the same on all workers, so they all start the same
+    exchanges in the same order. A prediction has this order too, since it uses the same functions as the runtime.
     """
     for parts in next_parts(groups, stage, started):
         yield from by_exchange(parts, exchange_key)
@@ -295,9 +293,7 @@ def stage_parts(
 
 def next_parts(groups: Sequence[G], stage: Stage, started: Collection[G]) -> Iterator[list[StagePart[G]]]:
     """Yield the first part of each group, then the second part of each group that has one, and so on."""
-    remaining = [
-        (group, _after_part(group, group.stage(stage)) if group in started else group.stage(stage)) for group in groups
-    ]
+    remaining = [(g, _after_part(g, g.stage(stage)) if g in started else g.stage(stage)) for g in groups]
     while remaining := [(group, operations) for group, operations in remaining if operations]:
         yield [_next_part(*pair) for pair in remaining]
         remaining = [(group, _after_part(group, operations)) for group, operations in remaining]
@@ -343,27 +339,24 @@ def _next_part(group: G, operations: Sequence[OperationPlan]) -> StagePart[G]:
 
 
 def _started_transfer(program: ProgramPlan, operation: OperationPlan) -> int | None:
-    """An encoded message is sent by the fused kernel that encodes it, an exchange buffer by its `start` operation."""
+    """The transfer that an operation sends. A fused kernel sends the message it encodes, and a START sends a buffer."""
     if operation.kind == OperationKind.COMPUTE:
         return program.fused_kernels[operation.number].encodes
-    sends_buffer = (
-        operation.kind == OperationKind.START and program.transfers[operation.number].sends_from == Endpoint.BUFFER
-    )
-    return operation.number if sends_buffer else None
+    if operation.kind == OperationKind.START and program.transfers[operation.number].sends_from == Endpoint.BUFFER:
+        return operation.number
+    return None
 
 
 def can_defer_by_bucket(program: ProgramPlan) -> bool:
     """Whether buckets may complete one by one.
 
-    The deferred stage must start no exchange, and the next iteration must not start with a stage that needs all
-    weights.
+    The deferred stage must start no exchange, and the next iteration must not need all weights for a start stage.
     """
     deferred = [operation for path in program.paths for operation in path.stage(Stage.DEFERRED)]
     has_start_stage = any(path.stage(Stage.START) for path in program.paths)
     only_completes = all(operation.kind in (OperationKind.COMPUTE, OperationKind.FINISH) for operation in deferred)
-    return bool(deferred) and only_completes and not has_start_stage and not any(
-        t.asynchronous for t in program.transfers
-    )  # fmt: skip
+    is_asynchronous = any(transfer.asynchronous for transfer in program.transfers)
+    return bool(deferred) and only_completes and not has_start_stage and not is_asynchronous
 
 
 def weight_readers(manifest: Manifest) -> Mapping[str, str]:

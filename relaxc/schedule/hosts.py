@@ -33,7 +33,7 @@ class Placement:
 
     @staticmethod
     def named(names: Sequence[Hashable], rank: int = 0) -> Placement:
-        """Return the hosts of processes that have equal `names` if they are on the same host."""
+        """Number the hosts by the `names` of each process's host: ["b", "b", "a"] gives the hosts 0, 0 and 1."""
         numbers = {name: number for number, name in enumerate(dict.fromkeys(names))}
         return Placement(tuple(numbers[name] for name in names), rank)
 
@@ -57,7 +57,7 @@ class Placement:
 
     @cached_property
     def leaders(self) -> list[int]:
-        """By host."""
+        """The rank of each host's leader."""
         return [self.by_rank.index(host) for host in range(self.count)]
 
     @property
@@ -96,8 +96,8 @@ def plan_obstacle(manifest: Manifest, hosts: int, is_default: bool = True) -> Ob
 def planned_workers(manifest: Manifest, processes: int, per_host: int, shards: int = 1, rank: int = 0) -> Placement:
     """Return the worker of each process, as attach chooses it by default. `shards` counts the ranks of a replica."""
     hosts = Placement.of_size(processes, per_host, rank)
-    shares = hosts.have_shared_links and shards == 1 and plan_obstacle(manifest, hosts.count) is None
-    return hosts if shares else Placement.of_size(processes, 1, rank)
+    hosts_are_workers = hosts.have_shared_links and shards == 1 and plan_obstacle(manifest, hosts.count) is None
+    return hosts if hosts_are_workers else Placement.of_size(processes, 1, rank)
 
 
 def schedule_of_process(schedule: TransferSchedule, hosts: Placement | None) -> TransferSchedule:
@@ -133,8 +133,7 @@ def _lead(piece: Piece, results: Sequence[int], hosts: Placement) -> Piece:
 
 
 def _follow(piece: Piece, results: Sequence[int], hosts: Placement) -> Piece:
-    """Receive the `results` from the leader, and decode them. A follower still encodes, since that also updates its
-    residuals."""
+    """Receive the `results` from the leader, and decode them. A follower still encodes, to update its residuals."""
     receives = _forwards(ActionKind.RECEIVE, piece, results, hosts.local[0], hosts)
     last = (*receives, *(Action(ActionKind.TO_DEVICE, buffer=buffer) for buffer in results), *_decodes(piece))
     return replace(piece, phases=(tuple(filter(_contributes, piece.phases[0])), *[()] * (len(piece.phases) - 1), last))
@@ -148,7 +147,7 @@ def _follower_memory(piece: Piece, results: Sequence[int], schedule: TransferSch
     encoded = [a.buffer for a in piece.phases[0]] or [c.buffers[0] for c in schedule.encodes if c.piece == number]
     if not encoded:  # a direct sum
         return piece
-    sizes = [*(size * (b in results) for b, size in enumerate(piece.buffers)), piece.buffers[encoded[0]]]
+    sizes = [*(size if b in results else 0 for b, size in enumerate(piece.buffers)), piece.buffers[encoded[0]]]
     areas = [Area.DECODED if schedule.decodes else Area.TRANSIENT] * len(piece.buffers)
     places, ends = [], [0] * len(Area)
     for area, size in zip([*areas, Area.ENCODED if schedule.encodes else Area.TRANSIENT], sizes, strict=True):
@@ -159,7 +158,8 @@ def _follower_memory(piece: Piece, results: Sequence[int], schedule: TransferSch
 
 
 def _forwards(kind: ActionKind, piece: Piece, results: Sequence[int], peer: int, hosts: Placement) -> list[Action]:
-    # A piece has at most one result for each host, so these tags differ from the tags of other pieces.
+    # A piece has at most one result for each host. So with 3 hosts, the piece with the first tag 2 uses the tags 6 to
+    # 8, and a piece with another first tag uses other tags.
     tags = count(piece.first_tag * hosts.count)
     return [Action(kind, buffer=buffer, peer=peer, tag=next(tags)) for buffer in results]
 

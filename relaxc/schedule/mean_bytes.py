@@ -95,7 +95,8 @@ def _block_shares(program: ProgramPlan, workers: int, iteration: float) -> dict[
         share, has_changing_period = shares[0 if step.parent < 0 else predicates[step.parent].block]
         if step.kind == ControlKind.PHASE:
             run = iteration if step.parent < 0 else math.inf
-            share *= step.first <= run and (step.end is None or run < step.end)
+            is_active = step.first <= run and (step.end is None or run < step.end)
+            share = share if is_active else 0.0
         elif step.kind == ControlKind.EVERY:
             try:
                 share /= max(1.0, evaluate(step.value, {"workers": float(workers)}))

@@ -5,8 +5,8 @@ peak over all iterations, and doesn't include the rounding of torch's allocator.
 
 The count includes the *temporaries*, which are saved values and exchange buffers, only while they are needed.
 
-A worker with offload copies operands between the device and the host. The runtime (training/exchange/offload.py), the
-check of the host's memory and the planner share these rules.
+A worker with offload copies operands between the device and the host. The functions from `kernel_operands` on list
+these operands for the runtime (training/exchange/offload.py), the check of the host's memory and the planner.
 """
 
 from __future__ import annotations
@@ -90,8 +90,8 @@ def saved_tensors(
 ) -> list[Operand]:
     """Return the tensors that a path saves for later kernels of the same iteration.
 
-    With `only_in`, return only the tensors that no operations outside of `only_in` use. A part of a stage runs bucket
-    by bucket, so only one bucket at a time needs memory for the tensors that only this part uses.
+    With `only_in`, leave out each tensor that another operation uses too. If `only_in` is a part of a stage, it runs
+    bucket by bucket, so the remaining tensors need memory for one bucket at a time.
     """
     in_path = _uses(program, (operation for stage in path.stages.values() for operation in stage))
     counted = in_path if only_in is None else _uses(program, only_in)
@@ -193,7 +193,8 @@ class _ProgramCounter:
         transient = max((messages.transient for each in self._messages for messages in each), default=0)
         total += MemoryUse(workspace=transient)
         waiting = [o for o, plan in temporaries_of(program).items() if plan.after >= 0 or not program.paths]
-        in_step, between = (MemoryUse(in_flight=sum(self._in_flight(o, b) for o in waiting)) for b in (False, True))
+        in_step = MemoryUse(in_flight=sum(self._in_flight(operand) for operand in waiting))
+        between = MemoryUse(in_flight=sum(self._in_flight(operand, is_between=True) for operand in waiting))
         moments = [*(in_step + self._in_path(p) for p in program.paths), between + self._between_iterations(result)]
         return total + max(moments, key=lambda use: use.total)
 
@@ -204,8 +205,9 @@ class _ProgramCounter:
         copies, temporaries = [], [0]
         for members, tensor in zip(self.members, self._tensor, strict=True):
             if result.needs_copy(members[0].dtype):
-                copies.append(own := sum(p.bytes for p in members))
-                temporaries.append((own != tensor) * own + result.is_lead * tensor)
+                own = sum(p.bytes for p in members)
+                copies.append(own)
+                temporaries.append((own if own != tensor else 0) + (tensor if result.is_lead else 0))
             elif not result.is_lead:
                 temporaries.append(tensor)
         return MemoryUse(saved=sum(copies), workspace=max(temporaries))
@@ -265,24 +267,23 @@ class _ProgramCounter:
         else:
             sizes = [sum(p.bytes for p in m) for m in self.members] if plan.is_gradient_exchange else self._tensor
             pairs = zip(sizes, self._messages[operand.number], strict=True)
-            by_bucket = [plan.has_buffer * plan.copies * size + messages.kept for size, messages in pairs]
+            buffers = plan.copies if plan.has_buffer else 0
+            by_bucket = [buffers * size + messages.kept for size, messages in pairs]
         return max(self._bytes_by_turn(by_bucket, plan.block, plan.after, is_between))
 
     def _bytes_by_turn(self, by_bucket: Sequence[int], block: int, after: int, is_between: bool) -> Iterator[int]:
         """Yield the bytes of each set of buckets that are in flight together.
 
-        All buckets form one set, unless they take turns in `block`. The delay of the block `after` then determines how
-        many turns overlap. Between two iterations, the oldest of these turns has ended.
+        All buckets form one set, unless `block` is staggered, so that they take turns. With 4 turns and a delay of 1 in
+        the block `after`, 2 successive turns are in flight during an iteration, and 1 turn between two iterations.
         """
-        offsets = [
-            dict(bucket.group).get(block) if isinstance(bucket.group, tuple) else None for bucket in self._buckets
-        ]
+        offsets = [dict(b.group).get(block) if isinstance(b.group, tuple) else None for b in self._buckets]
         turns = [offset for offset in offsets if offset is not None]
         delay = next((c.delay for c in predicates_of(self._program.control) if c.block == after), 0)
         if not turns:
             yield sum(by_bucket)
             return
-        period, overlap = max(turns) + 1, delay + 1 - is_between
+        period, overlap = max(turns) + 1, delay if is_between else delay + 1
         for first in set(turns):
             yield sum(size for size, turn in zip(by_bucket, turns, strict=True) if (turn - first) % period < overlap)
 
@@ -304,7 +305,7 @@ class _ProgramCounter:
         aliased = zero_copy_pieces(self._program, number, members[0].dtype, schedule)
         aliased = aliased.union(messages_in_saved_value(self._program, number, members, schedule))
         areas = [piece.areas for piece in schedule.pieces]
-        kept = sum(each[Area.DECODED] + each[Area.ENCODED] * (n not in aliased) for n, each in enumerate(areas))
+        kept = sum(each[Area.DECODED] + (0 if n in aliased else each[Area.ENCODED]) for n, each in enumerate(areas))
         transient = max((each[Area.TRANSIENT] for each in areas), default=0)
         chunk = max((sum(r.elements for r in call.ranges) for call in schedule.decodes), default=0)
         return _MessageBytes(kept, transient, chunk * members[0].real_bytes)
@@ -318,10 +319,11 @@ def _scratch(manifest: Manifest, body: int, members: Sequence[Parameter]) -> int
     """
     symbols = {kernel.symbol for kernel in manifest.bodies[body].kernels if kernel.dtype == members[0].dtype}
     elements, most = [p.elements for p in members], 0
-    for launch in (launch for launch in manifest.launches if launch.symbol in symbols):
-        block_bytes = launch.scratch_bytes(max(elements))
-        blocks = sum(-(-n // (launch.per_block or max(n, 1))) for n in elements)
-        most = max(most, block_bytes, min(blocks * block_bytes, SCRATCH_LIMIT))
+    for launch in manifest.launches:
+        if launch.symbol in symbols:
+            block_bytes = launch.scratch_bytes(max(elements))
+            blocks = sum(-(-n // (launch.per_block or max(n, 1))) for n in elements)
+            most = max(most, block_bytes, min(blocks * block_bytes, SCRATCH_LIMIT))
     return most
 
 

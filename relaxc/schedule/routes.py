@@ -29,7 +29,7 @@ from relaxc.protocol.routes import (
     other_ranks,
     route_for,
 )
-from relaxc.protocol.topology.mixing import out_neighbours, weights
+from relaxc.protocol.topology.mixing import out_neighbours, reachable, weights
 from relaxc.protocol.topology.registry import base_period, changes, has_dynamic_pairs, max_in_degree, neighbours, rows
 from relaxc.protocol.topology.topology import Topology, from_plain
 
@@ -78,8 +78,7 @@ def cut_whole(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int)
 
 
 def cut_apart(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int) -> tuple[tuple[Chunk, ...], ...]:
-    """As `cut_whole`, but a large parameter shares no piece with others. So its messages are contiguous in memory and
-    need not be copied."""
+    """Like `cut_whole`, but a large parameter gets its own pieces. Its messages are then contiguous without a copy."""
     separate = [p for p in parameters if p.bytes >= SHARE_TO_SEND_APART * piece_bytes]
     groups = [*([p] for p in separate), [p for p in parameters if p not in separate]]
     return tuple(piece for group in groups for piece in cut_whole(group, layout, piece_bytes))
@@ -134,9 +133,8 @@ def on_route(exchange: ExchangePlan, workers: int) -> ExchangePlan:
 
 
 def on_routes(program: ProgramPlan, workers: int) -> ProgramPlan:
-    return replace(
-        program, transfers=tuple(replace(t, exchange=on_route(t.exchange, workers)) for t in program.transfers)
-    )
+    transfers = (replace(t, exchange=on_route(t.exchange, workers)) for t in program.transfers)
+    return replace(program, transfers=tuple(transfers))
 
 
 def phases_of(
@@ -191,7 +189,8 @@ def receivers_by_round(topology: Topology | None, workers: int) -> tuple[tuple[f
         receivers: list[set[int]] = [set() for _ in range(workers)]
         for rank, row in enumerate(rows(topology, workers, number, 0)):
             for peer, _ in row:
-                receivers[peer] |= {rank} - {peer}
+                if peer != rank:
+                    receivers[peer].add(rank)
         rounds.append(tuple(map(frozenset, receivers)))
     return tuple(rounds)
 
@@ -271,8 +270,8 @@ class PeerSchedule:
     def has_to_ask(self, rank: int, round: int, lost: Collection[int]) -> bool:
         """Whether this worker has to find out if `rank` is alive.
 
-        Only the neighbours of `rank` do so, since other workers may have no route to it. If all its neighbours are
-        lost, every worker asks.
+        Only the neighbours of `rank` ask, since other workers may have no route to it. In a ring of 6, ranks 1 and 3
+        ask about rank 2. If ranks 1 and 3 are both lost, every worker asks.
         """
         if self._topology is None or self.candidates is not None:
             return True
@@ -281,10 +280,10 @@ class PeerSchedule:
         return self.rank in left or not left
 
     def peers_among(self, round: int, alive: Collection[int]) -> Peers | None:
-        """The peers of a round among the ranks that are alive. The weights of the others go to this worker itself.
+        """Return the peers of a round among the ranks that are alive. This worker takes the weights of lost peers.
 
-        Returns None if the exchange is a mean or a sum and a rank is lost. With `ready_pairs`, `alive` are the ranks
-        that were matched.
+        In a ring, rank 1 mixes ranks 0, 1 and 2 with 1/3 each. If rank 2 is lost, rank 0 has 1/3 and rank 1 has 2/3.
+        Returns None if a mean or a sum has lost a rank. With `ready_pairs`, `alive` are the ranks that were matched.
         """
         if self.candidates is not None:
             matched = tuple(sorted({self.rank, *alive}))
@@ -296,7 +295,7 @@ class PeerSchedule:
         missing_weight = sum(weight for rank, weight in weight_of.items() if rank not in alive)
         if missing_weight == 0 and set(peers.send_to) <= set(alive):
             return peers
-        weight_of = {r: w + missing_weight * (r == self.rank) for r, w in weight_of.items() if r in alive}
+        weight_of = {r: w + missing_weight if r == self.rank else w for r, w in weight_of.items() if r in alive}
         return Peers(tuple(r for r in peers.send_to if r in alive), tuple(weight_of), tuple(weight_of.values()))
 
 
@@ -309,14 +308,5 @@ def _peers(topology: Topology, round: int, workers: int, rank: int, seed: int) -
 
 @lru_cache(maxsize=1024)
 def _connected_component(topology: Topology, round: int, workers: int, rank: int, seed: int) -> frozenset[int]:
-    neighbours_of: dict[int, set[int]] = {r: set() for r in range(workers)}
-    for r in range(workers):
-        for peer, _ in weights(topology, workers, round, seed, r):
-            neighbours_of[r].add(peer)
-            neighbours_of[peer].add(r)
-    component, unvisited = {rank}, [rank]
-    while unvisited:
-        new = neighbours_of[unvisited.pop()] - component
-        component |= new
-        unvisited += new
-    return frozenset(component)
+    arrows = [(r, peer) for r in range(workers) for peer, _ in weights(topology, workers, round, seed, r)]
+    return frozenset(reachable(rank, [*arrows, *((peer, r) for r, peer in arrows)]))

@@ -27,8 +27,7 @@ class Activity:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """The events of one iteration. If some exchanges don't run in each iteration, times are means over a period, and
-    the spans come from an iteration with an exchange."""
+    """A predicted iteration. With a period, the times are means, and the spans show an iteration with an exchange."""
 
     spans: tuple[Activity, ...]
     iteration: float

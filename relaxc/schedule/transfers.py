@@ -137,8 +137,8 @@ def bind(
     Kernels named in `external` are run by fused kernels of a program. Their actions are not part of the piece and are
     returned separately. Where they need decode references, an action "set_decode_references" takes their place.
 
-    With `reuses`, the result of a chunk is received into the memory of the contribution that was sent to its owner.
-    This is safe on the route `all`, since an owner sends the result only after it has received the whole contribution.
+    With `reuses`, rank 0 receives the mean of chunk 1 into the memory from which it has sent chunk 1 to rank 1. This is
+    safe on the route `all`, since rank 1 sends the mean only after it has received the whole chunk.
 
     Operations on empty chunks are left out on all workers alike. Their phases stay, because the exchange queue relies
     on an equal number of phases on all workers.
@@ -239,10 +239,11 @@ class _Binding:
     encoded_outside: set[_Key] = field(default_factory=set)
 
     def calls_by_phase(self, phases: Sequence[Phase]) -> list[list[_Call]]:
-        """Group the runs by their kernel. All results are decoded in the last phase, and each check is a call."""
+        """Group the runs by their kernel. All results are decoded in the last phase, and checks are not grouped."""
         calls: list[dict[object, list[Run]]] = [{} for _ in phases]
         for number, phase in enumerate(phases):
-            for run in (o for o in phase if isinstance(o, Run) and self.bytes[o.chunk]):
+            runs = [o for o in phase if isinstance(o, Run) and self.bytes[o.chunk]]
+            for run in runs:
                 kernel = self.kernels[run.kernel]
                 calls[-1 if kernel.decodes else number].setdefault(run if kernel.checks else kernel, []).append(run)
         return [list(of_phase.values()) for of_phase in calls]
@@ -255,15 +256,18 @@ class _Binding:
     def place_messages(self, calls: Sequence[_Call]) -> None:
         """Place the messages so that each input and each output of a call is contiguous.
 
-        Two sequences of messages are disjoint, or one is a part of the other. So the longest sequences are placed
-        first. The exception is `reuses`, where the results end with the messages that the contributions begin with.
+        Two sequences of messages are disjoint, or one contains the other. So the longest sequences are placed first.
+        The exception is `reuses`. Rank 0 of 3 then places [mean 0, chunk 1, chunk 2, chunk 0]: it encodes into the
+        last three messages, and later decodes the first three, which then hold the means.
         """
         wanted: list[tuple[Area, tuple[_Key, ...]]] = []
         for call in calls:
             is_external = call[0].kernel in self.external
             wanted += [(Area.DECODED if is_external else Area.TRANSIENT, keys) for keys in _inputs(call)]
-            wanted += [(Area.ENCODED if is_external else Area.TRANSIENT, self._outputs(call))] * bool(call[0].output)
-            self.encoded_outside.update(self._outputs(call) if is_external else ())
+            if call[0].output is not None:
+                wanted.append((Area.ENCODED if is_external else Area.TRANSIENT, self._outputs(call)))
+            if is_external:
+                self.encoded_outside.update(self._outputs(call))
         if self.reuses:
             (first_area, contributions), (last_area, results) = wanted[0], wanted[-1]
             self._place(min(first_area, last_area), (*results, *contributions))
@@ -328,9 +332,8 @@ class _Binding:
         message, peer, tag = operation.message, operation.peer, self.first_tag + operation.tag
         key, is_send = (operation.made_by, message), isinstance(operation, Send)
         if message.kind != "values":
-            return Action(
-                ActionKind.SEND if is_send else ActionKind.RECEIVE, buffer=self.buffer(key), peer=peer, tag=tag
-            )
+            kind = ActionKind.SEND if is_send else ActionKind.RECEIVE
+            return Action(kind, buffer=self.buffer(key), peer=peer, tag=tag)
         if not is_send:
             return Action(ActionKind.RECEIVE_RESENT, buffer=self.failed_blocks(key), peer=peer)
         return Action(
@@ -352,7 +355,7 @@ class _Binding:
         return replace(action, resent=resent, block=self.block) if resent else action
 
     def _internal_part(self, call: _Call) -> Action | None:
-        """The part of a call that belongs to the piece."""
+        """The action that the exchange queue runs for a call. For a fused kernel it only sets decode references."""
         action = self.run(call)
         if call[0].kernel not in self.external:
             return action
@@ -432,9 +435,8 @@ def schedule_transfer(
         return TransferSchedule(tuple(direct), (), (), 0, sent, first_tag + len(direct) * DIRECT_SUM_TAGS)
     layout, real_bytes = exchange.codec.layout, members[0].real_bytes
     phases, tags = phases_of(exchange, workers, rank, targets, sources)
-    kernels = kernels_of(
-        exchange.kind, exchange.route, exchange.feedback, exchange.encoded, exchange.codec.has_decode_check
-    )
+    has_check = exchange.codec.has_decode_check
+    kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded, has_check)
     external = replaced_kernels(transfer.sends_from, transfer.receives_into)
     reuses = exchange.route == DEFAULT_ROUTE and not is_gathered(exchange)
     bound = [
@@ -504,8 +506,8 @@ def with_encoded_result(transfer: TransferPlan, workers: int) -> TransferPlan:
 
 def _encoders(program: ProgramPlan, number: int) -> list[FusedKernelPlan]:
     """Return the kernels that encode a transfer, or none if its route writes results over the encoded messages."""
-    is_kept = is_gathered(program.transfers[number].exchange)
-    return [kernel for kernel in program.fused_kernels if kernel.encodes == number and is_kept]
+    encoders = [kernel for kernel in program.fused_kernels if kernel.encodes == number]
+    return encoders if is_gathered(program.transfers[number].exchange) else []
 
 
 def zero_copy_pieces(program: ProgramPlan, number: int, dtype: str, schedule: TransferSchedule) -> frozenset[int]:
@@ -519,10 +521,7 @@ def zero_copy_pieces(program: ProgramPlan, number: int, dtype: str, schedule: Tr
 def messages_in_saved_value(
     program: ProgramPlan, number: int, members: Sequence[Parameter], schedule: TransferSchedule
 ) -> dict[int, tuple[int, slice]]:
-    """Find the messages of this worker that are views of a saved value.
-
-    Returns a mapping from the piece of such a message to the saved value's number and a slice of it.
-    """
+    """Find this worker's messages that are views of a saved value. Return (saved value, slice) for each such piece."""
     saved = {kernel.sends_saved for kernel in _encoders(program, number)}
     if len(saved) != 1 or (value := saved.pop()) is None:
         return {}

@@ -29,6 +29,7 @@ SMALLEST_GAP = 1e-3
 """Spans with a smaller gap between them, as a share of the axis, are drawn as one box."""
 THINNEST_BOX = 1.5
 TICKS = 8
+MICROSECONDS = 1e6
 
 TEMPLATE = Path(__file__).with_name("page.html")
 REMEDIES = {"link": "Fewer bits or fewer rounds help.", "latency": "A delay or fewer rounds help."}
@@ -59,20 +60,18 @@ def _box(span: Activity, length: float, y: float, buckets: Collection[int]) -> s
     label = span.label if span.lane != "link" else "on the link"
     bucket = f", bucket {span.bucket}" if span.bucket >= 0 else ""
     title = f"{label}{bucket}: {format_seconds(span.end - span.start)} from {format_seconds(span.start)}"
+    css_class = span.label if span.label.isalpha() else ""
     box = (
-        f'<rect class="box {span.lane} {_css_class(span.label)}" data-bucket="{span.bucket}" x="{x:.2f}" y="{y:g}" '
+        f'<rect class="box {span.lane} {css_class}" data-bucket="{span.bucket}" x="{x:.2f}" y="{y:g}" '
         f'width="{width:.2f}" height="{ROW}"><title>{escape(title)}</title></rect>'
     )
     return f'<a href="#bucket-{span.bucket}">{box}</a>' if span.bucket in buckets else box
 
 
-def _css_class(label: str) -> str:
-    return label if label.isalpha() else ""
-
-
 def _axis(length: float) -> Iterator[str]:
     step = _round_step(length / TICKS)
-    for number in range(int(length / step) + 1 if step > 0 else 0):
+    ticks = int(length / step) + 1 if step > 0 else 0
+    for number in range(ticks):
         x = LEFT + WIDTH * number * step / length
         yield f'<line class="tick" x1="{x:.2f}" x2="{x:.2f}" y1="0" y2="{BOTTOM}"/>'
         label = format_seconds(number * step)
@@ -80,7 +79,7 @@ def _axis(length: float) -> Iterator[str]:
 
 
 def _round_step(least: float) -> float:
-    """The next of 1, 2 or 5 times a power of ten that is at least `least`."""
+    """Round `least` up to 1, 2 or 5 times a power of ten."""
     if least <= 0:
         return 0.0
     power = 10.0 ** math.floor(math.log10(least))
@@ -190,7 +189,8 @@ def _reasons(rows: Sequence[tuple[str, ...]]) -> str:
 def _by_statement(rows: Sequence[tuple[str, ...]]) -> Iterator[tuple[str, ...]]:
     """Name each statement only in its first row."""
     for number, (statement, *cells) in enumerate(rows):
-        yield "" if number and rows[number - 1][0] == statement else f"`{statement}`", *cells
+        is_repeated = number > 0 and rows[number - 1][0] == statement
+        yield "" if is_repeated else f"`{statement}`", *cells
 
 
 def _bucket(row: BucketRow) -> str:
@@ -221,9 +221,6 @@ def _table(heads: Sequence[str], rows: Iterable[tuple[str, ...]]) -> str:
 
 def _text(text: str) -> str:
     return re.sub("`([^`]*)`", r"<code>\1</code>", escape(text))
-
-
-MICROSECONDS = 1e6
 
 
 def trace_events(timeline: Timeline) -> str:

@@ -38,8 +38,7 @@ class Sample(NamedTuple):
 
 
 def as_sample(value: Any) -> Sample:
-    """A tuple or list holds the positional arguments, a mapping the keyword arguments. Another value is the only
-    argument."""
+    """Convert a sequence to positional arguments, a mapping to keyword arguments, and other values to one argument."""
     if isinstance(value, Sample):
         return value
     if isinstance(value, Mapping):
@@ -116,7 +115,7 @@ class _Call(nn.Module):
 
 
 class OnCpu(TorchFunctionMode):
-    """Replaces each other device in the arguments of torch's functions by the CPU, and each tensor on such a device."""
+    """Runs torch's functions on the CPU: replaces other devices in their arguments, and tensors on these devices."""
 
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
         args, kwargs = tree_map(_on_cpu, (args, kwargs or {}))
@@ -196,7 +195,7 @@ def _operands(node: fx.Node) -> list[fx.Node]:
     name = _name(node)
     if name.startswith(("new_", "_assert")) or name.endswith("_like"):
         return []
-    return node.all_input_nodes[: 1 if name.endswith("_as") else None]
+    return node.all_input_nodes[:1] if name.endswith("_as") else node.all_input_nodes
 
 
 def _module_of(node: fx.Node) -> str:
@@ -222,4 +221,7 @@ def _products(name: str, inputs: list[Any]) -> int:
         return int(inputs[1 if "add" in name else 0].shape[-1])
     if name.startswith("conv"):
         return int(inputs[1].shape[1:].numel())
-    return 2 * int(inputs[-1 if len(inputs) < 3 else 1].shape[-2]) if name == "scaled_dot_product_attention" else 0
+    if name == "scaled_dot_product_attention":
+        keys = inputs[-1 if len(inputs) < 3 else 1]
+        return 2 * int(keys.shape[-2])
+    return 0

@@ -39,7 +39,7 @@ def trace_model(model: nn.Module, get_sample: Callable[[], Sample]) -> ModelTrac
         return ModelTrace(failure=f"{LIMIT} is {limit}, which is not a whole number of seconds")
     if int(limit) == 0:
         return ModelTrace(failure=f"tracing is turned off ({LIMIT}=0)")
-    import_module("torch.export._trace")  # here, so that only the first trace waits for it
+    import_module("torch.export._trace")  # before the fork, so that later traces don't import it again
     receiver, sender = Pipe(duplex=False)
     try:
         with receiver, sender, warnings.catch_warnings():

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from relaxc.compiler.ir.verifier import VerifyError
 from relaxc.protocol.routes import (
+    GATHER,
     Kernel,
     Message,
     Phase,
@@ -71,7 +72,7 @@ def _verify_for(route: Route, feedback: str, kernels: dict[str, Kernel], workers
     world = [_Worker(rank, route.phases(rank, workers)) for rank in range(workers)]
     _verify_phases(route.name, route.tags, world)
     _run(world, kernels)
-    chunks = range(1 if route.whole else workers)
+    chunks = range(1 if route.name == GATHER else workers)
     for worker in world:
         _require(sorted(worker.results) == list(chunks), f"{route.name}: a chunk never reaches a worker")
     for chunk in chunks:

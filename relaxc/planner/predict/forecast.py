@@ -7,9 +7,10 @@ to do the same at the same time, so messages from others are sent when this work
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache
+from itertools import chain
 from typing import NamedTuple
 
 import msgspec
@@ -40,7 +41,7 @@ from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket, schedule_pl
 from relaxc.schedule.timeline import Activity, Timeline, clip_spans, limiting_lane, while_idle
 
 WARM_UP = 3
-"""Iterations beyond the longest delay until iterations are alike."""
+"""The iterations that are simulated but not counted, in addition to the longest delay."""
 MAX_PERIOD = 512
 MIN_ITERATIONS = 2
 
@@ -54,14 +55,13 @@ def _ready(profile: Profile, members: Sequence[int]) -> float:
 
 
 class TrainingLoop:
-    """`starts` records when each iteration starts, and when the last one ends."""
+    """Simulates the training thread. `starts` records when each iteration starts, and when the last one ends."""
 
     def __init__(
         self, simulator: Simulator, costs: KernelCosts, profile: Profile, queue: Queue, schedule: Schedule,
         programs: Programs, needed: Mapping[int, float] | None = None,
     ) -> None:  # fmt: skip
-        """`needed` tells when forward first reads the weights of each program bucket, in seconds, if the deferred stage
-        completes bucket by bucket."""
+        """`needed` is the result of `Forecast._first_reads`."""
         self._simulator, self._costs, self._profile, self._queue = simulator, costs, profile, queue
         self._schedule, self._programs, self._needed = schedule, programs, needed
         self._in_flight: deque[Work] = deque()
@@ -70,11 +70,10 @@ class TrainingLoop:
         """The buckets that the next forward completes, and when it reads them."""
         self.starts: list[float] = []
 
-    def run(self, has_next: Callable[[int], bool]) -> Thread:
-        """Run iterations as long as `has_next`, called with the number of iterations so far, returns True."""
+    def run(self, iterations: int) -> Thread:
         yield from self._programs.choose_paths()
         yield from self._programs.stage(Stage.START)
-        while has_next(len(self.starts)):
+        for _ in range(iterations):
             self.starts.append(self._simulator.now)
             yield from self._iteration()
         self.starts.append(self._simulator.now)
@@ -121,10 +120,8 @@ class TrainingLoop:
         if flags is None:
             yield from self._send_when_ready([])
             return
-        pieces = [
-            p for b in buckets for p in queued_pieces(b.number, b.program.transfers[0].exchange, b.first_round[0])
-        ]
-        work = Work([*pieces, QueuedPiece(flags.bucket, flags, None)])
+        by_bucket = (queued_pieces(b.number, b.program.transfers[0].exchange, b.first_round[0]) for b in buckets)
+        work = Work([*chain.from_iterable(by_bucket), QueuedPiece(flags.bucket, flags, None)])
         self._queue.push(work)
         yield from self._send_when_ready([(b, self._send(b, work)) for b in buckets])
         self._simulator.set(work.ready[flags.bucket])
@@ -195,10 +192,10 @@ class Simulation(NamedTuple):
 
 
 class Forecast:
-    """Predictions of one plan on one model, for networks with `per_machine` workers on a node.
+    """Predicts one plan on one model, for networks with `per_machine` workers on a node.
 
-    Of a plan with `phase` blocks, only the last block is predicted. Without a `processor`, the profile's device
-    runs the kernels. Raises ModelError (RX0401) where no statement governs a parameter.
+    If the plan has `phase` blocks, only the last block is predicted. A method without a `processor` runs the kernels
+    on the profile's device. Raises ModelError (RX0401) if no statement governs a parameter.
     """
 
     def __init__(self, manifest: Manifest, profile: Profile, workers: int, per_machine: int = 1) -> None:
@@ -236,20 +233,14 @@ class Forecast:
         groups = groups_of(self.schedule.program_buckets, self.manifest.seed, make_queue)
         programs = Programs(simulator, costs, make_queue(), self._schedules, groups)
         loop = TrainingLoop(simulator, costs, profile, make_queue(), self.schedule, programs, self._first_reads())
-        simulator.start(loop.run(lambda count: count < iterations))
+        simulator.start(loop.run(iterations))
         simulator.run()
         return Simulation(simulator.spans, loop.starts, links.exchanges)
 
     def _first_reads(self) -> dict[int, float] | None:
-        """When forward first reads the weights of each program bucket, in seconds.
-
-        None where the deferred stage completes all buckets at once.
-        """
+        """When forward first reads each program bucket, in seconds. None if all buckets complete at once."""
         buckets, readers = self.schedule.program_buckets, weight_readers(self.manifest)
-        members = [p for bucket in buckets for p in bucket.members]
-        if not all(can_defer_by_bucket(bucket.program) for bucket in buckets):
-            return None
-        if any(p.name not in readers for p in members):
+        if not all(can_defer_by_bucket(b.program) and all(p.name in readers for p in b.members) for b in buckets):
             return None
         needed = {p.name: p.needed or 0.0 for p in self._profile.parameters}
         return {bucket.number: min(needed[p.name] for p in bucket.members) for bucket in buckets}
@@ -297,7 +288,7 @@ def parameters_of(profile: Profile) -> tuple[Parameter, ...]:
 
 
 def _timeline(spans: Iterable[Activity], starts: list[float], warm_up: int, alone: float) -> Timeline:
-    """The mean time of the iterations after the warm-up, and the spans of the one that sends most."""
+    """Make a timeline with the mean time after the warm-up, and with the spans of the iteration that sends most."""
     counted = list(zip(starts[warm_up:-1], starts[warm_up + 1 :], strict=True))
     iteration = (starts[-1] - starts[warm_up]) / len(counted)
     by_iteration = [_without_hidden_latency(each) for each in clip_spans(spans, counted)]

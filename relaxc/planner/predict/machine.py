@@ -67,9 +67,9 @@ class _Task:
 
 
 class Simulator:
-    """`spans` records the activities of the threads, in the order in which they ended.
+    """Runs threads in simulated time. `spans` records their activities, in the order in which they ended.
 
-    A thread is a generator. It yields its next request: `Compute`, some seconds of a core, or an `Event` to wait for.
+    A thread is a generator. It yields a `Compute` to use a core, or a `SimulatedEvent` to wait for this event.
     If more threads compute than there are cores, they all become slower by the same factor.
     """
 
@@ -103,29 +103,22 @@ class Simulator:
 
     def run(self) -> None:
         """Run until no thread can continue."""
-        while self._step():
-            pass
-
-    def _step(self) -> bool:
-        while self._runnable:
-            self._advance(self._runnable.pop(0))
-        if not self._computing and not self._timers:
-            return False
-        speed = min(1.0, self._cores / len(self._computing)) if self._computing else 1.0
-        next_end = min((task.remaining for task in self._computing), default=math.inf) / speed
-        next_timer = self._timers[0][0] - self.now if self._timers else math.inf
-        self._pass_time(min(next_end, max(next_timer, 0.0)), speed)
-        return True
+        while self._runnable or self._computing or self._timers:
+            if self._runnable:
+                self._advance(self._runnable.pop(0))
+                continue
+            speed = min(1.0, self._cores / len(self._computing)) if self._computing else 1.0
+            next_end = min((task.remaining for task in self._computing), default=math.inf) / speed
+            next_timer = self._timers[0][0] - self.now if self._timers else math.inf
+            self._pass_time(min(next_end, max(next_timer, 0.0)), speed)
 
     def _advance(self, thread: Thread) -> None:
         """Run a thread until it has to wait."""
         for need in thread:
-            if isinstance(need, Compute):
-                if need.seconds <= 0:
-                    continue
+            if isinstance(need, Compute) and need.seconds > 0:
                 self._computing.append(_Task(thread, need, self.now, need.seconds))
                 return
-            if need.time is None:
+            if isinstance(need, SimulatedEvent) and need.time is None:
                 need.waiting.append(thread)
                 return
 
@@ -202,7 +195,7 @@ class KernelCosts:
         return self.processor.kernel.at(elements * operands * real_bytes)
 
     def offload_copies(self, bucket: ScheduledBucket, operands: int = 1) -> float:
-        """The cost of copying so many operands of a bucket to the host or to the device; 0 without offload."""
+        """The cost of copying this number of operands of a bucket between host and device; 0 without offload."""
         return 0.0 if self.offload is None else operands * sum(self.offload.at(p.bytes) for p in bucket.members)
 
 
@@ -238,7 +231,7 @@ class Links:
         self.exchanges: list[tuple[float, float]] = []
         self._shared: dict[int, SharedLinks] = {}
         self._sent: dict[Hashable, dict[bool, float]] = defaultdict(dict)
-        """When the messages with a tag were sent. True is the link within the node, False the one to other nodes."""
+        """When the messages with a tag were sent. The key True is the link within the node, False the other link."""
         self._out_free: dict[bool, float] = defaultdict(float)
         self._in_free: dict[bool, float] = defaultdict(float)
         """When the links are free."""
@@ -247,11 +240,9 @@ class Links:
 
     def shared(self, exchange: ExchangePlan | None) -> SharedLinks:
         """How the messages of an exchange share the link of the node. None stands for messages to all workers."""
-        shared = self._shared.get(id(exchange))
-        if shared is None:
-            shared = shared_links(exchange, self._workers, 0, self.network.per_machine)
-            self._shared[id(exchange)] = shared
-        return shared
+        if id(exchange) not in self._shared:
+            self._shared[id(exchange)] = shared_links(exchange, self._workers, 0, self.network.per_machine)
+        return self._shared[id(exchange)]
 
     def _cost(self, run: MessageRun, sharing: float) -> tuple[float, float]:
         """The latency of messages and the seconds of their bytes. `sharing` workers share the link to other nodes."""
@@ -381,8 +372,8 @@ class Queue:
 class _Execution:
     """Executes pieces as a pipeline.
 
-    Phase k of piece i belongs to slot i + k * depth. While the next bucket is not ready, the started pieces may
-    advance by fewer than 2 * depth slots.
+    Phase k of piece i belongs to slot i + k * depth. With a depth of 2, pieces 0, 1 and 2 start before piece 0 runs
+    phase 1. While the next bucket is not ready, the started pieces may advance by fewer than 2 * depth slots.
     """
 
     def __init__(self, work: Work, simulator: Simulator, links: Links, costs: KernelCosts) -> None:
@@ -424,25 +415,21 @@ class _Execution:
 
     def _advance(self, number: int) -> Thread:
         """Do the next phase of a piece."""
-        piece = self._pieces[number]
-        yield from self._next_phase(number, piece)
-        if (phase := self._phase[number]) < piece.phases:
-            slot = math.inf if piece.piece is None else number + phase * self._depth  # all-reduces end last
-            heapq.heappush(self._in_flight, (slot, phase, number))
-            return
-        self._unfinished[piece.bucket] -= 1
-        if not self._unfinished[piece.bucket]:
-            self._simulator.set(self._work.completed[piece.bucket])
-
-    def _next_phase(self, number: int, queued: QueuedPiece) -> Thread:
-        phase = self._phase[number]
-        self._phase[number] += 1
+        queued, phase = self._pieces[number], self._phase[number]
         if queued.piece is not None:
             yield from self._actions(number, queued, queued.piece, queued.piece.phases[phase])
         elif phase == 0:
             self._all_reduces[number] = self._links.all_reduce(queued.dense_bytes, queued.bucket)
         else:
             yield self._all_reduces[number]
+        self._phase[number] = next_phase = phase + 1
+        if next_phase < queued.phases:
+            slot = math.inf if queued.piece is None else number + next_phase * self._depth  # all-reduces end last
+            heapq.heappush(self._in_flight, (slot, next_phase, number))
+            return
+        self._unfinished[queued.bucket] -= 1
+        if not self._unfinished[queued.bucket]:
+            self._simulator.set(self._work.completed[queued.bucket])
 
     def _actions(self, number: int, queued: QueuedPiece, piece: Piece, actions: Iterable[Action]) -> Thread:
         shared, per_machine = self._links.shared(queued.exchange), self._links.network.per_machine

@@ -26,8 +26,7 @@ from relaxc.schedule.routes import Peers, PeerSchedule
 from relaxc.schedule.transfers import MessageCall, TransferSchedule
 
 UNKNOWN_SETTING = 1.0
-"""Stands for settings of the optimizer, which a prediction does not know. Periods and `phase` blocks don't depend on
-them."""
+"""The value of each setting of the optimizer, which a prediction doesn't know. No period depends on a setting."""
 SAMPLED_PERIODS = 8
 """The number of mean periods of a random `every` to simulate."""
 LOW_RANK_SECONDS = 1.5e-10
@@ -50,10 +49,7 @@ class SimulatedRound:
 
 
 class SimulatedAsyncExchange:
-    """The exchanges of an `after async`, as schedule/control_flow.py asks about them.
-
-    Peers are always ready, since all workers do the same at the same time.
-    """
+    """A simulated `AsyncBlock`. Peers are always ready, since all workers do the same at the same time."""
 
     def __init__(self, queue: Queue) -> None:
         self.queue = queue
@@ -61,10 +57,10 @@ class SimulatedAsyncExchange:
         self.in_flight: SimulatedRound | None = None
         self.applying: SimulatedRound | None = None
 
-    def poll_arrival(self, t: int, most: int) -> bool:
+    def poll_arrival(self, t: int, max_staleness: int) -> bool:
         self.applying = None
         current = self.in_flight
-        if current is not None and current.work and (current.is_completed or 0 < most <= t - current.t):
+        if current is not None and current.work and (current.is_completed or 0 < max_staleness <= t - current.t):
             self.applying, self.in_flight = current, None
         return self.applying is not None
 
@@ -137,10 +133,8 @@ class _Inputs(dict[str, float]):
 
 def _last_phase_block_start(program: ProgramPlan) -> int:
     """The first iteration of the last `phase` block. Predictions are for this `phase` block."""
-    return max(
-        (c.end for c in program.control if c.kind == ControlKind.PHASE and c.parent < 0 and c.end is not None),
-        default=0,
-    )
+    blocks = (c for c in program.control if c.kind == ControlKind.PHASE and c.parent < 0)
+    return max((block.end for block in blocks if block.end is not None), default=0)
 
 
 def periods(program: ProgramPlan, workers: int) -> list[int]:
@@ -196,21 +190,21 @@ class Programs:
 
     def stage(self, name: Stage) -> Thread:
         started = [group for group in self.groups if name == Stage.BACKWARD and group.path.overlaps]
-        for group in self.groups if self._costs.offload is not None else ():
-            for bucket in group.buckets:
-                yield from self.copies(bucket, len(stage_operands(group, name, group in started)))
+        if self._costs.offload is not None:
+            for group in self.groups:
+                for bucket in group.buckets:
+                    yield from self.copies(bucket, len(stage_operands(group, name, group in started)))
         for starting in stage_parts(self.groups, name, self._exchange_key, started):
             for _, operations in self._by_bucket(starting):
                 yield from operations
 
     def copies(self, bucket: ScheduledBucket, operands: int) -> Thread:
-        """With offload, wait until so many operands of a bucket are copied to the host or to the device."""
+        """With offload, wait until this number of operands of a bucket is copied between host and device."""
         if seconds := self._costs.offload_copies(bucket, operands):
             yield Compute(seconds, "compute", "offload", bucket.number)
 
     def early_buckets(self) -> Iterator[tuple[ScheduledBucket, int, Thread]]:
-        """Start the exchanges that overlap with the backward pass. Yield each bucket, the number of its operands that
-        offload copies to the host first, and the work that sends it."""
+        """Start the exchanges of the backward pass. Yield (bucket, number of operands to offload, work that sends)."""
         for starting in early_parts(self.groups, self._exchange_key):
             fetched = {b.number: len(early_operands(part.group)) for part in starting for b in part.group.buckets}
             yield from ((bucket, fetched[bucket.number], send) for bucket, send in self._by_bucket(starting))
@@ -221,7 +215,7 @@ class Programs:
         yield from self._operations(group, bucket, group.stage(name))
 
     def _exchange_key(self, group: SimulatedGroup, number: int) -> Hashable:
-        """Equal for transfers of several groups that are sent as one exchange."""
+        """Return a key that is equal for the transfers of several groups that are sent as one exchange."""
         transfer, bucket = group.program.transfers[number], group.buckets[0]
         if transfer.asynchronous:  # each group has its own
             return bucket.number, number
@@ -292,16 +286,14 @@ class Programs:
 
     def _fused_kernel(self, group: SimulatedGroup, bucket: ScheduledBucket, plan: FusedKernelPlan) -> Thread:
         operands = len(plan.kernels[0].operands)
-        encoded, decoded = plan.encodes, plan.decodes
-        if encoded is not None:
-            for call in self._schedule(group, encoded, bucket).encodes:
-                if not (
-                    plan.sends_weight_in_place and len(call.ranges) == 1
-                ):  # else the message is the weight's own memory
-                    yield self._message_call(group, encoded, call, operands, "encode", bucket)
-        elif decoded is not None:
-            for call in self._schedule(group, decoded, bucket).decodes:
-                yield self._message_call(group, decoded, call, operands, "decode", bucket)
+        if plan.encodes is not None:
+            for call in self._schedule(group, plan.encodes, bucket).encodes:
+                is_weight_itself = plan.sends_weight_in_place and len(call.ranges) == 1
+                if not is_weight_itself:
+                    yield self._message_call(group, plan.encodes, call, operands, "encode", bucket)
+        elif plan.decodes is not None:
+            for call in self._schedule(group, plan.decodes, bucket).decodes:
+                yield self._message_call(group, plan.decodes, call, operands, "decode", bucket)
         else:
             seconds = self._costs.elementwise(bucket.elements, operands, bucket.members[0].real_bytes)
             yield Compute(seconds, "compute", plan.label, bucket.number)

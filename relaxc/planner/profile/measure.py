@@ -39,7 +39,7 @@ Loss = Callable[[Any], torch.Tensor]
 
 @contextmanager
 def preserve_model(model: nn.Module) -> Iterator[None]:
-    """Within this context the model may be run; it starts with `.grad` None.
+    """Let the caller run the model without a lasting effect. Within the context, each `.grad` starts as None.
 
     Afterwards parameters, buffers, gradients, training modes, random number generators and the attributes of all
     modules are as before. Changes inside of an attribute's value, such as a list, are not undone.
@@ -104,26 +104,21 @@ def _import_sample(option: str) -> Any:
         sample = import_object(option)
         return sample() if callable(sample) else sample
     except (Exception, SystemExit) as error:
-        raise ModelError(
-            "RX0421", f"the sample {option} failed: {describe(error)}",
-            "check that it can be imported and, if it is a function, called without arguments",
-        ) from error  # fmt: skip
+        help = "check that it can be imported and, if it is a function, called without arguments"
+        raise ModelError("RX0421", f"the sample {option} failed: {describe(error)}", help) from error
 
 
 def _parse_tensors(text: str) -> Iterator[tuple[torch.dtype, tuple[int, ...], int | None]]:
     """Yield the dtype, shape and bound of each tensor."""
     position = 0
-    while True:
-        matched = _TENSOR.match(text, position)
-        if matched is None:
-            raise _error(f"{text!r} is not a sample", _FORMS)
+    while matched := _TENSOR.match(text, position):
         yield _parse_tensor(*matched.groups())
-        position = matched.end()
-        if position == len(text):
+        if matched.end() == len(text):
             return
-        if text[position] != ",":
-            raise _error(f"{text!r} is not a sample", _FORMS)
-        position += 1
+        if text[matched.end()] != ",":
+            break
+        position = matched.end() + 1
+    raise _error(f"{text!r} is not a sample", _FORMS)
 
 
 def _parse_tensor(dtype: str, sides: str, bound: str | None) -> tuple[torch.dtype, tuple[int, ...], int | None]:
@@ -159,10 +154,9 @@ def profile_model(model: nn.Module, sample: Any, *, loss: Loss | None = None, ru
     """Trace the model, and time `runs` iterations. The times of a model on the meta device are estimated.
 
     Args:
-        model: is left as it was, with its weights, gradients and buffers.
-        sample: the input of the model: a tuple of arguments, a mapping of keyword arguments, or one tensor.
-        loss: computes the loss from the model's output. The default is the output's own `loss`, or else the sum of
-            the means of its tensors.
+        model: The model. Its weights, gradients and buffers stay as they are.
+        sample: The input of the model: a tuple of arguments, a mapping of keyword arguments, or one tensor.
+        loss: A function that computes the loss from the model's output. The default is `default_loss`.
 
     Raises:
         ModelError: RX0402 where no parameter requires a gradient, RX0404 where a parameter has no shape yet, RX0422
@@ -196,14 +190,13 @@ def profile_model(model: nn.Module, sample: Any, *, loss: Loss | None = None, ru
 
 
 def _trained_weights(model: nn.Module) -> dict[str, nn.Parameter]:
-    lazy = next((n for n, p in model.named_parameters() if isinstance(p, nn.parameter.UninitializedParameter)), "")
-    if lazy:
-        raise ModelError("RX0404", f"parameter {lazy} has no shape yet", "run one forward pass before")
+    for name, parameter in model.named_parameters():
+        if isinstance(parameter, nn.parameter.UninitializedParameter):
+            raise ModelError("RX0404", f"parameter {name} has no shape yet", "run one forward pass before")
     weights = {plain_name(name): tensor for name, tensor in model.named_parameters() if tensor.requires_grad}
     if not weights:
-        raise ModelError(
-            "RX0402", "the model has no parameter that requires a gradient", "profile it before you freeze it"
-        )
+        message = "the model has no parameter that requires a gradient"
+        raise ModelError("RX0402", message, "profile it before you freeze it")
     return weights
 
 
@@ -217,7 +210,9 @@ def _median_seconds(model: nn.Module, sample: Sample, loss: Loss, device: torch.
 
     def iteration() -> list[float]:
         model.zero_grad()
-        start, value, forward_done = now(), loss(model(*sample.args, **sample.kwargs)), now()
+        start = now()
+        value = loss(model(*sample.args, **sample.kwargs))
+        forward_done = now()
         value.backward()  # type: ignore[no-untyped-call]
         backward_done = now()
         _sgd_step(list(model.parameters()))
@@ -254,8 +249,6 @@ def default_loss(output: Any) -> torch.Tensor:
         return own.sum()
     means = [tensor.mean() for tensor in tensors_in(output) if tensor.requires_grad and tensor.is_floating_point()]
     if not means:
-        raise ModelError(
-            "RX0424", "no output of the model requires a gradient",
-            "return the tensors that the loss is computed from, or pass a loss",
-        )  # fmt: skip
+        help = "return the tensors that the loss is computed from, or pass a loss"
+        raise ModelError("RX0424", "no output of the model requires a gradient", help)
     return torch.stack([mean.float() for mean in means]).sum()

@@ -14,9 +14,15 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.units import format_seconds
 
 BACKWARD_SHARE = 2 / 3
-"""The share of the backward pass in the computing. It has about twice the operations of the forward pass."""
+"""The backward pass's share of the computation, since it has about twice the operations of the forward pass."""
 DIGITS = 9
 """The shares in a trace are rounded to these digits, so that profiles that differ only in speed have equal traces."""
+LISTED = 5
+"""The most parameters that `describe` names in a list."""
+LATE = (
+    "gradients are ready only at the end of backward, so no exchange overlaps with it: compile the model block by "
+    "block, or wrap it in relaxc.DistributedDataParallel"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +88,7 @@ def estimated_profile(
 
     Args:
         parameters: The trained parameters in the order of registration. They may be the shards of one rank.
-        seconds: The computing in a step, without an exchange.
+        seconds: The time of a step, without an exchange.
         device: The type of the model's device, such as "cuda".
         trace: When each weight is used. Without it, each parameter is a layer whose time is proportional to its size.
         backward: The seconds of the backward pass that an exchange can overlap with. With gradient accumulation this is
@@ -114,14 +120,6 @@ def times_of(
     return ParameterTimes(name, shape, dtype, ready, use.needed * forward, use.module)
 
 
-LISTED = 5
-"""Parameters in the table of the last gradients, and names in a list."""
-LATE = (
-    "gradients are ready only at the end of backward, so no exchange overlaps with it: compile the model block by "
-    "block, or wrap it in relaxc.DistributedDataParallel"
-)
-
-
 def describe(profile: Profile) -> tuple[str, ...]:
     """Describe a profile in lines of text: its times, obstacles to overlap, and the gradients that are ready last."""
     return tuple(_lines(profile))
@@ -137,7 +135,8 @@ def _lines(profile: Profile) -> Iterator[str]:
     if profile.late_gradients:
         yield LATE
     if without := [p.name for p in profile.parameters if p.ready is None]:
-        yield f"without a gradient: {_listed(without)}"
+        more = f" and {len(without) - LISTED} more" if len(without) > LISTED else ""
+        yield f"without a gradient: {', '.join(without[:LISTED])}{more}"
     yield from _last_gradients([p for p in profile.parameters if p.ready is not None], profile.backward)
 
 
@@ -151,8 +150,3 @@ def _last_gradients(parameters: list[ParameterTimes], backward: float) -> Iterat
         if p.needed is not None:
             read = f"read at {format_seconds(p.needed)} of forward by {p.module or 'the model'}"
         yield f"  {p.name:<{width}}  gradient at {format_seconds(ready)} ({share:.0%} of backward), weight {read}"
-
-
-def _listed(names: list[str]) -> str:
-    more = len(names) - LISTED
-    return ", ".join(names[:LISTED]) + (f" and {more} more" if more > 0 else "")

@@ -1,1 +1,1 @@
-"""Topologies: their edges in each round, mixing matrices, spectra and text pictures."""
+"""Topologies: their edges in each round, their mixing matrices, and how fast they mix."""

@@ -25,24 +25,38 @@ def edges_of_text(text: str) -> tuple[Edge, ...]:
     Each line is `i j` or `i j weight`, with ranks from 0; `#` starts a comment. An edge counts in both directions.
     Either all edges have a weight or none has. Raises EdgesError.
     """
-    edges, lines = edges_and_lines(text)
-    _check_repeated(edges, lines)
-    _check_sums(edges, lines)
-    return tuple(edges)
+    edges = _edges_by_line(text)
+    _check_repeated(edges)
+    _check_sums(edges)
+    return tuple(edges.values())
 
 
-def edges_and_lines(text: str) -> tuple[list[Edge], list[int]]:
-    """Parse edges or arrows, each with the number of its line. Raises EdgesError."""
-    edges: list[Edge] = []
-    lines: list[int] = []
+def arrows_of_text(text: str) -> tuple[Edge, ...]:
+    """Parse a file of arrows into the arguments of a Topology `arrows`.
+
+    Each line is `i j` or `i j weight`; `#` starts a comment. Worker i sends this share of its value to worker j. Either
+    all arrows have a weight or none has. Raises EdgesError.
+    """
+    arrows = _edges_by_line(text)
+    _check_repeated_arrows(arrows)
+    _check_shares(arrows)
+    return tuple(arrows.values())
+
+
+def _edges_by_line(text: str) -> dict[int, Edge]:
+    """Parse edges or arrows, by the number of their line. Raises EdgesError."""
+    edges: dict[int, Edge] = {}
     for line, content in enumerate(text.splitlines(), start=1):
         if words := content.partition("#")[0].split():
-            edges.append(_edge(words, line))
-            lines.append(line)
+            edges[line] = _edge(words, line)
     if not edges:
         raise EdgesError(1, "the file has no edge; an edge is a line with two ranks, such as 0 1")
-    _check_all_weighted_or_none(edges, lines)
-    return edges, lines
+    top = min(edges)
+    for line, edge in edges.items():
+        if len(edge) != len(edges[top]):
+            this, first = ("a", "no") if len(edge) == 3 else ("no", "a")
+            raise EdgesError(line, f"this edge has {this} weight, but the edge in line {top} has {first} weight")
+    return edges
 
 
 def _edge(words: list[str], line: int) -> Edge:
@@ -70,62 +84,42 @@ def _weight(word: str, line: int) -> float:
     return weight
 
 
-def _check_all_weighted_or_none(edges: list[Edge], lines: list[int]) -> None:
-    for edge, line in zip(edges, lines, strict=True):
-        if len(edge) != len(edges[0]):
-            this, first = ("a", "no") if len(edge) == 3 else ("no", "a")
-            raise EdgesError(line, f"this edge has {this} weight, but the edge in line {lines[0]} has {first} weight")
-
-
-def _check_repeated(edges: list[Edge], lines: list[int]) -> None:
+def _check_repeated(edges: dict[int, Edge]) -> None:
     seen: dict[frozenset[int], int] = {}
-    for (i, j, *_), line in zip(edges, lines, strict=True):
+    for line, (i, j, *_) in edges.items():
         if (before := seen.setdefault(frozenset((i, j)), line)) != line:
             raise EdgesError(line, f"the edge {i} {j} is already in line {before}; an edge counts in both directions")
 
 
-def _check_sums(edges: list[Edge], lines: list[int]) -> None:
+def _check_sums(edges: dict[int, Edge]) -> None:
     weights: dict[int, list[float]] = defaultdict(list)
-    for (i, j, *weight), line in zip(edges, lines, strict=True):
+    for line, (i, j, *weight) in edges.items():
         for rank in (i, j):
             weights[rank] += weight
             if (total := fsum(weights[rank])) > 1 + TOLERANCE:
                 raise EdgesError(line, f"the weights of worker {rank} add up to {total:g}, which is more than 1")
 
 
-def arrows_of_text(text: str) -> tuple[Edge, ...]:
-    """Parse a file of arrows into the arguments of a Topology `arrows`.
-
-    Each line is `i j` or `i j weight`; `#` starts a comment. Worker i sends this share of its value to worker j. Either
-    all arrows have a weight or none has. Raises EdgesError.
-    """
-    arrows, lines = edges_and_lines(text)
-    _check_repeated_arrows(arrows, lines)
-    _check_shares(arrows, lines)
-    return tuple(arrows)
-
-
-def _check_repeated_arrows(arrows: list[Edge], lines: list[int]) -> None:
+def _check_repeated_arrows(arrows: dict[int, Edge]) -> None:
     seen: dict[tuple[int, int], int] = {}
-    for (i, j, *_), line in zip(arrows, lines, strict=True):
+    for line, (i, j, *_) in arrows.items():
         if (before := seen.setdefault((i, j), line)) != line:
             raise EdgesError(line, f"the arrow {i} {j} is already in line {before}")
 
 
-def _check_shares(arrows: list[Edge], lines: list[int]) -> None:
+def _check_shares(arrows: dict[int, Edge]) -> None:
     shares: dict[int, list[float]] = defaultdict(list)
-    for (sender, _, *weight), line in zip(arrows, lines, strict=True):
+    for line, (sender, _, *weight) in arrows.items():
         shares[sender] += weight
         if (total := fsum(shares[sender])) > 1 + TOLERANCE:
-            raise EdgesError(
-                line, f"the weights that worker {sender} sends add up to {total:g}, which is more than 1{_hint(arrows)}"
-            )
+            problem = f"the weights that worker {sender} sends add up to {total:g}, which is more than 1"
+            raise EdgesError(line, problem + _hint(arrows))
 
 
-def _hint(arrows: list[Edge]) -> str:
+def _hint(arrows: dict[int, Edge]) -> str:
     """Explain the mistake where weights add up for each receiver instead of each sender."""
     received: dict[int, list[float]] = defaultdict(list)
-    for _, receiver, *weight in arrows:
+    for _, receiver, *weight in arrows.values():
         received[receiver] += weight
     if any(fsum(weights) > 1 + TOLERANCE for weights in received.values()):
         return ""

@@ -1,13 +1,12 @@
 """Computes the mixing weights of a worker in a round of a topology, and how fast the topology mixes.
 
-The speed follows from the eigenvalues of the mixing matrix.
-
-`seed` is the seed of the plan. In a directed topology a worker receives from its in-neighbours and sends to its
-out-neighbours. In all others they are the same.
+`seed` is the seed of the plan. A worker receives from its in-neighbours and sends to its out-neighbours. The two differ
+only in a directed topology.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from relaxc.protocol.topology.registry import (
@@ -25,11 +24,11 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 EIGENVALUE_TOLERANCE, EIGENVALUE_MARGIN = 1e-5, 1e-4
-"""An eigenvalue counts as equal to a bound within the tolerance, and as certainly beyond it from the margin on."""
+"""An eigenvalue within the tolerance of a bound counts as equal to it. Beyond the margin it certainly differs."""
 ROUNDING = 1e-12
-"""A smaller disagreement is only rounding."""
+"""A smaller disagreement is only a rounding error."""
 LARGEST_GRAPH = 1024
-"""The most workers whose messages `check` and `explain` analyse. The memory for that grows with their square."""
+"""The most workers whose messages `check` and `explain` analyse. The analysis needs memory for each pair of workers."""
 
 
 def weights(topology: Topology, workers: int, round: int, seed: int, rank: int) -> Row:
@@ -95,8 +94,7 @@ def exact(topology: Topology, workers: int) -> bool:
 
 
 def disagreement_after_period(topology: Topology, workers: int) -> float:
-    """The largest share of the disagreement's norm that remains after a period. For a random topology it is the root
-    mean square."""
+    """The largest share of the disagreement's norm that remains after a period. A random topology gives the RMS."""
     if workers == 1:
         return 0.0
     product = _product(topology, workers, base_period(topology, workers), 0)
@@ -113,15 +111,12 @@ def _product(topology: Topology, workers: int, rounds: int, seed: int) -> NDArra
 
 
 def _remaining_disagreement(topology: Topology, product: NDArray[Any]) -> float:
-    if not doubly_stochastic(topology) or period(topology, len(product)) == 1:
-        return _second_eigenvalue(product)
-    return _norm(product) if period(topology, len(product)) is not None else _mean_square(product)
-
-
-def _second_eigenvalue(product: NDArray[Any]) -> float:
     import numpy as np
 
-    return float(np.sort(np.abs(np.linalg.eigvals(product)))[-2])
+    rounds = period(topology, len(product))
+    if not doubly_stochastic(topology) or rounds == 1:
+        return float(np.sort(np.abs(np.linalg.eigvals(product)))[-2])  # the second largest absolute eigenvalue
+    return _mean_square(product) if rounds is None else _norm(product)
 
 
 def _norm(product: NDArray[Any]) -> float:
@@ -135,8 +130,7 @@ def _mean_square(product: NDArray[Any]) -> float:
 
 
 def smallest_eigenvalue(topology: Topology, workers: int) -> float:
-    """The smallest eigenvalue of W over all rounds, in [-1, 1]. For a directed topology, W is replaced by (W + W') /
-    2."""
+    """The smallest eigenvalue of (W + W') / 2 over all rounds, in [-1, 1]. For an undirected topology this is W."""
     import numpy as np
 
     matrices = (matrix(topology, workers, round, 0) for round in range(base_period(topology, workers)))
@@ -155,15 +149,15 @@ def connected(topology: Topology, workers: int) -> bool:
     if workers == 1 or period(topology, workers) is None:
         return workers == 1 or bool(arrows)
     reversed_arrows = [(peer, rank) for rank, peer in arrows]
-    return len(_reachable(arrows)) == len(_reachable(reversed_arrows)) == workers
+    return len(reachable(0, arrows)) == len(reachable(0, reversed_arrows)) == workers
 
 
-def _reachable(arrows: list[tuple[int, int]]) -> set[int]:
-    """The workers that can be reached from worker 0, including itself."""
+def reachable(start: int, arrows: Iterable[tuple[int, int]]) -> set[int]:
+    """The workers that can be reached from `start` along the arrows, including `start`."""
     neighbours: dict[int, set[int]] = {}
     for i, j in arrows:
         neighbours.setdefault(i, set()).add(j)
-    reached, waiting = {0}, [0]
+    reached, waiting = {start}, [start]
     while waiting:
         new = neighbours.get(waiting.pop(), set()) - reached
         reached |= new

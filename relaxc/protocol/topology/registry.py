@@ -19,7 +19,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import combinations
 from math import fsum, isqrt, prod
 from typing import Any, cast
@@ -30,8 +30,6 @@ from relaxc.protocol.topology.topology import Topology
 Edge = tuple[int, int]
 Edges = tuple[Edge, ...]
 
-PAIRS = 1
-"""Separates the random numbers of `random_pairs` from others with the same seed."""
 
 Row = tuple[tuple[int, float], ...]
 """The nonzero entries of a row of W, as (rank, weight) in rank order. The worker itself is always included."""
@@ -41,8 +39,8 @@ Weigh = Callable[[Edges, int], Rows]
 
 TOLERANCE = 1e-9
 """How far the sum of written weights may be from 1, because of their rounding."""
-SHUFFLE = 2
-"""Separates the random numbers of `shuffled` from others with the same seed."""
+PAIRS, SHUFFLE = 1, 2
+"""These numbers separate the random numbers of `random_pairs` and `shuffled` from others with the same seed."""
 
 
 def ring(workers: int) -> Edges:
@@ -103,7 +101,8 @@ def one_peer_exponential(workers: int, round: int) -> Edges:
 def shift_one(workers: int, round: int) -> Edges:
     """Pairs worker r of the first half with worker r + round of the second half.
 
-    With an odd number the first half has one worker more, and one worker is alone in each round.
+    Four workers form the pairs (0, 2) and (1, 3) in round 0, and (0, 3) and (1, 2) in round 1. With an odd number of
+    workers the first half is larger, and one worker is alone in each round.
     """
     half = (workers + 1) // 2
     pairs = ((r, half + (r + round) % half) for r in range(half))
@@ -186,24 +185,19 @@ def arrow_weights(arrows: Arguments, workers: int) -> Rows:
     Without weights a sender gives equal weights to its receivers and itself. With weights it keeps the remainder.
     """
     matrix: list[dict[int, float]] = [{} for _ in range(workers)]
-    for sender, by_receiver in _weights_by_sender(arrows, workers).items():
+    by_sender: list[dict[int, float]] = [{} for _ in range(workers)]
+    for sender, receiver, *written in arrows:
+        by_sender[sender][receiver] = float(written[0]) if written else 0.0
+    for sender, by_receiver in enumerate(by_sender):
+        equal = 1 / (1 + len(by_receiver))
         for receiver, weight in by_receiver.items():
-            matrix[receiver][sender] = weight
-        matrix[sender][sender] = 1 / (1 + len(by_receiver)) if _unweighted(arrows) else _remainder(by_receiver)
+            matrix[receiver][sender] = weight if _has_weights(arrows) else equal
+        matrix[sender][sender] = _remainder(by_receiver) if _has_weights(arrows) else equal
     return tuple(tuple(sorted(row.items())) for row in matrix)
 
 
-def _weights_by_sender(arrows: Arguments, workers: int) -> dict[int, dict[int, float]]:
-    by_sender: dict[int, dict[int, float]] = {rank: {} for rank in range(workers)}
-    for sender, receiver, *weight in arrows:
-        by_sender[sender][receiver] = float(weight[0]) if weight else 0.0
-    if _unweighted(arrows):
-        return {s: dict.fromkeys(receivers, 1 / (1 + len(receivers))) for s, receivers in by_sender.items()}
-    return by_sender
-
-
-def _unweighted(arrows: Arguments) -> bool:
-    return not arrows or len(arrows[0]) == 2
+def _has_weights(edges: Arguments) -> bool:
+    return bool(edges) and len(edges[0]) == 3
 
 
 def _remainder(weights: dict[int, float]) -> float:
@@ -214,13 +208,9 @@ def _remainder(weights: dict[int, float]) -> float:
 
 
 def _edges(edges: Arguments, workers: int, round: int, seed: int) -> Rows:
-    if edges and len(edges[0]) == 3:
+    if _has_weights(edges):
         return edge_weights(edges, workers)
     return metropolis(simple(cast("tuple[Edge, ...]", edges)), workers)
-
-
-def _edges_unsupported_size(edges: Arguments, workers: int) -> str | None:
-    return _too_few("edges", edges, workers)
 
 
 def _too_few(name: str, edges: Arguments, workers: int) -> str | None:
@@ -234,12 +224,8 @@ def _arrows(arrows: Arguments, workers: int, round: int, seed: int) -> Rows:
     return arrow_weights(arrows, workers)
 
 
-def _arrows_unsupported_size(arrows: Arguments, workers: int) -> str | None:
-    return _too_few("arrows", arrows, workers)
-
-
-def _arrows_doubly_stochastic(arrows: Arguments) -> bool:
-    """Workers that no arrow names are alone, so they are left out. Otherwise a huge rank would take all memory."""
+def _rows_add_up_to_one(arrows: Arguments) -> bool:
+    # Workers without an arrow are left out, since the matrix for a huge rank would take all memory.
     index = {rank: number for number, rank in enumerate({rank for arrow in arrows for rank in arrow[:2]})}
     renumbered = tuple((index[sender], index[receiver], *weight) for sender, receiver, *weight in arrows)
     return all(abs(fsum(weight for _, weight in row) - 1) <= TOLERANCE for row in arrow_weights(renumbered, len(index)))
@@ -249,7 +235,7 @@ def _lazy(arguments: Arguments, workers: int, round: int, seed: int) -> Rows:
     """(I + W) / 2 of the inner topology."""
     (inner,) = arguments
     return tuple(
-        tuple((peer, (weight + (peer == rank)) / 2) for peer, weight in row)
+        tuple((peer, (weight + 1 if peer == rank else weight) / 2) for peer, weight in row)
         for rank, row in enumerate(rows(inner, workers, round, seed))
     )
 
@@ -361,9 +347,9 @@ TOPOLOGIES: dict[str, TopologyKind] = {
         shift_one, base_period=lambda arguments, workers: (workers + 1) // 2, max_laplacian_eigenvalue=1.0
     ),
     "random_pairs": TopologyKind(_random_pairs, changes=True, random=True, max_laplacian_eigenvalue=1.0),
-    "edges": TopologyKind(_edges, unsupported_size=_edges_unsupported_size),
+    "edges": TopologyKind(_edges, unsupported_size=partial(_too_few, "edges")),
     "arrows": TopologyKind(
-        _arrows, unsupported_size=_arrows_unsupported_size, directed=True, doubly_stochastic=_arrows_doubly_stochastic
+        _arrows, unsupported_size=partial(_too_few, "arrows"), directed=True, doubly_stochastic=_rows_add_up_to_one
     ),
     "lazy": TopologyKind(
         _lazy, _inner_base_period, _inner_unsupported_size, max_laplacian_eigenvalue=0.5, has_inner=True
@@ -409,19 +395,17 @@ def inner_topologies(topology: Topology) -> tuple[Topology, ...]:
 
 def random(topology: Topology) -> bool:
     """Whether the matrix depends on the seed."""
-    return TOPOLOGIES[topology.name].random or any(random(part) for part in inner_topologies(topology))
+    return TOPOLOGIES[topology.name].random or any(map(random, inner_topologies(topology)))
 
 
 def changes(topology: Topology) -> bool:
     """Whether the matrix differs between rounds for some number of workers."""
-    return TOPOLOGIES[topology.name].changes or any(changes(part) for part in inner_topologies(topology))
+    return TOPOLOGIES[topology.name].changes or any(map(changes, inner_topologies(topology)))
 
 
 def has_dynamic_pairs(topology: Topology) -> bool:
     """Whether pairs are matched at run time."""
-    return TOPOLOGIES[topology.name].has_dynamic_pairs or any(
-        has_dynamic_pairs(part) for part in inner_topologies(topology)
-    )
+    return TOPOLOGIES[topology.name].has_dynamic_pairs or any(map(has_dynamic_pairs, inner_topologies(topology)))
 
 
 def neighbours(topology: Topology, workers: int, rank: int) -> tuple[int, ...]:
@@ -444,16 +428,14 @@ def pair_row(rank: int, peer: int) -> Row:
 
 
 def directed(topology: Topology) -> bool:
-    """Whether in-neighbours and out-neighbours differ for some number of workers, so that the matrix is not
-    symmetric."""
-    return TOPOLOGIES[topology.name].directed or any(directed(part) for part in inner_topologies(topology))
+    """Whether in-neighbours and out-neighbours differ for some number of workers. The matrix is then not symmetric."""
+    return TOPOLOGIES[topology.name].directed or any(map(directed, inner_topologies(topology)))
 
 
 def doubly_stochastic(topology: Topology) -> bool:
     """Whether the rows add up to 1, as the columns always do. Then a mix keeps the mean of all workers."""
-    return TOPOLOGIES[topology.name].doubly_stochastic(topology.arguments) and all(
-        map(doubly_stochastic, inner_topologies(topology))
-    )
+    of_outer = TOPOLOGIES[topology.name].doubly_stochastic(topology.arguments)
+    return of_outer and all(map(doubly_stochastic, inner_topologies(topology)))
 
 
 def max_laplacian_eigenvalue(topology: Topology) -> float:
@@ -484,7 +466,7 @@ def period(topology: Topology, workers: int) -> int | None:
 
 
 def unsupported_size(topology: Topology, workers: int) -> str | None:
-    """Why the topology is not possible for this number of workers, with possible numbers; None where it is."""
+    """Explain why the topology is not possible for this number of workers. Return None if it is possible."""
     return TOPOLOGIES[topology.name].unsupported_size(topology.arguments, workers)
 
 

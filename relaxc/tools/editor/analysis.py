@@ -1,7 +1,4 @@
-"""Analyses the file that is being edited: the diagnostics of `relaxc check`, and the cost of a statement for a hover.
-
-The cost consists of the bytes, the memory and the staleness, as `relaxc explain` counts them.
-"""
+"""Analyses the edited file: finds the diagnostics of `relaxc check`, and the costs of a statement for a hover."""
 
 from __future__ import annotations
 
@@ -93,7 +90,7 @@ def _at_statements(in_library: list[Diagnostic], file: tree.File) -> Iterator[Di
 
 
 def statement_costs(source: Source, offset: int) -> tuple[Span, str] | None:
-    """Return the `relax` statement at `offset` and its costs in Markdown.
+    """Return the `relax` statement at `offset`, and its bytes, memory and staleness in Markdown.
 
     The result is None if there is no statement at `offset`, or if the spec has an error.
     """

@@ -100,9 +100,8 @@ class _Bracket(NamedTuple):
 class _Place:
     """A position where the grammar accepts a name.
 
-    Attributes:
-        tokens: The tokens from the start of the statement or definition up to the position.
-        items: The statements and definitions of the file that have no syntax error.
+    `tokens` lead from the start of the statement or definition to the position. `items` are the statements and
+    definitions of the file that have no syntax error.
     """
 
     tokens: list[Token]
@@ -173,8 +172,8 @@ class _Place:
         """The parameters of the definition, and the names that its body has defined so far."""
         level, in_header = 0, True
         for previous, token in pairwise(self.tokens):
-            level += (previous.text == "(") - (previous.text == ")")
-            in_header &= previous.text != "{"
+            level += {"(": 1, ")": -1}.get(previous.text, 0)
+            in_header = in_header and previous.text != "{"
             is_parameter = in_header and level == 1 and previous.text in ("(", ",")
             if token.type == "NAME" and (is_parameter or previous.text in ("state", "let", "send", "near")):
                 yield token.text
@@ -197,7 +196,8 @@ class _Place:
         """The kind of value that the key or the function before this position takes. `keys` maps keys to kinds."""
         key, last, call = self.tokens[-2].text, self.tokens[-1].text, self._call()
         if last == "=":
-            return keys.get(key, key if key in WORDS_OF_KINDS else None if call is None else "number")
+            fallback = None if call is None else "number"
+            return keys.get(key, key if key in WORDS_OF_KINDS else fallback)
         if call is None:
             return None
         return "topology" if call.function in builtins.WRAPPERS else argument_kind(call.function, call.position)

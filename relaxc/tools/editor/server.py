@@ -1,7 +1,4 @@
-"""The language server. It translates between the Language Server Protocol and the other modules of this folder.
-
-It also converts between the compiler's offsets and the positions of the protocol.
-"""
+"""The language server. It translates between the Language Server Protocol and the other modules of this folder."""
 
 from __future__ import annotations
 
@@ -36,7 +33,7 @@ server = LanguageServer("relaxc", __version__, text_document_sync_kind=types.Tex
 
 
 class Positions:
-    """The positions in one text. Columns count the units of `codec`: UTF-16, unless the editor prefers other units."""
+    """Converts between offsets in a text and positions of the protocol. Columns count units of `codec`, like UTF-16."""
 
     def __init__(self, text: str, codec: PositionCodec) -> None:
         self._text, self._codec = text, codec

@@ -26,10 +26,20 @@ from relaxc.errors import BuildError, UsageError
 from relaxc.planner.network_text import parse_measures
 from relaxc.units import format_seconds
 
+INTERFACE = "eth0"
+FIRST_ADDRESS = IPv4Address("10.77.0.1")
+"""The address of host 0, as in switch.cpp. The other hosts have the following addresses."""
+ENTRY, SWITCH = (Path(__file__).with_name(name) for name in ("in_host.py", "switch.cpp"))
+SWITCH_FLAGS = ("-std=c++17", "-O2")
+NEEDED = "; it takes root, in a container also CAP_SYS_ADMIN, CAP_NET_ADMIN and /dev/net/tun"
+"""The end of a message about missing rights."""
+CUBIC = "cubic"
+"""The congestion control of most Linux machines."""
+
 
 @dataclass(frozen=True)
 class Traffic:
-    """Bytes, with the headers of all layers."""
+    """The bytes that an interface has sent and received, with the headers of all layers."""
 
     sent: int
     received: int
@@ -41,8 +51,7 @@ class Traffic:
 def parse_traffic(table: str, interface: str) -> Traffic:
     """The traffic of `interface` in the text of ``/proc/net/dev``.
 
-    A line has the name, 8 columns about received data and 8 about sent data. The first of each 8 is the number of
-    bytes.
+    A line has the name, 8 columns about received data and 8 about sent data. Both groups begin with the bytes.
     """
     for line in table.splitlines():
         name, colon, columns = line.partition(":")
@@ -59,17 +68,6 @@ def interface_traffic(interface: str, process: int | None = None) -> Traffic:
     """
     owner = "self" if process is None else str(process)
     return parse_traffic(Path(f"/proc/{owner}/net/dev").read_text(), interface)
-
-
-INTERFACE = "eth0"
-FIRST_ADDRESS = IPv4Address("10.77.0.1")
-"""The address of host 0, as in switch.cpp. The other hosts have the following addresses."""
-ENTRY, SWITCH = (Path(__file__).with_name(name) for name in ("in_host.py", "switch.cpp"))
-SWITCH_FLAGS = ("-std=c++17", "-O2")
-NEEDED = "; it takes root, in a container also CAP_SYS_ADMIN, CAP_NET_ADMIN and /dev/net/tun"
-"""Follows a message about missing rights."""
-CUBIC = "cubic"
-"""The congestion control of most Linux machines."""
 
 
 class Unavailable(Exception):
@@ -98,8 +96,7 @@ class Link:
         values = parse_measures(text)
         if more := [name for name in values if name not in ("bandwidth", "latency", "loss")]:
             raise UsageError(f"emulated hosts have one link each, so --network takes no {more[0]} here")
-        loss = values.get("loss", 0.0)
-        return cls(values["bandwidth"] / 1e6, values.get("latency", 0.0), loss, congestion_control)
+        return cls(values["bandwidth"] / 1e6, values.get("latency", 0.0), values.get("loss", 0.0), congestion_control)
 
     def __str__(self) -> str:
         rate = f"{self.megabits / 1000:g} Gbit/s" if self.megabits >= 1000 else f"{self.megabits:g} Mbit/s"
@@ -132,10 +129,7 @@ class Hosts:
         stdout: int | IO[Any] | None = None,
         stderr: int | IO[Any] | None = None,
     ) -> "subprocess.Popen[Any]":
-        """Start a command on a host.
-
-        The command has a session of its own, so Ctrl-C doesn't reach it. `close` ends it.
-        """
+        """Start a command on a host. It has its own session, so Ctrl-C doesn't reach it, and `close` ends it."""
         process = _start(
             ["run", str(os.getpid()), *self.namespaces[index], "--", *command],
             env={**os.environ, **(env or {}), "GLOO_SOCKET_IFNAME": self.interface},

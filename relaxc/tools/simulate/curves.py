@@ -20,12 +20,13 @@ from relaxc.tools.simulate.training import Training
 PICTURES = (".png", ".svg", ".pdf")
 STYLE = "body{font:16px sans-serif;max-width:70em;margin:2em auto;padding:0 1em} svg{max-width:100%;height:auto}"
 KINDS = (*PICTURES, ".html", ".json")
+ROSE = 0.9
+"""A curve has risen again if its lowest loss is below this share of both its first and its last loss."""
 
 
 @dataclass(frozen=True)
 class Curve:
-    """The trainings with one spec, one for each seed. `seconds` is the time of an iteration, or None without a
-    network."""
+    """The trainings with one spec, one for each seed. With a network, `seconds` is the time of an iteration."""
 
     name: str
     trainings: tuple[Training, ...]
@@ -70,12 +71,8 @@ class Curve:
         return None
 
 
-ROSE = 0.9
-"""A loss rose if one in between was below this part of both the first and the last one."""
-
-
 def conclusions(curves: Sequence[Curve]) -> list[str]:
-    """A line about each curve, and one that compares the first with each other one."""
+    """Return a line about each curve, and lines that compare the first curve with each other curve."""
     first, *others = curves
     compared = [other for other in others if first.diverged is None and other.diverged is None]
     return [*map(_describe, curves), *(_compare(first, other) for other in compared)]
@@ -91,7 +88,7 @@ def _describe(curve: Curve) -> str:
 
 
 def _compare(one: Curve, other: Curve) -> str:
-    """Compare the iterations and the times in which both reach the lowest loss that both have reached."""
+    """Compare the iterations and the times that two curves need for the lowest loss that both reach."""
     loss = max(one.lowest, other.lowest)
     counts = one.reached(loss), other.reached(loss)
     assert counts[0] is not None and counts[1] is not None
@@ -149,10 +146,8 @@ def _matplotlib() -> Any:
     try:
         import matplotlib as mpl
     except ImportError as error:
-        raise ModelError(
-            "RX0453", "pictures need matplotlib, which is not installed",
-            "pip install 'relaxc[plot]', or write the numbers with -o curves.json",
-        ) from error  # fmt: skip
+        help = "pip install 'relaxc[plot]', or write the numbers with -o curves.json"
+        raise ModelError("RX0453", "pictures need matplotlib, which is not installed", help) from error
     mpl.use("Agg")
     mpl.rcParams["svg.hashsalt"] = "relaxc"  # the same curves make the same file
     return mpl
@@ -171,7 +166,7 @@ def _picture(kind: str, curves: Sequence[Curve], title: str) -> bytes:
         plot.set_xlabel("predicted time, s" if by_time else "iterations")
         plot.set_ylabel("loss of the averaged weights")
         plot.grid(alpha=0.3)
-        if _positive(curves):
+        if all(low > 0 for curve in curves for _, _, low, _ in curve.points):
             plot.set_yscale("log")
     axes[0].legend()
     figure.suptitle(title)
@@ -188,10 +183,6 @@ def _line(axes: Any, curve: Curve, by_time: bool) -> None:
     if len(curve.trainings) > 1:
         lows, highs = [low for _, _, low, _ in points], [high for _, _, _, high in points]
         axes.fill_between(xs, lows, highs, alpha=0.2, color=drawn.get_color(), linewidth=0)
-
-
-def _positive(curves: Sequence[Curve]) -> bool:
-    return all(low > 0 for curve in curves for _, _, low, _ in curve.points)
 
 
 def _page(picture: str, lines: Sequence[str], title: str) -> str:

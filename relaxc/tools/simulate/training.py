@@ -103,7 +103,7 @@ def _run_vectorized(
 def _run_in_lockstep(
     program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, optimizer: TorchOptimizer,
 ) -> Iterator[list[Array]]:  # fmt: skip
-    """Run programs with synchronous and asynchronous exchanges. The latter arrive in the next iteration."""
+    """Run programs with synchronous and asynchronous exchanges. An asynchronous result arrives one iteration later."""
     world = Interpreter(
         program, task.parameters, workers, seed, task.initial, optimizer, arrivals=FixedDelay(), max_norm=task.max_norm
     )
@@ -133,16 +133,14 @@ def _run_at_own_speed(
 
 
 def order_of_iterations(workers: int, iterations: int, seed: int) -> list[int]:
-    """The worker whose iteration ends next, until each has finished all its iterations."""
+    """Return the worker of each iteration, in the order in which the iterations end."""
     draw = np.random.default_rng((seed, 4))
-    speed = np.linspace(FASTEST, SLOWEST, workers) if workers > 1 else np.ones(1)
-    times = speed[:, None] * draw.uniform(1 - VARIATION, 1 + VARIATION, (workers, iterations))
+    mean_times = np.linspace(FASTEST, SLOWEST, workers) if workers > 1 else np.ones(1)
+    times = mean_times[:, None] * draw.uniform(1 - VARIATION, 1 + VARIATION, (workers, iterations))
     order = np.argsort(np.cumsum(times, axis=1), axis=None, kind="stable")
     return [int(place // iterations) for place in order]
 
 
 def _all_asynchronous(program: Program) -> bool:
-    bodies = program.bodies
-    return all(
-        e.encoding_id in async_blocks_of(b.statements).exchanges for b in bodies for e in exchanges(b.statements)
-    )
+    pairs = ((exchange, body) for body in program.bodies for exchange in exchanges(body.statements))
+    return all(exchange.encoding_id in async_blocks_of(body.statements).exchanges for exchange, body in pairs)

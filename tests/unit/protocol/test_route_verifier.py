@@ -10,6 +10,7 @@ from route_verifier import verify_gather, verify_route
 
 from relaxc.compiler.ir.verifier import VerifyError
 from relaxc.protocol.routes import (
+    GATHER,
     ROUTES,
     Kernel,
     Message,
@@ -90,7 +91,7 @@ def never_decode(_rank: int, move: RouteOperation) -> RouteOperation | None:
 CHANGES = [(r, c) for r in ROUTES.values() for c in (drop_a_send, drop_a_receive, one_stage, never_decode)]
 
 
-@pytest.mark.parametrize(("route", "change"), [(r, c) for r, c in CHANGES if not (r.whole and c is one_stage)])
+@pytest.mark.parametrize(("route", "change"), [(r, c) for r, c in CHANGES if not (r.name == GATHER and c is one_stage)])
 def test_a_route_that_loses_or_mixes_up_messages_is_rejected(route: Route, change: Change) -> None:
     with pytest.raises((VerifyError, KeyError)):
         verify_route(altered(route, change), "both", route.kernels("both"))
