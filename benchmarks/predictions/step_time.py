@@ -20,8 +20,7 @@ from benchmarks.support.workers import on_workers
 from relaxc.planner.ladder import Target, manifest_of, predict_rung
 from relaxc.planner.network_text import parse_network
 from relaxc.planner.profile.profile import estimated_profile
-from relaxc.tools.demo.events import Size
-from relaxc.tools.demo.model import CharTransformer
+from relaxc.tools.simulate.transformer import CharTransformer, Size
 from relaxc.training.model.parameters import read_parameters
 
 RESULTS = Results.beside(__file__)

@@ -20,7 +20,7 @@ from torch import nn
 import relaxc
 from benchmarks.support.results import Results, Row
 from benchmarks.support.workers import on_workers
-from relaxc.tools.demo.worker import VOCABULARY, as_tensor, held_out_batch, sequences_at, standard_library
+from relaxc.tools.simulate.text import VOCABULARY, as_tensor, held_out_batch, sequences_at, standard_library
 
 SLOWNESS, EQUAL = (1, 2, 2, 4), (1, 1, 1, 1)
 NETWORK = "100Mbps, 1ms"
@@ -61,7 +61,7 @@ def train(slowness: Sequence[int], iterations: int, rate: float, paced: bool) ->
     seconds, skipped = time.perf_counter() - start, [0] * len(slowness)
     dist.all_gather_object(skipped, relaxed.stats()["skipped"])
     relaxed.detach()
-    x, y = held_out_batch(texts[1], CONTEXT, sequences=16384, rank=0, workers=1)
+    x, y = held_out_batch(texts[1], CONTEXT, sequences=16384)
     with torch.no_grad():
         loss = nn.functional.cross_entropy(model(x), y[:, -1]).item()
     return {"iterations": iterations, "seconds": round(seconds, 2), "loss": round(loss, 4), "skipped": skipped}

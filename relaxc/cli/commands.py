@@ -78,14 +78,14 @@ def add_network(parser: ArgumentParser, help: str) -> None:
     parser.add_argument("--network", metavar="TEXT", help=f'{help}: "1Gbps, 200us", or "1Gbps, per_machine=4"')
 
 
-def add_workers(parser: ArgumentParser, help: str, default: int | None = None, repeatable: bool = False) -> None:
+def add_workers(parser: ArgumentParser, help: str, repeatable: bool = False) -> None:
     count = integer(1, MAX_WORKERS)
     if repeatable:
         parser.add_argument(
             "--workers", type=count, action="append", default=[], metavar="N", help=f"{help}; repeatable"
         )
     else:
-        parser.add_argument("--workers", type=count, default=default, metavar="N", help=help)
+        parser.add_argument("--workers", type=count, metavar="N", help=help)
 
 
 def add_shards(parser: ArgumentParser) -> None:
@@ -173,10 +173,8 @@ def _store(parser: ArgumentParser) -> None:
 
 
 def _demo(parser: ArgumentParser) -> None:
-    add_workers(parser, "number of processes (default: 4)", default=4)
-    parser.add_argument("--network", default="200Mbps", metavar="TEXT", help=f"{LINK_HELP} (default: 200Mbps)")
-    parser.add_argument("--steps", type=integer(1), metavar="N", help="steps of each run")
-    parser.add_argument("--quick", action="store_true", help="a tiny model and few steps, to see that it works")
+    parser.add_argument("--network", default="100Mbps", metavar="TEXT", help=f"{LINK_HELP} (default: 100Mbps)")
+    parser.add_argument("--steps", type=integer(1), metavar="N", help="steps of each run (default: 400)")
 
 
 def _doctor(parser: ArgumentParser) -> None:
@@ -299,8 +297,9 @@ GROUPS = {
             "`relaxc doctor --store`. It ends with Ctrl-C.",
         ),
         "demo": Command(
-            "hosts:demo", _demo, "Compare relaxc with DistributedDataParallel over slow links.",
-            "It trains with DistributedDataParallel, with its fp16 hook and with a five-line spec.",
+            "hosts:demo", _demo, "Train an unchanged script with and without `relaxc run`.",
+            "The script trains a small GPT with DistributedDataParallel on two emulated hosts, and the demo prints its "
+            "path. If this machine can't emulate hosts, the demo compares only the losses and the bytes.",
         ),
         "doctor": Command(
             "doctor:doctor", _doctor, "Check this machine for the tools that relaxc needs.",

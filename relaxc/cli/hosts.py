@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 import time
 from typing import TYPE_CHECKING
@@ -16,12 +17,16 @@ POLL_INTERVAL = 0.05
 """Seconds."""
 
 
-def demo(workers: int, network: str, steps: int | None, quick: bool) -> int:
+def demo(network: str, steps: int | None) -> int:
     """Run the demo, and return the exit status."""
-    from relaxc.tools.demo.session import run
-    from relaxc.tools.hosts.hosts import Link
+    from relaxc.tools.demo.comparison import compare
 
-    return run(workers=workers, link=Link.parse(network), steps=steps, quick=quick)
+    try:
+        compare(network, steps)
+    except subprocess.CalledProcessError as error:
+        sys.stderr.write(f"relaxc: the demo ends, since its last command has failed with status {error.returncode}\n")
+        return 1
+    return 0
 
 
 def hosts(command: list[str], network: str, count: int, congestion: str) -> int:

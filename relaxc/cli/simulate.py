@@ -181,7 +181,7 @@ def _print(curves: Sequence[Curve], lines: Sequence[str], title: str, network: N
 def _chart(curves: Sequence[Curve], by_time: bool) -> list[str]:
     import math
 
-    from relaxc.tools.demo.report import Series, draw
+    from relaxc.tools.simulate.chart import Series, draw
 
     series = [
         Series(

@@ -1,66 +1,109 @@
-"""`relaxc demo --quick`, end to end."""
+"""`relaxc demo` runs an unchanged script with and without `relaxc run`."""
 
-import io
+import os
+import re
 import signal
 import subprocess
 import sys
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
-from rich.console import Console
-from waiting import HANG
-from worker_processes import exists
+from waiting import HANG, until
 
-from relaxc.tools.demo.session import run
-
-pytestmark = pytest.mark.slow
-
-DEMO = "from relaxc.tools.demo.session import run; import sys, signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
+from relaxc.cli.main import status
+from relaxc.tools.demo import comparison
+from relaxc.tools.demo.comparison import SCRIPT, Evaluation, summary
+from relaxc.tools.hosts import hosts
 
 
-def quick(*exchanges: str, steps: int = 8) -> tuple[int, str]:
-    text = io.StringIO()
-    console = Console(file=text, width=100, force_terminal=False)
-    status = run(workers=2, steps=steps, quick=True, console=console, exchanges=exchanges)
-    return status, text.getvalue()
+def test_the_script_never_mentions_relaxc() -> None:
+    assert "relax" not in SCRIPT.read_text().lower()
 
 
-def rows(text: str) -> dict[str, list[str]]:
-    """The table, by the first column."""
-    names = ("DDP, fp32", "DDP, fp16 hook", "relaxc quickstart")
-    lines = [line.strip() for line in text.splitlines() if " MB" in line]
-    return {name: line[len(name) :].split() for line in lines for name in names if line.startswith(name)}
+def test_the_runs_are_compared_at_the_loss_that_both_have_reached() -> None:
+    plain = [Evaluation(40, 8.0, 2.6), Evaluation(80, 16.0, 2.2), Evaluation(120, 24.0, 2.0)]
+    relaxed = [Evaluation(40, 8.0, 2.6), Evaluation(80, 9.0, 2.3), Evaluation(120, 10.0, 2.1)]
+    assert summary(plain, relaxed, has_links=True) == [
+        "                                         DDP    relaxc run",
+        "time of a step, at the end            200 ms         25 ms",
+        "time to a held-out loss of 2.100      20.0 s        10.0 s",
+        "final held-out loss                    2.000         2.100",
+        "",
+        "Under `relaxc run`, the script reached the same loss 2.0 times as fast.",
+    ]
 
 
-def test_the_three_runs_are_compared() -> None:
-    status, text = quick("ddp", "fp16", "quickstart")
-    assert status == 0, text
-    table = rows(text)
-    assert set(table) == {"DDP, fp32", "DDP, fp16 hook", "relaxc quickstart"}
-    sent = {name: float(row[0]) for name, row in table.items()}
-    predicted = {name: float(row[2]) for name, row in table.items()}
-    assert predicted["DDP, fp16 hook"] == pytest.approx(predicted["DDP, fp32"] / 2, rel=0.05)
-    assert predicted["relaxc quickstart"] < predicted["DDP, fp16 hook"]
-    if "says nothing about speed" not in text:
-        assert all(predicted[name] * 0.95 - 0.01 < sent[name] < predicted[name] * 1.25 + 0.02 for name in table)
-    assert "held-out loss, nats per character" in text and "seconds of training" in text
-    assert "of its time at 200 Mbit/s" in text or "did not reach" in text or "says nothing about speed" in text
+def runs_of_the_demo(capfd: pytest.CaptureFixture[str]) -> tuple[list[str], str, str]:
+    """Run two steps, and check that the table has the script's losses. Return the commands, the output and the log."""
+    assert status(["demo", "--steps", "2"]) == 0
+    output, log = capfd.readouterr()
+    first, second = re.findall(r"^step +2 .* held-out loss (\S+)$", output, re.MULTILINE)
+    assert re.search(rf"^final held-out loss +{first} +{second}$", output, re.MULTILINE), output
+    assert float(second) == pytest.approx(float(first), abs=0.05)
+    assert f"\n{SCRIPT}\n" in output
+    return re.findall(r"^\$ (.*)", output, re.MULTILINE), output, log
 
 
-def test_ctrl_c_ends_it_and_what_it_started() -> None:
-    command = [sys.executable, "-c", DEMO + "sys.exit(run(workers=2, steps=100000, quick=True, exchanges=('ddp',)))"]
-    demo = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    assert demo.stdout is not None
-    with demo:
-        while "warming up" not in demo.stdout.readline():
-            assert demo.poll() is None
-        started = children(demo.pid)
-        assert len(started) >= 2
-        demo.send_signal(signal.SIGINT)
-        assert "all processes have been ended" in demo.stdout.read()
+@pytest.mark.slow
+def test_the_script_runs_on_emulated_hosts_with_and_without_relaxc(capfd: pytest.CaptureFixture[str]) -> None:
+    with hosts.hosts_or_loopback(2, hosts.Link(100)) as trial:
+        if trial.link is None:
+            pytest.skip(trial.reason)
+    commands, output, log = runs_of_the_demo(capfd)
+    assert commands == [
+        f"relaxc hosts --network 100Mbps -- python {SCRIPT} --steps 2",
+        f"relaxc hosts --network 100Mbps -- relaxc run -- python {SCRIPT} --steps 2",
+    ]
+    assert log.count("attached allreduce") == 1 and "times as fast" in output
+
+
+@pytest.mark.slow
+def test_without_namespaces_the_demo_shows_losses_and_bytes_but_claims_no_gain(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise hosts.Unavailable("no namespaces: Operation not permitted")
+
+    monkeypatch.setattr(hosts, "_hold_namespaces", refuse)
+    commands, output, log = runs_of_the_demo(capfd)
+    plain = f"torchrun --standalone --nproc-per-node 2 {SCRIPT} --steps 2"
+    assert commands == [plain, f"relaxc run --spec quickstart -- {plain}"]
+    assert "can't emulate hosts: no namespaces" in output and "times as fast" not in output
+    assert re.search(r"attached quickstart.* of DDP's bytes", log), log
+
+
+@pytest.mark.slow
+def test_a_failed_run_ends_the_demo(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (script := tmp_path / "train.py").write_text("raise SystemExit('the script has failed')")
+    monkeypatch.setattr(comparison, "SCRIPT", script)
+    assert status(["demo"]) == 1
+    output, log = capfd.readouterr()
+    assert "the script has failed" in log and "the demo ends, since" in log and "relaxc run" not in output
+
+
+def processes_with(variable: str) -> list[str]:
+    """Return the commands of the processes that have `variable` in their environment."""
+    found = []
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if variable.encode() in (folder / "environ").read_bytes():
+                found.append((folder / "cmdline").read_text())
+    return found
+
+
+@pytest.mark.slow
+def test_ctrl_c_ends_the_training_and_the_build_of_the_runtime(tmp_path: Path) -> None:
+    program = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); from relaxc.cli.main import main; main()"
+    command = [sys.executable, "-c", program, "demo", "--steps", "100000"]
+    environment, variable = os.environ | {"RELAXC_CACHE": str(tmp_path)}, f"RELAXC_CACHE={tmp_path}"
+    with subprocess.Popen(command, env=environment, process_group=0) as demo:
+        try:
+            assert until(lambda: any("unit.cpp" in command for command in processes_with(variable)))
+            assert until(lambda: any(str(SCRIPT) in command for command in processes_with(variable)))
+        finally:
+            os.killpg(demo.pid, signal.SIGINT)  # as a terminal does
         assert demo.wait(timeout=HANG) == 130
-    assert not any(map(exists, started))
-
-
-def children(pid: int) -> list[int]:
-    with open(f"/proc/{pid}/task/{pid}/children") as file:  # noqa: PTH123 - procfs
-        return [int(child) for child in file.read().split()]
+    assert until(lambda: not processes_with(variable))

@@ -1,5 +1,1 @@
-"""`relaxc demo`: trains the same model over a slow network, with and without relaxed exchange."""
-
-from relaxc.tools.demo.session import run
-
-__all__ = ["run"]
+"""`relaxc demo`: comparison.py runs the ordinary script train.py with and without `relaxc run`."""

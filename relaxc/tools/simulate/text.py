@@ -2,21 +2,70 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import sysconfig
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
+from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from relaxc.compiler.numerics.functions import Array
-from relaxc.tools.demo.events import Size
-from relaxc.tools.demo.model import CharTransformer
-from relaxc.tools.demo.worker import Batch, as_tensor, cross_entropy, held_out_batch, sequences_at, standard_library
+from relaxc.tools.simulate.transformer import CharTransformer, Size
 
 SIZE = Size(context=32, width=48, layers=2)
 BATCH, HELD_OUT = 8, 128
 """The numbers of sequences in the batch of one worker, and in the held-out loss."""
+VOCABULARY = "\n" + "".join(map(chr, range(32, 127)))
+"""Newline and printable ASCII. Tabs become spaces, and other characters are left out."""
+HELD_OUT_EVERY = 10
+_CODE = {ord(c): i for i, c in enumerate(VOCABULARY)}
+_TABLE = bytes(_CODE.get(b, 0) for b in range(256))
+_DROP = bytes(b for b in range(256) if b not in _CODE)
+Batch = tuple[Tensor, Tensor]
+
+
+def files(folder: Path) -> list[Path]:
+    """The top modules of the standard library, sorted by name, so that all machines with this Python have one text."""
+    return sorted(folder.glob("*.py"), key=lambda path: path.name)
+
+
+def split(paths: Sequence[Path]) -> tuple[list[Path], list[Path]]:
+    """Split the files into training and held-out ones. No file is in both, so held-out text is new to the model."""
+    held_out = list(paths[::HELD_OUT_EVERY])
+    return [path for path in paths if path not in held_out], held_out
+
+
+def encode(text: bytes) -> bytes:
+    """The number of each character in VOCABULARY, as a byte."""
+    return text.replace(b"\r\n", b"\n").replace(b"\t", b"    ").translate(_TABLE, _DROP)
+
+
+def read(paths: Iterable[Path]) -> bytes:
+    return b"".join(encode(path.read_bytes()) for path in paths)
+
+
+def standard_library() -> tuple[bytes, bytes]:
+    """The training text and the held-out text, encoded."""
+    train, held_out = split(files(Path(sysconfig.get_paths()["stdlib"])))
+    return read(train), read(held_out)
+
+
+def as_tensor(text: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(text), dtype=torch.uint8).long()
+
+
+def sequences_at(text: Tensor, starts: Tensor, context: int) -> Batch:
+    """The sequences at `starts`, and for each character the next one: two tensors [len(starts), context]."""
+    positions = starts[:, None] + torch.arange(context + 1)
+    characters = text[positions]
+    return characters[:, :-1], characters[:, 1:]
+
+
+def held_out_batch(text: Tensor, context: int, sequences: int) -> Batch:
+    """Sequences that are spread evenly over the held-out text."""
+    return sequences_at(text, torch.linspace(0, len(text) - context - 2, sequences).long(), context)
 
 
 @cache
@@ -26,7 +75,7 @@ def _texts() -> tuple[Tensor, Tensor]:
 
 
 class Text:
-    """The model of `relaxc demo` in a smaller size. It trains with the default optimizer, schedule and clipping.
+    """A transformer that trains with the default optimizer, schedule and clipping.
 
     All workers draw their batches from the same text. `loss` is the cross-entropy on held-out files, in nats per
     character.
@@ -38,7 +87,7 @@ class Text:
             torch.manual_seed(seed)
             self._model = CharTransformer(SIZE)
         self._train, held_out = _texts()
-        self._held_out = held_out_batch(held_out, SIZE.context, sequences=HELD_OUT, rank=0, workers=1)
+        self._held_out = held_out_batch(held_out, SIZE.context, HELD_OUT)
 
     def weights(self) -> Mapping[str, Array]:
         return {name: parameter.detach().numpy() for name, parameter in self._model.named_parameters()}
@@ -56,4 +105,5 @@ class Text:
 
     def _loss(self, weights: dict[str, Tensor], batch: Batch) -> Tensor:
         inputs, targets = batch
-        return cross_entropy(torch.func.functional_call(self._model, weights, (inputs,)), targets)
+        logits = torch.func.functional_call(self._model, weights, (inputs,))
+        return torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())

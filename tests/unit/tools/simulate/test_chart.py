@@ -2,7 +2,7 @@
 
 import pytest
 
-from relaxc.tools.demo.report import Series, axes, cells, draw, interpolate
+from relaxc.tools.simulate.chart import Series, axes, cells, draw, interpolate
 
 
 def drawn(series: list[Series], width: int, height: int) -> list[str]:

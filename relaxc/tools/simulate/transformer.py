@@ -1,9 +1,20 @@
-"""A small transformer for characters, in plain PyTorch: it needs no change for relaxc."""
+"""A small transformer for characters: the model of the task `text`."""
+
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from relaxc.tools.demo.events import Size
+
+@dataclass(frozen=True)
+class Size:
+    """The size of the transformer. `context` is the length of a sequence in characters."""
+
+    vocabulary: int = 96
+    context: int = 64
+    width: int = 256
+    heads: int = 4
+    layers: int = 4
 
 
 class Block(nn.Module):
@@ -63,7 +74,3 @@ def _initialize(module: nn.Module) -> None:
         nn.init.normal_(module.weight, std=0.02)
     if isinstance(module, nn.Linear) and module.bias is not None:
         nn.init.zeros_(module.bias)
-
-
-def parameter_count(model: nn.Module) -> int:
-    return sum(parameter.numel() for parameter in model.parameters())

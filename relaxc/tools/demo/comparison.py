@@ -1,0 +1,119 @@
+"""Runs train.py as it is and under `relaxc run`, and compares the lines that the two runs print."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+from relaxc.build.runtime_library import build_runtime
+from relaxc.tools.hosts.hosts import Link, hosts_or_loopback, loopback_hosts
+from relaxc.units import format_seconds
+
+SCRIPT = Path(__file__).with_name("train.py")
+EVALUATION = re.compile(r"step +(\d+) +(\S+) s +held-out loss (\S+)")
+HOSTS = 2
+SPEC_WITHOUT_LINKS = "quickstart"
+"""On one machine, a run without a spec stays with `allreduce`, and so would show nothing."""
+PROGRAMS = {
+    "python": [sys.executable],
+    "relaxc": [sys.executable, "-m", "relaxc"],
+    "torchrun": [sys.executable, "-m", "torch.distributed.run"],
+}
+"""The programs of the printed commands. They need not be on the PATH, since `make demo` activates no environment."""
+ENVIRONMENT = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
+"""The workers share the cores. c10d would warn that it can't look up the name of an emulated host."""
+BUILD = [sys.executable, "-c", f"from {__name__} import build_at_low_priority; build_at_low_priority()"]
+NICENESS = 10
+
+
+class Evaluation(NamedTuple):
+    """A line of train.py. `seconds` counts from the creation of the model, so it includes the choice of the plan."""
+
+    step: int
+    seconds: float
+    loss: float
+
+
+def compare(network: str, steps: int | None) -> None:
+    """Run the script twice, and print the comparison. Raises CalledProcessError if a run fails."""
+    with hosts_or_loopback(HOSTS, Link.parse(network)) as trial:
+        obstacle = trial.reason
+    script = [str(SCRIPT), *(["--steps", str(steps)] if steps else [])]
+    print(f"The demo runs this script twice. It trains with DDP, and never mentions relaxc:\n{SCRIPT}")
+    if obstacle:
+        print(f"\nThis machine can't emulate hosts: {obstacle}.")
+        print("So there is no slow link to choose a plan for, and the second run names a spec.")
+        plain = ["torchrun", "--standalone", "--nproc-per-node", str(HOSTS), *script]
+        relaxed = ["relaxc", "run", "--spec", SPEC_WITHOUT_LINKS, "--", *plain]
+    else:
+        on_hosts = ["relaxc", "hosts", "--network", network, "--"]
+        plain, relaxed = [*on_hosts, "python", *script], [*on_hosts, "relaxc", "run", "--", "python", *script]
+    with loopback_hosts(1) as background:  # The first run leaves the cores idle while it waits for the link.
+        build = background.spawn(0, BUILD, stderr=subprocess.DEVNULL)
+        first = _train(plain)
+        if build.poll() != 0:
+            build_runtime()  # waits for the build and shows its progress, or raises its error
+    print("", *summary(first, _train(relaxed), has_links=not obstacle), sep="\n")
+
+
+def build_at_low_priority() -> None:
+    """Compile the C++ runtime, unless it is in the cache. The calling process must have a session of its own."""
+    os.nice(NICENESS)
+    with suppress(OSError):  # Linux may share the cores among sessions first, and each emulated host is a session.
+        Path("/proc/self/autogroup").write_text(str(NICENESS))
+    build_runtime()
+
+
+def _train(command: list[str]) -> list[Evaluation]:
+    """Print a command, run it, show its output, and return its evaluations."""
+    print(f"\n$ {shlex.join(command)}", flush=True)
+    words = [part for word in command for part in PROGRAMS.get(word, [word])]
+    evaluations = []
+    with subprocess.Popen(words, env=os.environ | ENVIRONMENT, stdout=subprocess.PIPE, text=True) as process:
+        for line in process.stdout or ():
+            print(line, end="", flush=True)
+            if found := EVALUATION.match(line):
+                evaluations.append(Evaluation(int(found[1]), float(found[2]), float(found[3])))
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, command)
+    return evaluations
+
+
+def summary(plain: Sequence[Evaluation], relaxed: Sequence[Evaluation], has_links: bool) -> list[str]:
+    """Return a table and a conclusion. The runs are compared at the higher final loss, since both have reached it."""
+    runs, loss = (plain, relaxed), max(plain[-1].loss, relaxed[-1].loss)
+    seconds = [_seconds_to(loss, run) for run in runs]
+    rows = {
+        "": ["DDP", "relaxc run"],
+        "time of a step, at the end": [format_seconds(_last_step_seconds(run)) for run in runs],
+        f"time to a held-out loss of {loss:.3f}": [f"{value:.1f} s" for value in seconds],
+        "final held-out loss": [f"{run[-1].loss:.3f}" for run in runs],
+    }
+    conclusion = (
+        f"Under `relaxc run`, the script reached the same loss {seconds[0] / seconds[1]:.1f} times as fast."
+        if has_links
+        else "Without a slow link, the times say nothing about relaxc. The log shows the bytes that it saves."
+    )
+    return [*(f"{title:34}{left:>10}{right:>14}" for title, (left, right) in rows.items()), "", conclusion]
+
+
+def _last_step_seconds(run: Sequence[Evaluation]) -> float:
+    """Return the mean time of the steps between the last two evaluations."""
+    before = run[-2] if len(run) > 1 else Evaluation(0, 0.0, 0.0)
+    return (run[-1].seconds - before.seconds) / (run[-1].step - before.step)
+
+
+def _seconds_to(loss: float, run: Sequence[Evaluation]) -> float:
+    """Return the time at which a run first reaches `loss`, interpolated between two evaluations."""
+    for before, after in pairwise(run):
+        if before.loss <= loss:
+            return before.seconds
+        if after.loss <= loss:
+            return before.seconds + (after.seconds - before.seconds) * (before.loss - loss) / (before.loss - after.loss)
+    return run[-1].seconds

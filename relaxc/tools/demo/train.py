@@ -1,0 +1,88 @@
+"""Trains a small GPT on the source of Python's standard library, with DistributedDataParallel.
+
+Start it with `torchrun --nproc-per-node 2 train.py`.
+"""
+
+import argparse
+import sysconfig
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+VOCABULARY, CONTEXT, WIDTH, HEADS, LAYERS = 128, 32, 128, 4, 2
+BATCH, HELD_OUT_BATCH = 8, 64
+LEARNING_RATE, WARM_UP_STEPS, EVALUATE_EVERY = 3e-3, 20, 40
+
+
+class GPT(nn.Module):
+    """Predicts the next character at each position."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.characters = nn.Embedding(VOCABULARY, WIDTH)
+        self.positions = nn.Embedding(CONTEXT, WIDTH)
+        self.layers = nn.ModuleList(
+            nn.TransformerEncoderLayer(WIDTH, HEADS, 4 * WIDTH, dropout=0.0, batch_first=True, norm_first=True)
+            for _ in range(LAYERS)
+        )
+        self.head = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, VOCABULARY))
+
+    def forward(self, text: Tensor) -> Tensor:
+        mask = nn.Transformer.generate_square_subsequent_mask(CONTEXT)
+        x = self.characters(text) + self.positions.weight
+        for layer in self.layers:
+            x = layer(x, mask, is_causal=True)
+        logits: Tensor = self.head(x)
+        return logits
+
+
+def read_sequences(files: list[Path]) -> Tensor:
+    """Cut the files into rows of CONTEXT + 1 characters."""
+    text = bytearray(b"".join(file.read_bytes() for file in files))
+    return torch.frombuffer(text, dtype=torch.uint8).clamp(max=VOCABULARY - 1).unfold(0, CONTEXT + 1, CONTEXT)
+
+
+def draw(sequences: Tensor, count: int) -> Tensor:
+    return sequences[torch.randint(len(sequences), (count,))].long()
+
+
+def loss_of(model: nn.Module, batch: Tensor) -> Tensor:
+    return nn.functional.cross_entropy(model(batch[:, :-1]).flatten(0, 1), batch[:, 1:].flatten())
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--steps", type=int, default=400)
+    steps = parser.parse_args().steps
+    dist.init_process_group("gloo")
+
+    torch.manual_seed(dist.get_rank())
+    files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    held_out = draw(read_sequences(files[::10]), HELD_OUT_BATCH)
+    training = read_sequences([file for index, file in enumerate(files) if index % 10])
+
+    start = time.perf_counter()
+    model = DistributedDataParallel(GPT())
+    optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE, betas=(0.9, 0.95), fused=True)
+    schedule = torch.optim.lr_scheduler.LambdaLR(
+        optimizer, lambda step: min((step + 1) / WARM_UP_STEPS, 1 - step / steps)
+    )
+
+    for step in range(1, steps + 1):
+        loss_of(model, draw(training, BATCH)).backward()  # type: ignore[no-untyped-call]
+        optimizer.step()
+        optimizer.zero_grad()
+        schedule.step()
+        if dist.get_rank() == 0 and (step % EVALUATE_EVERY == 0 or step == steps):
+            with torch.no_grad():
+                loss = loss_of(model.module, held_out)
+            print(f"step {step:4}  {time.perf_counter() - start:6.2f} s  held-out loss {loss:.3f}", flush=True)
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
