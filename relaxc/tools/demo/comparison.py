@@ -5,8 +5,8 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -28,7 +28,7 @@ PROGRAMS = {
 """The programs of the printed commands. They need not be on the PATH, since `make demo` activates no environment."""
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 """The workers share the cores. c10d would warn that it can't look up the name of an emulated host."""
-BUILD = [sys.executable, "-c", f"from {__name__} import build_at_low_priority; build_at_low_priority()"]
+BUILD = [sys.executable, "-c", "from relaxc.build.runtime_library import build_runtime; build_runtime()"]
 NICENESS = 10
 
 
@@ -56,18 +56,26 @@ def compare(network: str, steps: int | None) -> None:
         plain, relaxed = [*on_hosts, "python", *script], [*on_hosts, "relaxc", "run", "--", "python", *script]
     with loopback_hosts(1) as background:  # The first run leaves the cores idle while it waits for the link.
         build = background.spawn(0, BUILD, stderr=subprocess.DEVNULL)
-        first = _train(plain)
+        with _low_priority(build.pid):
+            first = _train(plain)
         if build.poll() != 0:
             build_runtime()  # waits for the build and shows its progress, or raises its error
     print("", *summary(first, _train(relaxed), has_links=not obstacle), sep="\n")
 
 
-def build_at_low_priority() -> None:
-    """Compile the C++ runtime, unless it is in the cache. The calling process must have a session of its own."""
-    os.nice(NICENESS)
-    with suppress(OSError):  # Linux may share the cores among sessions first, and each emulated host is a session.
-        Path("/proc/self/autogroup").write_text(str(NICENESS))
-    build_runtime()
+@contextmanager
+def _low_priority(process: int) -> Iterator[None]:
+    """Let other processes go first. Linux may share the cores among sessions, so `process` needs its own session."""
+
+    def set_niceness(value: int) -> None:
+        with suppress(OSError):  # The kernel may lack this file.
+            Path(f"/proc/{process}/autogroup").write_text(str(value))
+        with suppress(OSError):  # Only root may raise the priority of a process again.
+            os.setpriority(os.PRIO_PGRP, process, value)
+
+    set_niceness(NICENESS)
+    yield
+    set_niceness(0)
 
 
 def _train(command: list[str]) -> list[Evaluation]:
