@@ -1,13 +1,12 @@
 """Measures `relaxc run` without a spec against DDP and against the rungs that may be the best on each cluster.
 
 The plans are scaled down as in timing.py. The ladder is asked about GPT-2's real shapes on a GPU, since the measured
-times are the times of the real model on the real link. The kernels are in the cache.
+times are the times of the real model on the real link. The kernels are in the cache, and only one
+method runs at a time.
 """
 
-import json
 import subprocess
 import sys
-import time
 from dataclasses import asdict, replace
 from functools import partial
 
@@ -16,75 +15,71 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from benchmarks.steps.timing import SCALE, Cluster, Method, Step, make_step, prepare, scaled
+from benchmarks.steps.report import CHOSEN, FIRST_TIMED_STEP, HIDDEN, LONGEST_DDP_STEP, to_loss
+from benchmarks.steps.timing import Cluster, Method, make_step, mean_seconds, on_cluster, prepare, scaled
 from benchmarks.support.accelerator import gpt2
 from benchmarks.support.results import Results, Row
-from benchmarks.support.timing import rounded
 from benchmarks.support.training import DDP, NO_EXCHANGE
-from benchmarks.support.workers import FORK, on_workers
 from relaxc import units
 from relaxc.ddp import choice
+from relaxc.manifest import Manifest
 from relaxc.planner import ladder
 from relaxc.planner.inquiry import Inquiry, Question
 from relaxc.planner.network import network_from_rates
+from relaxc.planner.predict.programs import periods
 from relaxc.planner.profile.profile import estimated_profile
 from relaxc.planner.traffic import gpt2_parameters
 
 RESULTS = Results.beside(__file__)
-CLUSTERS = (
-    Cluster(hosts=4, mbit=100, delay="25ms", seconds=0.5),
-    Cluster(hosts=4, mbit=1000, delay="200us", seconds=0.5),
-    Cluster(hosts=4, mbit=10_000, delay="200us", seconds=0.5),
-    Cluster(hosts=4, mbit=100_000, delay="200us", seconds=0.5),
-    Cluster(hosts=2, mbit=1000, delay="200us", seconds=0.5, per_host=4),
-    Cluster(hosts=4, mbit=10_000, delay="100ms", seconds=0.05),
-)
+CLUSTERS = {
+    Cluster(hosts=4, mbit=100, delay="25ms", seconds=0.5): 64,
+    Cluster(hosts=4, mbit=1000, delay="200us", seconds=0.5): 256,
+    Cluster(hosts=4, mbit=10_000, delay="200us", seconds=0.5): 256,
+    Cluster(hosts=4, mbit=100_000, delay="200us", seconds=0.5): 1024,
+    Cluster(hosts=2, mbit=1000, delay="200us", seconds=0.5, per_host=4): 256,
+    Cluster(hosts=4, mbit=10_000, delay="100ms", seconds=0.05): 1024,
+}
+"""The scale of each cluster. A fast link or a short step needs a small model, or else the steps would measure how fast
+two cores move the bytes of all hosts. A slow link needs a large model, or else one packet would take too long."""
 PARAMETERS = gpt2_parameters(12, 768, 50257, 1024)
-FIRST_TIMED_STEP = 30
-PLAUSIBLE, MOST_RUNGS = 1.5, 3
+TIMED_SECONDS = 4
+PLAUSIBLE, MOST_RUNGS = 1.25, 2
 """A rung is measured if its predicted time to a loss is within this factor of the best one, and among the shortest."""
 
 
-def mean_seconds(step: Step, warm_up: int, timed: int) -> float:
-    for _ in range(warm_up):
-        step()
-    start = time.monotonic()
-    for _ in range(timed):
-        step()
-    seconds = torch.tensor((time.monotonic() - start) / timed)
-    dist.all_reduce(seconds)
-    return rounded(seconds.item() / dist.get_world_size())
+def period_of(manifest: Manifest, workers: int) -> int:
+    return max((p for body in manifest.bodies if body.program for p in periods(body.program, workers)), default=1)
 
 
-def on_cluster(cluster: Cluster, function: partial[Row]) -> Row:
-    link = f"{cluster.mbit / SCALE}Mbps, {cluster.delay}"
-    return on_workers(function, cluster.hosts * cluster.per_host, link, cluster.per_host)
+def timed_steps(period: int, seconds: float) -> int:
+    """Return the steps of the whole periods that take about TIMED_SECONDS, if a step takes `seconds`."""
+    return period * max(1, round(TIMED_SECONDS / seconds / period))
 
 
-def time_method(cluster: Cluster, spec: str, predicted: float) -> Row:
-    """Time whole periods for about four seconds. A step of many seconds needs no warm-up."""
+def time_method(cluster: Cluster, spec: str, seconds: float) -> Row:
+    """Time a method whose step takes about `seconds`. The first exchange has started before the first timed step."""
     torch.manual_seed(0)
-    step = make_step(Method(spec), gpt2(SCALE, cluster.seconds), SCALE)
-    span = 1 if spec in (DDP, NO_EXCHANGE) else choice.span_of(ladder.manifest_of(spec), cluster.hosts)
+    step = make_step(Method(spec), gpt2(CLUSTERS[cluster], cluster.seconds), CLUSTERS[cluster])
+    period = 1 if spec in (DDP, NO_EXCHANGE) else period_of(ladder.manifest_of(spec), cluster.hosts)
     dist.barrier()
-    return {"step": mean_seconds(step, (span + 2) * (predicted < 10), span * max(1, round(4 / predicted / span)))}
+    return {"step": mean_seconds(step, period + 2, timed_steps(period, seconds))}
 
 
-def ask_about_gpt2(question: Question) -> Inquiry:
+def ask_about_gpt2(scale: int, question: Question) -> Inquiry:
     parameters = tuple(replace(p, shape=real.shape) for p, real in zip(question.parameters, PARAMETERS, strict=True))
-    manifest = scaled(question.manifest, 1 / SCALE)
+    manifest = scaled(question.manifest, 1 / scale)
     real = {"parameters": parameters, "manifest": manifest, "device": "cuda", "spare_memory": None}
     return Inquiry(msgspec.structs.replace(question, **real))
 
 
 def time_choice(cluster: Cluster) -> Row:
     """Train with torch's class, which `relaxc run` has replaced."""
-    open_plan, compile = choice.open_plan, choice.relaxc.compile
-    choice.open_plan = lambda folder: replace(plan := open_plan(folder), manifest=scaled(plan.manifest, SCALE))
-    choice.relaxc.compile = lambda spec: replace(plan := compile(spec), manifest=scaled(plan.manifest, SCALE))
-    choice.Inquiry = ask_about_gpt2
+    open_plan, compile, scale = choice.open_plan, choice.relaxc.compile, CLUSTERS[cluster]
+    choice.open_plan = lambda folder: replace(plan := open_plan(folder), manifest=scaled(plan.manifest, scale))
+    choice.relaxc.compile = lambda spec: replace(plan := compile(spec), manifest=scaled(plan.manifest, scale))
+    choice.Inquiry = partial(ask_about_gpt2, scale)
     torch.manual_seed(0)
-    model = nn.parallel.DistributedDataParallel(gpt2(SCALE, cluster.seconds))
+    model = nn.parallel.DistributedDataParallel(gpt2(scale, cluster.seconds))
     optimizer, rungs = torch.optim.SGD(model.parameters(), lr=1e-6, momentum=0.9, fused=True), []
 
     def step() -> None:
@@ -93,48 +88,57 @@ def time_choice(cluster: Cluster) -> Row:
         optimizer.zero_grad()
         rungs.append(model.relaxed._attachment.choice["rung"])  # noqa: SLF001 - plans of a text have no name
 
-    mean_seconds(step, 0, FIRST_TIMED_STEP)
-    span = choice.span_of(model.plan.manifest, cluster.hosts)
-    seconds = mean_seconds(step, 0, span * max(1, round(8 / cluster.seconds / span)))
-    return {"step": seconds, "chosen": ladder.shipped().rungs[rungs[-1]], "since": rungs.index(rungs[-1])}
+    first = mean_seconds(step, 1, 1)  # No run switches before its third step.
+    mean_seconds(step, 0, FIRST_TIMED_STEP - 2)
+    seconds = mean_seconds(step, 0, timed_steps(period_of(model.plan.manifest, cluster.hosts), cluster.seconds))
+    chosen = ladder.shipped().rungs[rungs[-1]]
+    low, since = ladder.efficiency_of(chosen, cluster.hosts).low, rungs.index(rungs[-1])
+    return {"step": seconds, "chosen": chosen, "since": since, "efficiency": low, "first_rung": first}
 
 
-def under_relaxc_run(cluster: Cluster) -> Row:
-    script = [sys.executable, "-m", "benchmarks.steps.choice", json.dumps(asdict(cluster))]
-    done = subprocess.run([sys.executable, "-m", "relaxc", "run", "--", *script], stdout=subprocess.PIPE, check=True)
-    row = json.loads(done.stdout)
-    return row | {"efficiency": ladder.efficiency_of(row["chosen"], cluster.hosts).low}
+def rivals(cluster: Cluster, run: Row, alone: float) -> list[ladder.Rung]:
+    """Return the rungs that may reach a loss sooner than a run without a spec.
 
-
-def measure_cluster(cluster: Cluster) -> None:
+    No step is shorter than the computing `alone`. So a rung with a low efficiency needs no measurement, and neither
+    does the run's own rung if the run has hidden its exchange.
+    """
     profile = estimated_profile(PARAMETERS, cluster.seconds, "cuda")
     network = network_from_rates(1e6 * cluster.mbit, units.seconds(*units.measure(cluster.delay)), cluster.per_host)
     predicted = ladder.choose(ladder.Target(profile, network, cluster.hosts * cluster.per_host))
-    nearest = sorted(predicted.rungs[1:], key=lambda rung: rung.time_to_loss)[:MOST_RUNGS]
-    rungs = [rung for rung in nearest if rung.time_to_loss <= PLAUSIBLE * predicted.best.time_to_loss]
-    methods = [(NO_EXCHANGE, cluster.seconds, 1.0), (DDP, predicted.rungs[0].step, 1.0)]
-    RESULTS.measure(partial(under_relaxc_run, cluster), method="relaxc run", **asdict(cluster))
-    for spec, seconds, efficiency in [*methods, *((rung.spec, rung.step, rung.efficiency.low) for rung in rungs)]:
-        run = partial(on_cluster, cluster, partial(time_method, cluster, spec, seconds))
-        RESULTS.measure(lambda run=run, low=efficiency: run() | {"efficiency": low}, method=spec, **asdict(cluster))
+    possible = [
+        rung
+        for rung in predicted.rungs[1:]
+        if (HIDDEN if rung.spec == run["chosen"] else 1) * alone / rung.efficiency.low < to_loss(run)
+        and rung.time_to_loss <= PLAUSIBLE * predicted.best.time_to_loss
+    ]
+    return sorted(possible, key=lambda rung: rung.time_to_loss)[:MOST_RUNGS]
+
+
+def measure_method(cluster: Cluster, spec: str, seconds: float, efficiency: float = 1.0) -> Row:
+    prepare({spec: Method(spec)}, CLUSTERS[cluster])
+    timed = partial(on_cluster, cluster, partial(time_method, cluster, spec, seconds), CLUSTERS[cluster])
+    return RESULTS.measure(lambda: timed() | {"efficiency": efficiency}, method=spec, **asdict(cluster))
+
+
+def measure_others(cluster: Cluster) -> None:
+    """Time the methods that the run without a spec is compared with."""
+    run = RESULTS.one(method=CHOSEN, **asdict(cluster))
+    alone = measure_method(cluster, NO_EXCHANGE, 2 * cluster.seconds)["step"]  # Half as many steps suffice.
+    if run["first_rung"] <= LONGEST_DDP_STEP:
+        measure_method(cluster, DDP, run["first_rung"])
+    for rung in rivals(cluster, run, alone):
+        measure_method(cluster, rung.spec, rung.step, rung.efficiency.low)
 
 
 def measure() -> None:
-    prepare({spec: Method(spec) for spec in ladder.shipped().rungs}, SCALE)
-    # On the first cluster a step of DDP takes a minute, and the workers mostly wait. So it runs beside the others.
-    slowest = FORK.Process(target=measure_cluster, args=CLUSTERS[:1])
-    slowest.start()
-    try:
-        for cluster in CLUSTERS[1:]:
-            measure_cluster(cluster)
-        slowest.join()
-    finally:
-        slowest.kill()
-    if slowest.exitcode:
-        raise RuntimeError("the runs on the first cluster have failed; the error is printed above")
+    prepare({spec: Method(spec) for spec in ladder.shipped().rungs}, 1)
+    if len(RESULTS.rows(method=CHOSEN)) < len(CLUSTERS):
+        subprocess.run([sys.executable, "-m", "relaxc", "run", "--", sys.executable, "-m", __name__], check=True)
+    for cluster in CLUSTERS:
+        measure_others(cluster)
 
 
-if __name__ == "__main__":
-    prepare({"": Method(choice.FIRST_RUNG)}, SCALE)
-    given = Cluster(**json.loads(sys.argv[1]))
-    print(json.dumps(on_cluster(given, partial(time_choice, given))))
+if __name__ == "__main__":  # under `relaxc run`
+    prepare({"": Method(choice.FIRST_RUNG)}, 1)
+    for each, divisor in CLUSTERS.items():
+        RESULTS.measure(partial(on_cluster, each, partial(time_choice, each), divisor), method=CHOSEN, **asdict(each))

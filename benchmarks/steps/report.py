@@ -8,7 +8,11 @@ from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
 LINKS, TRACING, PROCESSOR, CHOICE = Results.of_scripts(__file__, "links", "tracing", "processor_time", "choice")
-CHOSEN = "relaxc run"
+CHOSEN, FIRST_TIMED_STEP = "relaxc run", 30
+HIDDEN, NEAR_BEST = 1.1, 1.1
+"""The bounds of a step relative to its computing, and of a time to a loss relative to the best rung's time."""
+LONGEST_DDP_STEP = 5
+"""If a run without a spec took more seconds than this for a step with `allreduce`, that step stands for DDP's step."""
 ALONE, SPECS = "no exchange", ("quickstart", "late_gradients", "late_updates")
 
 
@@ -45,44 +49,44 @@ def processor_time() -> str:
     return table(["exchange", "added processor time", "relative to DDP"], [ddp, *rows])
 
 
-def _choices() -> Iterator[tuple[Row, dict[str, Row]]]:
-    """Yield each run without a spec, with the other methods on its cluster by name."""
+def _choices() -> Iterator[tuple[Row, float, dict[str, Row]]]:
+    """Yield each run without a spec, the seconds of computing alone, and the other methods on its cluster by name."""
     for row in CHOICE.rows(method=CHOSEN):
         same = CHOICE.rows(**{key: row[key] for key in ("hosts", "mbit", "delay", "seconds", "per_host")})
         others = {other["method"]: other for other in same if other["method"] != CHOSEN}
-        if "DDP" in others:
-            yield row, others
+        if "DDP" not in others and row["first_rung"] > LONGEST_DDP_STEP:
+            others["DDP"] = {"method": "allreduce", "step": row["first_rung"], "efficiency": 1.0}
+        if {"DDP", ALONE} <= others.keys():
+            yield row, others.pop(ALONE)["step"], others
 
 
-def _to_loss(row: Row) -> float:
+def to_loss(row: Row) -> float:
     return row["step"] / row["efficiency"]
 
 
-def _best(others: dict[str, Row]) -> Row:
-    return min((row for name, row in others.items() if name != ALONE), key=_to_loss)
+def _row_of_choice(row: Row, alone: float, others: dict[str, Row]) -> list[str]:
+    ddp, best = others["DDP"]["step"], min(others.values(), key=to_loss)
+    steps = (f"{seconds:.3g} s" for seconds in (row["step"], alone, ddp))
+    other = f"`{best['method']}`, {to_loss(best) / ddp:.3g}"
+    return [_cluster(row), f"`{row['chosen']}`", str(row["since"]), *steps, f"{to_loss(row) / ddp:.3g}", other]
 
 
 def choice() -> str:
-    header = ["cluster", "chosen", "from step", "step", "computing alone", "time to a loss, of DDP's", "best other run"]
-    rows = (
-        [
-            _cluster(row), f"`{row['chosen']}`", str(row["since"]), f"{row['step']:.3f} s",
-            f"{others[ALONE]['step']:.3f} s", f"{_to_loss(row) / others['DDP']['step']:.3f}",
-            f"`{_best(others)['method']}`, {_to_loss(_best(others)) / others['DDP']['step']:.3f}",
-        ]
-        for row, others in _choices()
-    )  # fmt: skip
-    return table(header, rows)
+    header = ["cluster", "chosen", "from step", "step", "computing alone", "DDP's step", "time to a loss, of DDP's"]
+    return table([*header, "best other run"], (_row_of_choice(*each) for each in _choices()))
 
 
 def _bounds_of_choice() -> Iterator[tuple[str, tuple[float, float]]]:
-    for row, others in _choices():
-        name, alone, best = f"without a spec on {_cluster(row)}", others[ALONE]["step"], _best(others)
-        yield f"{name}: time to a loss relative to the best rung", (1.1, _to_loss(row) / _to_loss(best))
-        yield f"{name}: time to a loss relative to DDP", (1.03, _to_loss(row) / others["DDP"]["step"])
-        if best["step"] <= 1.1 * alone:
-            yield f"{name}: step relative to computing alone", (1.1, row["step"] / alone)
-        if others["DDP"]["step"] < 1.03 * alone:
+    """A rung that hides the exchange may be far from the shortest time to a loss. Then only that time has a bound."""
+    for row, alone, others in _choices():
+        name, runs, ddp = f"without a spec on {_cluster(row)}", [row, *others.values()], others["DDP"]["step"]
+        shortest = min(map(to_loss, runs))
+        yield f"{name}: the step of the last switch", (FIRST_TIMED_STEP, row["since"])
+        yield f"{name}: time to a loss relative to the best rung", (NEAR_BEST, to_loss(row) / shortest)
+        yield f"{name}: time to a loss relative to DDP", (1.03, to_loss(row) / ddp)
+        if any(run["step"] <= HIDDEN * alone and to_loss(run) <= NEAR_BEST * shortest for run in runs):
+            yield f"{name}: step relative to computing alone", (HIDDEN, row["step"] / alone)
+        if ddp < 1.03 * alone:
             yield f"{name}: switches although DDP hardly waits", (0, row["chosen"] != "allreduce")
 
 

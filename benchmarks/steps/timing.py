@@ -91,8 +91,13 @@ def prepare(methods: Mapping[str, Method], scale: int) -> None:
 def time_steps(cluster: Cluster, methods: Mapping[str, Method]) -> Row:
     """Return the seconds of a step of each method in each round."""
     prepare(methods, SCALE)
-    link = f"{cluster.mbit / SCALE}Mbps, {cluster.delay}"
-    return on_workers(partial(_in_turns, cluster, methods), cluster.hosts * cluster.per_host, link, cluster.per_host)
+    return on_cluster(cluster, partial(_in_turns, cluster, methods))
+
+
+def on_cluster(cluster: Cluster, function: Callable[[], Row], scale: int = SCALE) -> Row:
+    """Call a function on each worker of a cluster whose link is scaled down, and return the result of rank 0."""
+    link = f"{cluster.mbit / scale}Mbps, {cluster.delay}"
+    return on_workers(function, cluster.hosts * cluster.per_host, link, cluster.per_host)
 
 
 def _in_turns(cluster: Cluster, methods: Mapping[str, Method]) -> Row:
@@ -109,6 +114,11 @@ def _turn(step: Step, spec: str) -> float:
     """Return the mean seconds of a step. The first steps fill the delays, and open the window of TCP."""
     warm_up, timed = (1, 1) if spec in (DDP, "bf16") else (3, 4)  # 4 is a multiple of each period
     dist.barrier()
+    return mean_seconds(step, warm_up, timed)
+
+
+def mean_seconds(step: Step, warm_up: int, timed: int) -> float:
+    """Make `warm_up` steps and then `timed` steps. Return the mean seconds of a timed step on all workers."""
     for _ in range(warm_up):
         step()
     start = time.monotonic()

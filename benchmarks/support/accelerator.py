@@ -31,7 +31,7 @@ class Accelerator:
 class Layer(nn.Module):
     """Parameters that are read together. `share` is the part of each pass that they take.
 
-    The gradients are fixed random numbers. The layer is one operator, so torch.export can trace it.
+    The gradients are fixed random numbers. For torch.export the layer is one operator.
     """
 
     def __init__(self, shapes: Iterable[Sequence[int]], share: float, accelerator: Accelerator) -> None:
@@ -43,7 +43,23 @@ class Layer(nn.Module):
         _LAYERS.append(self)
 
     def forward(self, loss: Tensor) -> Tensor:
-        return _forward(loss, list(self.parameters()), self.number)
+        if torch.compiler.is_compiling():
+            return _forward(loss, list(self.parameters()), self.number)
+        return _Passes.apply(self, loss, *self._parameters.values())
+
+
+class _Passes(torch.autograd.Function):
+    """The passes of a layer in training. The operator takes so much processor time that it would limit short steps."""
+
+    @staticmethod
+    def forward(ctx: Any, layer: Layer, loss: Tensor, *_weights: Tensor) -> Tensor:
+        ctx.number = layer.number
+        layer.accelerator.compute(layer.share * FORWARD_SHARE)
+        return loss.clone()
+
+    @staticmethod
+    def backward(ctx: Any, of_loss: Tensor) -> tuple[Tensor | None, ...]:
+        return None, of_loss, *_backward(ctx, of_loss)[1]
 
 
 _LAYERS: list[Layer] = []

@@ -5,11 +5,11 @@ A run begins with the first rung of specs/ladder.toml, and only moves down. From
 exchange with all workers, so the reports add no wait. For `allreduce` a span is one step. All processes read the same
 reports before the same step, and so make the same decision:
 
-    before step 1   Ranks 0 and 1 both report 0.5 s of computing. Rank 0 has waited 7 s, and rank 1 has waited 6 s.
-    before step 2   Both read the reports. The network has cost 6 s, and both start an `Inquiry` with these figures.
-    before step 3   Rank 0 reports that it has the kernels of rung 4. Rank 1 still compiles.
-    before step 4   Both report rung 4.
-    before step 5   Both read that, and switch.
+    before step 2   Ranks 0 and 1 both report 0.5 s of computing. Rank 0 has waited 2 s, and rank 1 has waited 1 s.
+    before step 3   Both read the reports. The network has cost 1 s, and both start an `Inquiry` with these figures.
+    before step 4   Rank 0 reports that it has the kernels of rung 4. Rank 1 still compiles.
+    before step 5   Both report rung 4.
+    before step 6   Both read that, and switch.
 """
 
 from __future__ import annotations
@@ -53,10 +53,15 @@ from relaxc.units import format_rate, format_seconds
 FIRST_RUNG = "allreduce"
 TOLERATED_SLOWDOWN = 1.03
 """No other plan is considered while a step takes at most this many times as long as its computing."""
+TOLERATED_ERROR = 1.07
+"""After a switch, no other plan is considered while a step exceeds its prediction by at most this factor."""
 NOTABLE = 1.15
 """A step must slow down by this factor before a new inquiry starts. Advice needs a gain of this factor, too."""
-FEWEST_SAMPLES = 3
-"""A switch needs this many samples."""
+SAMPLES_TO_ASK, SAMPLES_TO_SWITCH = 2, 3
+"""An inquiry needs a second sample, since the first step of a script often compiles or allocates."""
+LONG_WAIT = 3.0
+"""If `allreduce` waits for this many seconds in each step, a further step costs far more than a wait for the reports.
+Until the choice is made, the processes then read the reports as soon as they have sent them."""
 PATIENCE_SHARE, LONGEST_PATIENCE = 0.05, 60.0
 """A switch is never undone. So a link that becomes slow must stay slow for this share of the time that the run has
 trained before, but for no more than this many seconds."""
@@ -184,13 +189,16 @@ class Chooser:
             self.explain("the plan no longer changes, since the script uses join() or paced()", self.chooses)
             self.stop()
         elif self._observer.begin_step(has_closure):
-            if self._observer.messages and (switch := self._observer.read_reports()):
+            switch = self._observer.read_reports()
+            if switch is None and self._observer is not None:  # A failed inquiry stops the observer.
+                self._observer.send_report()
+                switch = self._observer.read_reports() if self._observer.reads_at_once else None
+            if switch is not None:
                 answer, self.plan, prepared = switch
                 self.rung, self.spec = answer.rung, answer.spec
                 self._change_plan(attachment, prepared, keeps_unsent=True)
+                self._observer.tolerated = TOLERATED_ERROR * answer.slowdown
                 self.before_step(has_closure)  # This step is the first one of the new plan.
-            elif self._observer is not None:  # A failed inquiry stops the observer.
-                self._observer.send_report()
 
     def explain(self, line: str, applies: bool = True, again: bool = False) -> None:
         if applies and (again or not self.has_explained):
@@ -208,7 +216,7 @@ class _Observer:
         self.timer, self.habits = StepTimer(attachment), HabitFinder(attachment)
         self._step, self._next_span, self._next_report = -1, 0, 1
         self.messages, self._reports = list[dist.Work](), torch.empty(0, device="cpu")  # The messages fill the tensor.
-        self._tolerated, self._calm_until = TOLERATED_SLOWDOWN, 0.0
+        self.tolerated, self._calm_until, self.reads_at_once = TOLERATED_SLOWDOWN, 0.0, False
         self._habit: ScriptHabit | None = None
         self._refused: tuple[int, ...] = ()
         self._inquiry: Inquiry | None = None
@@ -265,15 +273,19 @@ class _Observer:
         return [report for row in rows for report in row]
 
     def read_reports(self) -> Switch | None:
+        if not self.messages:
+            return None
         chooser, reports = self._chooser, self.wait_for_reports()
         (computing, waiting), count, elapsed = typical_step(reports), len(reports[0].samples), reports[0].elapsed
         if (habit := next((report.habit for report in reports if report.habit), None)) != self._habit:
-            self._habit, self._tolerated = habit, TOLERATED_SLOWDOWN
+            self._habit, self.tolerated = habit, TOLERATED_SLOWDOWN
             self._set_inquiry(None)
-        if count < SAMPLES and waiting < computing:
+        slowdown, is_first_rung = 1 + waiting / computing, chooser.chooses and chooser.rung == 0
+        self.reads_at_once = is_first_rung and waiting > LONG_WAIT and slowdown > self.tolerated
+        if count < (SAMPLES if waiting < computing else SAMPLES_TO_ASK):
             return None
-        if (slowdown := 1 + waiting / computing) <= self._tolerated:
-            self._calm_until, is_first_rung = elapsed, chooser.chooses and chooser.rung == 0
+        if slowdown <= self.tolerated:
+            self._calm_until = elapsed
             self._set_inquiry(None)
             chooser.explain(f"{_measured(computing, waiting)}, so the run stays with {FIRST_RUNG}", is_first_rung)
         elif not chooser.chooses:
@@ -282,7 +294,7 @@ class _Observer:
                 self._advise(reports, slowdown)
         elif self._inquiry is None:
             self._ask(reports)
-        elif all(report.answered is not None for report in reports) and self._decide(reports, slowdown):
+        elif all(report.answered is not None for report in reports) and self._decide(reports, computing + waiting):
             assert self._switch is not None
             return self._switch
         if (self._inquiry is None or not chooser.chooses) and count == SAMPLES:  # More processes cost more messages.
@@ -310,7 +322,7 @@ class _Observer:
         )  # fmt: skip
         self._set_inquiry(question)
 
-    def _decide(self, reports: list[StepReport], slowdown: float) -> bool:
+    def _decide(self, reports: list[StepReport], step: float) -> bool:
         """Stay, ask again, or return True for a switch. Called when the inquiries of all processes have an answer."""
         chooser, answer = self._chooser, None if self._inquiry is None else self._inquiry.answer
         assert self._inquiry is not None and answer is not None
@@ -327,12 +339,12 @@ class _Observer:
             self._refused += (answer.rung,)
             self._ask(reports)
         elif answer.rung == chooser.rung:
-            self._tolerated = NOTABLE * self._inquiry.question.slowdown
+            self.tolerated = NOTABLE * self._inquiry.question.slowdown
             self._explain_choice(answer, "stays with")
             self._set_inquiry(None)
-        elif NOTABLE * slowdown < self._inquiry.question.slowdown:  # The first steps were slower than the later ones.
-            self._ask(reports)
-        elif len(reports[0].samples) >= FEWEST_SAMPLES and reports[0].elapsed >= self._calm_until + patience:
+        elif NOTABLE * step < self._inquiry.question.computing + self._inquiry.question.waiting:
+            self._ask(reports)  # The first steps were slower than the later ones.
+        elif len(reports[0].samples) >= SAMPLES_TO_SWITCH and reports[0].elapsed >= self._calm_until + patience:
             self._explain_choice(answer, "switches to")
             return True
         return False
@@ -346,7 +358,7 @@ class _Observer:
                 f"{self._link(answer)}. `{answer.option}` should reach a loss {answer.gain:.1f} times as fast: it "
                 f"{answer.description}{_alone_note(answer)}", answer.gain > NOTABLE,
             )  # fmt: skip
-            self._tolerated = NOTABLE * slowdown
+            self.tolerated = NOTABLE * slowdown
             self._set_inquiry(None)
 
     def _link(self, answer: BestRung) -> str:

@@ -11,7 +11,6 @@ import signal
 import subprocess
 import sys
 import weakref
-from contextlib import suppress
 from dataclasses import replace
 from tempfile import TemporaryFile
 from typing import IO
@@ -22,7 +21,6 @@ from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter
 
 PROGRAM = "from relaxc.cli.run import answer_inquiry; answer_inquiry({parent})"
-NICENESS = 10
 FAILED = -1
 FASTEST_LINK = 400e9
 """The rate that stands for a link whose delay explains the wait, in bits per second."""
@@ -68,6 +66,8 @@ class BestRung(msgspec.Struct, frozen=True, kw_only=True):
     option: str = ""
     rate: float = 0.0
     """The rate of the link in bits per second, as inferred from the measured wait."""
+    slowdown: float = 1.0
+    """The predicted step of the rung, divided by its computing."""
     gain: float = 1.0
     """The running plan's time to a loss, divided by the rung's time."""
     alone_is_faster: bool = False
@@ -108,7 +108,8 @@ def answer(question: Question) -> BestRung:
     gain = (q.computing + q.waiting) / (running.efficiency.low if running.efficiency else 1.0) / best.time_to_loss
     return BestRung(
         rung=specs.index(best.spec), spec=best.spec, description=description, option=best.option, rate=rate,
-        gain=1.0 if best.spec == name else gain, alone_is_faster=choice.alone_is_faster,
+        slowdown=best.step / q.computing, gain=1.0 if best.spec == name else gain,
+        alone_is_faster=choice.alone_is_faster,
     )  # fmt: skip
 
 
@@ -123,7 +124,10 @@ def _is_allowed(question: Question, rung: int, manifest: Manifest) -> bool:
 
 
 class Inquiry:
-    """Starts a process of low priority that answers a `Question`. It ends with this object, or with its parent."""
+    """Starts a process that answers a `Question`. It ends with this object, or with its parent.
+
+    The process has the worker's priority. With a lower priority, it would hardly run on a machine with busy cores.
+    """
 
     def __init__(self, question: Question) -> None:
         self.question, self._output = question, TemporaryFile()  # noqa: SIM115 - `_end` closes it
@@ -140,8 +144,6 @@ class Inquiry:
             except OSError as error:
                 self._answer = BestRung(rung=FAILED, error=str(error))
                 return
-        with suppress(OSError):
-            os.setpriority(os.PRIO_PROCESS, self._process.pid, os.nice(0) + NICENESS)
         weakref.finalize(self, _end, self._process, self._output, os.getpid())
 
     @property

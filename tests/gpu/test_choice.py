@@ -29,8 +29,7 @@ def switch(rank: int, _workers: int) -> list[torch.Tensor]:
         loops.loss(model, tuple(part.to(device) for part in loops.batch(rank, 0))).backward()
         optimizer.step()
 
-    slow_link, priority = patch.object(StepTimer, "samples", on_slow_link), patch("relaxc.planner.inquiry.NICENESS", 0)
-    with on_host("ab", rank), slow_link, priority:
+    with on_host("ab", rank), patch.object(StepTimer, "samples", on_slow_link):
         model = relaxc.DistributedDataParallel(loops.mlp(width=256).to(device))
         optimizer, first = loops.sgd(model, 0.01), model.plan
         until(lambda: step() or model.plan is not first)

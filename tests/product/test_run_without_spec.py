@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import re
 import shlex
 import subprocess
@@ -19,7 +20,7 @@ from relaxc.tools.hosts.hosts import Hosts, Link, hosts_or_loopback
 
 pytestmark = pytest.mark.slow
 
-SCRIPT = Path(__file__).with_name("ddp_scripts") / "until_lines.py"
+SCRIPTS = Path(__file__).with_name("ddp_scripts")
 SWITCH = "the run switches to"
 ROOT = Path(__file__).resolve().parents[2]
 VALUE = re.compile(r"\d[\d.]*(?: ms| Mbit/s)?|late_gradients|\.\.\.")
@@ -32,10 +33,11 @@ def documented_lines(page: str) -> list[str]:
     return [".+".join(map(re.escape, VALUE.split(line))) for line in lines]
 
 
-def run_on_hosts(link: str, options: list[str], awaited: list[str], on_line: Callable[[Hosts, str], None]) -> str:
-    """Run the script under `relaxc run` on two hosts, and return the output of rank 0."""
-    command = [sys.executable, "-m", "relaxc", "run", *options, "--", sys.executable, str(SCRIPT), *awaited]
-    with hosts_or_loopback(2, Link.parse(link)) as hosts:
+def run_on_hosts(options: list[str], script: list[str], on_line: Callable[[Hosts, str], None] = lambda *_: None) -> str:
+    """Run a script with its arguments under `relaxc run` on two hosts, and return the output of rank 0."""
+    python = [sys.executable, str(SCRIPTS / script[0]), *script[1:]]
+    command = [sys.executable, "-m", "relaxc", "run", *options, "--", *python]
+    with hosts_or_loopback(2, Link.parse("20Mbps, 1ms")) as hosts:
         if hosts.link is None:
             pytest.skip(hosts.reason)
         port, output = hosts.free_port(), ""
@@ -59,7 +61,7 @@ def test_a_training_moves_down_the_ladder_when_its_link_falls_to_a_tenth(capfd: 
         if SWITCH in line:
             hosts.change_rate(2)
 
-    output = run_on_hosts("20Mbps, 1ms", [], [SWITCH, SWITCH, "of the time"], slow_down)
+    output = run_on_hosts([], ["until_lines.py", SWITCH, SWITCH, "of the time"], slow_down)
     for page in ("README.md", "docs/tutorial.md", "docs/how-to/run.md"):
         patterns = documented_lines(page)
         assert len(patterns) >= 2 and not [pattern for pattern in patterns if not re.search(pattern, output)], page
@@ -71,6 +73,19 @@ def test_a_training_moves_down_the_ladder_when_its_link_falls_to_a_tenth(capfd: 
 
 
 def test_a_run_that_waits_with_its_own_spec_names_a_better_one_once() -> None:
-    output = run_on_hosts("20Mbps, 1ms", ["--spec", "allreduce"], ["times as fast"], lambda *_: None)
+    output = run_on_hosts(["--spec", "allreduce"], ["until_lines.py", "times as fast"])
     assert len(re.findall(r"`--spec .*` should reach a loss .* times as fast", output)) == 1, output
     assert SWITCH not in output
+
+
+@pytest.mark.skipif(importlib.util.find_spec("transformers") is None, reason="transformers is not installed")
+def test_a_trainer_switches_evaluates_saves_and_resumes(tmp_path: Path) -> None:
+    """The checkpoint of a plain Trainer has no place for the choice, so its resumed run starts with `allreduce`."""
+    output = run_on_hosts([], ["resuming_trainer.py", str(tmp_path)])
+    plain, plain_resumed, relaxed, relaxed_resumed = output.split("a new run\n")[1:]
+    assert SWITCH in plain and "attached allreduce" in plain_resumed and "goes on with" not in plain_resumed
+    chosen = re.findall(f"{SWITCH} (.*), which sends", relaxed)[-1]
+    assert f"the run goes on with {chosen}, as its checkpoint has chosen" in relaxed_resumed
+    for first, second in ((plain, plain_resumed), (relaxed, relaxed_resumed)):
+        saved, loaded = re.search("last evaluation: (.*)", first), re.search("first evaluation: (.*)", second)
+        assert float(loaded[1]) == pytest.approx(float(saved[1]), rel=0.01)

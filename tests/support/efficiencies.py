@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
-from relaxc.planner import ladder, measurements
+from relaxc.planner import inquiry, ladder, measurements
 from relaxc.planner.measurements import Measurement
 
 FOUR_BITS = "relax gradients { compress = 4bit }"
@@ -20,6 +22,7 @@ BY_SPEC = {
     DELAYED: (0.5, 0.7),
     "local_sgd": (0.7, 0.8),
 }
+OF_SHIPPED_RUNGS = (1.0, 1.0, 1.0, 1.0, 0.9, 0.85, 0.8, 0.75, 0.65)
 _LADDER, _TABLE = ladder.shipped(), measurements.shipped()
 
 
@@ -34,3 +37,15 @@ def invent(
     rows = [measurement(spec, value) for spec, values in {**BY_SPEC, **changed}.items() for value in values]
     monkeypatch.setattr(measurements, "shipped", lambda: replace(_TABLE, measurements=(*rows, *more)))
     monkeypatch.setattr(ladder, "shipped", lambda: replace(_LADDER, rungs=rungs))
+
+
+def invent_for_shipped_ladder(monkeypatch: pytest.MonkeyPatch | None = None) -> None:
+    """Give the shipped rungs the low ends OF_SHIPPED_RUNGS. Without `monkeypatch`, the change is never undone."""
+    changed = {spec: (value, 1.0) for spec, value in zip(_LADDER.rungs, OF_SHIPPED_RUNGS, strict=True)}
+    invent(monkeypatch or pytest.MonkeyPatch(), rungs=_LADDER.rungs, **changed)
+
+
+def invented_in_inquiries() -> Any:
+    """Return a patch with which the process of each `Inquiry` calls `invent_for_shipped_ladder` first."""
+    first = "import efficiencies; efficiencies.invent_for_shipped_ladder(); "
+    return patch.object(inquiry, "PROGRAM", first + inquiry.PROGRAM)

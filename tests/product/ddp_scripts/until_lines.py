@@ -9,12 +9,11 @@ import time
 
 import torch
 import torch.distributed as dist
-
-import relaxc.planner.inquiry
+from efficiencies import invented_in_inquiries
 
 SIZE, TARGET = 256, 0.05
 
-relaxc.planner.inquiry.NICENESS = 0  # other tests may take all cores
+invented_in_inquiries().start()
 awaited = sys.argv[1:]
 
 

@@ -18,6 +18,7 @@ import msgspec
 import pytest
 import torch
 import torch.distributed as dist
+from efficiencies import invent_for_shipped_ladder, invented_in_inquiries
 from log_lines import logged
 from pool import Pool
 from pretended_hosts import on_host
@@ -40,6 +41,11 @@ SLOW_LINK = (0.01, 5.0)
 """The seconds of computing and of waiting in a step."""
 
 Times = Callable[[int], tuple[float, float]]
+
+
+@pytest.fixture(autouse=True)
+def _invented_efficiencies(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent_for_shipped_ladder(monkeypatch)
 
 
 def measuring(times: Times) -> AbstractContextManager[Any]:
@@ -248,6 +254,45 @@ def test_slow_workers_pauses_and_a_single_machine_keep_the_bits_of_ddp(pool: Poo
     pool.run(with_slow_workers, 2, hosts, case)
 
 
+def with_slow_first_step(rank: int, workers: int, waiting: float) -> tuple[int, list[Question]]:
+    """Return the step of the switch and the questions. The link stays as slow as the answer predicts."""
+
+    def choose(_question: Question) -> BestRung:
+        return msgspec.structs.replace(built(3, "late_gradients"), slowdown=1 + waiting / 0.01)
+
+    times = measuring(lambda n: (0.01 if n else 0.5, waiting))
+    with on_host("ab", rank), times, answering(choose) as questions:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        optimizer, plans = loops.sgd(model), []
+        for step in range(3 * SAMPLES):
+            loops.step(model, optimizer, rank, step)
+            plans.append(model.plan)
+    return sum(plan is plans[0] for plan in plans), questions
+
+
+@pytest.mark.parametrize(("waiting", "step"), [(1.0, 4), (60.0, 3)])
+def test_one_inquiry_without_the_first_step_leads_to_an_early_switch(pool: Pool, waiting: float, step: int) -> None:
+    for switch, questions in pool.run(with_slow_first_step, 2, waiting):
+        assert switch == step
+        assert [(question.computing, question.waiting) for question in questions] == [(0.01, waiting)]
+
+
+def with_useless_link(rank: int, workers: int) -> list[str]:
+    def choose(question: Question) -> BestRung:
+        return msgspec.structs.replace(answer(question), rung=3, folder=built(3, "late_gradients").folder)
+
+    with on_host("ab", rank), measuring(lambda _: (0.01, 500.0)), answering(choose), logged() as lines:
+        model = relaxc.DistributedDataParallel(linear_model())
+        optimizer, first = loops.sgd(model), model.plan
+        until(lambda: linear_step(model, optimizer, gradient(rank, 0)) or model.plan is not first)
+    return lines
+
+
+@pytest.mark.slow
+def test_the_log_says_if_one_machine_alone_would_be_faster(pool: Pool) -> None:
+    assert any("One machine alone would probably reach a loss sooner" in x for x in pool.run(with_useless_link, 2)[0])
+
+
 class KeepsCopy(torch.optim.SGD):
     def step(self, closure: Any = None) -> None:
         super().step()
@@ -338,7 +383,7 @@ def test_the_round_trips_of_an_all_reduce_are_not_taken_for_a_low_rate(pool: Poo
 
 def with_real_inquiries(rank: int, workers: int) -> tuple[str, list[str]]:
     """Train until the log names a choice."""
-    with on_host("ab", rank), measuring(lambda _: (0.1, 1.0)), logged() as lines:
+    with on_host("ab", rank), measuring(lambda _: (0.1, 1.0)), invented_in_inquiries(), logged() as lines:
         model = relaxc.DistributedDataParallel(linear_model())
         model.module.register_parameter("without_optimizer", nn.Parameter(torch.ones(2)))
         optimizer, first = torch.optim.AdamW([model.module.weight]), model.plan
@@ -350,8 +395,7 @@ def with_real_inquiries(rank: int, workers: int) -> tuple[str, list[str]]:
             dist.all_reduce(found)
             return bool(found)
 
-        with patch("relaxc.planner.inquiry.NICENESS", 0):
-            until(is_settled)
+        until(is_settled)
     return "allreduce" if model.plan is first else model.plan.manifest.spec, lines
 
 
