@@ -191,9 +191,19 @@ def test_the_reference_has_the_settings_of_a_statement(quantity: str) -> None:
 
 
 def test_architecture_names_files_that_exist() -> None:
-    paths = re.findall(r"`((?:relaxc|runtime|tests|docs|grammar)/[\w/.]*)`", (ROOT / "ARCHITECTURE.md").read_text())
-    missing = [path for path in paths if "NAME" not in path and not (ROOT / path).exists()]
-    assert not missing
+    paths = re.findall(r"`(\w+/[\w/.]*)`", (ROOT / "ARCHITECTURE.md").read_text())
+    assert not [path for path in paths if "NAME" not in path and not (ROOT / path).exists()]
+    assert not {f"relaxc/{path.parent.name}/" for path in ROOT.glob("relaxc/*/__init__.py")} - set(paths)
+
+
+def test_architecture_names_classes_and_functions_that_exist() -> None:
+    """A name that stands before a file in parentheses must be defined in this file."""
+    page = (ROOT / "ARCHITECTURE.md").read_text()
+    for name, path in re.findall(r"`(\w+)`\s+\(`([\w/.]+)`\)", page):
+        assert re.search(rf"^(class|def) {name}\b", (ROOT / path).read_text(), re.MULTILINE), (name, path)
+    sources = "".join(path.read_text() for path in (*ROOT.glob("relaxc/**/*.py"), *ROOT.glob("runtime/*/*.h")))
+    named = re.findall(r"`([A-Z][a-z]\w+(?:\.\w+)?)`", page)
+    assert set(".".join(named).split(".")) <= set(re.findall(r"(?:class|def) (\w+)", sources))
 
 
 def test_migration_names_specs_that_exist() -> None:

@@ -1,21 +1,28 @@
-"""The training thread replays bound calls, so a step of GPT-2 runs few Python functions of relaxc."""
+"""The training thread replays bound calls, so a step of GPT-2 runs few Python functions and classes of relaxc."""
 
 from __future__ import annotations
 
+import json
+import re
 import subprocess
 import sys
 from pathlib import Path
 from traceback import walk_stack
 from types import FrameType
 
+import pytest
 from waiting import HANG
 
 import relaxc
 
+ROOT = Path(__file__).resolve().parents[3]
 SCALE = 256
 """A small model, which has as many tensors and buckets as GPT-2."""
 WARM_UP, PERIOD, ROUNDS = 24, 2, 6
 """The checks of the first 20 steps don't count."""
+
+Call = tuple[str, str, str]
+"""The file of a function, its qualified name, and the class of `self` or an empty string."""
 
 
 def is_in_wait(frame: FrameType) -> bool:
@@ -23,35 +30,58 @@ def is_in_wait(frame: FrameType) -> bool:
     return any(caller.f_code.co_name == "on_wait" for caller, _ in walk_stack(frame))
 
 
-def calls_of_a_step() -> float:
-    """Return the calls of an ordinary step. Some rounds have further calls, for the checks that run now and then."""
+def calls_of_a_round() -> list[list[Call]]:
+    """Return the calls of each step of an ordinary round. Some rounds have further calls, for occasional checks."""
     from benchmarks.steps.timing import Method, make_step
     from benchmarks.support.accelerator import gpt2
 
-    step, calls = make_step(Method("late_updates"), gpt2(SCALE, seconds=0), SCALE), [0]
+    step = make_step(Method("late_updates"), gpt2(SCALE, seconds=0), SCALE)
+    steps: list[list[Call]] = []
 
-    def count(frame: FrameType, event: str, _argument: object) -> None:
-        if event == "call" and frame.f_code.co_filename.startswith(relaxc.__path__[0]) and not is_in_wait(frame):
-            calls[-1] += 1
+    def note(frame: FrameType, event: str, _argument: object) -> None:
+        code = frame.f_code
+        if event == "call" and code.co_filename.startswith(relaxc.__path__[0]) and not is_in_wait(frame):
+            owner = type(frame.f_locals["self"]).__name__ if "self" in frame.f_locals else ""
+            steps[-1].append((code.co_filename, code.co_qualname, owner))
 
     for _ in range(WARM_UP):
         step()
-    sys.setprofile(count)
-    for _ in range(ROUNDS):
-        calls.append(0)
-        for _ in range(PERIOD):
-            step()
+    sys.setprofile(note)
+    for _ in range(ROUNDS * PERIOD):
+        steps.append([])
+        step()
     sys.setprofile(None)
-    return min(calls[1:]) / PERIOD
+    rounds = [steps[first : first + PERIOD] for first in range(0, len(steps), PERIOD)]
+    return min(rounds, key=lambda each: sum(map(len, each)))
 
 
-def test_a_step_of_late_updates_makes_at_most_500_python_calls() -> None:
+@pytest.fixture(scope="module")
+def steps() -> list[list[Call]]:
     """The workers are new processes, since the models and imports of earlier tests would add calls."""
-    root = Path(__file__).resolve().parents[3]
-    paths = [str(root), str(root / "tests" / "support"), str(Path(__file__).parent)]
+    paths = [str(ROOT), str(ROOT / "tests" / "support"), str(Path(__file__).parent)]
     program = f"import sys; sys.path[:0] = {paths}; import test_python_calls; test_python_calls.main()"
     done = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, timeout=HANG, check=True)
-    assert 0 < float(done.stdout) <= 500
+    return json.loads(done.stdout)
+
+
+def test_a_step_of_late_updates_makes_at_most_500_python_calls(steps: list[list[Call]]) -> None:
+    assert 0 < sum(map(len, steps)) / PERIOD <= 500
+
+
+def test_a_step_of_late_updates_passes_at_most_28_classes(steps: list[list[Call]]) -> None:
+    """A reader who follows a step must get to know each class whose methods run."""
+    for calls in steps:
+        classes = sorted({owner for _, _, owner in calls if owner})
+        assert 0 < len(classes) <= 28, classes
+
+
+def test_a_step_makes_the_calls_of_the_architecture_page_in_their_order(steps: list[list[Call]]) -> None:
+    rows = re.findall(r"\| `(\w+\.\w+)` \| `(relaxc/[\w/.]+)` \|", (ROOT / "ARCHITECTURE.md").read_text())
+    assert len(rows) > 10
+    for calls in steps:
+        remaining = iter(calls)
+        for method, path in rows:
+            assert any(name == method and file.endswith(path) for file, name, _ in remaining), (method, path)
 
 
 def main() -> None:
@@ -59,4 +89,4 @@ def main() -> None:
     from benchmarks.support.workers import on_workers
 
     prepare({"": Method("late_updates")}, SCALE)
-    print(on_workers(calls_of_a_step, 2))
+    print(json.dumps(on_workers(calls_of_a_round, 2)))

@@ -1,0 +1,76 @@
+"""The claims of the README about plans and versions are true. test_docs.py runs its code blocks."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+import torch
+from pool import Pool
+
+import relaxc
+from relaxc.cli.main import status
+
+ROOT = Path(__file__).resolve().parents[2]
+README = (ROOT / "README.md").read_text()
+ROW = re.compile(
+    r"^\| \[`(?P<spec>\w+)`\]\S+ \| (?P<sends>[^|]+) \| (?P<percent>[\d.]+) % \|.*\| (?P<memory>[\d.]+) \|$",
+    re.MULTILINE,
+)
+RECOMMENDED = {row["spec"]: row for row in ROW.finditer(README)}
+WORKERS = 4
+STEPS = 32
+"""A multiple of the period of each recommended spec."""
+
+
+def test_the_table_of_recommended_specs_is_found() -> None:
+    assert len(RECOMMENDED) == README.count("](specs/") > 0
+
+
+@pytest.mark.parametrize("spec", RECOMMENDED)
+def test_explain_gives_the_delay_and_the_memory_of_a_recommended_spec(
+    spec: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert status(["explain", spec, "--workers", str(WORKERS)]) == 0
+    text, row = capsys.readouterr().out, RECOMMENDED[spec]
+    late = re.search(r"during the next (\d+)? ?step", row["sends"])
+    delay = (late[1] or "1") if late else "0"
+    assert set(re.findall(r"staleness: (\d+)", text)) == {delay}
+    assert re.search(rf"^ +{WORKERS} .* {row['memory']}$", text.partition("GPU memory")[2], re.MULTILINE), text
+
+
+def percent_of_ddp(_rank: int, workers: int, spec: str) -> float:
+    """Train, and return the bytes of the exchanges as a percentage of the bytes of DDP's all-reduce."""
+    model = torch.nn.Sequential(*(torch.nn.Linear(256, 256, bias=False) for _ in range(4)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    relaxed = relaxc.compile(spec).attach(model, optimizer)
+    for _ in range(STEPS):
+        model(torch.randn(2, 256)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    relaxed.detach()
+    stats = relaxed.stats()
+    of_ddp = STEPS * 2 * (workers - 1) / workers * sum(weight.nbytes for weight in model.parameters())
+    return 100 * (stats["bytes_sent"] - stats["control_bytes"]) / of_ddp
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", RECOMMENDED)
+def test_workers_send_the_bytes_of_a_recommended_spec(spec: str, pool: Pool) -> None:
+    percent = float(RECOMMENDED[spec]["percent"])
+    assert pool.run(percent_of_ddp, WORKERS, spec) == pytest.approx([percent] * WORKERS, rel=0.05)
+
+
+def test_compile_writes_kernels_in_cpp_and_cuda_and_a_manifest(tmp_path: Path) -> None:
+    assert status(["compile", "quickstart", "-o", str(tmp_path / "plan")]) == 0
+    assert {"kernels.cpp", "kernels.cu", "manifest.json"} <= {path.name for path in (tmp_path / "plan").iterdir()}
+    assert "__global__" in (tmp_path / "plan" / "kernels.cu").read_text()
+
+
+def test_the_versions_are_the_required_and_the_tested_ones() -> None:
+    python = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["requires-python"].removeprefix(">=")
+    oldest, newest = re.findall(r'"torch==(\d+\.\d+)', (ROOT / "tests" / "versions" / "environments.py").read_text())
+    assert f"Python {python} or newer, PyTorch {oldest} or newer" in README
+    assert f"PyTorch {oldest} to {newest}." in README
