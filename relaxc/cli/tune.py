@@ -66,7 +66,7 @@ def _print_table(choice: Choice) -> None:
 
 
 def _figures(rung: Rung, choice: Choice) -> list[str]:
-    time = f"{choice.of_ddp(rung):.3f}" if rung.efficiency else ""
+    time = f"{choice.time_ratio(rung):.3f}" if rung.efficiency else ""
     efficiency = str(rung.efficiency or "not measured")
     return [time, format_seconds(rung.step), efficiency, f"{100 * rung.share:.3g} %", format_bytes(rung.memory)]
 

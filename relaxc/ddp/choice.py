@@ -1,15 +1,15 @@
 """Chooses the plan of a run without a spec. If a run with a spec waits for the network, it logs a better spec.
 
-A run begins with the first rung of specs/ladder.toml, and only moves down. From time to time each process sends a
-`StepReport` to all others, and reads their reports one *span* later. Within a span, the plan itself waits for an
-exchange with all workers, so the reports add no wait. For `allreduce` a span is one step. All processes read the same
-reports before the same step, and so make the same decision:
+A run begins with rung 0 of specs/ladder.toml, and switches only to later rungs, which are more relaxed. From time to
+time each process sends a `StepReport` to all others, and reads their reports one *span* later. The plan itself waits
+for all workers within a span, so the reports have arrived by then. For `allreduce` a span is one step. All processes
+read the same reports before the same step, and so make the same decision:
 
     before step 2   Ranks 0 and 1 both report 0.5 s of computing. Rank 0 has waited 2 s, and rank 1 has waited 1 s.
-    before step 3   Both read the reports. The network has cost 1 s, and both start an `Inquiry` with these figures.
-    before step 4   Rank 0 reports that it has the kernels of rung 4. Rank 1 still compiles.
+    before step 3   Both read the reports, take the shorter wait of 1 s as the cost of the link, and start an `Inquiry`.
+    before step 4   Rank 0 reports that its inquiry has compiled rung 4. Rank 1's inquiry still compiles.
     before step 5   Both report rung 4.
-    before step 6   Both read that, and switch.
+    before step 6   Both read these reports, and switch to rung 4.
 """
 
 from __future__ import annotations
@@ -55,26 +55,26 @@ TOLERATED_SLOWDOWN = 1.03
 """No other plan is considered while a step takes at most this many times as long as its computing."""
 TOLERATED_ERROR = 1.07
 """After a switch, no other plan is considered while a step exceeds its prediction by at most this factor."""
-NOTABLE = 1.15
-"""A step must slow down by this factor before a new inquiry starts. Advice needs a gain of this factor, too."""
+NOTABLE_FACTOR = 1.15
+"""A step's time must change by this factor before an inquiry is repeated. Advice needs such a slowdown and gain."""
 SAMPLES_TO_ASK, SAMPLES_TO_SWITCH = 2, 3
-"""An inquiry needs a second sample, since the first step of a script often compiles or allocates."""
+"""A run that waits longer than it computes needs only these samples. The first one often includes a compilation."""
 LONG_WAIT = 3.0
-"""If `allreduce` waits for this many seconds in each step, a further step costs far more than a wait for the reports.
-Until the choice is made, the processes then read the reports as soon as they have sent them."""
+"""If a step of `allreduce` waits for more seconds than this, the processes read the reports right after sending them.
+That adds a short wait, but saves slow steps before the switch."""
 PATIENCE_SHARE, LONGEST_PATIENCE = 0.05, 60.0
-"""A switch is never undone. So a link that becomes slow must stay slow for this share of the time that the run has
-trained before, but for no more than this many seconds."""
+"""A switch is never undone, so the link must stay slow for this share of the earlier training, up to these seconds.
+If it becomes slow after 100 s, it must stay slow for 5 s. After an hour, it must stay slow for 60 s."""
 SECONDS_BEFORE_ADVICE, SECONDS_BETWEEN_REPORTS = 10.0, 1.0
 REPORT_BYTES, REPORT_TAG = 768, 17
 """The size of a report, and a tag that no other message of the group `control` has."""
-LACKS_MEMORY = "RX0425"
+OUT_OF_MEMORY = "RX0425"
 Prepared = tuple[CheckedModel, ScheduledPlan]
 Switch = tuple[BestRung, Plan, Prepared]
 
 
 class StepReport(msgspec.Struct, frozen=True, array_like=True):
-    """The measurements of one process, and the state of its inquiry."""
+    """The measurements of one process, and the state of its inquiry. `elapsed` is the seconds since the wrap."""
 
     samples: list[tuple[float, float]]
     """See `StepTimer.samples`."""
@@ -82,16 +82,16 @@ class StepReport(msgspec.Struct, frozen=True, array_like=True):
     latency: float
     spare_memory: int | None
     habit: ScriptHabit | None
-    answered: int | None
+    answered_rung: int | None
     """The rung of the answer, or None while there is no answer or the habits of the script are unknown."""
-    refuses: bool
+    refuses_answer: bool
 
 
 def typical_step(reports: list[StepReport]) -> tuple[float, float]:
     """Return the seconds that the slowest process computes in a step, and the seconds that the network adds.
 
-    The others wait for a slow process, but the slow process waits only for the network. So the shortest wait of each
-    sample counts. The medians leave out the samples with an evaluation, a save or a compilation.
+    All processes wait for the slowest process, which itself waits only for the network. So the shortest wait of each
+    sample counts. The median over the samples ignores an occasional evaluation, save or compilation.
     """
     samples = list(zip(*(report.samples for report in reports), strict=False))
     computing = median_low(max(computing for computing, _ in sample) for sample in samples)
@@ -99,12 +99,12 @@ def typical_step(reports: list[StepReport]) -> tuple[float, float]:
 
 
 class Chooser:
-    """Holds a model's current `plan`. If the run `chooses` the plan, `rung` and `spec` are its place in the ladder."""
+    """Holds a model's current `plan`. Without a given plan, `chooses` is True, and `rung` and `spec` name the plan."""
 
     def __init__(self, given: Plan | None) -> None:
         self.plan, self.chooses = given or relaxc.compile(FIRST_RUNG), given is None
         self.rung, self.spec, self.started = 0, FIRST_RUNG, time.monotonic()
-        self.is_first = self.has_explained = False
+        self.writes_log = self.has_explained = False
         self._observer: _Observer | None = None
         self._unread: list[dist.Work] = []
 
@@ -130,7 +130,7 @@ class Chooser:
             if dist.get_rank() == 0:
                 logger.warning("the run takes the local steps of %s, since %s", self.spec, error.message)
             relaxed = self.plan.attach(module, **arguments)
-        self._follow(relaxed._attachment)  # noqa: SLF001
+        self._observe(relaxed._attachment)  # noqa: SLF001
         return relaxed
 
     def suits(self, attachment: Attachment, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
@@ -141,14 +141,14 @@ class Chooser:
                 unwrapped = check_arguments(training.model, optimizers, None, 0)
                 _prepare(self.plan, attachment, replace(training, optimizers=unwrapped))
         except RelaxError as error:
-            return error.code == LACKS_MEMORY  # This is no obstacle, since the plan has its memory already.
+            return error.code == OUT_OF_MEMORY  # The running plan has allocated that memory already.
         return True
 
-    def _follow(self, attachment: Attachment) -> None:
+    def _observe(self, attachment: Attachment) -> None:
         """Observe the steps of the current plan, which has just been attached or switched to."""
         self.stop()
         scheduled, (shard, shards) = attachment.scheduled, shard_of(attachment.scheduled.parameters)
-        self.is_first = scheduled.hosts.rank == shard == 0
+        self.writes_log = scheduled.hosts.rank == shard == 0
         if self.chooses:
             attachment.choice, attachment.on_saved_rung = {RUNG: self.rung}, self._resume
         if scheduled.hosts.count == 1:
@@ -178,7 +178,7 @@ class Chooser:
         checked, scheduled = prepared
         with unfrozen(checked.parameters.tensors):
             attachment.change_plan(checked, scheduled, keeps_unsent)
-            self._follow(attachment)
+            self._observe(attachment)
         gc.collect()  # Reference cycles hold the buffers of the old plan.
 
     def before_step(self, has_closure: bool = False) -> None:
@@ -201,9 +201,10 @@ class Chooser:
                 self.before_step(has_closure)  # This step is the first one of the new plan.
 
     def explain(self, line: str, applies: bool = True, again: bool = False) -> None:
+        """Log `line` if it `applies`. Once a run has logged a line, further lines need `again`."""
         if applies and (again or not self.has_explained):
             self.has_explained = True
-            if self.is_first:
+            if self.writes_log:
                 logger.info("%s", line)
 
 
@@ -215,16 +216,16 @@ class _Observer:
         self._span = span_of(attachment.scheduled.manifest, attachment.scheduled.schedule.workers)
         self.timer, self.habits = StepTimer(attachment), HabitFinder(attachment)
         self._step, self._next_span, self._next_report = -1, 0, 1
-        self.messages, self._reports = list[dist.Work](), torch.empty(0, device="cpu")  # The messages fill the tensor.
-        self.tolerated, self._calm_until, self.reads_at_once = TOLERATED_SLOWDOWN, 0.0, False
+        self.messages, self._reports = list[dist.Work](), torch.empty(0, device="cpu")  # a row for each worker
+        self.tolerated, self._last_fast_time, self.reads_at_once = TOLERATED_SLOWDOWN, 0.0, False
         self._habit: ScriptHabit | None = None
         self._refused: tuple[int, ...] = ()
         self._inquiry: Inquiry | None = None
         self._switch: Switch | None = None
-        self._refusal = ""  # `_examine` turns the inquiry's answer into a switch or a refusal.
+        self._refusal = ""  # why this process can't run the plan of its inquiry's answer
 
     def begin_step(self, has_closure: bool) -> bool:
-        """Note a pass, and return whether it begins a span."""
+        """Note a forward pass or a step with a closure, and return whether it begins a span."""
         iteration = self.attachment.iteration
         if iteration.paused or not (has_closure or iteration.is_in_training_mode):
             return False  # One worker may evaluate alone.
@@ -242,12 +243,12 @@ class _Observer:
             return
         attachment, chooser, answer = self.attachment, self._chooser, self._inquiry and self._inquiry.answer
         if answer and chooser.chooses and answer.rung != chooser.rung and not (self._switch or self._refusal):
-            self._examine(answer)
+            self._load_answer(answer)
         groups = attachment.connection.groups
         report = StepReport(
             samples, time.monotonic() - chooser.started, groups.latency,
             spare_memory(attachment.checked.device, len(attachment.scheduled.hosts.local)), self.habits.habit,
-            answer.rung if answer and self.habits.has_seen_steps else None, bool(self._refusal),
+            answer.rung if answer and self.habits.has_seen_enough_steps else None, bool(self._refusal),
         )  # fmt: skip
         of_shards = gather_over_replica(report, attachment.checked.parameters)  # All shards must decide alike.
         own = bytearray(msgspec.json.encode(of_shards).ljust(REPORT_BYTES * len(of_shards)))
@@ -255,8 +256,8 @@ class _Observer:
         with attachment.collective():
             self.messages = groups.start_gather(self._reports, REPORT_TAG)
 
-    def _examine(self, answer: BestRung) -> None:
-        """Load the plan of an answer, and run the checks of attach."""
+    def _load_answer(self, answer: BestRung) -> None:
+        """Load the plan of an answer, and run the checks of attach. This sets either `_switch` or `_refusal`."""
         try:
             if not answer.error:
                 plan = open_plan(Path(answer.folder))
@@ -273,6 +274,7 @@ class _Observer:
         return [report for row in rows for report in row]
 
     def read_reports(self) -> Switch | None:
+        """Act on the reports that were sent last. Return the switch, if all processes must make it now."""
         if not self.messages:
             return None
         chooser, reports = self._chooser, self.wait_for_reports()
@@ -285,19 +287,20 @@ class _Observer:
         if count < (SAMPLES if waiting < computing else SAMPLES_TO_ASK):
             return None
         if slowdown <= self.tolerated:
-            self._calm_until = elapsed
+            self._last_fast_time = elapsed
             self._set_inquiry(None)
             chooser.explain(f"{_measured(computing, waiting)}, so the run stays with {FIRST_RUNG}", is_first_rung)
         elif not chooser.chooses:
-            is_due = elapsed >= SECONDS_BEFORE_ADVICE and slowdown >= NOTABLE
-            if is_due and chooser.is_first and not chooser.has_explained:
+            is_due = elapsed >= SECONDS_BEFORE_ADVICE and slowdown >= NOTABLE_FACTOR
+            if is_due and chooser.writes_log and not chooser.has_explained:
                 self._advise(reports, slowdown)
         elif self._inquiry is None:
             self._ask(reports)
-        elif all(report.answered is not None for report in reports) and self._decide(reports, computing + waiting):
+        elif all(r.answered_rung is not None for r in reports) and self._decide(reports, computing + waiting):
             assert self._switch is not None
             return self._switch
-        if (self._inquiry is None or not chooser.chooses) and count == SAMPLES:  # More processes cost more messages.
+        if (self._inquiry is None or not chooser.chooses) and count == SAMPLES:
+            # No decision is pending, so report less often, and even less often if a report goes to many processes.
             pause = int(SECONDS_BETWEEN_REPORTS / (computing + waiting))
             self._next_report = self._step + max(SAMPLES, len(reports), pause)
         return None
@@ -326,42 +329,42 @@ class _Observer:
         """Stay, ask again, or return True for a switch. Called when the inquiries of all processes have an answer."""
         chooser, answer = self._chooser, None if self._inquiry is None else self._inquiry.answer
         assert self._inquiry is not None and answer is not None
-        patience = min(PATIENCE_SHARE * self._calm_until, LONGEST_PATIENCE)
-        if any(report.answered != answer.rung for report in reports) or answer.rung == FAILED:
+        patience = min(PATIENCE_SHARE * self._last_fast_time, LONGEST_PATIENCE)
+        if any(report.answered_rung != answer.rung for report in reports) or answer.rung == FAILED:
             reason = answer.error or "another worker has failed to predict the plans, or has another version of relaxc"
-            if answer.error or chooser.is_first:
+            if answer.error or chooser.writes_log:
                 logger.warning("the run stays with %s, since no plan could be chosen: %s", chooser.spec, reason)
             chooser.stop()
-        elif any(refusals := [report.refuses for report in reports]):
+        elif any(refusals := [report.refuses_answer for report in reports]):
             shard, shards = shard_of(self.attachment.checked.parameters)
             if refusals.index(True) == self.attachment.scheduled.hosts.rank * shards + shard:
                 logger.warning("%s is ruled out: %s", answer.spec, self._refusal)
             self._refused += (answer.rung,)
             self._ask(reports)
         elif answer.rung == chooser.rung:
-            self.tolerated = NOTABLE * self._inquiry.question.slowdown
+            self.tolerated = NOTABLE_FACTOR * self._inquiry.question.slowdown
             self._explain_choice(answer, "stays with")
             self._set_inquiry(None)
-        elif NOTABLE * step < self._inquiry.question.computing + self._inquiry.question.waiting:
-            self._ask(reports)  # The first steps were slower than the later ones.
-        elif len(reports[0].samples) >= SAMPLES_TO_SWITCH and reports[0].elapsed >= self._calm_until + patience:
+        elif NOTABLE_FACTOR * step < self._inquiry.question.computing + self._inquiry.question.waiting:
+            self._ask(reports)  # The steps have become faster since the question, so its answer is stale.
+        elif len(reports[0].samples) >= SAMPLES_TO_SWITCH and reports[0].elapsed >= self._last_fast_time + patience:
             self._explain_choice(answer, "switches to")
             return True
         return False
 
     def _advise(self, reports: list[StepReport], slowdown: float) -> None:
-        """Log a better spec than the given spec. Only the first process starts an inquiry for this."""
+        """Log a better spec than the given spec. Only the process that writes the log starts an inquiry for this."""
         if self._inquiry is None:
             self._ask(reports)
         elif (answer := self._inquiry.answer) is not None:
             self._chooser.explain(
-                f"{self._link(answer)}. `{answer.option}` should reach a loss {answer.gain:.1f} times as fast: it "
-                f"{answer.description}{_alone_note(answer)}", answer.gain > NOTABLE,
+                f"{self._describe_link(answer)}. `{answer.option}` should reach a loss {answer.gain:.1f} times as "
+                f"fast: it {answer.description}{_alone_note(answer)}", answer.gain > NOTABLE_FACTOR,
             )  # fmt: skip
-            self.tolerated = NOTABLE * slowdown
+            self.tolerated = NOTABLE_FACTOR * slowdown
             self._set_inquiry(None)
 
-    def _link(self, answer: BestRung) -> str:
+    def _describe_link(self, answer: BestRung) -> str:
         assert self._inquiry is not None
         question, iteration = self._inquiry.question, self.attachment.progress.iterations
         link = f"a link of about {format_rate(answer.rate)}" if answer.rate < FASTEST_LINK else "a link"
@@ -370,7 +373,7 @@ class _Observer:
 
     def _explain_choice(self, answer: BestRung, verb: str) -> None:
         habit = f". Plans with a delay or local steps are ruled out, since {self._habit}" if self._habit else ""
-        self._chooser.explain(self._link(answer) + habit, again=True)
+        self._chooser.explain(self._describe_link(answer) + habit, again=True)
         choice = f"the run {verb} {answer.spec}, which {answer.description}"
         self._chooser.explain(f"{choice}. `{answer.option}` repeats this choice{_alone_note(answer)}", again=True)
 
@@ -384,13 +387,13 @@ def _alone_note(answer: BestRung) -> str:
 
 
 def span_of(manifest: Manifest, workers: int) -> int:
-    """Return the steps of a span: whole periods of the plan, in which an exchange with all workers starts and ends."""
+    """Return the steps of a span: one period of the plan, plus its staleness rounded up to whole periods."""
     period = max((p for body in manifest.bodies if body.program for p in periods(body.program, workers)), default=1)
     return period * (1 + math.ceil(max(body.staleness for body in manifest.bodies) / period))
 
 
 def _prepare(plan: Plan, attachment: Attachment, training: TrainingObjects | None = None) -> Prepared:
-    """Run the steps of attach that need no other worker. Raises RelaxError also where attach would only warn."""
+    """Run the steps of attach that need no other worker. A warning about the model or kernels becomes an error."""
     running = attachment.checked
     options = replace(attachment.options, trace=running.compiled.trace, offload=running.offloads)
     files = KernelFiles(plan.manifest, plan.folder, plan.library)

@@ -26,19 +26,17 @@ STEPS_FOR_HABITS = 2
 class StepTimer:
     """Splits the time of the steps of one plan into computing and waiting for the plan's exchanges.
 
-    The host runs ahead of an accelerator, so a wait of the host may be a wait for the accelerator's own computation.
+    The CPU runs ahead of an accelerator, so a wait of the CPU may be a wait for the accelerator's own computation.
     Events therefore measure how long the accelerator pauses at the end of backward() and after an optimizer's step.
     """
 
     def __init__(self, attachment: Attachment) -> None:
         connection, checked = attachment.connection, attachment.checked
-        self._engines, self._device = (
-            (connection.gradient_engine, connection.programs.engine),
-            checked.parameters.device,
-        )
+        self._engines = connection.gradient_engine, connection.programs.engine
+        self._device = checked.parameters.device
         self._last: tuple[int, float, float] | None = None
         self._samples: deque[tuple[int, float, float, list[Any]]] = deque(maxlen=SAMPLES)
-        """The steps, the seconds, the seconds that the host has waited, and the events."""
+        """For each sample: its steps, its seconds, the seconds that the CPU has waited, and its events."""
         self._events: list[Any] = []
         """The beginning and the end of each pause of the accelerator, in turn."""
         self._gradient_hooks: dict[int, Any] = {}
@@ -67,8 +65,8 @@ class StepTimer:
     def samples(self) -> list[tuple[float, float]]:
         """Return the seconds of computing and of waiting in an average step of each recent sample."""
         found = []
-        for steps, seconds, host_waited, events in self._samples:
-            waited = host_waited if self._device.type == "cpu" else min(host_waited, _seconds_of_pauses(events))
+        for steps, seconds, cpu_waited, events in self._samples:
+            waited = cpu_waited if self._device.type == "cpu" else min(cpu_waited, _seconds_of_pauses(events))
             found.append(((seconds - waited) / steps, waited / steps))
         return found
 
@@ -78,7 +76,7 @@ class StepTimer:
             self._gradient_hooks.pop(other).remove()
         queue = torch.autograd.Variable._execution_engine.queue_callback  # noqa: SLF001 - there is no public name
         queue(self._record_event)
-        queue(lambda: queue(self._record_event))
+        queue(lambda: queue(self._record_event))  # A callback's own callback runs last, and so after the reducer's.
 
     @_disable_dynamo
     def _record_event(self, *_: Any) -> None:
@@ -94,7 +92,7 @@ def _seconds_of_pauses(events: list[Any]) -> float:
 
 
 class ScriptHabit(StrEnum):
-    """A behaviour of a script that works with DDP, but not with a plan that has a delay or local steps."""
+    """A behaviour of a script that works with DDP, but not with a plan that has a program: a delay or local steps."""
 
     COMMUNICATES = "the optimizer makes collective calls"
     MASTER_WEIGHTS = "the optimizer keeps a copy of the weights"
@@ -105,11 +103,11 @@ class ScriptHabit(StrEnum):
 
 
 class HabitFinder:
-    """Looks for a `ScriptHabit` in the first steps of a plan without a program. Other plans have their own checks."""
+    """Looks for a `ScriptHabit` in the first steps of a plan without a program. A program has its own checks."""
 
     def __init__(self, attachment: Attachment) -> None:
         self._attachment, self._seen = attachment, set[ScriptHabit]()
-        self._marks: tuple[list[int], torch.Tensor] | None = None
+        self._fingerprint: tuple[list[int], torch.Tensor] | None = None
         self._calls = self._closures = self._steps = 0
         optimizers = () if attachment.connection.programs else attachment.checked.training.optimizers
         self._handles = [o.register_step_pre_hook(weak_call(self._pre_step)) for o in optimizers]
@@ -120,13 +118,13 @@ class HabitFinder:
             self._handles.pop().remove()
 
     def begin_step(self) -> None:
-        if self._attachment.iteration.steps >= WATCHED_ITERATIONS and self.has_seen_steps:
+        if self._attachment.iteration.steps >= WATCHED_ITERATIONS and self.has_seen_enough_steps:
             self.remove()
         elif self._handles:
-            self._marks = self._mark_weights()
+            self._fingerprint = self._take_fingerprint()
 
     @property
-    def has_seen_steps(self) -> bool:
+    def has_seen_enough_steps(self) -> bool:
         """Whether the optimizers have stepped often enough. A GradScaler usually skips the first steps of a run."""
         return not self._handles or self._steps >= STEPS_FOR_HABITS * len(self._attachment.checked.training.optimizers)
 
@@ -145,8 +143,8 @@ class HabitFinder:
                 return ScriptHabit.MASTER_WEIGHTS
         return next((habit for habit in ScriptHabit if habit in self._seen), None)
 
-    def _mark_weights(self) -> tuple[list[int], torch.Tensor]:
-        """Return torch's counters of in-place changes, and some elements, which also show changes through `.data`."""
+    def _take_fingerprint(self) -> tuple[list[int], torch.Tensor]:
+        """Return the weights' version counters, and some elements, since the counters miss changes through `.data`."""
         versions = [weight._version for weight in self._attachment.checked.parameters.local]  # noqa: SLF001
         return versions, self._attachment.iteration.loads.take_sample()
 
@@ -155,8 +153,8 @@ class HabitFinder:
 
     @_disable_dynamo
     def _pre_step(self, _optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
-        versions, sample = self._mark_weights()
-        if self._marks is not None and (versions != self._marks[0] or not torch.equal(sample, self._marks[1])):
+        versions, sample = self._take_fingerprint()
+        if (old := self._fingerprint) is not None and (versions != old[0] or not torch.equal(sample, old[1])):
             self._seen.add(ScriptHabit.CHANGES_WEIGHTS)
         self._calls, self._closures = self._count_calls(), 0
         closure: Callable[[], Any] | None = args[1] if len(args) > 1 else kwargs.get("closure")
@@ -165,14 +163,14 @@ class HabitFinder:
 
         def counted() -> Any:
             loss = closure()
-            self._calls, self._closures = self._count_calls(), self._closures + 1  # not the optimizer's calls
+            self._calls, self._closures = self._count_calls(), self._closures + 1  # ignores the closure's calls
             return loss
 
         return (args[0], counted, *args[2:]), {key: value for key, value in kwargs.items() if key != "closure"}
 
     @_disable_dynamo
     def _post_step(self, *_: Any) -> None:
-        self._marks, self._steps = None, self._steps + 1
+        self._fingerprint, self._steps = None, self._steps + 1
         if self._count_calls() > self._calls:
             self._seen.add(ScriptHabit.COMMUNICATES)
         if self._closures > 1:

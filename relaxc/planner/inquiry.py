@@ -23,7 +23,7 @@ from relaxc.protocol.parameters import Parameter
 PROGRAM = "from relaxc.cli.run import answer_inquiry; answer_inquiry({parent})"
 FAILED = -1
 FASTEST_LINK = 400e9
-"""The rate that stands for a link whose delay explains the wait, in bits per second."""
+"""The highest rate that is inferred for a link, in bits per second. The log doesn't print this rate."""
 COPY_RATE = 100e9
 """The bits per second between a GPU and its host, for workers that offload."""
 
@@ -45,11 +45,12 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     spare_memory: int | None
     """The bytes that each process can take in addition to the memory of the running plan."""
     allows_programs: bool
+    """False if the script has a `ScriptHabit`, which rules out plans with a delay or local steps."""
     has_momentum: bool
     refused: tuple[int, ...]
     """The rungs that a worker could not build or attach."""
     architectures: tuple[str, ...]
-    """The GPU to compile for. Only this field may differ between the workers."""
+    """The GPU architectures to compile for. Only this field may differ between the workers."""
 
     @property
     def slowdown(self) -> float:
@@ -57,22 +58,22 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BestRung(msgspec.Struct, frozen=True, kw_only=True):
-    """The best rung. `rung` is `FAILED` if the process has failed."""
+    """The answer to a `Question`. If the process of the inquiry has failed, `rung` is `FAILED`."""
 
     rung: int
     spec: str = ""
     description: str = ""
-    """The words for the log about the rung's bytes, efficiency and step time."""
+    """The rung's bytes, efficiency and step time, as a part of a sentence in the log."""
     option: str = ""
     rate: float = 0.0
     """The rate of the link in bits per second, as inferred from the measured wait."""
     slowdown: float = 1.0
-    """The predicted step of the rung, divided by its computing."""
+    """The predicted time of a step with this rung, divided by the time of computing."""
     gain: float = 1.0
     """The running plan's time to a loss, divided by the rung's time."""
     alone_is_faster: bool = False
     folder: str = ""
-    """The compiled plan, if the run is going to switch to it."""
+    """The folder of the compiled plan, if the run is going to switch to it."""
     error: str = ""
 
 
@@ -91,7 +92,7 @@ def answer(question: Question) -> BestRung:
     rate = min(ladder.link_rate(q.manifest, target, q.waiting, exposed=True), FASTEST_LINK)
     fastest = replace(target, network=network.with_rate(FASTEST_LINK))
     if q.rung == 0 and ladder.predict_rung(specs[0], q.manifest, fastest).step - q.computing > q.waiting / 2:
-        # The round trips of the all-reduce hide the rate. A guess that is too high costs only a further switch.
+        # The latency explains most of the wait, so the rate is unknown. If it is lower, the run can switch again.
         rate = FASTEST_LINK
     target = replace(target, network=network.with_rate(rate))
     name = q.manifest.spec.removesuffix(".relax") if q.rung is None else specs[q.rung]
@@ -114,7 +115,7 @@ def answer(question: Question) -> BestRung:
 
 
 def _is_allowed(question: Question, rung: int, manifest: Manifest) -> bool:
-    """Whether the run may stay on a rung or switch to it. It never moves up the ladder."""
+    """Whether the run may stay on a rung or switch to it. It never returns to an earlier rung."""
     if question.rung is not None and rung <= question.rung:
         return rung == question.rung
     if not question.has_momentum and any(body.compensates_delay for body in manifest.bodies):
@@ -124,7 +125,7 @@ def _is_allowed(question: Question, rung: int, manifest: Manifest) -> bool:
 
 
 class Inquiry:
-    """Starts a process that answers a `Question`. It ends with this object, or with its parent.
+    """Starts a process that answers a `Question`. The process ends when this object is deleted or the worker ends.
 
     The process has the worker's priority. With a lower priority, it would hardly run on a machine with busy cores.
     """

@@ -1,8 +1,8 @@
 """Chooses the plan that reaches a loss soonest. `relaxc run` and `relaxc tune` both call `choose`.
 
 The candidates are the *rungs* of specs/ladder.toml, from the most exact plan to the most relaxed one. The time to a
-loss is the predicted step divided by the lowest measured efficiency. Equal arguments give equal results, and no
-function needs torch or a C++ compiler. The first call checks the specs, and the first call for a model schedules them.
+loss is the predicted time of a step divided by the lowest measured efficiency: 0.4 s at an efficiency of 0.8 count as
+0.5 s. Equal arguments give equal results, and no function needs torch or a C++ compiler.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class Choice:
     def alone_is_faster(self) -> bool:
         return self.alone.time_to_loss * (1 + shipped().tolerance) < self.best.time_to_loss
 
-    def of_ddp(self, rung: Rung) -> float:
+    def time_ratio(self, rung: Rung) -> float:
         """Return the time to a loss of a plan as a share of DDP's time."""
         return rung.time_to_loss / self.rungs[0].time_to_loss
 
@@ -139,8 +139,7 @@ def manifest_of(spec: str) -> Manifest:
 def choose(target: Target, left_out: Mapping[str, str] | None = None) -> Choice:
     """Predict each rung, and choose the most exact one that comes close to the shortest time to a loss.
 
-    If no rung fits into the memory, the choice is the smallest rung that is not left out. `attach` then explains what
-    to do.
+    If no rung fits into the memory, the choice is the smallest rung that is not left out, and `attach` gives advice.
 
     Args:
         target: The model and the cluster.
@@ -193,7 +192,7 @@ def link_rate(manifest: Manifest, target: Target, seconds: float, exposed: bool 
             without a delay, since its exchange also waits for the backward pass.
     """
     forecast, computing = _forecast(manifest, target), target.profile.iteration
-    slow = 8 * max(_sent_bytes(forecast, target), 1) / (max(seconds, 0.0) + computing)  # the bytes alone take longer
+    slow = 8 * max(_sent_bytes(forecast, target), 1) / (max(seconds, 0.0) + computing)  # a rate that is surely too low
     fast = slow * RATE_RANGE
     for _ in range(BISECTIONS):
         rate = math.sqrt(slow * fast)
@@ -204,7 +203,7 @@ def link_rate(manifest: Manifest, target: Target, seconds: float, exposed: bool 
 
 
 def _forecast(manifest: Manifest, target: Target) -> Forecast:
-    """Return the forecast of a plan. Its encoded buckets grow with the model, so a large model is predicted quickly."""
+    """Return the forecast of a plan. A very large model gets larger buckets, since fewer are predicted faster."""
     largest = BUCKETS_IN_A_MODEL * GROWTH_WITH_THE_MODEL * manifest.coded_bucket_bytes
     growth = max(full_bytes(parameters_of(target.profile)) / largest, 1)
     bucket, piece = int(growth * manifest.coded_bucket_bytes), int(growth * manifest.piece_bytes)
@@ -217,8 +216,8 @@ def _seconds(forecast: Forecast, target: Target) -> StepSeconds:
 
 
 def _sent_bytes(forecast: Forecast, target: Target) -> float:
-    share_a_link = 1 < target.hosts < forecast.schedule.workers
-    per_host = target.network.per_machine if share_a_link else 1
+    workers_share_links = 1 < target.hosts < forecast.schedule.workers
+    per_host = target.network.per_machine if workers_share_links else 1
     return target.profile.shards * host_mean_bytes(forecast.schedule, per_host).size
 
 
@@ -230,8 +229,9 @@ def _memory(manifest: bytes, parameters: tuple[Parameter, ...], workers: int) ->
 def efficiency_of(spec: str, workers: int) -> Efficiency | None:
     """Return the efficiency of a spec of specs/efficiency.json with this number of workers, or None if it has none.
 
-    More workers never raise the efficiency. Between two measured numbers, it is interpolated in the logarithm of the
-    number. Beyond the largest number, the additional steps are assumed to grow with the number of other workers.
+    More workers never raise the efficiency. Between two measured numbers of workers, it is interpolated on a log scale.
+    Beyond the largest number, the additional steps are assumed to grow with the number of other workers: if 4 workers
+    need 25 % more steps than DDP, 7 workers need 50 % more.
     """
     if spec == DDP or (spec != ALONE and workers == 1):
         return Efficiency(1.0, 1.0)
@@ -243,7 +243,7 @@ def efficiency_of(spec: str, workers: int) -> Efficiency | None:
     if above > below:
         part = math.log(workers / below) / math.log(above / below)
         return Efficiency(*(a + part * (b - a) for a, b in zip(by_count[below], by_count[above], strict=True)))
-    # Fewer workers than were measured don't help a plan, since its delay remains. They do help one host alone.
+    # Below the smallest measured number, a plan keeps its efficiency, since its delay remains. Only `ALONE` gains.
     growth = (workers - 1) / (below - 1) if workers > below or spec == ALONE else 1.0
     return Efficiency(*(value / (value + growth * (1 - value)) for value in by_count[below]))
 

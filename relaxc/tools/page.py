@@ -128,7 +128,7 @@ def ratios_to_ddp(own: Rung, choice: Choice) -> Iterator[Figure]:
         yield Figure("Time to a loss", "not measured", "The plan may need more steps than DDP.")
     else:
         detail = f"The efficiency was {own.efficiency} on small tasks, and the low end counts."
-        yield Figure("Time to a loss", _ratio(choice.of_ddp(own)), detail)
+        yield Figure("Time to a loss", _ratio(choice.time_ratio(own)), detail)
 
 
 def _ratio(share: float) -> str:
@@ -139,7 +139,7 @@ def advice_for(own: Rung, choice: Choice) -> Advice:
     """Compare the user's plan with the choice of `relaxc tune`, and say which plan to use or to try next."""
     best, margin = choice.best, 1 + ladder.shipped().tolerance
     command = f"relaxc run {best.option} -- torchrun ... train.py"
-    note = f" One machine alone is faster: {_ratio(choice.of_ddp(choice.alone))}." if choice.alone_is_faster else ""
+    note = f" One machine alone is faster: {_ratio(choice.time_ratio(choice.alone))}." if choice.alone_is_faster else ""
     if own.efficiency is None and own.step * margin < best.time_to_loss:
         least = own.step / best.time_to_loss
         reason = f"This plan reaches a loss sooner only if its efficiency on your model is above {least:.2f}."
@@ -149,7 +149,7 @@ def advice_for(own: Rung, choice: Choice) -> Advice:
         return Advice("Stay with DDP", none_faster)
     if own.time_to_loss <= best.time_to_loss * margin:
         return Advice("Keep this plan", none_faster)
-    times = f"{format_seconds(best.step)} an iteration, and {_ratio(choice.of_ddp(best))} to a loss"
+    times = f"{format_seconds(best.step)} an iteration, and {_ratio(choice.time_ratio(best))} to a loss"
     return Advice(f"Try `{best.spec}`", f"It is the choice of `relaxc tune`, and takes {times}.{note}", command)
 
 

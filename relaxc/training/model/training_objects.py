@@ -124,8 +124,7 @@ def refuse_settings(
     manifest: Manifest, bodies: Sequence[int], groups: Sequence[OptimizerGroup],
     optimizers: Sequence[torch.optim.Optimizer],
 ) -> None:  # fmt: skip
-    """Raises ModelError: RX0415 for a setting of the optimizer that would have no effect, RX0417 for one that the
-    program reads and the optimizer doesn't have."""
+    """Raises ModelError if a program ignores a setting of the optimizer (RX0415) or reads a missing one (RX0417)."""
     for body, group in zip((manifest.bodies[b] for b in bodies), groups, strict=True):
         if body.program is not None:
             optimizer = optimizers[group.optimizer]
@@ -141,8 +140,7 @@ def _refuse_unused(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any
         if settings.get(name) and name not in program.settings.values():
             raise ModelError(
                 "RX0415", f"the program of `{body.statement}` makes its own update, without the optimizer's {name} = "
-                f"{settings[name]:g}",
-                f"set {name} to 0, or let the program read optimizer.{name}",
+                f"{settings[name]:g}", f"set {name} to 0, or let the program read optimizer.{name}",
             )  # fmt: skip
 
 
