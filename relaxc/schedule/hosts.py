@@ -1,7 +1,7 @@
 """Lets the processes of a host act as one worker, so that each message crosses the link between two hosts once.
 
-The processes average their gradients first (runtime/engine/host_mean.cpp), and then all run the schedule of their
-worker, whose rank is the number of the host. Only the *leader*, the process with the lowest rank, talks to other hosts.
+The processes of a host first average their gradients (runtime/engine/host_mean.cpp). Then each one runs the schedule of
+the host's worker: host 1 is worker 1. Only the *leader*, the host's process with the lowest rank, talks to other hosts.
 It forwards the messages that hold the result to its *followers*, so all processes decode the same bytes:
 
     Ranks 0 and 1 are on host 0, and ranks 2 and 3 are on host 1. Their gradients are 1, 3, 5 and 7.
@@ -33,7 +33,7 @@ class Placement:
 
     @staticmethod
     def named(names: Sequence[Hashable], rank: int = 0) -> Placement:
-        """Number the hosts by the `names` of each process's host: ["b", "b", "a"] gives the hosts 0, 0 and 1."""
+        """Make a placement from the host name of each process: ["b", "b", "a"] gives the hosts 0, 0 and 1."""
         numbers = {name: number for number, name in enumerate(dict.fromkeys(names))}
         return Placement(tuple(numbers[name] for name in names), rank)
 
@@ -67,16 +67,16 @@ class Placement:
 
 
 class Obstacle(NamedTuple):
-    """Why each process stays a worker, and what the user can do. The reason is empty if no warning is needed."""
+    """Why a host can't act as one worker, and what the user can do. The reason is empty if no warning is needed."""
 
     reason: str = ""
     remedy: str = ""
 
 
 def plan_obstacle(manifest: Manifest, hosts: int, is_default: bool = True) -> Obstacle | None:
-    """Return why the processes of a host can't act as one of `hosts` workers of this plan, or None if they can.
+    """Return why this plan can't run on `hosts` hosts with one worker for each host, or None if it can.
 
-    `is_default` is False if the user has asked for hosts as workers.
+    `is_default` is False if the user has passed `worker_per="host"`.
     """
     exchanges = [exchange for body in manifest.bodies for exchange in body.exchanges]
     topologies = [from_plain(exchange.topology) for exchange in exchanges if exchange.topology is not None]
@@ -90,11 +90,11 @@ def plan_obstacle(manifest: Manifest, hosts: int, is_default: bool = True) -> Ob
     if reason := next(filter(None, (unsupported_size(topology, hosts) for topology in topologies)), None):
         return Obstacle(f"the topology doesn't suit {hosts} hosts ({reason})", "use another topology, such as ring")
     is_ddp = all(b.program is None and not b.staleness for b in manifest.bodies) and not any(e.codec for e in exchanges)
-    return Obstacle() if is_default and is_ddp else None
+    return Obstacle() if is_default and is_ddp else None  # A host mean would change the bits of DDP.
 
 
 def planned_workers(manifest: Manifest, processes: int, per_host: int, shards: int = 1, rank: int = 0) -> Placement:
-    """Return the worker of each process, as attach chooses it by default. `shards` counts the ranks of a replica."""
+    """Return attach's default workers, as a placement with a host for each. `shards` counts the ranks of a replica."""
     hosts = Placement.of_size(processes, per_host, rank)
     hosts_are_workers = hosts.have_shared_links and shards == 1 and plan_obstacle(manifest, hosts.count) is None
     return hosts if hosts_are_workers else Placement.of_size(processes, 1, rank)
@@ -117,7 +117,7 @@ def schedule_of_process(schedule: TransferSchedule, hosts: Placement | None) -> 
 
 
 def flags_of_process(flags: Piece, hosts: Placement | None) -> Piece:
-    """Return the part of this process in the exchange of the flags of used parameters."""
+    """Return the part of this process in the exchange of the flags that say which parameters were used."""
     if hosts is None:
         return flags
     others = [host for host in range(hosts.count) if host != hosts.number]
@@ -125,7 +125,7 @@ def flags_of_process(flags: Piece, hosts: Placement | None) -> Piece:
 
 
 def _lead(piece: Piece, results: Sequence[int], hosts: Placement) -> Piece:
-    """Exchange with the other leaders, forward the `results`, and decode them in a further phase."""
+    """Return a leader's piece: it exchanges with the leaders, forwards the buffers `results`, and then decodes them."""
     *phases, last = [[replace(a, peer=hosts.leaders[a.peer]) if a.peer >= 0 else a for a in p] for p in piece.phases]
     receives = [action for action in last if action.kind == ActionKind.RECEIVE]
     forwards = [a for peer in hosts.local[1:] for a in _forwards(ActionKind.SEND, piece, results, peer, hosts)]
@@ -133,7 +133,7 @@ def _lead(piece: Piece, results: Sequence[int], hosts: Placement) -> Piece:
 
 
 def _follow(piece: Piece, results: Sequence[int], hosts: Placement) -> Piece:
-    """Receive the `results` from the leader, and decode them. A follower still encodes, to update its residuals."""
+    """Return a follower's piece: it receives the buffers `results` and decodes them. It encodes for its residuals."""
     receives = _forwards(ActionKind.RECEIVE, piece, results, hosts.local[0], hosts)
     last = (*receives, *(Action(ActionKind.TO_DEVICE, buffer=buffer) for buffer in results), *_decodes(piece))
     return replace(piece, phases=(tuple(filter(_contributes, piece.phases[0])), *[()] * (len(piece.phases) - 1), last))
@@ -158,8 +158,8 @@ def _follower_memory(piece: Piece, results: Sequence[int], schedule: TransferSch
 
 
 def _forwards(kind: ActionKind, piece: Piece, results: Sequence[int], peer: int, hosts: Placement) -> list[Action]:
-    # A piece has at most one result for each host. So with 3 hosts, the piece with the first tag 2 uses the tags 6 to
-    # 8, and a piece with another first tag uses other tags.
+    # Each piece needs its own tags, and forwards at most one result for each host. With 3 hosts, the piece whose
+    # `first_tag` is 2 uses the tags 6 to 8, and the piece whose `first_tag` is 3 uses the tags 9 to 11.
     tags = count(piece.first_tag * hosts.count)
     return [Action(kind, buffer=buffer, peer=peer, tag=next(tags)) for buffer in results]
 

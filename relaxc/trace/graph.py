@@ -1,7 +1,7 @@
 """Exports a call of a model as an FX graph, and reads from it when each weight is read and when its gradient is ready.
 
-Autograd goes through the operations in reverse order. So a gradient is ready when the backward pass reaches the first
-operation that gives the weight a gradient. A tied embedding is read first, and its gradient is ready last.
+Autograd visits the operations in reverse order. So a gradient is ready when the backward pass reaches the weight's
+first differentiable use: if that use is at 20 % of the forward pass, the gradient is ready at 80 % of the backward one.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from relaxc.protocol.parameters import plain_name
 HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 
 OPERATIONS_PER_SECOND, BYTES_PER_SECOND, CALL_SECONDS = 1e11, 1e10, 1e-6
-"""These rates are not measured. Only their ratios are realistic, so they give shares of a pass, but not its time."""
+"""Assumed speeds. Only their ratios are realistic, so they give an operation's share of a pass, but not its time."""
 REGIONS = {"wrap_with_set_grad_enabled": 1, "wrap_with_autocast": 4}
-"""The operations that run an inner graph, with the position of this graph in their arguments. Its inputs follow."""
+"""The operations that run an inner graph, and the index of that graph in their arguments. The graph's inputs follow."""
 
 
 class Sample(NamedTuple):
@@ -58,22 +58,22 @@ def tensors_in(value: Any) -> Iterator[torch.Tensor]:
 
 
 def export_model(model: nn.Module, sample: Sample) -> torch.export.ExportedProgram:
-    """Return the graph of a call of the model. Its names of parameters and modules begin with `model.`.
+    """Return the graph of a call of the model. In it, the names of parameters and modules begin with `model.`.
 
-    The export changes the model and torch, so it runs only in the process of a trace. That process can't use a GPU or
-    other workers, so the model is traced without shards, as if it were on a CPU.
+    This function changes the model and torch, so it must run in the forked process of tracer.py. A fork can't use a GPU
+    or other workers, so the model is traced without shards, as if it were on a CPU.
     """
-    replace = cache(lambda tensor: _placeholder(tensor, isinstance(tensor, nn.Parameter)))  # keeps tied weights tied
+    placeholder_of = cache(lambda tensor: _placeholder(tensor, isinstance(tensor, nn.Parameter)))  # keeps weights tied
     for name in HOOKS:
         getattr(nn.modules.module, f"_global{name}").clear()
     is_sharded = any(hasattr(parameter, "device_mesh") for parameter in model.parameters())
     for module in model.modules():
         _remove_hooks(module)
         if is_sharded and isinstance(vars(module).get("forward"), FunctionType):
-            del module.forward  # torchtitan redistributes DTensors in such a wrapper, where torch uses hooks
+            del module.forward  # torchtitan wraps forward() to redistribute DTensors
         for tensors in (module._parameters, module._buffers):  # noqa: SLF001 - setattr would run the script's code
             for name, tensor in list(tensors.items()):
-                tensors[name] = None if tensor is None else replace(tensor)
+                tensors[name] = None if tensor is None else placeholder_of(tensor)
     device = getattr(torch.accelerator.current_accelerator(), "type", "cpu")
     if torch.is_autocast_enabled(device):
         torch.set_autocast_enabled("cpu", True)
@@ -87,7 +87,7 @@ def export_model(model: nn.Module, sample: Sample) -> torch.export.ExportedProgr
 
 
 def _remove_hooks(module: nn.Module) -> None:
-    """Remove all hooks, since they may write files or gather shards. Only the hooks that compute a weight stay."""
+    """Remove the hooks, since they may write files or gather shards. Keep torch's hooks that compute a weight."""
     for hooks in (getattr(module, name) for name in HOOKS):
         for key, hook in list(hooks.items()):
             if not str(getattr(hook, "__module__", "")).startswith("torch.nn.utils"):
@@ -129,7 +129,7 @@ def _on_cpu(value: Any) -> Any:
     if isinstance(value, torch.Tensor):
         if not value.is_cpu or hasattr(value, "device_mesh"):  # a DTensor would need other workers
             return _placeholder(value)
-        # A fork doesn't copy shared memory, which has the batches of a DataLoader's processes.
+        # A DataLoader's batches are in shared memory, where a write of this fork would change the script's batch.
         is_shared = type(value) is torch.Tensor and value.layout is torch.strided and value.is_shared()  # type: ignore[no-untyped-call]
         return value.clone() if is_shared else value
     is_device = isinstance(value, torch.device) or (isinstance(value, str) and value.startswith("cuda"))
@@ -163,7 +163,7 @@ def read_graph(exported: torch.export.ExportedProgram, model: nn.Module) -> Mode
 
 
 def _operations(module: fx.GraphModule, weights: Mapping[fx.Node, str], has_gradient: bool) -> Iterator[_Operation]:
-    """Yield the operations in their order, also within regions. `weights` are the inputs that are weights."""
+    """Yield the operations in order, including inner graphs. `weights` has the name of each input that is a weight."""
     in_backward = _nodes_in_backward(module.graph) if has_gradient else set()
     for node in module.graph.nodes:
         if (position := REGIONS.get(_name(node))) is not None:
@@ -178,7 +178,7 @@ def _nodes_in_backward(graph: fx.Graph) -> set[fx.Node]:
     """Return the nodes through which a gradient of the outputs passes."""
     reached, passed = set(graph.find_nodes(op="output")), set()
     for node in reversed(graph.nodes):
-        is_no_grad = REGIONS.get(_name(node)) == 1 and not node.args[0]
+        is_no_grad = _name(node) == "wrap_with_set_grad_enabled" and not node.args[0]
         is_integer = isinstance(value := node.meta.get("val"), torch.Tensor) and not value.is_floating_point()
         if node in reached and not (is_no_grad or _name(node) == "detach" or (is_integer and not value.is_complex())):
             passed.add(node)
@@ -199,7 +199,7 @@ def _operands(node: fx.Node) -> list[fx.Node]:
 
 
 def _module_of(node: fx.Node) -> str:
-    """Return the innermost module around the node. A compiled module takes all its weights at once."""
+    """Return the innermost module around the node. A compiled module counts as a whole, without submodules."""
     path, _ = next(reversed(node.meta.get("nn_module_stack", {}).values()), ("", ""))
     return plain_name(f"{path}.".partition("_orig_mod.")[0]).removeprefix("model.").strip(".")
 

@@ -2,7 +2,7 @@
 
 A forward pass may change anything: buffers, attributes, global lists of losses, random numbers. Under torch.export it
 would also leave fake tensors there. A forked process shares the memory of the model, keeps all such changes to itself,
-and can be ended at any time.
+and can be killed at any time.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ LIMIT = "RELAXC_TRACE_SECONDS"
 
 
 def trace_model(model: nn.Module, get_sample: Callable[[], Sample]) -> ModelTrace:
-    """Trace a call of the model with the result of `get_sample`, which also runs in the forked process.
+    """Trace a call of the model. `get_sample` returns the arguments of the call, and runs in the forked process.
 
-    This function needs no other worker, and raises no error: the result has the reason for a failure.
+    This function needs no other worker, and raises no error. If the trace fails, its `failure` says why.
     """
     limit = os.environ.get(LIMIT, "60")
     if not limit.isdecimal():

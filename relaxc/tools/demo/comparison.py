@@ -25,9 +25,9 @@ PROGRAMS = {
     "relaxc": [sys.executable, "-m", "relaxc"],
     "torchrun": [sys.executable, "-m", "torch.distributed.run"],
 }
-"""The programs of the printed commands. They need not be on the PATH, since `make demo` activates no environment."""
+"""The real command for each printed name. The names may not be on the PATH, as `make demo` activates no environment."""
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
-"""The workers share the cores. c10d would warn that it can't look up the name of an emulated host."""
+"""Each worker gets one thread, and c10d doesn't warn that it can't look up the name of an emulated host."""
 BUILD = [sys.executable, "-c", "from relaxc.build.runtime_library import build_runtime; build_runtime()"]
 NICENESS = 10
 
@@ -54,7 +54,7 @@ def compare(network: str, steps: int | None) -> None:
     else:
         on_hosts = ["relaxc", "hosts", "--network", network, "--"]
         plain, relaxed = [*on_hosts, "python", *script], [*on_hosts, "relaxc", "run", "--", "python", *script]
-    with loopback_hosts(1) as background:  # The first run leaves the cores idle while it waits for the link.
+    with loopback_hosts(1) as background:  # The runtime is built while the first run waits for the link.
         build = background.spawn(0, BUILD, stderr=subprocess.DEVNULL)
         with _low_priority(build.pid):
             first = _train(plain)
@@ -65,7 +65,7 @@ def compare(network: str, steps: int | None) -> None:
 
 @contextmanager
 def _low_priority(process: int) -> Iterator[None]:
-    """Let other processes go first. Linux may share the cores among sessions, so `process` needs its own session."""
+    """Lower the priority of `process`. It must have its own session, since Linux may divide the cores by session."""
 
     def set_niceness(value: int) -> None:
         with suppress(OSError):  # The kernel may lack this file.

@@ -1,4 +1,4 @@
-"""Loads the task that a simulation trains, the user's own or one of relaxc, and runs its optimizer for all workers."""
+"""Loads the task of a simulation, which is a model with its data, and runs the task's optimizer for all workers."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ MakeOptimizer = Callable[[Mapping[str, nn.Parameter]], torch.optim.Optimizer]
 """Makes the optimizer of one worker from its parameters by name."""
 
 ELEMENTWISE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
-"""Optimizers that treat each element alone. One instance steps all workers, as the rows of one tensor."""
-RATE = 0.006
+"""Optimizers that update each element independently. One instance steps all workers, with a row for each worker."""
+LEARNING_RATE = 0.006
 WARM_UP, FINAL_FACTOR = 0.1, 0.05
 """The default schedule: the share of the run in which the learning rate rises, and the last factor of the rate."""
 
 SHIPPED = {"text": "relaxc.tools.simulate.text:Text", "quadratic": "relaxc.tools.simulate.quadratic:Quadratic"}
 DTYPES = {"float64": "f64", "float32": "f32", "float16": "f16"}
 COMPUTATION = 0.1
-"""The seconds of an iteration without exchange, if neither the task nor the command has them."""
+"""The seconds of an iteration without exchange, if neither the task nor the command line gives them."""
 CLIP = 1.0
 """The largest norm of the gradients, if the task has no `clip`."""
 
@@ -45,7 +45,7 @@ def adamw(parameters: Mapping[str, nn.Parameter]) -> torch.optim.Optimizer:
         {"params": [p for p in parameters.values() if p.ndim >= 2], "weight_decay": 0.1},
         {"params": [p for p in parameters.values() if p.ndim < 2], "weight_decay": 0.0},
     ]
-    return torch.optim.AdamW(groups, lr=RATE, betas=(0.9, 0.95))
+    return torch.optim.AdamW(groups, lr=LEARNING_RATE, betas=(0.9, 0.95))
 
 
 def warm_up_and_cosine(iteration: int, iterations: int) -> float:
@@ -58,7 +58,7 @@ def warm_up_and_cosine(iteration: int, iterations: int) -> float:
 
 
 class TorchOptimizer:
-    """The optimizers of all workers, as the interpreters call them: for one parameter at a time.
+    """The optimizers of all workers. The interpreters step them for one parameter at a time.
 
     Args:
         make: Makes the optimizer of a worker.
@@ -69,14 +69,14 @@ class TorchOptimizer:
         factor: The factor of the learning rate in the current iteration. The training loop sets it.
 
     Raises:
-        ModelError: RX0452 if `make` returns no optimizer of all parameters.
+        ModelError: RX0452 if the optimizer that `make` returns lacks a parameter.
     """
 
     def __init__(self, make: MakeOptimizer, parameters: Sequence[Parameter], rate: float | None = None) -> None:
         self.factor = 1.0
         self._make = partial(_Instance, make, parameters, rate)
         self._shared = self._make()
-        """The instance whose settings are read. If it steps all workers together, it also has their states."""
+        """Supplies the settings. If the optimizer is in `ELEMENTWISE`, `step_rows` uses it for all workers."""
         self._of_worker: dict[int, _Instance] = {}
 
     def step(self, worker: int, parameter: Parameter, weight: Array, grad: Array) -> Array:
@@ -144,7 +144,7 @@ class _Instance:
 
 
 class Task(Protocol):
-    """A model with its data, made by a callable of (workers, seed). Arrays are numpy arrays by parameter name.
+    """A model with its data, made by calling `make(workers, seed)`. Weights and gradients are dicts of numpy arrays.
 
     These members are optional:
 
@@ -157,7 +157,7 @@ class Task(Protocol):
     """
 
     def weights(self) -> Named:
-        """The first weights of all workers."""
+        """The initial weights, which all workers share."""
 
     def gradient(self, worker: int, iteration: int, weights: Named) -> Named:
         """The gradient of a worker's loss on its batch of this iteration."""
@@ -199,13 +199,13 @@ class LoadedTask:
     def loss(self, weights: Sequence[Array]) -> float:
         return self._number("loss", lambda: self.task.loss(self._named(weights)))
 
-    def _number(self, what: str, call: Callable[[], Any]) -> float:
-        value = self._call(what, call)
+    def _number(self, method: str, call: Callable[[], Any]) -> float:
+        value = self._call(method, call)
         try:
             return float(value)
         except (TypeError, ValueError):
             raise ModelError(
-                "RX0452", f"{what} of {self.name} gave a {type(value).__name__}, not a number", "return a float"
+                "RX0452", f"{method} of {self.name} gave a {type(value).__name__}, not a number", "return a float"
             ) from None
 
     def gradient(self, worker: int, iteration: int, weights: Sequence[Array]) -> list[Array]:
@@ -215,8 +215,7 @@ class LoadedTask:
     def gradients(self, iteration: int, weights: Sequence[Array]) -> list[Array]:
         """The gradients of all workers. `weights` and the result have a row for each worker."""
         workers = len(weights[0])
-        gradients = getattr(self.task, "gradients", None)
-        if gradients is None:
+        if (gradients := getattr(self.task, "gradients", None)) is None:
             each = [self.gradient(w, iteration, [rows[w] for rows in weights]) for w in range(workers)]
             return [np.stack(rows) for rows in zip(*each, strict=True)]
         named = {p.name: rows.reshape(workers, *p.shape) for p, rows in zip(self.parameters, weights, strict=True)}
@@ -226,25 +225,24 @@ class LoadedTask:
     def _named(self, weights: Sequence[Array]) -> dict[str, Array]:
         return {p.name: w.reshape(p.shape) for p, w in zip(self.parameters, weights, strict=True)}
 
-    def _flat(self, arrays: Any, parameter: Parameter, front: tuple[int, ...]) -> Array:
+    def _flat(self, arrays: Any, parameter: Parameter, leading_shape: tuple[int, ...]) -> Array:
         array = np.asarray(arrays[parameter.name]) if isinstance(arrays, Mapping) and parameter.name in arrays else None
-        if array is None or array.shape != (*front, *parameter.shape):
+        if array is None or array.shape != (*leading_shape, *parameter.shape):
             has = "none" if array is None else f"one of shape {array.shape}"
             raise ModelError(
                 "RX0452", f"{self.name} has no gradient of {parameter.name}, but {has}",
-                f"return a dictionary with an array of shape {(*front, *parameter.shape)} for it",
+                f"return a dictionary with an array of shape {(*leading_shape, *parameter.shape)} for it",
             )  # fmt: skip
-        return array.reshape(*front, parameter.elements)
+        return array.reshape(*leading_shape, parameter.elements)
 
-    def _call(self, what: str, call: Callable[[], T]) -> T:
-        return call_user_code(f"{what} of {self.name}", call)
+    def _call(self, method: str, call: Callable[[], T]) -> T:
+        return call_user_code(f"{method} of {self.name}", call)
 
 
 def load_task(option: str, workers: int, seed: int) -> LoadedTask:
     """Make the task that `option` names: `text`, `quadratic`, or a callable `package.module:name`.
 
-    Raises UsageError for another form of `option`, and ModelError (RX0451, RX0452) if the user's code fails, with its
-    line, or returns something else than a task.
+    Raises UsageError for another form, and ModelError (RX0451, RX0452) if the user's code fails or gives no task.
     """
     module, colon, name = SHIPPED.get(option, option).partition(":")
     if not colon or not module or not name:
@@ -274,7 +272,7 @@ def _make(module: str, name: str, workers: int, seed: int) -> Any:
 
 
 def call_user_code(what: str, call: Callable[[], T]) -> T:
-    """Call the user's code. Raises ModelError (RX0451) with the user's line if it fails."""
+    """Call the user's code. If it fails, raises ModelError (RX0451), which names the failing line."""
     try:
         return call()
     except (ModelError, UsageError):

@@ -7,11 +7,13 @@ other processes in the middle of the pass. That wait would never end in this cas
              On its way there it waits for rank 1 in the all-reduce of a SyncBatchNorm.
     rank 1   waits for the first bucket, before it reaches the SyncBatchNorm.
 
-So the first pass averages all buckets at its end. Later passes overlap only if no earlier pass has had such a call.
+So the first pass averages all buckets at its end. Later passes overlap only if no pass so far has made such a call.
 
 **Steps.** With local steps, only the leader's updates leave the host, and no exchange makes the processes equal again.
-So after each pass, a process tells the next process of its host whether it has stepped. Now and then it adds a checksum
-of its weights. The receiver compares this report with its own in the next pass, before it waits for the host mean.
+So after each pass, a process reports to the next process of its host whether it has stepped, and now and then adds a
+checksum of its weights. The receiver compares this report with its own in the next pass, before the host mean:
+
+    Ranks 0, 1 and 2 share a host, and report to ranks 1, 2 and 0. If only rank 1 skips its step, 1 and 2 raise RX0605.
 """
 
 from __future__ import annotations
@@ -30,10 +32,10 @@ from relaxc.training.setup.checks import AttachOptions
 
 
 class HostProcesses:
-    """Follows the backward passes outside of no_sync(). The reducer calls `begin_pass` and `before_sending`."""
+    """Watches the backward passes outside of no_sync(). The reducer calls `begin_pass` and `before_sending`."""
 
-    _events = 0
-    """Counts the starts and ends of all plans' passes, so that another plan's host mean counts as a collective call."""
+    _pass_events = 0
+    """The backward passes that any plan has begun or ended. Another plan's host mean is a collective call, too."""
 
     def __init__(self, options: AttachOptions, scheduled: ScheduledPlan, connection: Connection) -> None:
         assert connection.host is not None
@@ -50,7 +52,7 @@ class HostProcesses:
 
     def begin_pass(self) -> bool:
         """Return whether the host mean may overlap with the pass that begins."""
-        HostProcesses._events += 1
+        HostProcesses._pass_events += 1
         self._calls_at_start = self._count_calls()
         return self._has_other_calls is False
 
@@ -59,29 +61,29 @@ class HostProcesses:
             self._has_other_calls = self._count_calls() != self._calls_at_start
             if self._has_other_calls and self._hosts.rank == 0:
                 logger.info("backward() makes other collective calls, so the gradients are sent at its end")
-        HostProcesses._events += 1
+        HostProcesses._pass_events += 1
         self._owes_report = bool(self._weights)
 
     def _count_calls(self) -> int:
-        return count_user_calls(self._options.group) + HostProcesses._events
+        return count_user_calls(self._options.group) + HostProcesses._pass_events
 
     def pre_step(self) -> None:
-        """Report the step, before the plan's part of the step waits for any process."""
+        """Report that this process steps. This must happen before the plan waits for another process in the step."""
         if self._owes_report:
             self._steps += 1
             is_due = self._options.check_every and self._steps % self._options.check_every == 0
             self._report(1, int(checksum(self._weights)) if is_due else 0)
 
-    def _report(self, has_stepped: int, total: int) -> None:
+    def _report(self, has_stepped: int, weights_checksum: int) -> None:
         groups, (own, previous) = self._groups, self._reports
         self._owes_report = False
-        own[0], own[1] = has_stepped, total
+        own[0], own[1] = has_stepped, weights_checksum
         with suppress(RuntimeError):  # a process may have ended after its last step; the host mean notices a failure
             receive = groups.control.recv([previous], (groups.rank - 1) % groups.workers, 0)
             self._messages = [receive, groups.control.send([own], (groups.rank + 1) % groups.workers, 0)]
 
     def before_sending(self) -> None:
-        """Raises ExchangeError (RX0605) if this process and the previous one differ after the last pass."""
+        """Compare the reports of this process and the previous one. Raises ExchangeError (RX0605) if they differ."""
         if self._owes_report:
             self._report(0, 0)
         if not self._messages:

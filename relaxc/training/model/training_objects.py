@@ -21,7 +21,7 @@ from relaxc.training.model.sharded_parameter import local_part
 from relaxc.training.remedies import or_plain_delay
 
 USED_BY_STEP = ("weight_decay", "momentum")
-"""Settings that only the optimizer's own step applies."""
+"""Settings that have no effect if a program updates the weights in place of the optimizer and doesn't read them."""
 NUMBER = int | float | torch.Tensor
 
 
@@ -37,7 +37,7 @@ class TrainingObjects:
     """With a membership, the objects that are the same on all workers, such as a learning-rate scheduler."""
 
     def copy_settings(self) -> dict[str, Any]:
-        """Copy the settings of the optimizers and the states of the shared objects, which any step may change."""
+        """Copy the optimizers' settings and the states of the scaler and the shared objects. Steps may change them."""
         settings = [
             [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
             for optimizer in self.optimizers
@@ -45,7 +45,7 @@ class TrainingObjects:
         return copy.deepcopy({"settings": settings, "shared": [item.state_dict() for item in self._stateful]})
 
     def set_settings(self, copied: Mapping[str, Any]) -> None:
-        """Take over a result of `copy_settings`."""
+        """Load the settings and states that `copy_settings` has returned."""
         for optimizer, groups in zip(self.optimizers, copied["settings"], strict=True):
             for group, settings in zip(optimizer.param_groups, groups, strict=True):
                 for key, value in settings.items():
@@ -63,7 +63,7 @@ class TrainingObjects:
 
 @dataclass(frozen=True)
 class OptimizerGroup:
-    """The optimizer of a parameter, the number of its parameter group there, and the staggered offset of each block."""
+    """The indices of a parameter's optimizer and parameter group (or -1), and its offset in each `every staggered`."""
 
     optimizer: int
     group: int
@@ -98,7 +98,7 @@ def find_groups(
     manifest: Manifest, parameters: ModelParameters, bodies: Sequence[int], optimizers: Sequence[torch.optim.Optimizer],
     workers: int,
 ) -> list[OptimizerGroup]:  # fmt: skip
-    """Raises ModelError (RX0414) for a parameter that has a program and is in no optimizer."""
+    """Return each parameter's group. Raises ModelError (RX0414) if a parameter with a program is in no optimizer."""
     positions = {
         id(tensor): (number, group)
         for number, optimizer in reversed(list(enumerate(optimizers)))
@@ -157,9 +157,9 @@ def _refuse_missing(
 
 
 def _updates_weights(program: ProgramPlan, path: PathPlan) -> bool:
-    """Whether a path updates the weights instead of the optimizer.
+    """Whether a path computes its own update of the weights, and doesn't call the optimizer.
 
-    A path without a step may also wait for a delayed gradient. It doesn't read the learning rate then.
+    A path without `step` may merely wait for a delayed gradient. Then it doesn't read `lr`, and another path steps.
     """
     scalars = [n for number in path.numbers_of(OperationKind.COMPUTE) for n in program.fused_kernels[number].numbers]
     read = {name for expression in [*scalars, *(value for _, value in path.numbers)] for name in names(expression)}
@@ -185,7 +185,7 @@ def _numbers(group: dict[str, Any]) -> Iterator[tuple[str, Any]]:
 def optimizer_state(optimizer: torch.optim.Optimizer | None, parameter: torch.Tensor, name: str) -> torch.Tensor | None:
     """Return this rank's part of a state of the optimizer as a plain tensor, or None before the first step.
 
-    Raises ModelError RX0417 if the optimizer has no such state.
+    Raises ModelError (RX0417) if the optimizer has no such state.
     """
     states = optimizer.state.get(parameter, {}) if optimizer is not None else {}
     if states and name not in states:
