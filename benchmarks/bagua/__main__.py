@@ -1,6 +1,6 @@
 """Repeats the study of Bagua at a small scale, and writes its results into docs/studies/bagua.md.
 
-The three parts take about 20 minutes on two cores. An interrupted part continues with its next run.
+The parts take about 20 minutes on two cores. An interrupted part continues with its next run.
 """
 
 import argparse
@@ -9,8 +9,8 @@ from itertools import product
 
 import torch
 
-from benchmarks.bagua import learning, settings, timing
-from benchmarks.bagua.settings import ABLATION, ALGORITHMS, LEARNING, MODELS, STEP_TIMES
+from benchmarks.bagua import learning, prediction, settings, timing
+from benchmarks.bagua.settings import ABLATION, ALGORITHMS, LEARNING, MODELS, PREDICTION, STEP_TIMES
 from benchmarks.publish import publish
 from benchmarks.quality.efficiency import steps_for
 from benchmarks.support.results import Row, parse_arguments
@@ -25,6 +25,14 @@ def measure_ablation() -> None:
     link = settings.ABLATION_NETWORK.link
     for model in MODELS:
         ABLATION.measure(partial(timing.time_variants, model, link), model=model, network=link)
+
+
+def predict() -> None:
+    for network in settings.PAPER_NETWORKS:
+        PREDICTION.measure(partial(prediction.on_the_papers_cluster, network), model="GPT-2", network=network.link)
+    model = settings.CHECKED_MODEL
+    for network in settings.NETWORKS:
+        PREDICTION.measure(partial(prediction.as_measured, model, network), model=model, network=network.link)
 
 
 def measure_learning() -> None:
@@ -59,17 +67,17 @@ PARTS = {
     "step_times": (STEP_TIMES, measure_step_times),
     "ablation": (ABLATION, measure_ablation),
     "learning": (LEARNING, measure_learning),
+    "prediction": (PREDICTION, predict),
 }
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=PARTS, help="measure one part, and publish nothing")
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="run only these parts")
     arguments = parse_arguments(parser)
-    parts = [PARTS[arguments.only]] if arguments.only else list(PARTS.values())
+    parts = [PARTS[name] for name in arguments.only]
     for results, _ in parts if arguments.again else ():
         results.path.unlink(missing_ok=True)
     torch.set_num_threads(1)
     for _, measure in parts:
         measure()
-    if not arguments.only:
-        publish("bagua")
+    publish("bagua")

@@ -1,7 +1,9 @@
 """The tables and plots of docs/studies/bagua.md."""
 
+from statistics import median
+
 from benchmarks.bagua import figures, plots, settings
-from benchmarks.bagua.settings import ALGORITHMS, ASYNCHRONOUS, MODELS, NETWORKS
+from benchmarks.bagua.settings import ALGORITHMS, ASYNCHRONOUS, MODELS, NETWORKS, PREDICTED, PREDICTION
 from benchmarks.support.tables import table
 
 
@@ -39,6 +41,29 @@ def ablation() -> str:
     return table(["a step takes", *header], rows)
 
 
+def prediction() -> str:
+    saved = {network: PREDICTION.one(model="GPT-2", network=network.link) for network in settings.PAPER_NETWORKS}
+    rows = [
+        [f"seconds of a step at {network}", *(f"{row[name]['milliseconds'] / 1000:.2f}" for name in PREDICTED)]
+        for network, row in saved.items()
+    ]
+    first = saved[settings.PAPER_NETWORKS[0]]
+    sent = ["MB that leave a host in a step", *(f"{first[name]['bytes'] / 1e6:.0f}" for name in PREDICTED)]
+    return table(["predicted, not measured", *(f"`{name}`" for name in PREDICTED)], [sent, *rows])
+
+
+def prediction_error() -> str:
+    model, errors = settings.CHECKED_MODEL, []
+    for network in NETWORKS:
+        row = PREDICTION.one(model=model, network=network.link)
+        errors += [abs(row[name]["milliseconds"] / figures.step_time(model, network, name) - 1) for name in PREDICTED]
+    return (
+        f"For the {len(errors)} measured steps of these algorithms with the {model} on {settings.WORKERS} hosts, the "
+        f"median error of the same predictor is {100 * median(errors):.0f} %, and the largest is "
+        f"{100 * max(errors):.0f} %."
+    )
+
+
 def waits() -> str:
     rows = [*settings.STEP_TIMES.rows(), *settings.ABLATION.rows()]
     runs = [run for row in rows for run in row.values() if isinstance(run, dict)]
@@ -49,7 +74,7 @@ def waits() -> str:
     )
 
 
-TEXTS = {text.__name__: text for text in (alone, averages, efficiencies, ablation, waits)}
+TEXTS = {text.__name__: text for text in (alone, averages, efficiencies, ablation, prediction, prediction_error, waits)}
 PLOTS = {
     f"bagua-{plot.__name__.replace('_', '-')}": plot
     for plot in (plots.speedups, plots.over_bandwidth, plots.over_latency, plots.ablation)

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from benchmarks.support.results import Results
 
-STEP_TIMES, ABLATION, LEARNING = (
-    Results(Path(__file__).with_name(f"{name}.jsonl")) for name in ("step_times", "ablation", "learning")
+STEP_TIMES, ABLATION, LEARNING, PREDICTION = (
+    Results(Path(__file__).with_name(f"{name}.jsonl")) for name in ("step_times", "ablation", "learning", "prediction")
 )
 
 DDP, ASYNCHRONOUS = "DDP", "async_average"
@@ -62,6 +62,16 @@ VARIANTS = {
     "32 bits": Variant(codec="none"),
     "32 bits, no hierarchy": Variant(worker_per="process", codec="none"),
 }
+
+PAPER_HOSTS, PAPER_PER_HOST = 16, 8
+PAPER_NETWORKS = (*(Network(1000 * gigabits, 0.1) for gigabits in (100, 25, 10, 1)), Network(10_000, 5))
+"""The paper's cluster, for which steps are only predicted."""
+GPT2_COMPUTATION = 0.5
+"""The assumed seconds of a forward and a backward pass of GPT-2, as in benchmarks/steps."""
+PREDICTED = tuple(algorithm for algorithm in ALGORITHMS if algorithm != ASYNCHRONOUS)
+"""No step of `async_average` waits, and its bytes depend on the link, so there is nothing to predict."""
+CHECKED_MODEL = "transformer"
+"""The model whose measured steps are also predicted, which shows the error of the predictor."""
 
 TRAINING_STEPS = 250
 TRAINED_BY_QUALITY = "transformer"

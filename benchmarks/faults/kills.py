@@ -1,7 +1,7 @@
 """Measures how long a run pauses when a worker is killed, with relaxc and with torchft.
 
 Every 20 seconds one of four workers gets SIGKILL, and starts again after 5 seconds. torchft 0.2.0 must be
-installed for its run; it needs version 1.39 of the opentelemetry packages.
+installed for its run. benchmarks/peers makes an environment with it, whose interpreter can run this script.
 """
 
 import importlib.util

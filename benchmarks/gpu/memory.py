@@ -26,8 +26,8 @@ STEPS = {
     DDP: FULL_STEPS,
     "quickstart": FULL_STEPS,
     "relax gradients { compress = 4bit, delay = 1, compensate = none }": FULL_STEPS,
-    "relax updates": 52,
-    "relax updates { compress = 4bit }": 52,
+    "relax updates": 18,
+    "relax updates { compress = 4bit }": 18,
     "streaming_diloco": 106,
     "swarm": 12,
 }

@@ -59,35 +59,13 @@ class Library:
         runtime = load_runtime()
         self.operations = runtime.Engine(runtime.Channel(), 0, INPUTS, 0, library, Callbacks())
 
-    def job(
-        self,
-        symbol: str,
-        operands: Sequence[Tensor],
-        inputs: Sequence[Tensor] = (),
-        output: Tensor | None = None,
-        segments: int = 1,
-    ) -> Job:
-        """A call of the kernel `symbol` for tensors that consist of so many segments of equal size."""
-        size = self.elements // segments
+    def job(self, symbol: str, operands: Sequence[Tensor], inputs: Sequence[Tensor], output: Tensor | None) -> Job:
+        """Return a call of the kernel `symbol`."""
         runtime = load_runtime()
-        bound = [
-            runtime.Segment(n, 0, size, [runtime.Operand("buffer", tensor, n * size) for tensor in operands])
-            for n in range(segments)
-        ]
+        bound = [runtime.Segment(0, 0, self.elements, [runtime.Operand("buffer", tensor, 0) for tensor in operands])]
         call = self.operations.call(symbol, symbol, bound, list(inputs), output)
         weights = [1 / INPUTS] * len(inputs)
         return lambda _library=self: call.run(0, SCALARS, weights)  # the call needs the library to stay loaded
-
-
-def on_threads(count: int, job: Job) -> Job:
-    def run() -> object:
-        torch.set_num_threads(count)
-        try:
-            return job()
-        finally:
-            torch.set_num_threads(1)
-
-    return run
 
 
 def lowered(codec: str) -> Codec:
@@ -104,10 +82,10 @@ def buffers(elements: int) -> tuple[Tensor, Tensor, Tensor]:
 
 
 class CodecKernels:
-    """The kernels of a codec, for random values that consist of `tensors` tensors of equal size."""
+    """The kernels of a codec, for a tensor of random values."""
 
-    def __init__(self, codec: str, elements: int, tensors: int = 1) -> None:
-        self._codec, self._tensors = lowered(codec), tensors
+    def __init__(self, codec: str, elements: int) -> None:
+        self._codec = lowered(codec)
         self.tensor, residual, self._decoded = buffers(elements)
         self.residual = residual if self._codec.layout.has_bf16_residuals("f32") else residual.float()
 
@@ -124,11 +102,10 @@ class CodecKernels:
         tensors = {"value": self._decoded if kernel.decodes else self.tensor, "residual": self.residual}
         operands = [tensors[operand.name] for operand in code.operands]
         library = Library(self.tensor.numel(), [code])
-        return library.job(code.symbol, operands, messages, None if kernel.decodes else output, self._tensors)
+        return library.job(code.symbol, operands, messages, None if kernel.decodes else output)
 
     def _empty_message(self) -> Tensor:
-        size = self._tensors * self._codec.layout.bytes_of(self.tensor.numel() // self._tensors)
-        return torch.zeros(size, dtype=torch.uint8)
+        return torch.zeros(self._codec.layout.bytes_of(self.tensor.numel()), dtype=torch.uint8)
 
     def _message(self) -> Tensor:
         """Return the encoded tensor. Random bytes could contain denormal numbers, with which processors are slow."""

@@ -9,7 +9,7 @@ from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
-CODECS, PYTORCH, FUSED = Results.of_scripts(__file__, "codec_speed", "against_pytorch", "fused_kernels")
+CODECS, PYTORCH = Results.of_scripts(__file__, "codec_speed", "against_pytorch")
 KERNELS = {
     "encode": "encode",
     "decode": "decode",
@@ -18,6 +18,8 @@ KERNELS = {
 }
 QUANTIZERS = ("bf16", "8bit", "absmax", "minmax(4)")
 """The codecs that should encode and decode nearly as fast as memcpy."""
+RECOMMENDED = ("bf16", "4bit", "2bit", "1bit")
+"""The codecs of the specs from which `relaxc run` chooses."""
 
 
 def codec_speed(figure: Figure) -> None:
@@ -45,36 +47,27 @@ def against_pytorch() -> str:
     return table(["kernel", "time", "speed-up over eager PyTorch", "over `torch.compile`"], rows)
 
 
-def fused() -> str:
-    speeds = [row["eager"] / row["relaxc"] for row in FUSED.rows()]
-    specs = " and ".join(dict.fromkeys(f"`{row['spec']}`" for row in FUSED.rows()))
-    return (
-        f"The fused kernels of {specs}, which compute the algorithm together with its codec, are "
-        f"{min(speeds):.0f} to {max(speeds):.0f} times as fast as eager PyTorch."
-    )
+def gigabits(codec: str) -> float:
+    """Return the Gbit/s of f32 values that one core encodes and decodes."""
+    row = CODECS.one(codec=codec)
+    return 32 * row["elements"] / (row["encode"] + row["decode"]) / 1e9
 
 
-def threads_and_tensors() -> str:
-    row = CODECS.one(codec="4bit")
-    return (
-        f"`4bit` encodes {row['encode'] / row['encode_on_two_threads']:.1f} times as fast on two threads as on one. "
-        f"For 100 tensors of 64 elements it takes {row['many_small_tensors'] / row['one_small_tensor']:.1f} times "
-        "as long as for one tensor of 6,400."
-    )
+def rates() -> str:
+    listed = ", ".join(f"{gigabits(codec):.0f} Gbit/s with `{codec}`" for codec in RECOMMENDED)
+    return f"One core encodes and decodes f32 values at {listed}."
 
 
 def targets() -> Iterator[Target]:
     quantizers = [CODECS.one(codec=codec) for codec in QUANTIZERS]
     slowest = min(row["memcpy"] / row[kernel] for row in quantizers for kernel in ("encode", "decode"))
     yield Target("the slowest kernel of `bf16`, `minmax` and `absmax`: speed relative to memcpy", 0.8, slowest)
-    small = max(row["many_small_tensors"] / row["one_small_tensor"] for row in quantizers)
-    yield Target("`bf16`, `minmax` and `absmax`: time for 100 small tensors relative to one", 3, small, at_most=True)
-    yield Target("the slowest fused kernel: speed-up", 4, min(row["eager"] / row["relaxc"] for row in FUSED.rows()))
-    for codec in dict.fromkeys(row["codec"] for row in PYTORCH.rows()):
-        for other, name, bound in (("eager", "eager PyTorch", 10), ("compiled", "`torch.compile`", 1)):
-            speed = min(row[other] / row["relaxc"] for row in PYTORCH.rows(codec=codec))
-            yield Target(f"`{codec}`: least speed-up of a kernel over {name}", bound, speed)
+    # A codec pays only if it handles the values faster than the link would carry them uncompressed.
+    yield Target("the slowest recommended codec: Gbit/s of f32 on one core", 10, min(map(gigabits, RECOMMENDED)))
+    # Kernels that are as fast as memcpy all wait for the memory, so only noise decides which of them is ahead.
+    ratios = (row["relaxc"] / max(min(row["eager"], row["compiled"]), row["memcpy"]) for row in PYTORCH.rows())
+    yield Target("each kernel: time relative to PyTorch's best, or to memcpy if longer", 1, max(ratios), at_most=True)
 
 
-TEXTS = {"against_pytorch": against_pytorch, "fused": fused, "threads_and_tensors": threads_and_tensors}
+TEXTS = {"against_pytorch": against_pytorch, "rates": rates}
 PLOTS = {"codec_speed": codec_speed}

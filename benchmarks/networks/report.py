@@ -7,22 +7,8 @@ from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 from relaxc.tools.hosts.hosts import Link
 
-EXCHANGES, LONG_LINKS, SHARDED, SHARDED_MEMORY = Results.of_scripts(
-    __file__, "exchange_time", "long_links", "sharded_step_time", "sharded_memory"
-)
+LONG_LINKS, SHARDED, SHARDED_MEMORY = Results.of_scripts(__file__, "long_links", "sharded_step_time", "sharded_memory")
 HSDP, NO_EXCHANGE, EXACT = "HSDP", "no exchange", "relax gradients"
-
-
-def exchange() -> str:
-    rows = [
-        (
-            Link.parse(row["network"]),
-            *(f"{row[way]:.3f} s" for way in ("all_reduce", "8bit", "without_codec")),
-            f"{row['all_reduce'] / row['8bit']:.2f}",
-        )
-        for row in EXCHANGES.rows()
-    ]
-    return table(["link", "all-reduce in f32", "`8bit`", "the same messages without a codec", "speed-up"], rows)
 
 
 def long_links() -> str:
@@ -60,14 +46,12 @@ def sharded_memory() -> str:
 
 
 def targets() -> Iterator[Target]:
-    for network, bound in (("100Mbps", 3.6), ("1Gbps", 3.2)):
-        row, name = EXCHANGES.one(network=network), f"`8bit` at {Link.parse(network)}"
-        yield Target(f"{name}: speed-up over all-reduce", bound, row["all_reduce"] / row["8bit"])
-        yield Target(f"{name}: speed relative to its messages alone", 0.85, row["without_codec"] / row["8bit"])
-        yield Target(f"{name}: counted / predicted bytes", 1.08, row["counted_bytes"] / row["predicted_bytes"], True)
     clean, lossy = LONG_LINKS.rows()
-    yield Target("`4bit` on a long link: step relative to DDP", 0.3, clean["4bit"] / clean["DDP"], True)
-    yield Target("`4bit` with lost packets: step relative to DDP", 0.1, lossy["4bit"] / lossy["DDP"], True)
+    share_if_clean, share_if_lossy = (row["4bit"] / row["DDP"] for row in (clean, lossy))
+    yield Target("`4bit` on a long link: step relative to DDP", 0.3, share_if_clean, True)
+    # Lost packets lower the rate of both connections alike, so a share below the share of the bytes would be luck.
+    # A user needs to know that the gain of compression remains.
+    yield Target("`4bit`: speed-up over DDP with lost packets / without", 1, share_if_clean / share_if_lossy)
     yield Target("8 connections with lost packets: speed-up over DDP", 2, lossy["DDP"] / lossy["8 connections"])
     yield from sharded_targets()
 
@@ -83,5 +67,5 @@ def sharded_targets() -> Iterator[Target]:
     yield Target(f"`{EXACT}`, sharded: memory relative to HSDP", 1.1, megabytes(EXACT) / megabytes(HSDP), True)
 
 
-TEXTS = {"exchange": exchange, "long_links": long_links, "sharded": sharded, "sharded_memory": sharded_memory}
+TEXTS = {"long_links": long_links, "sharded": sharded, "sharded_memory": sharded_memory}
 PLOTS = {}

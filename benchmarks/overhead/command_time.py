@@ -10,11 +10,10 @@ from pathlib import Path
 
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import in_turns
-from relaxc.build.compiler import KERNEL_FLAGS, find
 from relaxc.resources import folder
 
 RESULTS = Results.beside(__file__)
-ROUNDS, COLD_ROUNDS = 5, 2
+ROUNDS, COLD_ROUNDS = 5, 3
 SPEC = folder("specs") / "quickstart.relax"
 
 
@@ -32,16 +31,10 @@ def command_seconds() -> Row:
             warm["compile"]()
 
         warm = {
-            "imports": partial(run, sys.executable, "-c", "import lark, msgspec, rich"),
             "check": partial(run, sys.executable, "-m", "relaxc", "check", SPEC),
             "compile": partial(run, sys.executable, "-m", "relaxc", "compile", SPEC, "-o", plan),
         }
-        compiler = (*find().command, *KERNEL_FLAGS, *find().extra_kernel_flags, f"-I{folder('runtime')}")
-        cold = {
-            "compile_without_cache": compile_without_cache,
-            "cpp_compiler": partial(run, *compiler, plan / "kernels.cpp", "-o", Path(temporary, "kernels.so")),
-        }
-        return in_turns(warm, ROUNDS) | in_turns(cold, COLD_ROUNDS)
+        return in_turns(warm, ROUNDS) | in_turns({"compile_without_cache": compile_without_cache}, COLD_ROUNDS)
 
 
 def measure() -> None:

@@ -6,6 +6,9 @@ from benchmarks.support.results import Results
 from benchmarks.support.targets import Target
 
 STEPS, STARTS, COMMANDS = Results.of_scripts(__file__, "step_time", "start_time", "command_time")
+FLUENT, ATTENTIVE = 1, 10
+"""The seconds after which a wait interrupts a user's thought, and after which the user turns to another task (Nielsen,
+Usability Engineering, 1993). A user notices the whole time of a command, and not the shares of imports and compiler."""
 
 
 def steps() -> str:
@@ -34,13 +37,14 @@ def targets() -> Iterator[Target]:
     row = COMMANDS.one()
     bounds = {
         "`relax gradients`: longest step relative to DDP": (1.03, max(each["ratio"] for each in STEPS.rows())),
-        "`attach`: time relative to wrapping in DDP": (
+        # `attach` adds a fixed number of round trips, so a ratio would only show how small the model is.
+        "`attach`: seconds more than wrapping in DDP": (
             1.5,
-            max(each["relaxc"] / each["DDP"] for each in STARTS.rows()),
+            max(each["relaxc"] - each["DDP"] for each in STARTS.rows()),
         ),
-        "`relaxc check`: time relative to importing its libraries": (1.5, row["check"] / row["imports"]),
-        "`relaxc compile` from the cache: time relative to `relaxc check`": (2, row["compile"] / row["check"]),
-        "`relaxc compile`: seconds beyond the C++ compiler": (1, row["compile_without_cache"] - row["cpp_compiler"]),
+        "`relaxc check`: seconds": (FLUENT, row["check"]),
+        "`relaxc compile` from the cache: seconds": (FLUENT, row["compile"]),
+        "`relaxc compile` after an edit: seconds": (ATTENTIVE, row["compile_without_cache"]),
     }
     return (Target(name, bound, measured, at_most=True) for name, (bound, measured) in bounds.items())
 

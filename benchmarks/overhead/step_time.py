@@ -16,7 +16,7 @@ from benchmarks.support.workers import on_workers
 RESULTS = Results.beside(__file__)
 SPECS = {"DDP": DDP, "relaxc": "relax gradients"}
 WORKERS, LAYERS, WIDTH, BATCH = 2, 54, 306, 16
-PAIRS, WARM_UP = 30, 3
+PAIRS, WARM_UP = 100, 3
 
 
 def step_seconds(bucket_views: bool) -> Row:

@@ -55,6 +55,10 @@ class Results:
             print({name: value for name, value in row.items() if not isinstance(value, list)}, flush=True)
         return self.one(**settings)
 
+    def forget(self, is_stale: Callable[[Row], bool]) -> None:
+        """Delete the saved runs for which `is_stale` is true, so that `measure` repeats them."""
+        self.path.write_text("".join(json.dumps(row) + "\n" for row in self.rows() if not is_stale(row)))
+
 
 def parse_arguments(parser: argparse.ArgumentParser, *files: Results) -> argparse.Namespace:
     """Parse the command line of a benchmark. The option --again, which this function adds, deletes the `files`."""

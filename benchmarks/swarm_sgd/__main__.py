@@ -13,14 +13,17 @@ import torch
 from benchmarks.publish import publish
 from benchmarks.support.results import parse_arguments
 from benchmarks.swarm_sgd.rates import rate_of
-from benchmarks.swarm_sgd.study import GRAPH_WORKERS, RESULTS, SEARCHES, runs
+from benchmarks.swarm_sgd.study import GRAPH_WORKERS, LEAST_SLEEP, RESULTS, SEARCHES, runs
 from benchmarks.swarm_sgd.training import measure
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--workers", type=int, nargs="+", help="measure only the runs with these numbers of workers")
+    parser.add_argument("--slowed", action="store_true", help="repeat the runs that the cores may have slowed")
     arguments = parse_arguments(parser, RESULTS, SEARCHES)
+    if arguments.slowed:
+        RESULTS.forget(lambda row: row["sleep"] < LEAST_SLEEP)
     torch.set_num_threads(1)
     for run in runs():
         if not arguments.workers or run.workers in arguments.workers:

@@ -19,6 +19,7 @@ from benchmarks.swarm_sgd.study import (
     DOUBLED_RATES,
     GRAPH_WORKERS,
     GRAPHS,
+    LEAST_SLEEP,
     RESULTS,
     SEARCHES,
     SECONDS,
@@ -32,8 +33,6 @@ from benchmarks.swarm_sgd.study import (
 )
 
 COLOUR_OF = {**dict(zip(ALGORITHMS, COLOURS, strict=True)), DDP: BASELINE}
-LEAST_SLEEP = 0.2
-"""A run that had less than this share of its padded time left for sleep may have been slowed by the cores."""
 NOT_MEASURED = "not measured"
 
 

@@ -18,6 +18,8 @@ STEP_SECONDS, JITTER = 0.1, 0.2
 """A step without its exchange is padded to this time, plus or minus a random share of at most JITTER."""
 SECONDS, SNAPSHOT_SECONDS = 26.0, 0.5
 """The longest time of a run, and the time between two points of its loss curve."""
+LEAST_SLEEP = 0.2
+"""A run that had less than this share of its padded time left for sleep may have been slowed by the cores."""
 
 DDP = "DDP"
 ASYNCHRONOUS = ("swarm", "swarm_8bit", "adpsgd")

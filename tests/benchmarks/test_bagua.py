@@ -9,13 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.bagua import settings
+from benchmarks.bagua import prediction, settings
 from benchmarks.bagua.layers import layers_of
 from benchmarks.bagua.learning import run_of
 from benchmarks.bagua.models import timed_model
 from benchmarks.bagua.settings import ASYNCHRONOUS
 from benchmarks.bagua.timing import steps_per_average
 from relaxc import pipeline
+from relaxc.planner.traffic import gpt2_parameters
 
 ROOT = Path(__file__).resolve().parents[2]
 TWO_VARIANTS = """
@@ -35,6 +36,25 @@ def test_the_ablation_runs_with_one_bucket_and_with_a_bucket_for_each_tensor() -
     rows = json.loads(run.stdout)
     assert rows["no overlap"]["buckets"] == 1
     assert rows["no buckets"]["buckets"] == len(list(timed_model("LSTM")[0].parameters()))
+
+
+@pytest.mark.slow
+def test_the_prediction_for_16_hosts_has_the_bytes_of_each_algorithm_and_waits_for_them() -> None:
+    network = min(settings.PAPER_NETWORKS, key=lambda each: each.megabits)
+    predicted, saved = (
+        prediction.on_the_papers_cluster(network),
+        settings.PREDICTION.one(network=network.link, model="GPT-2"),
+    )
+    elements = sum(parameter.elements for parameter in gpt2_parameters())
+    # A ring of 128 processes leaves each host once. In the other algorithms the workers are the 16 hosts.
+    ring, among_hosts = 4 * 2 * 127 / 128, 2 * 15 / 16
+    per_element = {"allreduce": ring, "bytegrad": among_hosts, "qadam": among_hosts, "shift_one": 4, "dcd_psgd": 2}
+    for name, size in per_element.items():
+        assert predicted[name]["bytes"] == pytest.approx(size * elements, rel=0.03), name
+        assert predicted[name]["milliseconds"] > 8 * size * elements / network.megabits / 1000, name
+        assert saved[name] == pytest.approx(predicted[name], rel=0.05), (
+            "run `python -m benchmarks.bagua --again --only prediction`"
+        )
 
 
 def test_the_convolutions_take_most_of_the_backward_pass() -> None:

@@ -91,3 +91,11 @@ def test_an_interrupted_benchmark_continues_with_the_next_run(tmp_path: Path) ->
         results.measure(lambda: {"seconds": 1 / 0}, workers=4)
     rows = [results.measure(lambda: {"seconds": 5}, workers=workers) for workers in (2, 4)]
     assert rows == results.rows() == [{"workers": 2, "seconds": 1}, {"workers": 4, "seconds": 5}]
+
+
+def test_only_forgotten_runs_are_measured_again(tmp_path: Path) -> None:
+    results = Results(tmp_path / "results.jsonl")
+    for workers in (2, 4):
+        results.measure(lambda: {"seconds": 1}, workers=workers)
+    results.forget(lambda row: row["workers"] == 2)
+    assert [results.measure(lambda: {"seconds": 5}, workers=workers)["seconds"] for workers in (2, 4)] == [5, 1]
