@@ -221,12 +221,15 @@ class Attacher:
             refuse_workers_with_ddp(self._module, self.group)
             self._uncounted_broadcasts += broadcast_weights(self._module, self.group, sync_buffers)
 
-    def before_training_pass(self, args: tuple[Any, ...], kwargs: dict[str, Any], is_in_join: bool = False) -> None:
+    def before_training_pass(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], is_in_join: bool = False, is_local: bool = False
+    ) -> None:
         if self._stops_at_pass:
             raise _PassReached(Sample(args, kwargs))
         self._update(lambda: Sample(args, kwargs))
         if not is_in_join:  # Within torch's `Join`, another worker may have no batch for this pass.
             self._chooser.before_step()
+            self._chooser.local_passes += is_local
 
     def _update(self, get_sample: Callable[[], Sample] | None = None) -> None:
         """Attach if the model has an optimizer that the plan doesn't know. The first attach traces the sample."""

@@ -18,6 +18,7 @@ import gc
 import math
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from statistics import median_low
@@ -36,6 +37,7 @@ from relaxc.planner.inquiry import FAILED, FASTEST_LINK, BestRung, Inquiry, Ques
 from relaxc.planner.predict.programs import periods
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
+from relaxc.training.comm.process_groups import CollectiveError
 from relaxc.training.loop.attachment import Attachment
 from relaxc.training.loop.hooks import unfrozen
 from relaxc.training.loop.save_and_resume import gather_over_replica, shard_of
@@ -78,12 +80,14 @@ class StepReport(msgspec.Struct, frozen=True, array_like=True):
 
     samples: list[tuple[float, float]]
     """See `StepTimer.samples`."""
+    passes: float
     elapsed: float
     latency: float
     spare_memory: int | None
     habit: ScriptHabit | None
     answered_rung: int | None
     """The rung of the answer, or None while there is no answer or the habits of the script are unknown."""
+    predicted_slowdown: float
     refuses_answer: bool
 
 
@@ -107,6 +111,7 @@ class Chooser:
         self.writes_log = self.has_explained = False
         self._observer: _Observer | None = None
         self._unread: list[dist.Work] = []
+        self.local_passes = 0  # the passes of the current plan within no_sync()
 
     def take_rung(self, rung: int) -> None:
         """Make a rung the current plan. This blocks while it compiles, so only an attach or a resume calls it."""
@@ -157,7 +162,7 @@ class Chooser:
             # Another group could choose another plan, and weights that both groups hold would then drift apart.
             self.explain(f"the run stays with {self.spec}, since the model's group lacks some ranks. Give it a spec")
         elif attachment.options.membership is None and not scheduled.manifest.has_asynchronous_exchanges:
-            self._observer, self._unread = _Observer(self, attachment), []
+            self._observer, self._unread, self.local_passes = _Observer(self, attachment), [], 0
 
     def stop(self) -> None:
         if self._observer is not None:
@@ -246,14 +251,16 @@ class _Observer:
             self._load_answer(answer)
         groups = attachment.connection.groups
         report = StepReport(
-            samples, time.monotonic() - chooser.started, groups.latency,
+            samples, 1 + chooser.local_passes / self._step, time.monotonic() - chooser.started, groups.latency,
             spare_memory(attachment.checked.device, len(attachment.scheduled.hosts.local)), self.habits.habit,
-            answer.rung if answer and self.habits.has_seen_enough_steps else None, bool(self._refusal),
+            answer.rung if answer and self.habits.has_seen_enough_steps else None,
+            answer.slowdown if answer else 1.0, bool(self._refusal),
         )  # fmt: skip
         of_shards = gather_over_replica(report, attachment.checked.parameters)  # All shards must decide alike.
         own = bytearray(msgspec.json.encode(of_shards).ljust(REPORT_BYTES * len(of_shards)))
         self._reports = torch.frombuffer(own, dtype=torch.uint8).repeat(groups.workers, 1)
-        with attachment.collective():
+        # With local steps, a faster worker may have ended already. If it has failed, the next exchange says so.
+        with suppress(CollectiveError):
             self.messages = groups.start_gather(self._reports, REPORT_TAG)
 
     def _load_answer(self, answer: BestRung) -> None:
@@ -298,7 +305,8 @@ class _Observer:
             self._ask(reports)
         elif all(r.answered_rung is not None for r in reports) and self._decide(reports, computing + waiting):
             assert self._switch is not None
-            return self._switch
+            answer, plan, prepared = self._switch
+            return msgspec.structs.replace(answer, slowdown=reports[0].predicted_slowdown), plan, prepared
         if (self._inquiry is None or not chooser.chooses) and count == SAMPLES:
             # No decision is pending, so report less often, and even less often if a report goes to many processes.
             pause = int(SECONDS_BETWEEN_REPORTS / (computing + waiting))
@@ -309,7 +317,7 @@ class _Observer:
         self._inquiry, self._switch, self._refusal = None, None, ""  # ends the old process before a new one starts
         self._inquiry = None if question is None else Inquiry(question)
 
-    def _ask(self, reports: list[StepReport]) -> None:
+    def _ask(self, reports: list[StepReport], left_out: tuple[int, ...] = ()) -> None:
         attachment, rung = self.attachment, self._chooser.rung if self._chooser.chooses else None
         checked, hosts, (computing, waiting) = attachment.checked, attachment.scheduled.hosts, typical_step(reports)
         groups = [(optimizer, group) for optimizer in checked.training.optimizers for group in optimizer.param_groups]
@@ -318,10 +326,10 @@ class _Observer:
             manifest=checked.compiled, rung=rung, parameters=tuple(checked.parameters.parameters),
             device=checked.parameters.device.type, offloads=attachment.options.offload, hosts=hosts.count,
             per_host=math.ceil(len(hosts.by_rank) / hosts.count), computing=computing, waiting=waiting,
-            latency=max(report.latency for report in reports),
+            latency=max(report.latency for report in reports), passes=reports[0].passes,
             spare_memory=min((r.spare_memory for r in reports if r.spare_memory is not None), default=None),
-            allows_programs=self._habit is None, has_momentum=not momentum_warnings(groups), refused=self._refused,
-            architectures=tuple(f"sm_{major}{minor}" for major, minor in gpus),
+            allows_programs=self._habit is None, has_momentum=not momentum_warnings(groups),
+            refused=left_out or self._refused, architectures=tuple(f"sm_{major}{minor}" for major, minor in gpus),
         )  # fmt: skip
         self._set_inquiry(question)
 
@@ -330,11 +338,13 @@ class _Observer:
         chooser, answer = self._chooser, None if self._inquiry is None else self._inquiry.answer
         assert self._inquiry is not None and answer is not None
         patience = min(PATIENCE_SHARE * self._last_fast_time, LONGEST_PATIENCE)
-        if any(report.answered_rung != answer.rung for report in reports) or answer.rung == FAILED:
-            reason = answer.error or "another worker has failed to predict the plans, or has another version of relaxc"
+        if FAILED in (rungs := {report.answered_rung or 0 for report in reports}):
+            reason = answer.error or "another worker has failed to predict the plans"
             if answer.error or chooser.writes_log:
                 logger.warning("the run stays with %s, since no plan could be chosen: %s", chooser.spec, reason)
             chooser.stop()
+        elif len(rungs) > 1:  # Two rungs are nearly equal in the processes' predictions, so prefer the more exact one.
+            self._ask(reports, left_out=(*self._inquiry.question.refused, max(rungs)))
         elif any(refusals := [report.refuses_answer for report in reports]):
             shard, shards = shard_of(self.attachment.checked.parameters)
             if refusals.index(True) == self.attachment.scheduled.hosts.rank * shards + shard:

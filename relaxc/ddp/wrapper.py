@@ -208,7 +208,8 @@ class DistributedDataParallel(TorchDDP):
     def _before_forward(self, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
         training = torch.is_grad_enabled()
         if training:
-            self._attacher.before_training_pass(inputs, kwargs, self._join_config.enable)
+            is_local = not self._require_backward_grad_sync
+            self._attacher.before_training_pass(inputs, kwargs, self._join_config.enable, is_local)
             if self._join_config.enable:
                 self._enter_join()
             self._attacher.set_sync(self._require_backward_grad_sync)

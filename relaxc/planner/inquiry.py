@@ -29,7 +29,10 @@ COPY_RATE = 100e9
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True):
-    """The running plan and its measurements. `computing` and `waiting` are in seconds per step."""
+    """The running plan and its measurements. `computing` and `waiting` are in seconds per step.
+
+    The workers' answers may differ slightly, since each has its own shards and has traced its own batch.
+    """
 
     manifest: Manifest
     rung: int | None
@@ -41,6 +44,8 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     per_host: int
     computing: float
     waiting: float
+    passes: float
+    """The passes of a step with no_sync(), or else 1. An exchange can overlap only with the last pass."""
     latency: float
     spare_memory: int | None
     """The bytes that each process can take in addition to the memory of the running plan."""
@@ -48,9 +53,9 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     """False if the script has a `ScriptHabit`, which rules out plans with a delay or local steps."""
     has_momentum: bool
     refused: tuple[int, ...]
-    """The rungs that a worker could not build or attach."""
+    """The rungs that a worker could not build or attach, or on which the workers have disagreed."""
     architectures: tuple[str, ...]
-    """The GPU architectures to compile for. Only this field may differ between the workers."""
+    """The GPU architectures to compile for."""
 
     @property
     def slowdown(self) -> float:
@@ -82,11 +87,12 @@ def answer(question: Question) -> BestRung:
     # The training process imports this module too, and may lack the dependencies of the compiler.
     from relaxc.planner import ladder
     from relaxc.planner.network import network_from_rates
-    from relaxc.planner.profile.profile import estimated_profile
+    from relaxc.planner.profile.profile import BACKWARD_SHARE, estimated_profile
     from relaxc.units import format_seconds
 
     q, specs = question, ladder.shipped().rungs
-    profile = estimated_profile(q.parameters, q.computing, q.device, q.manifest.trace)
+    backward = BACKWARD_SHARE * q.computing / q.passes
+    profile = estimated_profile(q.parameters, q.computing, q.device, q.manifest.trace, backward)
     network = network_from_rates(1.0, q.latency, q.per_host, offload=COPY_RATE if q.offloads else None)
     target = ladder.Target(profile, network, q.hosts * q.per_host)
     rate = min(ladder.link_rate(q.manifest, target, q.waiting, exposed=True), FASTEST_LINK)
@@ -133,7 +139,7 @@ class Inquiry:
     def __init__(self, question: Question) -> None:
         self.question, self._output = question, TemporaryFile()  # noqa: SIM115 - `_end` closes it
         self._answer: BestRung | None = None
-        program = [sys.executable, "-c", PROGRAM.format(parent=os.getpid())]
+        program = [sys.executable, "-P", "-c", PROGRAM.format(parent=os.getpid())]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))}
         with TemporaryFile() as file:  # A full pipe would make the training loop wait.
             file.write(msgspec.json.encode(question))

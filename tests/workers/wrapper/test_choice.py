@@ -6,9 +6,11 @@ links. Tests that need a certain order of plans also replace the process that pr
 
 from __future__ import annotations
 
+import gc
 import itertools
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -24,9 +26,10 @@ from pool import Pool
 from pretended_hosts import on_host
 from torch import nn
 from torch.distributed.algorithms.join import Join
-from waiting import until
+from waiting import repeat_until_all, until
 
 import relaxc
+from relaxc.ddp.choice import span_of
 from relaxc.ddp.observation import SAMPLES, StepTimer
 from relaxc.integrations.training_run import load_worker, save_worker
 from relaxc.planner import ladder
@@ -556,3 +559,114 @@ def train_in_pairs(rank: int, _workers: int) -> list[str]:
 
 def test_groups_that_may_share_weights_do_not_choose_alone(pool: Pool) -> None:
     assert any("the model's group lacks some ranks" in line for line in pool.run(train_in_pairs, 4)[0])
+
+
+def with_other_answers(rank: int, workers: int, differing: str) -> list[str]:
+    """Return the plan of each step. The answers differ, as they may after traces of batches of different lengths."""
+
+    def choose(question: Question) -> BestRung:
+        if differing == "rung" and rank and 4 not in question.refused:
+            return built(4, EXACT_UPDATES)
+        return msgspec.structs.replace(built(3, "late_gradients"), slowdown=1.5 if differing == "step" and rank else 2)
+
+    with on_host("ab", rank), measuring(lambda _: (0.01, 0.01)), answering(choose):
+        model = relaxc.DistributedDataParallel(loops.mlp(), timeout=20)
+        optimizer, plans = loops.sgd(model), []
+        for step in range(6 * SAMPLES):
+            loops.step(model, optimizer, rank, step)
+            plans.append(model.plan.manifest.spec)
+    model.detach()
+    return plans
+
+
+@pytest.mark.parametrize("differing", ["rung", "step"])
+def test_ranks_with_different_predictions_decide_alike(pool: Pool, differing: str) -> None:
+    plans, others = pool.run(with_other_answers, 2, differing)
+    assert plans == others and plans[-1].startswith("late_gradients")
+
+
+def with_late_last_step(rank: int, workers: int) -> None:
+    """As in nanoGPT, rank 0 evaluates alone before the last step. Rank 1 makes this step meanwhile, and ends."""
+    with on_host("ab", rank):
+        model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(EXACT_UPDATES))
+        optimizer = loops.sgd(model)
+        for step in range(2 * span_of(model.plan.manifest, workers)):
+            loops.step(model, optimizer, rank, step)
+        if rank == 0:
+            dist.barrier()
+        loops.step(model, optimizer, rank, 0)
+        if rank == 1:
+            del model, optimizer
+            gc.collect()  # closes the plan's connections
+            dist.barrier()
+
+
+def test_a_worker_may_end_before_another_one_begins_its_last_step(pool: Pool) -> None:
+    pool.run(with_late_last_step, 2)
+
+
+def in_usual_loop(rank: int, workers: int, loop: str) -> tuple[list[float], float]:
+    """Go through two switches. Return the passes in the questions, and the error of the weights."""
+    specs, count = ["late_gradients", EXACT_UPDATES], 2 if loop == "two models" else 1
+    with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(in_turn(specs)) as questions:
+        models = [relaxc.DistributedDataParallel(linear_model()) for _ in range(count)]
+        optimizers = [torch.optim.SGD(model.parameters(), lr=1 - MOMENTUM, momentum=MOMENTUM) for model in models]
+
+        def passes(of_weight: torch.Tensor) -> None:
+            for number in reversed(range(3 if loop in ("no_sync", "accumulation") else 1)):
+                with models[0].no_sync() if number and loop == "no_sync" else nullcontext():
+                    share = (1.0, 0.5, -0.5)[number]
+                    sum((model(torch.eye(SIZE)) * of_weight.T).sum() * share for model in models).backward()
+
+        for step in range(90):
+            closure = partial(passes, gradient(rank, step) * (step < 40))
+            if loop != "closure":
+                closure()
+            for optimizer in optimizers:
+                optimizer.step(closure if loop == "closure" else None)
+                optimizer.zero_grad()
+            if loop == "evaluation" and rank == 0:
+                models[0].eval()(torch.eye(SIZE))
+                models[0].train().state_dict()
+            assert step != 39 or not any(model.plan.manifest.keeps_replicas_equal for model in models)
+    wanted = -sum(gradient(other, step) for other in range(workers) for step in range(40)) / workers
+    for model in models:
+        model.detach()
+    error = max(float((model.module.weight.detach() - wanted).square().mean().sqrt()) for model in models)
+    return [question.passes for question in questions], error * workers**0.5
+
+
+@pytest.mark.parametrize(
+    "loop", ["no_sync", *(pytest.param(x, marks=SLOW) for x in ("accumulation", "closure", "evaluation", "two models"))]
+)
+def test_usual_loops_lose_no_gradient_in_a_switch(pool: Pool, loop: str) -> None:
+    for passes, error in pool.run(in_usual_loop, 2, loop):
+        assert error < 0.02
+        assert set(passes) == {3 if loop == "no_sync" else 1}
+
+
+def with_process(rank: int, workers: int, program: str, folder: Path) -> list[str]:
+    """Train while the process of each inquiry writes its id to a file, and then runs `program`."""
+    file = folder / str(rank)
+    first = f"import os, time; os.symlink(str(os.getpid()), {str(file)!r}); "
+    replaced = patch("relaxc.planner.inquiry.PROGRAM", first + program)
+    with on_host("ab", rank), measuring(lambda _: SLOW_LINK), replaced, logged() as lines:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        step = partial(loops.step, model, loops.sgd(model), rank, 0)
+        repeat_until_all(step, lambda: file.is_symlink() if "sleep" in program else "no plan" in str(lines))
+        for _ in range(SAMPLES):
+            step()
+    assert model.plan.manifest.spec == "allreduce.relax"
+    model.detach()
+    assert not Path("/proc", file.readlink()).exists()
+    return lines
+
+
+def test_no_step_waits_for_an_inquiry_and_its_process_ends_with_the_run(pool: Pool, tmp_path: Path) -> None:
+    pool.run(with_process, 2, "time.sleep(3600)", tmp_path)
+
+
+@pytest.mark.slow
+def test_a_run_goes_on_if_its_inquiry_crashes(pool: Pool, tmp_path: Path) -> None:
+    lines = pool.run(with_process, 2, "1 / 0", tmp_path)[0]
+    assert "the run stays with allreduce, since no plan could be chosen: ZeroDivisionError: division by zero" in lines

@@ -1,0 +1,53 @@
+"""The answers to a running script, and the process that gives them."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from waiting import HANG, until
+
+from relaxc.planner.inquiry import PROGRAM, Inquiry, Question, answer
+from relaxc.planner.ladder import Target, manifest_of, predict_rung
+from relaxc.planner.network import network_from_rates
+from relaxc.planner.profile.profile import BACKWARD_SHARE, estimated_profile
+from relaxc.protocol.parameters import Parameter
+
+LAYERS = tuple(Parameter(number, f"layer{number}", (2048, 2048), "f32") for number in range(4))
+
+
+def question(**changed: Any) -> Question:
+    usual = {
+        "manifest": manifest_of("allreduce"), "rung": None, "parameters": LAYERS, "device": "cuda", "offloads": False,
+        "hosts": 2, "per_host": 1, "computing": 1.0, "waiting": 1.0, "latency": 1e-4, "spare_memory": None,
+        "allows_programs": True, "has_momentum": True, "refused": (), "architectures": (), "passes": 1.0,
+    }  # fmt: skip
+    return Question(**usual | changed)
+
+
+def test_passes_within_no_sync_do_not_lower_the_inferred_rate() -> None:
+    profile = estimated_profile(LAYERS, 1.0, "cuda", backward=BACKWARD_SHARE / 8)
+    step = predict_rung(
+        "allreduce", manifest_of("allreduce"), Target(profile, network_from_rates(1e9, 1e-4, 1), 2)
+    ).step
+    assert answer(question(waiting=step - 1.0, passes=8.0)).rate == pytest.approx(1e9, rel=0.02)
+
+
+@pytest.mark.slow
+def test_files_in_the_working_directory_hide_no_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "signal.py").write_text("raise ImportError('a file of the user')")
+    monkeypatch.setattr(sys, "path", [str(Path(entry).resolve()) for entry in sys.path])
+    monkeypatch.chdir(tmp_path)
+    inquiry = Inquiry(question())
+    assert until(lambda: inquiry.answer) == answer(question())
+
+
+def test_the_process_kills_itself_if_its_worker_is_gone() -> None:
+    command = [sys.executable, "-c", PROGRAM.format(parent=os.getppid())]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, process_group=0) as process:
+        assert process.wait(HANG) == -signal.SIGKILL
