@@ -211,6 +211,10 @@ class Sources:
     def read(cls) -> Sources:
         return cls(resources.folder("runtime"))
 
+    def top_folder(self, file: Path) -> str:
+        """Return "engine" for engine/engine.cpp, and also for engine/reducer/host_mean.cpp."""
+        return file.parent.relative_to(self.folder).as_posix().partition("/")[0]
+
     def digest_of(self, files: Sequence[Path]) -> str:
         """Return a hash of some of the files and of all headers that they include."""
         paths = [*files, *sorted(_included_headers(files, self.folder))]
@@ -237,8 +241,8 @@ def _included_headers(files: Sequence[Path], root: Path) -> set[Path]:
 class _Build:
     """A build of the runtime.
 
-    The files of a folder are compiled as one translation unit (a unity build), because most of the time goes into
-    torch's headers. Each object file has its own cache entry, so an interrupted build can continue.
+    The files below a top folder are compiled as one translation unit (a unity build), because most of the time goes
+    into torch's headers. Each object file has its own cache entry, so an interrupted build can continue.
     """
 
     def __init__(self, compiler: Compiler, torch: TorchFlags, sources: Sources, python: str, report: Report) -> None:
@@ -247,8 +251,8 @@ class _Build:
         self.includes = [f"-I{sources.folder}", *torch.includes, python]
         self.settings = cache.key_of([torch.binary, compiler.version, *self.flags])
         self.key = f"{runtime_identity(torch, sources)}-{self.settings[:8]}"
-        folders = sorted({file.parent for file in sources.files})
-        units = ([file for file in sources.files if file.parent == folder] for folder in folders)
+        folders = sorted({sources.top_folder(file) for file in sources.files})
+        units = ([file for file in sources.files if sources.top_folder(file) == folder] for folder in folders)
         self.units = {cache.key_of([sources.digest_of(files), self.settings]): files for files in units}
         """The files of each translation unit, by the cache key of its object file."""
 

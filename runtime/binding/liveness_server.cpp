@@ -1,4 +1,4 @@
-// Answers the liveness socket (relaxc/runtime/detection/liveness.py). The thread never takes the GIL, so a worker answers even
+// Answers the liveness socket (relaxc/training/detection.py). The thread never takes the GIL, so a worker answers even
 // during a long call that holds the GIL.
 #include <sys/socket.h>
 #include <unistd.h>

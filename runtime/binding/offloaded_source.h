@@ -10,7 +10,7 @@
 
 namespace relaxc {
 
-// local() and grad() are copies in host memory. `gradient` is a HostGradient (relaxc/runtime/exchange/offload.py), which
+// local() and grad() are copies in host memory. `gradient` is a HostGradient (relaxc/training/exchange/offload.py), which
 // copies the gradient in both directions. The autograd hook is registered on `on_device`.
 class OffloadedSource final : public GradientSource {
  public:

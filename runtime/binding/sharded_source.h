@@ -9,7 +9,7 @@
 namespace relaxc {
 
 // Only Python has access to the local part of a DTensor. `part` is a ShardedParameter
-// (relaxc/runtime/model/sharded_parameter.py).
+// (relaxc/training/model/sharded_parameter.py).
 class ShardedSource final : public GradientSource {
  public:
   explicit ShardedSource(pybind11::object part);

@@ -15,7 +15,8 @@ Engine::Engine(std::shared_ptr<ExchangeQueue> queue, bool tolerates_failures) : 
 std::shared_ptr<PersistentExchange> Engine::make_exchange(std::vector<Piece> pieces) const {
   auto schedule = std::make_shared<ExchangeSchedule>();
   for (Piece& piece : pieces) {
-    // NCCL chooses its own way for a small sum. With its buffers on the host, the piece would not count as a launch.
+    // Over NCCL a direct sum becomes an all-reduce. Its buffers are dropped too: they are on the host, and wait_launched()
+    // does not wait for a piece with such buffers.
     if (queue_->is_ordered() && !piece.sums.empty()) piece = Piece{piece.bucket, {}, {}, std::move(piece.sums)};
     if (piece.is_all_reduce()) piece.hosts = hosts;
     if (piece.bucket < 0 || static_cast<size_t>(piece.bucket) + 1 < schedule->buckets)

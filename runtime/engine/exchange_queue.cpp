@@ -311,7 +311,7 @@ void ExchangeQueue::finish(const std::shared_ptr<Work>& work) {
 }
 
 // Returns how many pieces of the average size fill the window. NCCL runs one group of messages after the other, and a single
-// worker sends none, so there each piece ends before the next one starts. `pipeline_depth` in relaxc/schedule/pieces.py is the
+// worker sends none, so there each piece ends before the next one starts. `pipeline_depth` in relaxc/schedule/routes.py is the
 // counterpart for predictions.
 size_t ExchangeQueue::depth_of(const std::vector<Piece>& pieces) const {
   if (is_ordered_ || workers == 1) return 0;

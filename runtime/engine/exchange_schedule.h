@@ -12,7 +12,7 @@ namespace relaxc {
 
 // ActionKind in relaxc/kinds.py describes the kinds.
 //
-// A codec with a decode check sends a block again, unencoded, if the check fails (`resent_blocks.h`). Four kinds serve it:
+// If a block fails the decode check of its codec, the sender sends it again unencoded (resent_blocks.h). Four kinds do this:
 //   check                  runs the kernel that checks a message. It writes a byte for each block to `buffer`: 1 if the check
 //                          failed. Posts a receive for the values of these blocks.
 //   resend                 sends `peer` the blocks that failed its check. `buffer` has a flag for each block.
@@ -24,38 +24,39 @@ enum class Kind {
 
 struct Action {
   Kind kind;
-  std::shared_ptr<const Call> call;  // of run, check, resend and set_decode_references
-  int buffer = -1;                   // of the piece
+  std::shared_ptr<const Call> call;  // the kernel, for the kinds run, check, resend and set_decode_references
+  int buffer = -1;                   // a position in Piece::buffers
   int peer = -1;
   int tag = 0;
-  std::vector<int> checks;           // for each input of `call` the buffer with the result of its decode check, or -1
-  int64_t block = 0;                 // elements of a codec block; 0: each segment is one block
+  std::vector<int> checks;           // by input of `call`: the buffer with the result of its decode check, or -1
+  int64_t block = 0;                 // the elements of a codec block, or 0 if each segment is one block
   std::shared_ptr<DecodeReferences> references;
   std::vector<int> inputs;           // the buffers that `add` adds
 };
 
-// A worker waits in a phase for messages that others send in the phase before.
+// The actions of a phase wait only for messages that other workers have sent in the previous phase.
 using Phase = std::vector<Action>;
 
-// The processes of workers that are hosts, as relaxc/schedule/hosts.py describes them.
+// The ranks of the processes, in a run where each host acts as one worker (relaxc/schedule/hosts.py).
 struct Hosts {
-  std::vector<int> leaders;  // by host
+  std::vector<int> leaders;  // the rank of each host's leader
   std::vector<int> local;    // the ranks on this host; the first one is its leader
-  int number;                // of this host
-  int rank;                  // of this process
+  int number;                // the number of this host
+  int rank;                  // the rank of this process
 };
 
 // The unit of the pipeline: a bucket, or a part of a large encoded bucket.
 struct Piece {
   int bucket = 0;
-  std::vector<at::Tensor> buffers;  // messages, or adjacent messages as one tensor
+  std::vector<at::Tensor> buffers;  // each holds a message, or several adjacent messages
   std::vector<Phase> phases;        // empty for an all-reduce
-  std::vector<at::Tensor> sums;     // uncompressed values that are summed in turn, one tensor in each round
-  bool zero_copy = false;           // a message is the memory of a weight: sends must end before the bucket is complete
-  at::Tensor transient = {};        // the memory of some buffers, which the queue allocates and releases (piece_memory.cpp)
-  // By buffer, its offset and its bytes in the piece's copy on the host. Empty if the buffers are on the host in any case.
+  std::vector<at::Tensor> sums;     // the uncompressed values to sum; round r uses sums[r % sums.size()]
+  bool zero_copy = false;           // whether a message shares a weight's memory; its send then ends with the bucket
+  at::Tensor transient = {};        // memory for buffers that exists only while the piece runs (piece_memory.cpp)
+  // Gloo sends a GPU's messages from a copy on the host. This has the offset and the bytes of each buffer in that copy.
+  // It is empty if the buffers never need a copy.
   std::vector<std::pair<int64_t, int64_t>> staging = {};
-  uint64_t bytes = 0;  // of its encoded elements; the same number on all workers
+  uint64_t bytes = 0;  // the bytes of the piece's encoded elements, which are equal on all workers
   std::shared_ptr<const Hosts> hosts = nullptr;  // set for an all-reduce among hosts (sum_of_hosts.cpp)
 
   bool is_all_reduce() const { return phases.empty(); }

@@ -1,4 +1,4 @@
-// The messages and sums of an exchange: receives are posted before their messages are sent, and all requests are waited for.
+// Starts the sends, receives and all-reduces of an exchange, and waits for their requests.
 #include <ATen/record_function.h>
 
 #include <algorithm>
@@ -16,7 +16,8 @@ void ExchangeQueue::send(WorkState& state, size_t index, const at::Tensor& messa
   state.sends.push_back({transport_->send(message, action.peer, tag_of(state, action)), bucket, action.peer});
 }
 
-// Counts the bytes of a sum, and returns its values. Each transport sends as many bytes as a reduce-scatter and an all-gather.
+// Returns the values that a piece sums, and counts the bytes that this worker sends for them. With n workers, an all-reduce and
+// a direct sum both send 2 (n - 1) / n of the values.
 const at::Tensor& ExchangeQueue::start_sum(WorkState& state, size_t index) {
   const at::Tensor& values = state.sum(index);
   counters.bytes_sent += 2 * (workers - 1) * values.nbytes() / workers;
@@ -37,8 +38,10 @@ void ExchangeQueue::all_reduce(WorkState& state, size_t index, bool is_start) {
   state.all_reduces[index] = transport_->all_reduce(host.defined() ? host : values);
 }
 
-// Gloo sends a message only when it knows that the receive is posted. Another worker starts a piece only after this worker has
-// started the piece `depth + 1` before it, and the notice takes up to `depth` slots. So these receives delay no message.
+// Posts the receives of piece `index` and of the next 2 * depth + 1 pieces, so that no message waits for its receive.
+//
+// Gloo sends a message only after the receiver has told the sender that the receive is posted. A sender may be up to depth + 1
+// pieces ahead of this worker, and it may start `depth` more pieces before Gloo's notice reaches it.
 void ExchangeQueue::post_receives_ahead(WorkState& state, size_t index) {
   const size_t end = std::min(state.pieces().size(), index + 1 + (state.depth > 0 ? 2 * state.depth + 1 : 0));
   for (; state.posted_pieces < end; ++state.posted_pieces) {
@@ -62,13 +65,13 @@ void ExchangeQueue::wait_sends(WorkState& state, int bucket) {
   }
 }
 
-// stop() and abort() end the wait. They abort `awaited_request_`; a collective can't be aborted, but it returns after
-// `slice_ms`.
+// Waits until the request is complete. Throws if stop() or abort() is called meanwhile: they abort `awaited_request_`. An
+// all-reduce can't be aborted, so the wait also looks for these calls every `slice_ms`.
 void ExchangeQueue::wait_request(WorkState& state, Request& request, int bucket, int peer) {
   constexpr int slice_ms = 100;
   state.bucket = bucket;
   state.peer = peer;
-  awaited_peer_ = is_ordered_ ? -1 : peer;  // on a device, the messages of a group complete together
+  awaited_peer_ = is_ordered_ ? -1 : peer;  // NCCL waits for all peers of a group at once
   struct Reset {
     ExchangeQueue& queue;
     ~Reset() {
@@ -84,6 +87,7 @@ void ExchangeQueue::wait_request(WorkState& state, Request& request, int bucket,
   } while (!request.wait(slice_ms));
 }
 
+// Keeps the requests of a failed exchange alive, since the transport may still use their buffers. They are called orphans.
 void ExchangeQueue::keep_orphans(WorkState& state) {
   auto keep = [&](std::unique_ptr<Request>& request) {
     if (request) orphaned_requests_.push_back(std::move(request));
@@ -95,8 +99,8 @@ void ExchangeQueue::keep_orphans(WorkState& state) {
   works_since_failure_ = 0;
 }
 
-// Frees the orphans that have ended. Asking an orphan in flight takes a millisecond, and the orphans of a stopped worker never
-// end. So they are asked after the failed work, and then after 1, 2, 4, 8 and so on further works.
+// Frees the orphans that have ended. Checking an unfinished orphan takes a millisecond, and an orphan whose peer has stopped
+// never ends. So the checks become rarer: they follow the failed exchange, and then the 1st, 2nd, 4th, 8th, ... later exchange.
 void ExchangeQueue::release_orphans() {
   const uint64_t works = works_since_failure_++;
   if ((works & (works - 1)) != 0) return;

@@ -47,8 +47,9 @@ void ExchangeQueue::sum_of_hosts(WorkState& state, size_t index, size_t phase) {
   sum.parts.clear();
   for (size_t distance = 1; distance < count; ++distance) {
     const size_t host = (hosts.number + distance) % count;
-    send(phase == 0 ? chunks[host] : own, hosts.leaders[host]);
+    // Gloo tells the peer that a receive is posted. After the send, this notice would wait behind the data.
     receive(phase == 0 ? sum.parts.emplace_back(at::empty_like(own)) : chunks[host], hosts.leaders[host]);
+    send(phase == 0 ? chunks[host] : own, hosts.leaders[host]);
   }
 }
 

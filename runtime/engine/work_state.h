@@ -1,4 +1,4 @@
-// The exchange thread's state for the Work that it runs.
+// The state that the exchange thread keeps while it runs one Work.
 #pragma once
 #include <cstddef>
 #include <deque>
@@ -27,15 +27,15 @@ struct ExchangeQueue::WorkState {
   const at::Tensor& sum(size_t piece) const {
     return pieces()[piece].sums[work.round(pieces()[piece].bucket) % pieces()[piece].sums.size()];
   }
-  at::Tensor message(size_t piece, int buffer) const;  // as the transport sends and receives it
+  at::Tensor message(size_t piece, int buffer) const;  // the buffer, or its copy on the host if there is one
 
   Work& work;
   const size_t depth;                                            // slots between two phases of a piece; see run_work()
   std::vector<size_t> next_phase;                                // by piece
-  size_t posted_pieces = 0;                                      // pieces whose receives were posted ahead
+  size_t posted_pieces = 0;                                      // the number of pieces whose receives are posted
   std::vector<std::vector<std::unique_ptr<Request>>> receives;  // by piece and buffer
   std::vector<std::unique_ptr<Request>> all_reduces;            // by piece
-  std::vector<std::vector<ResentBlocks>> resent;                 // by piece and buffer of a decode check
+  std::vector<std::vector<ResentBlocks>> resent;                 // by piece, and by the buffer of a decode check
   std::vector<at::Tensor> on_host;                               // by piece: the copy of its messages or its sum, if any
 
   struct Send {
@@ -43,18 +43,18 @@ struct ExchangeQueue::WorkState {
     int bucket;
     int peer;
   };
-  std::vector<at::Tensor> resent_values;  // live until their sends end
+  std::vector<at::Tensor> resent_values;  // keeps the blocks that are sent again alive until their sends end
   std::vector<Send> sends;
   std::vector<std::vector<size_t>> sends_of;  // by piece: positions in `sends`
   std::deque<size_t> finished;                // pieces that have run all phases, and still have memory to release
 
   struct SumOfHosts {
-    std::vector<at::Tensor> parts;                                   // of the other hosts, for the chunk that this host owns
-    std::vector<std::pair<std::unique_ptr<Request>, int>> requests;  // of the last phase, with their peers
+    std::vector<at::Tensor> parts;                                   // the other hosts' values for this host's chunk
+    std::vector<std::pair<std::unique_ptr<Request>, int>> requests;  // the previous phase's requests, each with its peer
   };
   std::map<size_t, SumOfHosts> sums_of_hosts;  // by piece
 
-  // The bucket and the peer that the thread works on, for the message of a failure.
+  // The bucket and the peer that the thread works on, which an error message names.
   int bucket = -1;
   int peer = -1;
 };

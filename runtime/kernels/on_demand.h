@@ -1,5 +1,5 @@
 // Allocates and releases the memory of tensors that are used only at times. The tensors keep their sizes, so kernel calls stay
-// bound to them. relaxc/runtime/exchange/on_demand.py is the Python counterpart.
+// bound to them. relaxc/training/exchange/buffers.py is the Python counterpart.
 #pragma once
 #include <ATen/core/Tensor.h>
 #include <c10/core/DeviceGuard.h>

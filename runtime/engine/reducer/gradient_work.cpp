@@ -1,4 +1,4 @@
-#include "engine/gradient_work.h"
+#include "engine/reducer/gradient_work.h"
 
 #include <ATen/ATen.h>
 

@@ -1,7 +1,7 @@
 // The reducer's part in the exchange of buckets that stay encoded (encoded_bucket.h).
 #include <ATen/ATen.h>
 
-#include "engine/gradient_reducer.h"
+#include "engine/reducer/gradient_reducer.h"
 
 namespace relaxc {
 

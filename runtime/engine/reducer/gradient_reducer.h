@@ -7,7 +7,7 @@
 // Delays. Each bucket counts rounds. A round ends when the bucket's optimizer steps, and Python then calls advance(). With a delay
 // of d, .grad gets the result of the exchange that began d rounds earlier. That result is called the due result. If a second
 // backward pass runs in the same round, its exchange replaces the exchange of the first pass, and .grad gets the same due result
-// again. relaxc/runtime/loop/passes.py prepares .grad for a second pass.
+// again. relaxc/training/loop/passes.py prepares .grad for a second pass.
 //
 // Program buckets. The spec's program, which Python runs, may have exchanges of its own. The reducer sends nothing for their
 // buckets. It only reports when their gradients are ready, so that Python can start these exchanges during backward().
@@ -24,8 +24,8 @@
 
 #include "engine/exchange_queue.h"
 #include "engine/failure_callbacks.h"
-#include "engine/gradient_work.h"
-#include "engine/host_mean.h"
+#include "engine/reducer/gradient_work.h"
+#include "engine/reducer/host_mean.h"
 #include "kernels/gradient_source.h"
 
 namespace relaxc {

@@ -1,4 +1,4 @@
-#include "engine/host_mean.h"
+#include "engine/reducer/host_mean.h"
 
 #include <ATen/ATen.h>
 

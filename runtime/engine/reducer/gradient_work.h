@@ -6,7 +6,7 @@
 #include <utility>
 #include <vector>
 
-#include "engine/encoded_bucket.h"
+#include "engine/reducer/encoded_bucket.h"
 #include "engine/work.h"
 
 namespace relaxc {

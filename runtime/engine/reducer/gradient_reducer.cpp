@@ -1,4 +1,4 @@
-#include "engine/gradient_reducer.h"
+#include "engine/reducer/gradient_reducer.h"
 
 #include <ATen/ATen.h>
 #include <ATen/ScalarOps.h>
@@ -8,7 +8,7 @@
 #include <stdexcept>
 #include <utility>
 
-#include "engine/autograd_source.h"
+#include "engine/reducer/autograd_source.h"
 #include "kernels/on_demand.h"
 
 namespace relaxc {

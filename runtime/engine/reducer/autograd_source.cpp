@@ -1,4 +1,4 @@
-#include "engine/autograd_source.h"
+#include "engine/reducer/autograd_source.h"
 
 #include <algorithm>
 #include <stdexcept>

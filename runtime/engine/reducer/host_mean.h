@@ -34,7 +34,7 @@ class HostMean {
 
   // Called when a backward pass begins. Returns whether buckets may be sent during the pass. If not, finish() sends them all.
   std::function<bool()> may_overlap;
-  // Called once in each pass, before the first bucket is sent. relaxc/runtime/loop/host_processes.py explains both calls.
+  // Called once in each pass, before the first bucket is sent. relaxc/training/loop/host_processes.py explains both calls.
   std::function<void()> before_sending;
 
   void begin(uint64_t iteration);  // at the first gradient of a backward pass
