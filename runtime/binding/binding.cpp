@@ -16,9 +16,9 @@
 #include "binding/offloaded_source.h"
 #include "binding/python.h"
 #include "binding/sharded_source.h"
-#include "engine/reducer/autograd_source.h"
 #include "engine/engine.h"
 #include "engine/exchange_queue.h"
+#include "engine/reducer/autograd_source.h"
 #include "engine/reducer/gradient_reducer.h"
 #include "kernels/device_call.h"
 #include "kernels/library.h"
@@ -51,7 +51,8 @@ bool is_of_parameter(Operand::Source source) {
 Operand make_operand(const std::string& name, const std::optional<at::Tensor>& tensor, int64_t first) {
   const Operand::Source source = source_of(name);
   if (is_of_parameter(source)) throw std::invalid_argument("an operand " + name + " needs a GradientSource");
-  if (source != Operand::Source::value && !tensor) throw std::invalid_argument("an operand " + name + " needs a tensor");
+  if (source != Operand::Source::value && !tensor)
+    throw std::invalid_argument("an operand " + name + " needs a tensor");
   return {source, tensor.value_or(at::Tensor()), first};
 }
 
@@ -78,10 +79,12 @@ Kind kind_of(const std::string& name) {
   return look_up(kinds, name, "action");
 }
 
-Action make_action(const std::string& name, std::shared_ptr<Call> call, int buffer, int peer, int tag, std::vector<int> checks,
-                   int64_t block, std::shared_ptr<DecodeReferences> references, std::vector<int> inputs) {
+Action make_action(const std::string& name, std::shared_ptr<Call> call, int buffer, int peer, int tag,
+                   std::vector<int> checks, int64_t block, std::shared_ptr<DecodeReferences> references,
+                   std::vector<int> inputs) {
   const Kind kind = kind_of(name);
-  const bool needs_call = kind == Kind::run || kind == Kind::check || kind == Kind::resend || kind == Kind::set_decode_references;
+  const bool needs_call =
+      kind == Kind::run || kind == Kind::check || kind == Kind::resend || kind == Kind::set_decode_references;
   if (needs_call != (call != nullptr))
     throw std::invalid_argument("an action " + name + (needs_call ? " needs a call" : " has no call"));
   if ((kind == Kind::set_decode_references) != (references != nullptr))
@@ -89,7 +92,7 @@ Action make_action(const std::string& name, std::shared_ptr<Call> call, int buff
   return {kind, std::move(call), buffer, peer, tag, std::move(checks), block, std::move(references), std::move(inputs)};
 }
 
-// Null on the CPU.
+// The kernels of a plan on a GPU. Null if the plan runs on the CPU.
 using Device = std::shared_ptr<DeviceLibrary>;
 
 c10::Device device_of(const Device& library) { return library ? library->device() : c10::Device(c10::DeviceType::CPU); }
@@ -98,7 +101,8 @@ using Calls = std::vector<std::shared_ptr<Call>>;
 using Weights = std::optional<std::vector<double>>;
 
 void run_calls(const Calls& calls, uint64_t iteration, std::vector<double> scalars, Weights weights) {
-  const Arguments arguments{iteration, std::move(scalars), std::move(weights).value_or(std::vector<double>()), nullptr, {}};
+  const Arguments arguments{iteration, std::move(scalars), std::move(weights).value_or(std::vector<double>()),
+                            nullptr, {}};
   for (const auto& call : calls) call->run(arguments);
 }
 
@@ -119,7 +123,7 @@ class PyEngine {
 
   ~PyEngine() {
     if (queue_->is_forked()) {
-      // Leaked. The destructor of a condition variable waits for its waiters, and in a fork the thread still counts as one.
+      // Leaks the queue: in a forked process, its condition variables would wait for ever for the missing thread.
       new std::shared_ptr<ExchangeQueue>(queue_);
       new std::shared_ptr<const Library>(library_);
     }
@@ -130,19 +134,21 @@ class PyEngine {
     queue_.reset();
   }
 
-  // Without a symbol the call copies nothing: `output` becomes a view of the weights of its only operand.
+  // Binds a kernel to its tensors. With an empty symbol, the call only makes `output` a view of its operand's weights.
   std::shared_ptr<Call> call(const std::string& symbol, const std::string& label, std::vector<Segment> segments,
-                             std::vector<at::Tensor> inputs, const std::optional<at::Tensor>& output, uint64_t encoding_id,
-                             bool owner, std::shared_ptr<DecodeReferences> references, int self_input) const {
+                             std::vector<at::Tensor> inputs, const std::optional<at::Tensor>& output,
+                             uint64_t encoding_id, bool owner, std::shared_ptr<DecodeReferences> references,
+                             int self_input) const {
     if (!library_ && !device_library_) throw std::invalid_argument("a plan without a library has no kernels to call");
     if (symbol.empty() && (segments.size() != 1 || segments[0].operands.size() != 1 || !output))
       throw std::invalid_argument("a call without a kernel needs one segment with one operand, and an output");
     const bool on_device = device_library_ != nullptr;
     relaxrt_kernel kernel = symbol.empty() || on_device ? nullptr : library_->kernel(symbol);
-    auto device_kernel = symbol.empty() || !on_device ? nullptr : std::make_shared<const DeviceKernel>(device_library_, symbol);
+    auto device_kernel =
+        symbol.empty() || !on_device ? nullptr : std::make_shared<const DeviceKernel>(device_library_, symbol);
     return std::make_shared<Call>(Call{worker_, library_, kernel, std::move(device_kernel), label, std::move(segments),
-                                       std::move(inputs), output.value_or(at::Tensor()), encoding_id, std::move(references),
-                                       self_input, owner});
+                                       std::move(inputs), output.value_or(at::Tensor()), encoding_id,
+                                       std::move(references), self_input, owner});
   }
 
   void run(const Calls& calls, uint64_t iteration, std::vector<double> scalars, Weights weights) {
@@ -197,7 +203,8 @@ class PyGradientReducer {
                      const std::vector<std::pair<std::vector<int>, double>>& factors) {
     std::vector<HostMean::Bucket> buckets;
     for (const auto& [parameters, factor] : factors) buckets.push_back({parameters, factor});
-    reducer->host_mean = std::make_unique<HostMean>(*engine.engine, engine.queue()->device(), std::move(sources), std::move(buckets));
+    reducer->host_mean =
+        std::make_unique<HostMean>(*engine.engine, engine.queue()->device(), std::move(sources), std::move(buckets));
   }
 
   void set_host_callbacks(const py::function& may_overlap, const py::function& before_sending) {
@@ -209,8 +216,7 @@ class PyGradientReducer {
     reducer->host_mean->before_sending = [before_sending] { with_gil([&] { before_sending(); }); };
   }
 
-  // `callbacks` has the methods of failure_callbacks(), and also raise_error(code, message, help) and
-  // on_backward_exception(iteration).
+  // `callbacks` is a ReducerCallbacks (relaxc/build/native.pyi).
   void start(const py::object& callbacks) {
     py::function raise_error = callbacks.attr("raise_error"), on_exception = callbacks.attr("on_backward_exception");
     reducer->raise_error = [raise_error](const std::string& code, const std::string& message, const std::string& help) {
@@ -253,8 +259,8 @@ class PyGradientReducer {
 
 void define_channel(py::module_& module) {
   py::class_<Channel>(module, "Channel")
-      .def(py::init([](Group group, Group device_group, double timeout, std::vector<c10::intrusive_ptr<c10d::ProcessGroup>> more_groups,
-                       uint64_t window) {
+      .def(py::init([](Group group, Group device_group, double timeout,
+                       std::vector<c10::intrusive_ptr<c10d::ProcessGroup>> more_groups, uint64_t window) {
              Channel channel{std::move(group), std::nullopt, std::move(more_groups), window};
              const std::chrono::milliseconds ms(static_cast<int64_t>(timeout * 1e3));
              if (device_group) channel.device_group = DeviceGroup{std::move(*device_group), ms};
@@ -274,12 +280,15 @@ void define_sources(py::module_& module) {
             at::Tensor grad = source.grad();
             return grad.defined() ? std::optional(std::move(grad)) : std::nullopt;
           },
-          [](GradientSource& source, std::optional<at::Tensor> grad) { source.set_grad(std::move(grad).value_or(at::Tensor())); })
+          [](GradientSource& source, std::optional<at::Tensor> grad) {
+            source.set_grad(std::move(grad).value_or(at::Tensor()));
+          })
       .def_property_readonly("shape", [](const GradientSource& source) { return source.shape().vec(); })
       .def_property_readonly("offset", &GradientSource::offset);
   py::class_<AutogradSource, GradientSource, std::shared_ptr<AutogradSource>>(module, "AutogradSource")
       .def(py::init<at::Tensor, bool>(), py::arg("parameter"), py::arg("grad_as_bucket_view") = false);
-  py::class_<ShardedSource, GradientSource, std::shared_ptr<ShardedSource>>(module, "ShardedSource").def(py::init<py::object>());
+  py::class_<ShardedSource, GradientSource, std::shared_ptr<ShardedSource>>(module, "ShardedSource")
+      .def(py::init<py::object>());
   py::class_<OffloadedSource, GradientSource, std::shared_ptr<OffloadedSource>>(module, "OffloadedSource")
       .def(py::init<std::shared_ptr<GradientSource>, at::Tensor, py::object>());
 }
@@ -306,14 +315,16 @@ void define_schedule(py::module_& module) {
           [](const std::shared_ptr<Call>& call, uint64_t iteration, std::vector<double> scalars, Weights weights) {
             run_calls({call}, iteration, std::move(scalars), std::move(weights));
           },
-          py::arg("iteration"), py::arg("scalars"), py::arg("weights") = py::none(), py::call_guard<py::gil_scoped_release>());
+          py::arg("iteration"), py::arg("scalars"), py::arg("weights") = py::none(),
+          py::call_guard<py::gil_scoped_release>());
   py::class_<Action>(module, "Action")
-      .def(py::init(&make_action), py::arg("kind"), py::arg("call") = py::none(), py::arg("buffer") = -1, py::arg("peer") = -1,
-           py::arg("tag") = 0, py::arg("checks") = std::vector<int>(), py::arg("block") = 0, py::arg("references") = nullptr,
-           py::arg("inputs") = std::vector<int>());
+      .def(py::init(&make_action), py::arg("kind"), py::arg("call") = py::none(), py::arg("buffer") = -1,
+           py::arg("peer") = -1, py::arg("tag") = 0, py::arg("checks") = std::vector<int>(), py::arg("block") = 0,
+           py::arg("references") = nullptr, py::arg("inputs") = std::vector<int>());
   py::class_<Piece>(module, "Piece")
-      .def(py::init([](int bucket, std::vector<at::Tensor> buffers, std::vector<Phase> phases, std::vector<at::Tensor> sums,
-                       bool zero_copy, const std::optional<at::Tensor>& transient, decltype(Piece::staging) staging, uint64_t bytes) {
+      .def(py::init([](int bucket, std::vector<at::Tensor> buffers, std::vector<Phase> phases,
+                       std::vector<at::Tensor> sums, bool zero_copy, const std::optional<at::Tensor>& transient,
+                       decltype(Piece::staging) staging, uint64_t bytes) {
              return Piece{bucket, std::move(buffers), std::move(phases), std::move(sums), zero_copy,
                           transient.value_or(at::Tensor()), std::move(staging), bytes};
            }),
@@ -333,16 +344,18 @@ void define_gradient_reducer(py::module_& module) {
       .def("add_parameter", [](Self& self, std::shared_ptr<GradientSource> source,
                                const std::string& name) { self.reducer->add_parameter(std::move(source), name); })
       .def("add_bucket", &Self::add_bucket)
-      .def("add_program_bucket", [](Self& self, const std::vector<int>& parameters) { self.reducer->add_program_bucket(parameters); })
+      .def("add_program_bucket",
+           [](Self& self, const std::vector<int>& parameters) { self.reducer->add_program_bucket(parameters); })
       .def("set_host_mean", &Self::set_host_mean, py::keep_alive<1, 2>())
       .def("set_host_callbacks", &Self::set_host_callbacks)
       .def("start", &Self::start)
       .def("stop", [](Self& self) { self.reducer->detach(); })
       .def("drain", [](Self& self) { self.reducer->drain(); }, NoGil())
       .def("in_flight", [](Self& self) { return self.reducer->in_flight(); }, NoGil())
-      .def(
-          "restore", [](Self& self, uint64_t iterations, const InFlight& in_flight) { self.reducer->restore(iterations, in_flight); },
-          NoGil())
+      .def("restore",
+           [](Self& self, uint64_t iterations, const InFlight& in_flight) {
+             self.reducer->restore(iterations, in_flight);
+           }, NoGil())
       .def("advance", [](Self& self, int bucket) { self.reducer->advance(bucket); })
       .def("discard_due", [](Self& self, int bucket) { self.reducer->discard_due(bucket); })
       .def("results", [](Self& self, int bucket, size_t age) { return self.reducer->results(bucket, age); }, NoGil())
@@ -366,28 +379,33 @@ void define_engine(py::module_& module) {
   using Exchange = PersistentExchange;
   using NoGil = py::call_guard<py::gil_scoped_release>;
   py::class_<Self>(module, "Engine")
-      .def(py::init<const Channel&, int, int, uint64_t, const std::optional<std::string>&, const py::object&, bool, const Device&>(),
-           py::arg("channel"), py::arg("rank"), py::arg("workers"), py::arg("seed"), py::arg("library"), py::arg("callbacks"),
-           py::arg("tolerates_failures") = false, py::arg("device") = py::none())
+      .def(py::init<const Channel&, int, int, uint64_t, const std::optional<std::string>&, const py::object&, bool,
+                    const Device&>(),
+           py::arg("channel"), py::arg("rank"), py::arg("workers"), py::arg("seed"), py::arg("library"),
+           py::arg("callbacks"), py::arg("tolerates_failures") = false, py::arg("device") = py::none())
       .def("call", &Self::call, py::arg("symbol"), py::arg("label"), py::arg("segments"),
            py::arg("inputs") = std::vector<at::Tensor>(), py::arg("output") = py::none(), py::arg("encoding_id") = 0,
            py::arg("owner") = false, py::arg("references") = nullptr, py::arg("self_input") = -1)
       .def("set_hosts",
            [](Self& self, std::vector<int> leaders, std::vector<int> local, int rank) {
-             self.engine->hosts = std::make_shared<const Hosts>(Hosts{std::move(leaders), std::move(local), self.worker().rank, rank});
+             self.engine->hosts =
+                 std::make_shared<const Hosts>(Hosts{std::move(leaders), std::move(local), self.worker().rank, rank});
            })
       .def("stop", [](Self& self) { self.queue()->stop(); }, NoGil())
-      .def("run", &Self::run, py::arg("calls"), py::arg("iteration"), py::arg("scalars"), py::arg("weights") = py::none(), NoGil())
+      .def("run", &Self::run, py::arg("calls"), py::arg("iteration"), py::arg("scalars"),
+           py::arg("weights") = py::none(), NoGil())
       .def("make_exchange",
            [](const Self& self, std::vector<Piece> pieces) { return self.engine->make_exchange(std::move(pieces)); })
       .def(
           "start",
-          [](Self& self, Exchange& exchange, uint64_t iteration, Weights weights, bool deferred, std::optional<uint64_t> tag) {
+          [](Self& self, Exchange& exchange, uint64_t iteration, Weights weights, bool deferred,
+             std::optional<uint64_t> tag) {
             self.engine->start(exchange, iteration, std::move(weights).value_or(std::vector<double>()), deferred, tag);
           },
           py::arg("exchange"), py::arg("iteration"), py::arg("weights") = py::none(), py::arg("deferred") = false,
           py::arg("tag") = py::none(), NoGil())
-      .def("mark_ready", [](Self& self, Exchange& exchange, int bucket) { self.engine->mark_ready(exchange, bucket); }, NoGil())
+      .def("mark_ready",
+           [](Self& self, Exchange& exchange, int bucket) { self.engine->mark_ready(exchange, bucket); }, NoGil())
       .def(
           "wait", [](Self& self, const Exchange& exchange, int bucket) { self.engine->wait(exchange, bucket); },
           py::arg("exchange"), py::arg("bucket") = -1, NoGil())
@@ -396,7 +414,8 @@ void define_engine(py::module_& module) {
       .def("failure",
            [](const Self& self, const Exchange& exchange) {
              auto failure = self.engine->failure(exchange);
-             return failure ? std::make_optional(std::make_tuple(failure->bucket, failure->peer, failure->what)) : std::nullopt;
+             return failure ? std::make_optional(std::make_tuple(failure->bucket, failure->peer, failure->what))
+                            : std::nullopt;
            })
       .def("abort", [](Self& self, const Exchange& exchange) { self.engine->abort(exchange); }, NoGil())
       .def("drain", [](Self& self) { self.engine->drain(); }, NoGil())

@@ -4,7 +4,6 @@
 
 #include <memory>
 #include <string>
-#include <tuple>
 #include <utility>
 #include <vector>
 
@@ -19,13 +18,13 @@ namespace {
 
 FieldBytes make_field(const py::dict& field) {
   FieldBytes made{field["per_element"].cast<bool>(), field["bytes"].cast<int64_t>(), field["bits"].cast<int>(),
-                  field["part"].cast<double>(),      {},                            field["values_block"].cast<int64_t>()};
+                  field["part"].cast<double>(), {}, field["values_block"].cast<int64_t>()};
   for (py::handle value : field["values"]) made.values.push_back(make_field(value.cast<py::dict>()));
   return made;
 }
 
-LaunchPlan make_launch_plan(const std::string& symbol, unsigned threads, int64_t per_block, bool empty, int64_t scratch_per_element,
-                            int64_t groups, const std::vector<py::dict>& fields) {
+LaunchPlan make_launch_plan(const std::string& symbol, unsigned threads, int64_t per_block, bool empty,
+                            int64_t scratch_per_element, int64_t groups, const std::vector<py::dict>& fields) {
   LaunchPlan plan{symbol, threads, per_block, empty, scratch_per_element, groups, {}};
   for (const py::dict& field : fields) plan.fields.push_back(make_field(field));
   return plan;
@@ -55,7 +54,8 @@ void define_devices(py::module_& module) {
       .def("blocks", &LaunchPlan::blocks)
       .def("message", &LaunchPlan::message);
   py::class_<DeviceLibrary, std::shared_ptr<DeviceLibrary>>(module, "DeviceLibrary")
-      .def(py::init([](std::shared_ptr<Driver> driver, c10::Device device, const py::bytes& image, std::vector<LaunchPlan> launches) {
+      .def(py::init([](std::shared_ptr<Driver> driver, c10::Device device, const py::bytes& image,
+                       std::vector<LaunchPlan> launches) {
              return std::make_shared<DeviceLibrary>(std::move(driver), device, std::string(image), std::move(launches));
            }),
            py::arg("driver").none(true), py::arg("device"), py::arg("image"), py::arg("launches"));

@@ -1,5 +1,5 @@
-// Answers the liveness socket (relaxc/training/detection.py). The thread never takes the GIL, so a worker answers even
-// during a long call that holds the GIL.
+// Answers the other workers when they ask whether this worker is alive (relaxc/training/detection.py). The thread never
+// takes the GIL, so the worker answers even during a long call that holds the GIL.
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -16,13 +16,14 @@ namespace relaxc {
 namespace {
 
 int64_t clock_ms() {
-  return std::chrono::duration_cast<std::chrono::milliseconds>(std::chrono::steady_clock::now().time_since_epoch()).count();
+  return std::chrono::duration_cast<std::chrono::milliseconds>(std::chrono::steady_clock::now().time_since_epoch())
+      .count();
 }
 
 struct LivenessServer {
   std::atomic<int64_t> iteration{0}, last_event_ms{clock_ms()}, last_wait_ms{0};
 
-  // An answer has the name, the iteration, and the milliseconds since the last event and since the last wait.
+  // Answers each connection with the name, the iteration, and the milliseconds since record_event() and record_wait().
   void serve(int listener, const std::string& name) const {
     for (;;) {
       const int connection = accept4(listener, nullptr, nullptr, SOCK_CLOEXEC | SOCK_NONBLOCK);

@@ -1,8 +1,7 @@
-// The GradientSource of a parameter on a device whose kernels run on the CPU: attach(..., offload=True).
+// The GradientSource for attach(..., offload=True): the parameter is on a GPU, but the plan's kernels run on the CPU.
 #pragma once
 #include <torch/csrc/utils/pybind.h>
 
-#include <functional>
 #include <memory>
 #include <utility>
 
@@ -10,8 +9,8 @@
 
 namespace relaxc {
 
-// local() and grad() are copies in host memory. `gradient` is a HostGradient (relaxc/training/exchange/offload.py), which
-// copies the gradient in both directions. The autograd hook is registered on `on_device`.
+// local() and grad() are copies in host memory. `gradient` is a HostGradient (relaxc/training/exchange/offload.py),
+// which copies the gradient in both directions. The autograd hook is registered on `on_device`.
 class OffloadedSource final : public GradientSource {
  public:
   OffloadedSource(std::shared_ptr<GradientSource> on_device, at::Tensor local, pybind11::object gradient)

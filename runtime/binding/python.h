@@ -9,8 +9,7 @@
 
 namespace relaxc {
 
-// Runs `call` with the GIL. A Python exception is thrown as torch's python_error, which autograd can pass on without the
-// GIL.
+// Runs `call` with the GIL. A Python exception becomes torch's python_error, which needs no GIL to propagate.
 template <typename Call>
 void with_gil(Call call) {
   pybind11::gil_scoped_acquire gil;
@@ -33,7 +32,7 @@ inline std::function<bool()> flag_of(const pybind11::object& object, const char*
   };
 }
 
-// Drops the reference of `object`. The last owner of a C++ object may be a thread without the GIL, also at the end of the process.
+// Drops the reference to `object`. This is safe in a thread without the GIL, and after Python has shut down.
 inline void drop_reference(pybind11::object& object) {
   if (!Py_IsInitialized()) {
     object.release();
@@ -43,8 +42,8 @@ inline void drop_reference(pybind11::object& object) {
   object = pybind11::object();
 }
 
-// `callbacks` has the methods on_wait(seconds, peer), which may raise, and on_failure(iteration, bucket, peer, what), which raises,
-// and may have the attributes view_ended and has_failed.
+// Wraps a Python object with the methods on_wait(seconds, peer) and on_failure(iteration, bucket, peer, what). Its
+// attributes view_ended and has_failed are optional.
 inline FailureCallbacks failure_callbacks(const pybind11::object& callbacks) {
   pybind11::function on_wait = callbacks.attr("on_wait"), on_failure = callbacks.attr("on_failure");
   return {[on_wait](double seconds, int peer) {

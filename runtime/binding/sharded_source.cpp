@@ -30,7 +30,9 @@ void ShardedSource::set_grad(at::Tensor grad) {
 
 void ShardedSource::connect(Hooks hooks) {
   const py::call_guard<py::gil_scoped_release> no_gil{};
-  with_gil([&] { part_.attr("connect")(py::cpp_function(hooks.before, no_gil), py::cpp_function(hooks.on_ready, no_gil)); });
+  with_gil([&] {
+    part_.attr("connect")(py::cpp_function(hooks.before, no_gil), py::cpp_function(hooks.on_ready, no_gil));
+  });
 }
 
 void ShardedSource::disconnect() {

@@ -1,8 +1,6 @@
-// The GradientSource of a parameter of which this worker has a part: a DTensor.
+// The GradientSource of a DTensor, a parameter of which each worker holds a part.
 #pragma once
 #include <torch/csrc/utils/pybind.h>
-
-#include <functional>
 
 #include "kernels/gradient_source.h"
 
@@ -25,7 +23,7 @@ class ShardedSource final : public GradientSource {
   int64_t offset() const override { return offset_; }
   bool grad_as_bucket_view() const override { return true; }  // a sharded model has little memory to spare
 
-  // FSDP calls the hooks itself, so compiled autograd is no obstacle, and `on_compiled` is never called.
+  // FSDP calls the hooks itself, so they also work under compiled autograd, and `on_compiled` is never called.
   void connect(Hooks hooks) override;
   void disconnect() override;
   bool connected() const override;

@@ -15,8 +15,8 @@ Engine::Engine(std::shared_ptr<ExchangeQueue> queue, bool tolerates_failures) : 
 std::shared_ptr<PersistentExchange> Engine::make_exchange(std::vector<Piece> pieces) const {
   auto schedule = std::make_shared<ExchangeSchedule>();
   for (Piece& piece : pieces) {
-    // Over NCCL a direct sum becomes an all-reduce. Its buffers are dropped too: they are on the host, and wait_launched()
-    // does not wait for a piece with such buffers.
+    // NCCL runs a direct sum as an all-reduce. The piece must lose its buffers too: they are in host memory, and
+    // wait_launched() does not wait for a piece with buffers there.
     if (queue_->is_ordered() && !piece.sums.empty()) piece = Piece{piece.bucket, {}, {}, std::move(piece.sums)};
     if (piece.is_all_reduce()) piece.hosts = hosts;
     if (piece.bucket < 0 || static_cast<size_t>(piece.bucket) + 1 < schedule->buckets)
@@ -28,7 +28,7 @@ std::shared_ptr<PersistentExchange> Engine::make_exchange(std::vector<Piece> pie
 }
 
 void Engine::start(PersistentExchange& exchange, uint64_t iteration, std::vector<double> weights, bool deferred,
-                          std::optional<uint64_t> tag) {
+                   std::optional<uint64_t> tag) {
   wait_reusable(exchange);
   if (auto failure = queue_->failure()) callbacks.raise(*failure);
   auto work = std::make_shared<Work>(exchange.schedule, iteration);
@@ -36,7 +36,7 @@ void Engine::start(PersistentExchange& exchange, uint64_t iteration, std::vector
   work->tag = tag.value_or(iteration);
   std::fill(work->ready.begin(), work->ready.end(), 1);
   if (deferred)
-    for (const Piece& piece : exchange.schedule->pieces) work->ready[piece.bucket] = 0;  // buckets without pieces stay ready
+    for (const Piece& piece : exchange.schedule->pieces) work->ready[piece.bucket] = 0;  // empty buckets stay ready
   else
     std::fill(work->ready_events.begin(), work->ready_events.end(), record_event(queue_->device()));
   queue_->push(work);
@@ -45,7 +45,8 @@ void Engine::start(PersistentExchange& exchange, uint64_t iteration, std::vector
 }
 
 void Engine::mark_ready(PersistentExchange& exchange, int bucket) {
-  if (!exchange.last_work || bucket < 0) throw std::invalid_argument("the exchange was not started, or the bucket is negative");
+  if (!exchange.last_work || bucket < 0)
+    throw std::invalid_argument("the exchange was not started, or the bucket is negative");
   if (static_cast<size_t>(bucket) < exchange.schedule->buckets) queue_->mark_ready(*exchange.last_work, bucket);
   wait_launched();
 }

@@ -1,5 +1,5 @@
-// Runs exchanges on a queue. Python starts the exchanges of programs here, and waits for them. A GradientReducer starts the
-// gradient exchange on the queue of another engine.
+// Starts exchanges on an ExchangeQueue, and waits for them. Python uses an engine for the exchanges of the spec's
+// program. The gradient exchange has a second engine, whose queue the GradientReducer uses directly.
 #pragma once
 #include <cstdint>
 #include <memory>
@@ -23,24 +23,24 @@ class Engine {
   explicit Engine(std::shared_ptr<ExchangeQueue> queue, bool tolerates_failures = false);
 
   FailureCallbacks callbacks;
-  std::shared_ptr<const Hosts> hosts;  // null unless the workers are hosts
+  std::shared_ptr<const Hosts> hosts;  // null unless each host acts as one worker
 
   // Throws std::invalid_argument if the pieces are not in the order of their buckets.
   std::shared_ptr<PersistentExchange> make_exchange(std::vector<Piece> pieces) const;
 
-  // Waits until the last execution has finished, then starts the next one. If `deferred`, each bucket is sent after
-  // mark_ready(). `tag` identifies the messages of this execution; by default it is the iteration.
+  // Calls wait_reusable(), and then starts the exchange again. If `deferred`, a bucket is sent only after its
+  // mark_ready(). `tag` tells the messages of this start from the messages of other starts. It defaults to `iteration`.
   void start(PersistentExchange& exchange, uint64_t iteration, std::vector<double> weights, bool deferred,
              std::optional<uint64_t> tag = {});
   void mark_ready(PersistentExchange& exchange, int bucket);
-  // Waits for the result of a bucket, or of all buckets (-1). Throws std::logic_error if any bucket is still deferred, because
-  // the result of one bucket may depend on the others being sent.
+  // Waits for the result of a bucket, or of all buckets (-1). Throws std::logic_error if mark_ready() is missing for
+  // any bucket, because the pipeline may have to send that bucket first.
   void wait(const PersistentExchange& exchange, int bucket);
-  // Waits until all messages were sent as well, so that their buffers can be written again.
+  // Waits for all results and for the end of all sends. The buffers of the exchange may then be written again.
   void wait_reusable(const PersistentExchange& exchange);
-  bool is_done(const PersistentExchange& exchange) const;  // the condition of wait_reusable()
+  bool is_done(const PersistentExchange& exchange) const;  // whether wait_reusable() would return at once
 
-  // For an engine that tolerates failures.
+  // These two functions need `tolerates_failures`; see ExchangeQueue.
   std::optional<Failure> failure(const PersistentExchange& exchange) const;
   void abort(const PersistentExchange& exchange);
 

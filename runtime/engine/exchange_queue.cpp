@@ -18,7 +18,7 @@ namespace {
 
 using Clock = std::chrono::steady_clock;
 
-// The next phase of a piece in the pipeline of run_work(). The smallest one runs first.
+// The next phase of a piece in the pipeline of run_work(). Phases run in the order of operator<.
 struct NextPhase {
   size_t slot, phase, piece;
   bool operator<(const NextPhase& other) const {
@@ -29,16 +29,16 @@ struct NextPhase {
 // An all-reduce needs no help from the exchange thread, so the thread waits for it last.
 constexpr size_t last_slot = std::numeric_limits<size_t>::max();
 
-// The longest wait of give_up(). The exchange stream waits for the training stream, where a collective call of the user may be
-// waiting for the failed worker. The error must be raised even then.
+// The longest wait of give_up(). The wait could otherwise be endless: the exchange stream waits for the training
+// stream, and there a collective call of the script may be waiting for the failed worker.
 constexpr std::chrono::seconds give_up_limit{5};
 
 uint64_t nanoseconds_since(Clock::time_point start) {
   return std::chrono::duration_cast<std::chrono::nanoseconds>(Clock::now() - start).count();
 }
 
-// torch.set_num_threads() holds for the calling thread. at::set_num_threads() would also change the number for all threads that
-// start later, so this calls OpenMP.
+// Sets the number of OpenMP threads for the calling thread only. at::set_num_threads() would also change the number for
+// all threads that start later.
 void set_num_threads([[maybe_unused]] int threads) {
 #if defined(_OPENMP) && AT_PARALLEL_OPENMP
   if (at::get_num_threads() != threads) omp_set_num_threads(threads);
@@ -49,7 +49,9 @@ void set_num_threads([[maybe_unused]] int threads) {
 
 ExchangeQueue::ExchangeQueue(std::unique_ptr<Transport> transport, c10::Device device)
     : transport_(std::move(transport)), is_ordered_(transport_->matches_by_order()), pid_(getpid()), device_(device) {
-  transport_->on_failure = [this](uint64_t iteration, int bucket, const std::string& what) { fail_all(iteration, bucket, what); };
+  transport_->on_failure = [this](uint64_t iteration, int bucket, const std::string& what) {
+    fail_all(iteration, bucket, what);
+  };
 }
 
 ExchangeQueue::~ExchangeQueue() {
@@ -62,7 +64,7 @@ void ExchangeQueue::start() {
 
 void ExchangeQueue::stop() {
   if (is_forked()) {
-    if (thread_.joinable()) thread_.detach();  // a fork has the object but not the thread, so join() would never return
+    if (thread_.joinable()) thread_.detach();  // a forked process lacks the thread, so join() would never return
     return;
   }
   if (thread_.joinable()) {
@@ -70,7 +72,7 @@ void ExchangeQueue::stop() {
     thread_.join();
   }
   if (!transport_) return;
-  transport_.reset();  // closes the connections, if no one else uses them. It may still call on_failure
+  transport_.reset();  // closes the connections unless they are shared, and may still call on_failure
   orphaned_requests_.clear();
 }
 
@@ -142,7 +144,7 @@ bool ExchangeQueue::cancel(const std::shared_ptr<Work>& work) {
   if (current_ != work || current_sent_) return false;
   work->cancelled = true;
   work_available_.notify_all();
-  completed_.wait(lock, [&] { return current_ != work; });  // short: the thread waits for a bucket, not for a worker
+  completed_.wait(lock, [&] { return current_ != work; });  // brief, since the thread is not waiting for a peer
   return true;
 }
 
@@ -183,7 +185,7 @@ bool ExchangeQueue::wait_until(int ms, Condition condition) const {
   return condition();
 }
 
-// `launches` is guarded by the mutex.
+// Calls Transport::wait_confirmed(). `launches` is a reference, because it may be read only while the mutex is held.
 bool ExchangeQueue::wait_confirmed(const uint64_t& launches, int ms) const {
   if (!is_ordered_) return true;
   std::unique_lock<std::mutex> lock(mutex_);
@@ -194,7 +196,8 @@ bool ExchangeQueue::wait_confirmed(const uint64_t& launches, int ms) const {
 }
 
 bool ExchangeQueue::wait_complete(const Work& work, int bucket, int ms) const {
-  return wait_until(ms, [&] { return work.complete[bucket] != 0; }) && wait_confirmed(work.complete_launches[bucket], ms);
+  return wait_until(ms, [&] { return work.complete[bucket] != 0; }) &&
+         wait_confirmed(work.complete_launches[bucket], ms);
 }
 
 bool ExchangeQueue::wait_finished(const Work& work, int ms) const {
@@ -237,8 +240,8 @@ void ExchangeQueue::stream_wait_idle() const {
 
 // --- the exchange thread
 
-// An exception that leaves a thread ends the process. After a device has failed, each call to it throws, even from the
-// functions that handle failures.
+// Catches all exceptions, since an uncaught exception would end the process. After a GPU has failed, every call to it
+// throws, even within the functions that handle failures.
 void ExchangeQueue::run_thread() {
   c10::setThreadName("relaxc");
   try {
@@ -255,13 +258,13 @@ void ExchangeQueue::run_thread() {
   completed_.notify_all();
 }
 
-// Nobody waits for the events of an exchange that has failed or was stopped, and torch's allocator gives freed memory to the
-// training loop at once. So the thread keeps the memory of such an exchange until its stream is idle.
+// Waits until the thread's stream is idle. The memory of a failed or stopped exchange must not be freed earlier: its
+// kernels may still run, and torch's allocator would give the memory to the training loop at once.
 void ExchangeQueue::wait_for_stream() noexcept {
   try {
     host_wait(record_event(device_));
   } catch (const std::exception&) {
-    // A device that has failed runs nothing more.
+    // The device has failed, so no kernel is running.
   }
 }
 
@@ -310,9 +313,9 @@ void ExchangeQueue::finish(const std::shared_ptr<Work>& work) {
   completed_.notify_all();
 }
 
-// Returns how many pieces of the average size fill the window. NCCL runs one group of messages after the other, and a single
-// worker sends none, so there each piece ends before the next one starts. `pipeline_depth` in relaxc/schedule/routes.py is the
-// counterpart for predictions.
+// Returns the depth of the pipeline: the number of pieces of average size that fill the window. The depth is 0 with
+// NCCL, which sends one group of messages at a time, and for a single worker. Each piece then ends before the next
+// piece starts. Predictions use the same formula: `pipeline_depth` in relaxc/schedule/routes.py.
 size_t ExchangeQueue::depth_of(const std::vector<Piece>& pieces) const {
   if (is_ordered_ || workers == 1) return 0;
   uint64_t bytes = 1;
@@ -320,23 +323,24 @@ size_t ExchangeQueue::depth_of(const std::vector<Piece>& pieces) const {
   return 1 + window * pieces.size() / bytes;
 }
 
-// A software pipeline in slots. Phase k of piece i belongs to slot i + k * depth, and phases run in the order of their slots.
-// So one piece is encoded while another is sent and a third is decoded. On a long link, `depth` further pieces are sent before
-// the thread waits for a message, which keeps the link busy.
+// Runs the pieces of an exchange as a pipeline. Phase k of piece i has the slot i + k * depth, and phases run in the
+// order of their slots. With a depth of 2, slot 4 encodes and sends piece 4 (phase 0), averages piece 2 (phase 1), and
+// decodes piece 0 (phase 2). A larger depth keeps more messages in flight, as a link with a long latency needs.
 //
-// A phase waits for messages that other workers send in the phase before, that is, in an earlier slot. So workers that keep to
-// the slots can't deadlock.
+// A phase waits only for messages of the previous phase, which the other workers run in an earlier slot. So workers
+// that run all slots in order can't deadlock.
 //
-// While the next bucket isn't ready, the pieces in flight continue, less than 2 * depth slots ahead. More could deadlock. Take a
-// depth of 1 and pieces 0 and 1, with piece 1 held back here. Phase 3 of piece 0 waits for phase 2 of piece 0 on another worker,
-// which comes after phase 1 of piece 1 there, which waits for phase 0 of piece 1 here.
+// While the bucket of the next piece is not ready, the started pieces run ahead, but by fewer than 2 * depth slots.
+// More could deadlock. For example, the depth is 1, and piece 1 (slot 1) is not ready on rank 0:
+//   If rank 0 ran phase 3 of piece 0 (slot 3), it would wait until rank 1 runs phase 2 of piece 0.
+//   But rank 1 first runs phase 1 of piece 1, which waits until rank 0 starts piece 1.
 //
-// If the transport matches messages by their order, no slot runs ahead: the order would depend on when buckets become ready.
-// Messages in host memory are then awaited last, so that no launch waits for another worker.
+// With NCCL no piece runs ahead, because all workers must send in the same order, no matter when their buckets become
+// ready. The thread then waits for messages in host memory last, so that a slow worker delays no launch on the GPU.
 void ExchangeQueue::run_work(Work& work) {
   WorkState state(work, depth_of(work.schedule->pieces));
   const std::vector<Piece>& pieces = state.pieces();
-  std::vector<int> unfinished(work.schedule->buckets, 0);  // pieces by bucket
+  std::vector<int> unfinished(work.schedule->buckets, 0);  // for each bucket, the number of unfinished pieces
   std::vector<char> zero_copy(work.schedule->buckets, 0);
   for (const Piece& piece : pieces) {
     ++unfinished[piece.bucket];
@@ -361,7 +365,7 @@ void ExchangeQueue::run_work(Work& work) {
     const bool only_waits = is_collective || (is_ordered_ && pieces[piece].is_on_host());
     in_flight.insert({only_waits ? last_slot : piece + phase * depth, phase, piece});
   };
-  size_t started = 0;  // the number of started pieces, and so the slot in which the next piece starts
+  size_t started = 0;  // the number of started pieces, which is also the slot of the next piece
   auto starts_next = [&] {
     const size_t slot = in_flight.empty() ? last_slot : in_flight.begin()->slot;
     if (started == pieces.size() || slot < started) return false;
@@ -373,7 +377,7 @@ void ExchangeQueue::run_work(Work& work) {
         if (!wait_ready(work, pieces[started].bucket)) return;  // cancelled
         if (!start_time) {
           start_time = Clock::now();
-          ++counters.exchanges;  // before a caller can see that the exchange is complete, and read the counter
+          ++counters.exchanges;  // counted now, so that a caller who sees the result also sees the count
         }
         advance(started++);
       } else {
@@ -460,8 +464,8 @@ void ExchangeQueue::mark_complete(Work& work, int bucket) {
 }
 
 void ExchangeQueue::fail(WorkState& state, const std::string& what) {
-  // If the queue tolerates failures, its caller writes the buffers as soon as it sees the failure, so the stream must be idle by
-  // then. Other callers call give_up() first, which waits for the stream.
+  // If the queue tolerates failures, Python reuses the buffers as soon as it sees the failure, so the stream must be
+  // idle first. Otherwise the waiting thread calls give_up(), which waits for the stream.
   if (tolerates_failures) wait_for_stream();
   record_failure(state.work, {state.work.iteration, state.bucket, state.peer, what});
   completed_.notify_all();

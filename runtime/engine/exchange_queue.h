@@ -1,5 +1,4 @@
-// The exchange thread. It runs exchanges one after the other, in the order in which they were pushed. The order must be the
-// same on all workers.
+// A queue of exchanges, and the thread that runs them one by one. All workers must push them in the same order.
 #pragma once
 #include <atomic>
 #include <condition_variable>
@@ -19,11 +18,11 @@
 namespace relaxc {
 
 struct Counters {
-  std::atomic<uint64_t> bytes_sent{0};     // that leave this worker, without the headers of the transport
+  std::atomic<uint64_t> bytes_sent{0};     // without the headers of the transport
   std::atomic<uint64_t> exchange_ns{0};    // time in which an exchange was in flight
   std::atomic<uint64_t> kernel_ns{0};      // time in kernels, including the kernels of programs
   std::atomic<uint64_t> exposed_ns{0};     // time in which the training loop waited
-  std::atomic<uint64_t> exchanges{0};      // started
+  std::atomic<uint64_t> exchanges{0};      // exchanges that have started
   std::atomic<uint64_t> failed_blocks{0};  // blocks that were sent again after a failed decode check
 };
 
@@ -33,29 +32,30 @@ class ExchangeQueue {
   ~ExchangeQueue();
   void start();
   void stop();  // aborts the exchanges in flight, joins the thread, and closes the connections
-  // Makes all exchanges fail, and waits a few seconds at most until the device has ended their work. The training loop may then
-  // write and free its gradients. Does nothing if the queue tolerates failures.
+  // Makes all exchanges fail, and waits up to a few seconds until their kernels on the device have ended. The training
+  // loop may then write and free its gradients. Does nothing if the queue tolerates failures.
   void give_up();
 
   void push(std::shared_ptr<Work> work);    // throws std::runtime_error after stop() or a failure
-  void mark_ready(Work& work, int bucket);  // the bucket can be sent
+  void mark_ready(Work& work, int bucket);  // allows the thread to send the bucket
   bool is_ready(const Work& work, int bucket) const;
   // Cancels the work that was pushed last. Returns false if one of its buckets has been sent.
   bool cancel(const std::shared_ptr<Work>& work);
   // Makes the work fail, whatever it waits for. Only for a queue that tolerates failures.
   void abort(const std::shared_ptr<Work>& work);
 
-  // The wait functions return true as soon as the condition holds, and false after `ms` or a failure of the queue.
+  // The wait functions return true as soon as their condition holds, and false after `ms` or a failure of the queue.
+  // work.h defines the conditions `complete` and `finished`.
   bool wait_complete(const Work& work, int bucket, int ms) const;
   bool is_finished(const Work& work) const;
   bool wait_finished(const Work& work, int ms) const;
   bool wait_idle(int ms) const;  // until nothing is in flight, on the host or on a device
-  // Waits until the thread has launched all buckets that are ready, or has failed. Returns at once unless the transport is NCCL.
-  // NCCL may deadlock unless all workers launch in the same order, over all communicators of a device, including the user's. The
-  // training loop calls this after push() and mark_ready(), so that relaxc's launches are ordered with the loop's own calls.
+  // Waits until the thread has launched the messages of all ready buckets, or has failed. Returns at once without NCCL.
+  // NCCL may deadlock if rank 0 launches a bucket and then the script's own all-reduce, while rank 1 launches them in
+  // the opposite order. To prevent this, the training thread calls this function after push() and mark_ready().
   bool wait_launched(int ms) const;
 
-  // These make the current stream of a device wait as well. Call them after the condition holds on the host.
+  // These functions make the current stream wait for the same conditions. Call them after the wait on the host.
   void stream_wait_complete(const Work& work, int bucket) const;
   void stream_wait_finished(const Work& work) const;
   void stream_wait_idle() const;
@@ -66,11 +66,11 @@ class ExchangeQueue {
   std::optional<Failure> failure() const;
   std::optional<Failure> failure_of(const Work& work) const;  // if the queue tolerates failures
 
-  // Whether this process is a fork of the one that started the thread. A fork has no thread, so it must neither wait for the
-  // queue nor destroy it.
+  // Whether this process was forked from the process that made the queue, as a DataLoader's worker is. A forked process
+  // lacks the exchange thread, so it must neither wait for the queue nor destroy it.
   bool is_forked() const;
 
-  void run_timed(const std::function<void()>& kernels);  // adds to kernel_ns
+  void run_timed(const std::function<void()>& kernels);  // runs `kernels`, and adds their time to kernel_ns
   c10::Device device() const { return device_; }
   bool is_ordered() const { return is_ordered_; }
 
@@ -78,18 +78,18 @@ class ExchangeQueue {
 
   // Settings. Set them before start().
 
-  // The number of workers, on which the bytes of an all-reduce depend.
+  // The number of workers. The bytes that an all-reduce sends depend on it.
   uint64_t workers = 1;
-  // The bytes of the pieces that start before the thread waits for an answer; see run_work(). Workers with different windows
-  // could deadlock.
+  // How many bytes the thread sends before it waits for a message; see depth_of(). All workers must have the same
+  // window, or they could deadlock.
   uint64_t window = 0;
-  // If an exchange fails, only its Work fails, and the next one starts. For asynchronous exchanges, which may be dropped.
+  // If true, a failed exchange does not stop the queue. Asynchronous exchanges set it, since they may be dropped.
   bool tolerates_failures = false;
 
  private:
   struct WorkState;
 
-  // The thread, from the outer loop to the inner one (exchange_queue.cpp).
+  // The loops of the thread, and its failures (exchange_queue.cpp).
   void interrupt();
   void run_thread();
   void run_queue();
@@ -112,7 +112,8 @@ class ExchangeQueue {
   void run_check(WorkState& state, size_t piece, const Action& action);
   void resend_blocks(WorkState& state, size_t piece, const Action& action);
   std::vector<at::Tensor> decode_references(WorkState& state, size_t piece, const Action& action);
-  void run_kernel(WorkState& state, const Call& call, std::vector<double> weights, std::vector<const void*> references = {});
+  void run_kernel(WorkState& state, const Call& call, std::vector<double> weights,
+                  std::vector<const void*> references = {});
   int tag_of(const WorkState& state, const Action& action) const;
   std::string profiler_label(const char* action, int bucket) const;
 
@@ -122,7 +123,7 @@ class ExchangeQueue {
   const at::Tensor& start_sum(WorkState& state, size_t piece);
   void post_receives(WorkState& state, size_t piece, const Phase& phase);
   void post_receives_ahead(WorkState& state, size_t piece);
-  void wait_sends(WorkState& state, int bucket = -1);  // -1: of all buckets
+  void wait_sends(WorkState& state, int bucket = -1);  // -1 stands for all buckets
   void wait_request(WorkState& state, Request& request, int bucket, int peer);
   void keep_orphans(WorkState& state);
   void release_orphans();
@@ -145,12 +146,12 @@ class ExchangeQueue {
   std::atomic<int> awaited_peer_{-1};
   const int pid_;
   const c10::Device device_;
-  // The messages of failed exchanges, which keep their buffers. Gloo can't cancel a message, and a connection stops for good
-  // if it finds a buffer gone. Only the thread uses these two members.
+  // The requests of failed exchanges, which keep their buffers alive. Gloo can't cancel a message, and its connection
+  // hangs for ever if the buffer of a message has been freed. Only the exchange thread uses these two members.
   std::vector<std::unique_ptr<Request>> orphaned_requests_;
   uint64_t works_since_failure_ = 0;
 
-  mutable std::mutex mutex_;  // guards all below
+  mutable std::mutex mutex_;  // guards all members below
   std::condition_variable work_available_;     // the thread waits here
   mutable std::condition_variable completed_;  // other threads wait here
   std::deque<std::shared_ptr<Work>> queued_;
@@ -159,7 +160,7 @@ class ExchangeQueue {
   bool current_launched_ = false;        // `current_` has no more messages to start on the device
   int awaited_bucket_ = -1;              // the thread waits until this bucket is ready
   Request* awaited_request_ = nullptr;
-  StreamEvent last_event_;               // of the last work that finished
+  StreamEvent last_event_;               // recorded when the last work finished
   uint64_t last_launches_ = 0;           // Transport::launches() at that time
   std::optional<Failure> failure_;
   bool stopping_ = false;

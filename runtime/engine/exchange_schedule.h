@@ -1,4 +1,4 @@
-// The actions of one worker in an exchange, as plain data. relaxc/schedule makes the actions, and the exchange thread runs them.
+// The actions of one worker in an exchange, as plain data. relaxc/schedule makes them for the exchange thread.
 #pragma once
 #include <ATen/core/Tensor.h>
 
@@ -12,9 +12,9 @@ namespace relaxc {
 
 // ActionKind in relaxc/kinds.py describes the kinds.
 //
-// If a block fails the decode check of its codec, the sender sends it again unencoded (resent_blocks.h). Four kinds do this:
-//   check                  runs the kernel that checks a message. It writes a byte for each block to `buffer`: 1 if the check
-//                          failed. Posts a receive for the values of these blocks.
+// Four kinds send a block again if it has failed the decode check of its codec (resent_blocks.h):
+//   check                  runs the kernel that checks a message. It writes a byte for each block to `buffer`: 1 if the
+//                          check failed. Posts a receive for the values of these blocks.
 //   resend                 sends `peer` the blocks that failed its check. `buffer` has a flag for each block.
 //   receive_resent         waits for the values that `check` has posted a receive for.
 //   set_decode_references  sets `references` for a kernel of a program, which runs after the exchange.
@@ -28,7 +28,7 @@ struct Action {
   int buffer = -1;                   // a position in Piece::buffers
   int peer = -1;
   int tag = 0;
-  std::vector<int> checks;           // by input of `call`: the buffer with the result of its decode check, or -1
+  std::vector<int> checks;           // for each input of `call`, the buffer with the flags of its decode check, or -1
   int64_t block = 0;                 // the elements of a codec block, or 0 if each segment is one block
   std::shared_ptr<DecodeReferences> references;
   std::vector<int> inputs;           // the buffers that `add` adds
@@ -51,17 +51,17 @@ struct Piece {
   std::vector<at::Tensor> buffers;  // each holds a message, or several adjacent messages
   std::vector<Phase> phases;        // empty for an all-reduce
   std::vector<at::Tensor> sums;     // the uncompressed values to sum; round r uses sums[r % sums.size()]
-  bool zero_copy = false;           // whether a message shares a weight's memory; its send then ends with the bucket
+  bool zero_copy = false;           // a message is a view of a weight, so the bucket must wait for its sends
   at::Tensor transient = {};        // memory for buffers that exists only while the piece runs (piece_memory.cpp)
-  // Gloo sends a GPU's messages from a copy on the host. This has the offset and the bytes of each buffer in that copy.
-  // It is empty if the buffers never need a copy.
+  // Gloo sends a GPU's messages from a copy on the host. `staging` has the offset and the size of each buffer in that
+  // copy. It is empty if the buffers never need a copy.
   std::vector<std::pair<int64_t, int64_t>> staging = {};
   uint64_t bytes = 0;  // the bytes of the piece's encoded elements, which are equal on all workers
   std::shared_ptr<const Hosts> hosts = nullptr;  // set for an all-reduce among hosts (sum_of_hosts.cpp)
 
   bool is_all_reduce() const { return phases.empty(); }
   bool is_on_host() const { return !buffers.empty() && buffers.front().is_cpu(); }
-  size_t steps() const { return hosts ? 4 : is_all_reduce() ? 2 : phases.size(); }  // an all-reduce is started, then waited for
+  size_t steps() const { return hosts ? 4 : is_all_reduce() ? 2 : phases.size(); }  // an all-reduce: start, wait
 };
 
 struct ExchangeSchedule {

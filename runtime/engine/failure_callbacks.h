@@ -1,4 +1,4 @@
-// Waits for the exchange thread, and calls back while waiting and after a failure.
+// Waits for the exchange thread, and calls Python during the wait and after a failure.
 #pragma once
 #include <ATen/record_function.h>
 
@@ -11,12 +11,12 @@
 namespace relaxc {
 
 struct FailureCallbacks {
-  // Called repeatedly while waiting, with the seconds so far and the awaited peer. May throw, for a signal or a failed worker.
+  // Called every 50 ms of a wait, with the seconds so far and the peer. Throws after a signal or the loss of a worker.
   std::function<void(double, int)> on_wait;
   // Called after an exchange failed. Throws.
   std::function<void(const Failure&)> on_failure;
-  // Returns whether the view has ended. Called after on_wait or on_failure has thrown. If it returns true, the
-  // exception is suppressed and the iteration is left out.
+  // Returns whether the view (the current set of workers) has ended. If so, the reducer drops the exception of on_wait
+  // or on_failure, and skips the iteration.
   std::function<bool()> view_ended;
   // Returns whether an exchange has failed or the view has ended. If not, an exception of on_wait came from a signal.
   std::function<bool()> has_failed;
@@ -26,8 +26,8 @@ struct FailureCallbacks {
     throw std::runtime_error(failure.what);
   }
 
-  // Waits until `condition(ms)` returns true. The condition itself waits, at most `ms`. Returns the seconds that it took.
-  // After a failure it calls give_up() before it throws, since the training loop may free the gradients afterwards.
+  // Calls `condition(ms)`, which waits at most `ms`, until it returns true. Returns the seconds of the wait. After a
+  // failure it calls give_up() before it throws, since the training loop may then free the gradients.
   template <typename Condition>
   double wait(ExchangeQueue& queue, Condition condition) const {
     if (condition(0)) return 0;

@@ -1,8 +1,8 @@
 // The memory of the messages of a piece.
 //
-// Gloo sends from the memory of the host only. On a device, the messages of a piece in flight therefore live in pinned memory,
-// and its transient memory on the device exists only while one of its phases runs. So a long link needs no more memory on the
-// device than a short link. With other transports the transient memory exists while the piece is in flight.
+// Gloo can send only from host memory. With a GPU, the messages of a piece in flight are therefore kept in pinned host
+// memory, and Piece::transient is allocated on the GPU only while a phase runs. So many pieces in flight need no more
+// GPU memory than one piece. With NCCL or on the CPU, Piece::transient stays allocated while the piece is in flight.
 #include <ATen/ATen.h>
 
 #include <algorithm>
@@ -34,7 +34,7 @@ void ExchangeQueue::allocate_messages(WorkState& state, size_t index) {
   }
 }
 
-// Releases the messages of finished pieces, except for the last `kept` pieces, whose sends may still be on their way.
+// Frees the messages of finished pieces. The last `kept` pieces are skipped, since their sends may not have ended yet.
 void ExchangeQueue::release_messages(WorkState& state, size_t kept) {
   for (; state.finished.size() > kept; state.finished.pop_front()) {
     const size_t index = state.finished.front();
@@ -49,7 +49,7 @@ void ExchangeQueue::release_messages(WorkState& state, size_t kept) {
   }
 }
 
-// Gives the values of an all-reduce memory on the host, if they need it.
+// Allocates host memory for the values of an all-reduce if Gloo sums them for a GPU. With `copies`, also fills it.
 void ExchangeQueue::stage_sum(WorkState& state, size_t index, bool copies) const {
   const at::Tensor& values = state.sum(index);
   if (!is_staged() || values.is_cpu()) return;

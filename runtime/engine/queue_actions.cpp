@@ -28,10 +28,12 @@ void ExchangeQueue::run_action(WorkState& state, size_t index, const Action& act
       break;
     }
     case Kind::to_host:
-      if (state.on_host[index].defined()) copy_to_host(state.message(index, action.buffer), piece.buffers[action.buffer]);
+      if (state.on_host[index].defined())
+        copy_to_host(state.message(index, action.buffer), piece.buffers[action.buffer]);
       break;
     case Kind::to_device:
-      if (state.on_host[index].defined()) piece.buffers[action.buffer].copy_(state.message(index, action.buffer), true);
+      if (state.on_host[index].defined())
+        piece.buffers[action.buffer].copy_(state.message(index, action.buffer), true);
       break;
     case Kind::read_sum:
       piece.buffers[action.buffer].copy_(start_sum(state, index).view(at::kByte));
@@ -49,7 +51,8 @@ void ExchangeQueue::run_action(WorkState& state, size_t index, const Action& act
       resend_blocks(state, index, action);
       break;
     case Kind::receive_resent:
-      if (auto& request = state.resent[index][action.buffer].request) wait_request(state, *request, piece.bucket, action.peer);
+      if (auto& request = state.resent[index][action.buffer].request)
+        wait_request(state, *request, piece.bucket, action.peer);
       break;
     case Kind::set_decode_references:
       action.references->values = decode_references(state, index, action);
@@ -57,22 +60,24 @@ void ExchangeQueue::run_action(WorkState& state, size_t index, const Action& act
   }
 }
 
-// Adds one input after the other, so that the order of a sum depends neither on its owner nor on its place in the bucket.
+// Adds the inputs in their given order, so that rounding depends neither on the owner nor on the place in the bucket.
 void ExchangeQueue::add_parts(WorkState& state, size_t index, const Action& action) {
   const at::ScalarType type = state.sum(index).scalar_type();
   const auto part = [&](int buffer) { return state.pieces()[index].buffers[buffer].view(type); };
-  const at::Tensor total = part(action.inputs.front()).to(at::toOpMathType(type), /*non_blocking=*/false, /*copy=*/true);
+  const at::Tensor total =
+      part(action.inputs.front()).to(at::toOpMathType(type), /*non_blocking=*/false, /*copy=*/true);
   for (size_t i = 1; i < action.inputs.size(); ++i) total.add_(part(action.inputs[i]));
   part(action.buffer).copy_(total);
 }
 
-// For each input of the call: undefined if its decode check succeeded. Else the values of the kernel's operand, in which the
-// failed blocks hold the values that the sender has sent again. With them the message decodes to the right values.
+// Returns the values with which each input of the call is decoded: the kernel's operand, with the resent values in
+// place of the failed blocks. The tensor is undefined if no block of the input has failed.
 std::vector<at::Tensor> ExchangeQueue::decode_references(WorkState& state, size_t index, const Action& action) {
   std::vector<at::Tensor> references;
   for (int buffer : action.checks) {
     const at::Tensor values = buffer < 0 ? at::Tensor() : state.resent[index][buffer].values;
-    references.push_back(values.defined() ? merge_failed(*action.call, state.message(index, buffer), action.block, values) : values);
+    references.push_back(
+        values.defined() ? merge_failed(*action.call, state.message(index, buffer), action.block, values) : values);
   }
   return references;
 }
@@ -84,7 +89,8 @@ void ExchangeQueue::run_call(WorkState& state, size_t index, const Action& actio
   run_kernel(state, *action.call, state.work.weights, std::move(addresses));
 }
 
-// Receiver and sender both know which blocks failed, so they need no message to agree on the size, and none if no block failed.
+// Checks a message, and posts a receive for its failed blocks. A later action sends the flags to the peer, so both
+// workers know the size of the answer. If no block has failed, no answer is sent.
 void ExchangeQueue::run_check(WorkState& state, size_t index, const Action& action) {
   run_kernel(state, *action.call, {});
   const at::Tensor failed = state.message(index, action.buffer);
@@ -111,8 +117,9 @@ void ExchangeQueue::run_kernel(WorkState& state, const Call& call, std::vector<d
   run_timed([&] { call.run({state.work.iteration, {}, std::move(weights), &state.work, std::move(references)}); });
 }
 
-// With the iteration in the tag, a worker that is an iteration ahead waits until the timeout and reports it. Without the
-// iteration, the worker would take the message of another iteration.
+// Combines the action's tag with the low 10 bits of Work::tag, which is usually the iteration. If rank 0 is in
+// iteration 8 by mistake, and rank 1 in iteration 7, their messages don't match. Both ranks then report a timeout, and
+// don't average the values of different iterations.
 int ExchangeQueue::tag_of(const WorkState& state, const Action& action) const {
   return static_cast<int>((state.work.tag & 1023) << 20) | action.tag;
 }

@@ -16,8 +16,8 @@ void ExchangeQueue::send(WorkState& state, size_t index, const at::Tensor& messa
   state.sends.push_back({transport_->send(message, action.peer, tag_of(state, action)), bucket, action.peer});
 }
 
-// Returns the values that a piece sums, and counts the bytes that this worker sends for them. With n workers, an all-reduce and
-// a direct sum both send 2 (n - 1) / n of the values.
+// Returns the values that a piece sums, and counts their bytes as sent. With n workers, an all-reduce and a direct sum
+// both send 2 (n - 1) / n of the values.
 const at::Tensor& ExchangeQueue::start_sum(WorkState& state, size_t index) {
   const at::Tensor& values = state.sum(index);
   counters.bytes_sent += 2 * (workers - 1) * values.nbytes() / workers;
@@ -40,13 +40,14 @@ void ExchangeQueue::all_reduce(WorkState& state, size_t index, bool is_start) {
 
 // Posts the receives of piece `index` and of the next 2 * depth + 1 pieces, so that no message waits for its receive.
 //
-// Gloo sends a message only after the receiver has told the sender that the receive is posted. A sender may be up to depth + 1
-// pieces ahead of this worker, and it may start `depth` more pieces before Gloo's notice reaches it.
+// Gloo sends a message only after the receiver has told the sender that the receive is posted. A sender may be up to
+// depth + 1 pieces ahead of this worker, and it may start `depth` more pieces before Gloo's notice reaches it.
 void ExchangeQueue::post_receives_ahead(WorkState& state, size_t index) {
   const size_t end = std::min(state.pieces().size(), index + 1 + (state.depth > 0 ? 2 * state.depth + 1 : 0));
   for (; state.posted_pieces < end; ++state.posted_pieces) {
     allocate_messages(state, state.posted_pieces);
-    for (const Phase& phase : state.pieces()[state.posted_pieces].phases) post_receives(state, state.posted_pieces, phase);
+    for (const Phase& phase : state.pieces()[state.posted_pieces].phases)
+      post_receives(state, state.posted_pieces, phase);
   }
 }
 
@@ -65,8 +66,8 @@ void ExchangeQueue::wait_sends(WorkState& state, int bucket) {
   }
 }
 
-// Waits until the request is complete. Throws if stop() or abort() is called meanwhile: they abort `awaited_request_`. An
-// all-reduce can't be aborted, so the wait also looks for these calls every `slice_ms`.
+// Waits until the request is complete. Throws if stop() or abort() is called meanwhile, since they abort
+// `awaited_request_`. An all-reduce can't be aborted, so the wait also checks for these calls every `slice_ms`.
 void ExchangeQueue::wait_request(WorkState& state, Request& request, int bucket, int peer) {
   constexpr int slice_ms = 100;
   state.bucket = bucket;
@@ -87,7 +88,7 @@ void ExchangeQueue::wait_request(WorkState& state, Request& request, int bucket,
   } while (!request.wait(slice_ms));
 }
 
-// Keeps the requests of a failed exchange alive, since the transport may still use their buffers. They are called orphans.
+// Keeps the requests of a failed exchange (the orphans) alive, since the transport may still use their buffers.
 void ExchangeQueue::keep_orphans(WorkState& state) {
   auto keep = [&](std::unique_ptr<Request>& request) {
     if (request) orphaned_requests_.push_back(std::move(request));
@@ -99,13 +100,14 @@ void ExchangeQueue::keep_orphans(WorkState& state) {
   works_since_failure_ = 0;
 }
 
-// Frees the orphans that have ended. Checking an unfinished orphan takes a millisecond, and an orphan whose peer has stopped
-// never ends. So the checks become rarer: they follow the failed exchange, and then the 1st, 2nd, 4th, 8th, ... later exchange.
+// Frees the orphans that have ended. Checking an unfinished orphan takes a millisecond, and an orphan whose peer has
+// stopped never ends. So the check runs only after the failed exchange and the 1st, 2nd, 4th, ... later exchange.
 void ExchangeQueue::release_orphans() {
   const uint64_t works = works_since_failure_++;
   if ((works & (works - 1)) != 0) return;
   auto& all = orphaned_requests_;
-  all.erase(std::remove_if(all.begin(), all.end(), [](const auto& request) { return request->has_ended(); }), all.end());
+  all.erase(std::remove_if(all.begin(), all.end(), [](const auto& request) { return request->has_ended(); }),
+            all.end());
 }
 
 }  // namespace relaxc

@@ -10,7 +10,7 @@ namespace {
 
 const at::Tensor& operand_of(const Call& call) { return call.segments.at(0).operands.at(0).tensor; }
 
-// Blocks are copied on the host, since few or none fail.
+// Few blocks fail, so they are gathered and merged on the host, without a kernel.
 at::Tensor host_buffer(const Call& call, int64_t elements) {
   return at::empty({elements}, operand_of(call).options().device(c10::DeviceType::CPU));
 }
@@ -37,7 +37,8 @@ void for_each_block(const Call& call, const at::Tensor& failed, int64_t block, V
 
 int64_t failed_elements(const Call& call, const at::Tensor& failed, int64_t block) {
   int64_t bytes = 0;
-  for_each_block(call, failed, block, [&](const char*, int64_t size, bool is_failed) { bytes += is_failed ? size : 0; });
+  for_each_block(call, failed, block,
+                 [&](const char*, int64_t size, bool is_failed) { bytes += is_failed ? size : 0; });
   return bytes / static_cast<int64_t>(operand_of(call).element_size());
 }
 

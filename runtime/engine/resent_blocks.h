@@ -1,8 +1,8 @@
 // Blocks that are sent again because their decode check failed.
 //
-// A codec with `receive near` decodes a message with the help of values that the receiver has already. If they differ too much
-// from the sender's, the decoded block is wrong. The receiver finds such blocks by the `guard` of the codec, and tells the
-// sender, which sends the values of these blocks unencoded.
+// A codec with `receive near` decodes a message with the help of the receiver's own values. If these values differ too
+// much from the sender's values, a block is decoded wrongly. The `guard` of the codec detects this. For example, rank 0
+// sends 3 blocks, and block 1 fails on rank 1. Rank 1 sends back the flags 0, 1, 0, and rank 0 sends block 1 unencoded.
 #pragma once
 #include <ATen/core/Tensor.h>
 
@@ -19,18 +19,18 @@ struct ResentBlocks {
   std::unique_ptr<Request> request;
 };
 
-// In these functions `failed` has a byte for each block, `block` is the number of its elements (0: each segment is one block),
-// and the values belong to the first operand of `call`. `failed` and the values of failed blocks are in the memory of the host.
+// In these functions, `failed` has a flag for each block of the first operand of `call`. A block has `block` elements,
+// or is a whole segment if `block` is 0. The flags and the values of the failed blocks are in host memory.
 
 int64_t count_failed(const at::Tensor& failed);
 
-// A buffer for the values of the failed blocks.
+// Allocates a buffer for the values of the failed blocks.
 at::Tensor allocate_failed(const Call& call, const at::Tensor& failed, int64_t block);
 
-// The values of the failed blocks, one block after the other.
+// Returns the values of the failed blocks, one block after the other.
 at::Tensor gather_failed(const Call& call, const at::Tensor& failed, int64_t block);
 
-// The whole operand, segment after segment, with `values` in the place of the failed blocks.
+// Returns a copy of the whole operand, segment after segment, with `values` in place of the failed blocks.
 at::Tensor merge_failed(const Call& call, const at::Tensor& failed, int64_t block, const at::Tensor& values);
 
 }  // namespace relaxc

@@ -1,10 +1,11 @@
-// The all-reduce of workers that are hosts. All processes of a host have the same values, so only the leaders exchange them.
+// The all-reduce when each host acts as one worker (relaxc/schedule/hosts.py). All processes of a host have the same
+// values, so only the leaders exchange them. Each leader sums one chunk of the values.
 //
-// Each host owns a chunk. The phases follow the rule of all routes: a phase waits only for the messages of the phase before.
-//   0  A leader sends each chunk to the leader of its owner.
-//   1  The leader adds the values of its own chunk, and sends the sum to the other leaders.
-//   2  The leader forwards all sums to its followers.
-//   3  All messages have arrived.
+// For example, leader 0 and its follower 1 have the values (1, 2). Leader 2 and its follower 3 have (10, 20).
+//   Phase 0: Rank 0 sends 2 to rank 2, and rank 2 sends 10 to rank 0.
+//   Phase 1: Rank 0 computes 11, and rank 2 computes 22. They send each other these sums.
+//   Phase 2: The leaders forward (11, 22) to their followers.
+//   Phase 3: All ranks wait for the last messages.
 #include <ATen/ATen.h>
 
 #include "engine/work_state.h"

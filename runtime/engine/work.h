@@ -1,4 +1,4 @@
-// One execution of an exchange: its ready and its complete buckets, and its failure, like c10d::Work.
+// The progress of an exchange that has been started, like c10d::Work.
 #pragma once
 #include <ATen/Parallel.h>
 #include <ATen/ThreadLocalState.h>
@@ -19,7 +19,7 @@ namespace relaxc {
 struct Failure {
   uint64_t iteration;
   int bucket;  // -1 if unknown
-  int peer;    // the worker whose message was waited for; -1 if none
+  int peer;    // the worker that the thread was waiting for, or -1
   std::string what;
 };
 
@@ -37,32 +37,32 @@ class Work : public OperandResolver {
 
   const std::shared_ptr<const ExchangeSchedule> schedule;
   const uint64_t iteration;
-  uint64_t tag;                             // identifies the messages of this execution
-  std::vector<double> weights;              // of the inputs of kernels that mix; else empty
-  at::ThreadLocalState thread_state;        // of the caller, so that its profiler records the exchange thread
-  const int threads = at::get_num_threads();  // of the caller; kernels of the exchange use as many
+  uint64_t tag;                               // tells these messages from the messages of other starts
+  std::vector<double> weights;                // one for each input of a kernel that takes a weighted sum, or empty
+  at::ThreadLocalState thread_state;          // the caller's state, so that its profiler records the exchange thread
+  const int threads = at::get_num_threads();  // the kernels of the exchange use as many threads as the caller
 
-  // Guarded by the mutex of the queue. On a device, a flag says that the event beside it was recorded.
-  std::vector<char> ready;     // by bucket: can be sent
-  std::vector<char> complete;  // by bucket: has its result
-  bool finished = false;       // all messages were sent, too, so that their buffers can be written again
+  // Guarded by the mutex of the queue. On a GPU, a flag means only that the matching event has been recorded.
+  std::vector<char> ready;     // for each bucket, whether it may be sent
+  std::vector<char> complete;  // for each bucket, whether its result has been written
+  bool finished = false;       // all buckets are complete and all sends have ended, so buffers may be written again
   std::vector<StreamEvent> ready_events, complete_events;
   StreamEvent finished_event;
-  std::vector<uint64_t> complete_launches;  // by bucket: Transport::launches() when it became complete
+  std::vector<uint64_t> complete_launches;  // for each bucket, Transport::launches() when it became complete
   uint64_t finished_launches = 0;
-  bool cancelled = false;           // before anything was sent
-  bool aborted = false;             // at any time
-  std::optional<Failure> failure;   // if the queue tolerates failures
+  bool cancelled = false;           // by ExchangeQueue::cancel(), before anything was sent
+  bool aborted = false;             // by ExchangeQueue::abort(), at any time
+  std::optional<Failure> failure;   // set only if the queue tolerates failures
 
   // Called by the exchange thread.
-  virtual uint64_t round(int /*bucket*/) const { return iteration; }  // selects the version of the bucket's buffers
+  virtual uint64_t round(int /*bucket*/) const { return iteration; }  // selects one of the bucket's sets of buffers
   char* value_address(const Segment&) const override {
     throw std::invalid_argument("only an exchange of gradients has this operand");
   }
   bool is_unused(int /*parameter*/) const override { return false; }
   virtual void on_start(const Piece&) {}
-  virtual void on_complete() {}                            // all buckets have their results
-  virtual bool completes_early(int /*bucket*/) const { return true; }  // before other buckets
+  virtual void on_complete() {}  // called when all pieces have run
+  virtual bool completes_early(int /*bucket*/) const { return true; }  // if false, only after on_complete()
 };
 
 }  // namespace relaxc

@@ -30,13 +30,13 @@ struct ExchangeQueue::WorkState {
   at::Tensor message(size_t piece, int buffer) const;  // the buffer, or its copy on the host if there is one
 
   Work& work;
-  const size_t depth;                                            // slots between two phases of a piece; see run_work()
-  std::vector<size_t> next_phase;                                // by piece
-  size_t posted_pieces = 0;                                      // the number of pieces whose receives are posted
+  const size_t depth;              // the slots between two phases of a piece; see run_work()
+  std::vector<size_t> next_phase;  // by piece
+  size_t posted_pieces = 0;        // the number of pieces whose receives are posted
   std::vector<std::vector<std::unique_ptr<Request>>> receives;  // by piece and buffer
   std::vector<std::unique_ptr<Request>> all_reduces;            // by piece
-  std::vector<std::vector<ResentBlocks>> resent;                 // by piece, and by the buffer of a decode check
-  std::vector<at::Tensor> on_host;                               // by piece: the copy of its messages or its sum, if any
+  std::vector<std::vector<ResentBlocks>> resent;                // by piece, and by the buffer of a decode check
+  std::vector<at::Tensor> on_host;                              // by piece: a copy of its messages or its sum, if any
 
   struct Send {
     std::unique_ptr<Request> request;
@@ -50,7 +50,7 @@ struct ExchangeQueue::WorkState {
 
   struct SumOfHosts {
     std::vector<at::Tensor> parts;                                   // the other hosts' values for this host's chunk
-    std::vector<std::pair<std::unique_ptr<Request>, int>> requests;  // the previous phase's requests, each with its peer
+    std::vector<std::pair<std::unique_ptr<Request>, int>> requests;  // the previous phase's requests and their peers
   };
   std::map<size_t, SumOfHosts> sums_of_hosts;  // by piece
 

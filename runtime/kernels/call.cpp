@@ -15,10 +15,10 @@
 namespace relaxc {
 namespace {
 
-// Zeros in place of missing gradients, by parameter, and of residuals (-1). They live until the kernel has run.
+// Zeros that a kernel reads in place of a missing gradient (with the parameter's number) or of a residual (with -1).
 using Zeros = std::vector<std::pair<int, at::Tensor>>;
 
-// Lets autograd notice that a saved tensor has changed.
+// Marks a tensor as changed, so that autograd raises its error if a backward pass still needs the old values.
 void bump_version(const at::Tensor& tensor) {
   if (!tensor.is_inference()) tensor.unsafeGetTensorImpl()->bump_version();
 }
@@ -43,7 +43,7 @@ char* gradient_address(const Operand& operand, const Segment& segment, Zeros& ze
   at::Tensor grad = source.grad();
   if (!grad.defined() && !operand.written) return zeros_address(operand, segment, zeros);
   if (!grad.defined()) source.set_grad(grad = at::zeros_like(weight).detach());
-  // After backward(create_graph=True) the gradient belongs to the user's graph, which must not see this kernel's writes.
+  // After backward(create_graph=True) the gradient belongs to the user's graph, so a kernel must not overwrite it.
   if (grad.requires_grad() || !same_layout(grad, weight) || grad.nbytes() != operand.bytes)
     source.set_grad(grad = at::empty_like(weight).detach().copy_(grad.detach()));
   if (operand.written) bump_version(grad);
@@ -69,7 +69,7 @@ char* operand_address(const Operand& operand, const Segment& segment, const Argu
   }
 }
 
-// With fewer elements a second thread costs more than it saves.
+// The least work for a thread. With fewer elements, a further thread costs more time than it saves.
 constexpr int64_t elements_per_thread = 1 << 15;
 
 // Runs a kernel on as many threads as torch gives the calling thread. Each thread does a part of the blocks.
@@ -97,7 +97,7 @@ bool same_layout(const at::Tensor& grad, const at::Tensor& parameter) {
   return grad.is_non_overlapping_and_dense();
 }
 
-// All users of the message share one tensor, so its storage is replaced and not the tensor.
+// Makes `output` a view of the weights. The piece holds the same tensor, so set_() changes the tensor in place.
 void Call::view_weights() const {
   const Segment& segment = segments.at(0);
   const Operand& operand = segment.operands.at(0);
@@ -106,10 +106,12 @@ void Call::view_weights() const {
   const auto element_bytes = static_cast<int64_t>(weight.element_size());
   at::Tensor message = output;
   at::NoGradGuard no_grad;
-  message.set_(weight.storage(), (weight.storage_offset() + segment.first) * element_bytes, {segment.elements * element_bytes}, {1});
+  message.set_(weight.storage(), (weight.storage_offset() + segment.first) * element_bytes,
+               {segment.elements * element_bytes}, {1});
 }
 
-// The iterations since the last measurement are 0 for later calls of the same iteration, and negative after a load.
+// With an interval of 100 and a measurement in iteration 200, the other calls of iteration 200 also measure, and
+// iterations 201 to 299 don't. An iteration below 200 measures too, since a checkpoint has then been loaded.
 void Measurement::run_if_due(const Arguments& arguments) const {
   int64_t& last = *last_iteration.mutable_data_ptr<int64_t>();
   const auto iteration = static_cast<int64_t>(arguments.iteration);
@@ -130,7 +132,8 @@ void Call::run(const Arguments& arguments) const {
   std::vector<void*> operands;
   operands.reserve(segments.empty() ? 0 : segments.size() * segments.front().operands.size());
   for (const Segment& segment : segments)
-    for (const Operand& operand : segment.operands) operands.push_back(operand_address(operand, segment, arguments, zeros));
+    for (const Operand& operand : segment.operands)
+      operands.push_back(operand_address(operand, segment, arguments, zeros));
   std::vector<relaxrt_segment> bound_segments;
   bound_segments.reserve(segments.size());
   void* const* next = operands.data();
@@ -161,7 +164,8 @@ void Call::run(const Arguments& arguments) const {
   try {
     run_parallel(kernel, bound_segments, call);
   } catch (const std::bad_alloc&) {
-    throw std::runtime_error(label + ": out of memory for the scratch of a kernel whose codec treats a whole tensor as one block");
+    throw std::runtime_error(
+        label + ": out of memory for the scratch of a kernel whose codec treats a whole tensor as one block");
   }
 }
 

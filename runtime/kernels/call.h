@@ -23,14 +23,14 @@ struct Operand {
     weight,    // the weights of `parameter`
     gradient,  // the gradient of `parameter`; zeros if there is none
     value,     // the gradient that the reducer has handed to the running exchange: .grad, or a copy of it
-    residual,  // like `buffer`, but zeros if the running exchange leaves the parameter out, so that its residual stays
+    residual,  // like `buffer`, but temporary zeros if the parameter is unused, so that its residual doesn't change
   };
   Source source = Source::buffer;
   at::Tensor tensor;
   int64_t first = 0;
   bool written = false;
   std::shared_ptr<GradientSource> parameter = nullptr;
-  size_t bytes = 0;  // of the weights, when the operand was made
+  size_t bytes = 0;  // the size of the weights when the operand was made
 };
 
 // Elements [first, first + elements) of this worker's part of a parameter. `first` is the start of a codec block.
@@ -39,7 +39,7 @@ struct Segment {
   int64_t first = 0;
   int64_t elements = 0;
   std::vector<Operand> operands;  // in the order of the plan
-  int64_t offset = 0;             // GradientSource::offset(), on which random numbers depend
+  int64_t offset = 0;             // GradientSource::offset(); random numbers depend on the position in the parameter
 };
 
 struct Worker {
@@ -48,12 +48,12 @@ struct Worker {
   uint64_t seed = 0;
 };
 
-// Knows the gradients of the running exchange.
+// Gives a kernel the gradients of the running exchange.
 class OperandResolver {
  public:
   virtual ~OperandResolver() = default;
   virtual char* value_address(const Segment& segment) const = 0;
-  virtual bool is_unused(int parameter) const = 0;  // this worker has no gradient for it
+  virtual bool is_unused(int parameter) const = 0;  // whether this worker has no gradient for the parameter
 };
 
 struct Arguments {
@@ -61,18 +61,18 @@ struct Arguments {
   std::vector<double> scalars;  // host scalars, in the order of the plan
   std::vector<double> weights;  // one for each input; empty if the inputs are only summed
   OperandResolver* resolver = nullptr;
-  std::vector<const void*> references;  // as in DecodeReferences; empty if no input has one
+  std::vector<const void*> references;  // the addresses of DecodeReferences::values; empty if no input has any
 };
 
-// For each input of a call the values that its codec decodes it with (`receive near`). An undefined tensor stands for the
-// values of the kernel's own operand. The exchange thread fills it in after blocks were sent again.
+// For each input of a call, the values with which a codec with `receive near` decodes it. An undefined tensor stands
+// for the kernel's own operand. The exchange thread sets the values after blocks were sent again (resent_blocks.h).
 struct DecodeReferences {
   std::vector<at::Tensor> values;
 };
 
 struct Call;
 
-// A call that measures the compression error of another call. It runs first, if `interval` iterations have passed.
+// A call that measures the compression error of another call. It runs before that call, every `interval` iterations.
 struct Measurement {
   std::shared_ptr<const Call> call;
   at::Tensor last_iteration;  // one int64 on the CPU, which all calls of a transfer share
@@ -83,7 +83,7 @@ struct Measurement {
 
 struct Call {
   Worker worker;
-  std::shared_ptr<const Library> library;  // outlives `kernel`
+  std::shared_ptr<const Library> library;  // keeps `kernel` loaded
   relaxrt_kernel kernel = nullptr;
   std::shared_ptr<const DeviceKernel> device_kernel;  // replaces `kernel` if the tensors are on a device
   std::string label;                                  // shown by profilers
@@ -93,12 +93,12 @@ struct Call {
   uint64_t encoding_id = 0;
   std::shared_ptr<const DecodeReferences> references;  // may be null
   int self_input = -1;  // the input that is this worker's own message
-  bool owner = false;   // the random key is the same on all workers: the owner of a chunk encodes it for all
+  bool owner = false;   // the kernel encodes the mean of a chunk, so its random key doesn't depend on the rank
   std::optional<Measurement> measurement = std::nullopt;
 
-  // Without a kernel `output` becomes a view of the weights of the only operand, so that they are sent without a copy.
-  // Throws std::invalid_argument if weights and inputs differ in number, std::runtime_error if the data of a parameter was
-  // replaced by a tensor of another size or memory order.
+  // Runs the kernel. Without a kernel, `output` becomes a view of the only operand's weights, which saves a copy.
+  // Throws std::invalid_argument if the numbers of weights and inputs differ, and std::runtime_error if the data of a
+  // parameter was replaced by a tensor of another size or memory order.
   void run(const Arguments& arguments) const;
 
  private:
@@ -107,8 +107,8 @@ struct Call {
 
 char* address_of(const at::Tensor& tensor, int64_t element);
 
-// Whether the elements of `grad` have the same order in memory as the parameter's elements. The stride of a dimension of size 1
-// does not count, since autograd may set it to any value.
+// Whether the elements of `grad` have the same order in memory as the parameter's elements. The stride of a dimension
+// of size 1 does not count, since autograd may set it to any value.
 bool same_layout(const at::Tensor& grad, const at::Tensor& parameter);
 
 }  // namespace relaxc

@@ -11,7 +11,7 @@ constexpr int major_attribute = 75, minor_attribute = 76, multiprocessors_attrib
 template <typename Function>
 void load_symbol(void* handle, const char* name, Function& function) {
   function = reinterpret_cast<Function>(dlsym(handle, name));
-  if (function == nullptr) throw DriverError(std::string("the driver has no ") + name, -1);
+  if (function == nullptr) throw DriverError(std::string("the driver has no ") + name);
 }
 
 }  // namespace
@@ -35,7 +35,7 @@ struct DriverCalls {
 };
 
 Driver::Driver() : handle_(dlopen(library, RTLD_NOW | RTLD_LOCAL)), calls_(std::make_unique<DriverCalls>()) {
-  if (handle_ == nullptr) throw DriverError(std::string("CUDA's driver can't be loaded: ") + dlerror(), -1);
+  if (handle_ == nullptr) throw DriverError(std::string("CUDA's driver can't be loaded: ") + dlerror());
   load_symbol(handle_, "cuInit", calls_->init);
   load_symbol(handle_, "cuDriverGetVersion", calls_->version);
   load_symbol(handle_, "cuDeviceGet", calls_->device);
@@ -62,7 +62,7 @@ void Driver::check(int result, const std::string& action) const {
   calls_->name(result, &name);
   calls_->text(result, &text);
   const std::string code = name == nullptr ? "error " + std::to_string(result) : name;
-  throw DriverError(action + ": " + (text == nullptr ? code : std::string(text) + " (" + code + ")"), result);
+  throw DriverError(action + ": " + (text == nullptr ? code : std::string(text) + " (" + code + ")"));
 }
 
 int Driver::version() const {
@@ -75,9 +75,11 @@ Driver::Capability Driver::capability(int device) const {
   int handle = 0;
   Capability capability{};
   check(calls_->device(&handle, device), "the driver has no device " + std::to_string(device));
-  for (auto [attribute, value] : {std::pair{major_attribute, &capability.major}, std::pair{minor_attribute, &capability.minor},
+  for (auto [attribute, value] : {std::pair{major_attribute, &capability.major},
+                                  std::pair{minor_attribute, &capability.minor},
                                   std::pair{multiprocessors_attribute, &capability.multiprocessors}})
-    check(calls_->attribute(value, attribute, handle), "an attribute of device " + std::to_string(device) + " is not known");
+    check(calls_->attribute(value, attribute, handle),
+          "an attribute of device " + std::to_string(device) + " is not known");
   return capability;
 }
 
@@ -122,7 +124,8 @@ DeviceModule::~DeviceModule() {
 void* DeviceModule::function(const std::string& symbol) const {
   void* function = nullptr;
   CurrentContext context(*this);
-  driver_->check(driver_->calls().function(&function, module_, symbol.c_str()), "the plan has no kernel " + symbol + " for this device");
+  driver_->check(driver_->calls().function(&function, module_, symbol.c_str()),
+                 "the plan has no kernel " + symbol + " for this device");
   return function;
 }
 

@@ -1,16 +1,14 @@
-// The CUDA driver, loaded at run time, so that the runtime is built and works without CUDA.
+// The CUDA driver. It is loaded with dlopen, so that the runtime builds and runs on machines without CUDA.
 #pragma once
-#include <cstdint>
 #include <memory>
 #include <stdexcept>
 #include <string>
 
 namespace relaxc {
 
-// A call of the driver failed. `code` is its CUresult, or -1 if the driver could not be called.
+// The driver could not be loaded, or one of its functions has failed.
 struct DriverError : std::runtime_error {
-  DriverError(const std::string& what, int code) : std::runtime_error(what), code(code) {}
-  int code;
+  using std::runtime_error::runtime_error;
 };
 
 struct DriverCalls;
@@ -48,7 +46,8 @@ class DeviceModule {
 
   void* function(const std::string& symbol) const;  // throws DriverError
   // `stream` is a CUstream. The kernel gets a copy of `parameter`. Does not wait for the kernel.
-  void launch(void* function, const std::string& symbol, unsigned blocks, unsigned threads, void* stream, void* parameter) const;
+  void launch(void* function, const std::string& symbol, unsigned blocks, unsigned threads, void* stream,
+              void* parameter) const;
   int multiprocessors() const { return multiprocessors_; }
 
  private:

@@ -15,10 +15,10 @@
 namespace relaxc {
 namespace {
 
-// The handle of the current stream for the driver (a CUstream).
+// Returns the handle of the current stream for the driver (a CUstream).
 //
-// c10::Stream has no such handle in older versions of torch, and the headers of c10::cuda need a CUDA toolkit. All versions
-// have this function in their stable C interface. It is looked up at run time, since a torch for CPUs lacks its library.
+// Older versions of c10::Stream have no handle, and the headers of c10::cuda need a CUDA toolkit. So this uses a
+// function of torch's stable C interface. It is looked up at run time, since a CPU build of torch lacks its library.
 void* current_stream_handle(c10::Device device) {
   using GetStream = int32_t (*)(int32_t device_index, void** stream);  // returns 0 for success
   static const auto get_stream = [] {
@@ -35,8 +35,8 @@ constexpr int64_t blocks_per_multiprocessor = 16;  // thread blocks; any number 
 constexpr int64_t scratch_limit = 64 << 20;        // bytes for all thread blocks: SCRATCH_LIMIT of relaxc/manifest.py
 constexpr int64_t scratch_rounding = 16;           // elements: SCRATCH_ROUNDED of relaxc/manifest.py
 
-// The arrays that a call needs on the device, copied there at once. Arrays are reserved before any is written, so that an
-// array can hold device addresses of another.
+// Collects the arrays that a launch needs, and copies them to the device in one piece. All arrays are reserved before
+// any is written, so that one array can hold device addresses within another array.
 class ArgumentBuffer {
  public:
   explicit ArgumentBuffer(LastArguments& last) : last_(last) {}
@@ -52,8 +52,9 @@ class ArgumentBuffer {
   void allocate(c10::Device device, void* stream) {
     host_.resize(std::max<size_t>(bytes_, 1));
     if (last_.bytes.size() == host_.size() && last_.stream == stream) return;
-    c10::InferenceMode outside(false);  // an evaluation may run the kernel first, and training writes the tensor later
-    last_ = {{}, at::empty({static_cast<int64_t>(host_.size())}, at::TensorOptions().dtype(at::kByte).device(device)), stream};
+    c10::InferenceMode outside(false);  // the first launch may be in inference mode, but training reuses the tensor
+    last_ = {{}, at::empty({static_cast<int64_t>(host_.size())}, at::TensorOptions().dtype(at::kByte).device(device)),
+             stream};
   }
 
   template <typename Item>
@@ -66,7 +67,7 @@ class ArgumentBuffer {
     return reinterpret_cast<Item*>(static_cast<char*>(last_.on_device.mutable_data_ptr()) + offset);
   }
 
-  // Returns the address that the array will have on the device. Null stays null.
+  // Writes an array, and returns the address that it will have on the device. Returns null if `items` is null.
   template <typename Item>
   const Item* put(size_t offset, const Item* items, size_t count) {
     if (items == nullptr) return nullptr;
@@ -94,10 +95,10 @@ struct Totals {
   int64_t blocks = 0, bytes = 0, elements = 0, largest_block = 0;
 };
 
-// Fills in the segments of the CUDA ABI. `host_operands` and `device_operands` are the addresses of the same array of operands
-// on the host and on the device.
-Totals convert_segments(const LaunchPlan& plan, const std::vector<relaxrt_segment>& segments, relaxrt_cuda_segment* converted,
-                        void* const* host_operands, void* const* device_operands) {
+// Fills in the segments of the CUDA ABI. `host_operands` and `device_operands` are the addresses of the same array of
+// operands on the host and on the device.
+Totals convert_segments(const LaunchPlan& plan, const std::vector<relaxrt_segment>& segments,
+                        relaxrt_cuda_segment* converted, void* const* host_operands, void* const* device_operands) {
   Totals totals;
   for (const relaxrt_segment& segment : segments) {
     relaxrt_cuda_segment& to = *converted++;  // field by field, so that its padding stays zero
@@ -117,7 +118,7 @@ Totals convert_segments(const LaunchPlan& plan, const std::vector<relaxrt_segmen
   return totals;
 }
 
-// Returns the bytes of a message with these fields for so many elements. A block of 0 elements stands for one block.
+// Returns the bytes of the message for `elements` elements. If `per_block` is 0, all elements form one block.
 int64_t message_bytes(const std::vector<FieldBytes>& fields, int64_t per_block, int64_t elements) {
   auto block_bytes = [&](int64_t items) {
     int64_t bytes = 0;
@@ -131,7 +132,7 @@ int64_t message_bytes(const std::vector<FieldBytes>& fields, int64_t per_block, 
 
 const LaunchPlan& launch_plan_of(const std::map<std::string, LaunchPlan>& launches, const std::string& symbol) {
   auto launch = launches.find(symbol);
-  if (launch == launches.end()) throw DriverError("the plan has no kernel " + symbol + " for this device", -1);
+  if (launch == launches.end()) throw DriverError("the plan has no kernel " + symbol + " for this device");
   return launch->second;
 }
 
@@ -140,7 +141,8 @@ const LaunchPlan& launch_plan_of(const std::map<std::string, LaunchPlan>& launch
 int64_t FieldBytes::of(int64_t items) const {
   if (part > 0) {
     const int64_t kept = relaxrt::top_k_count(part, items);
-    return relaxrt::position_bytes(kept, items) + (values.empty() ? kept * bytes : message_bytes(values, values_block, kept));
+    return relaxrt::position_bytes(kept, items) +
+           (values.empty() ? kept * bytes : message_bytes(values, values_block, kept));
   }
   if (bits == 0) return items * bytes;
   int64_t packed = 0;

@@ -1,4 +1,4 @@
-// A generated CUDA kernel and its launch. DeviceKernel is the GPU's counterpart of a function of Library.
+// Launches the generated CUDA kernels. library.h is the counterpart for the CPU.
 #pragma once
 #include <ATen/core/Tensor.h>
 
@@ -13,18 +13,16 @@
 
 namespace relaxc {
 
-// One field of an encoded message, as relaxc/protocol/message_layout.py defines it. An item has `bytes` bytes, or `bits` bits
-// in a packed field. `part` is the share or number of the items that a top-k field keeps, else 0. The codec of its values has the
-// fields `values` in blocks of `values_block` items; 0: all values are one block.
+// The size of one field of an encoded message, as relaxc/protocol/message_layout.py defines it.
 struct FieldBytes {
-  bool per_element;
-  int64_t bytes;
-  int bits;
-  double part;
-  std::vector<FieldBytes> values;
-  int64_t values_block;
+  bool per_element;                // whether the field has an item for each element, or one item for each block
+  int64_t bytes;                   // the size of an item, unless the field is packed
+  int bits;                        // the size of an item in a packed field, else 0
+  double part;                     // the share (below 1) or the number of the items that a top-k field keeps, else 0
+  std::vector<FieldBytes> values;  // the fields of the codec that encodes the kept items, if there is such a codec
+  int64_t values_block;            // the block size of that codec; 0 if all kept items form one block
 
-  int64_t of(int64_t items) const;
+  int64_t of(int64_t items) const;  // returns the bytes of `items` items
 };
 
 // How a kernel is launched, from the manifest of the plan.
@@ -45,7 +43,8 @@ struct LaunchPlan {
 class DeviceLibrary {
  public:
   // Without an image there are no kernels, and no driver is needed. Throws DriverError.
-  DeviceLibrary(std::shared_ptr<const Driver> driver, c10::Device device, const std::string& image, std::vector<LaunchPlan> launches);
+  DeviceLibrary(std::shared_ptr<const Driver> driver, c10::Device device, const std::string& image,
+                std::vector<LaunchPlan> launches);
 
   c10::Device device() const { return device_; }
 
@@ -56,19 +55,19 @@ class DeviceLibrary {
   std::map<std::string, LaunchPlan> launches_;
 };
 
-// The arguments of a kernel's last launch. These addresses and sizes seldom change, so most launches need no copy to the device.
+// The arguments of a kernel's last launch. They seldom change, so most launches need no copy to the device.
 struct LastArguments {
   std::vector<char> bytes;
   at::Tensor on_device;
-  void* stream = nullptr;  // only later work of this stream is ordered after the copy
+  void* stream = nullptr;  // the stream of the copy; a launch on another stream must copy again
 };
 
 // One call of a kernel. Only one thread at a time may run it.
 class DeviceKernel {
  public:
   DeviceKernel(std::shared_ptr<const DeviceLibrary> library, const std::string& symbol);  // throws DriverError
-  // Launches the kernel on the current stream of the device, and does not wait for it. `operands` has the addresses of all
-  // segments' operands, segment after segment. The arrays in `call` are in the memory of the host.
+  // Launches the kernel on the current stream of the device, and does not wait for it. `operands` has the addresses of
+  // all segments' operands, segment after segment. The arrays in `call` are in the memory of the host.
   void run(const std::vector<relaxrt_segment>& segments, const std::vector<void*>& operands, const relaxrt_call& call,
            size_t scalars) const;
 

@@ -7,14 +7,13 @@
 
 namespace relaxc {
 
-// The reducer, the kernels and the Python code that prepares them reach parameters only through this class. AutogradSource is
-// for ordinary parameters, ShardedSource for parameters of which a worker holds a part, and OffloadedSource for copies of
-// either kind in host memory.
+// AutogradSource implements this class for ordinary parameters, ShardedSource for parameters of which a worker holds a
+// part, and OffloadedSource for copies of either kind in host memory.
 class GradientSource {
  public:
   virtual ~GradientSource() = default;
 
-  // The tensor by which the model, the optimizer and the optimizer's state know the parameter.
+  // The Parameter object that the model and the optimizer hold.
   virtual const at::Tensor& parameter() const = 0;
   // This worker's part of the parameter. Kernels read and write its memory.
   virtual const at::Tensor& local() const = 0;
@@ -27,8 +26,8 @@ class GradientSource {
   // Whether `.grad` may be replaced by a view of its bucket, which saves memory and a copy.
   virtual bool grad_as_bucket_view() const = 0;
 
-  // These functions serve a source whose grad() is a copy of the user's gradient. fetch_grad() starts to update the copy, which
-  // may be used once grad_has_arrived() returns true. store_grad() starts to copy the values back.
+  // These functions matter only if grad() is a copy of the user's gradient. fetch_grad() starts to update the copy,
+  // which may be used once grad_has_arrived() returns true. store_grad() starts to copy the values back.
   virtual void fetch_grad() {}
   virtual bool grad_has_arrived(bool /*wait*/) { return true; }
   virtual void store_grad() {}

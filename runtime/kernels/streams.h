@@ -1,5 +1,5 @@
-// Order between the stream of the training loop and the stream of the exchange thread, on devices that run asynchronously to the
-// host. On the CPU a function has finished its work when it returns, so events are null and waiting for them does nothing.
+// Synchronizes the training loop's stream with the exchange thread's stream on a GPU. On the CPU a function has
+// finished its work when it returns, so events are null, and waiting for them does nothing.
 #pragma once
 #include <c10/core/Device.h>
 #include <c10/core/Event.h>
@@ -14,12 +14,14 @@ namespace relaxc {
 
 inline bool is_asynchronous(c10::Device device) { return device.type() != c10::DeviceType::CPU; }
 
-inline c10::Stream current_stream(c10::Device device) { return c10::impl::VirtualGuardImpl(device.type()).getStream(device); }
+inline c10::Stream current_stream(c10::Device device) {
+  return c10::impl::VirtualGuardImpl(device.type()).getStream(device);
+}
 
 // Null on the CPU.
 using StreamEvent = std::shared_ptr<c10::Event>;
 
-// Records an event after the work that the current stream has so far.
+// Records an event that completes after all work that is queued on the current stream.
 inline StreamEvent record_event(c10::Device device) {
   if (!is_asynchronous(device)) return nullptr;
   auto event = std::make_shared<c10::Event>(device.type());
@@ -36,11 +38,12 @@ inline void host_wait(const StreamEvent& event) {
   if (event) event->synchronize();
 }
 
-// Gives the calling thread a stream of its own. The priority is high: the work is short, and the training loop waits for it.
+// Gives the calling thread a stream of high priority, since its work is short, and the training loop waits for it.
 class HighPriorityStreamGuard {
  public:
   explicit HighPriorityStreamGuard(c10::Device device) {
-    if (is_asynchronous(device)) guard_.emplace(c10::impl::VirtualGuardImpl(device.type()).getStreamFromGlobalPool(device, true));
+    if (is_asynchronous(device))
+      guard_.emplace(c10::impl::VirtualGuardImpl(device.type()).getStreamFromGlobalPool(device, true));
   }
 
  private:

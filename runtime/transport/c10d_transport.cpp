@@ -1,4 +1,4 @@
-// Tagged messages over a c10d process group. The calls go to its Backend, since some of ProcessGroup's are deprecated.
+// Tagged messages over a c10d process group. It calls the Backend, since some methods of ProcessGroup are deprecated.
 #include "transport/c10d_transport.h"
 
 #include <torch/csrc/distributed/c10d/Backend.hpp>
@@ -26,8 +26,8 @@ class Message final : public Request {
   }
   void abort() override { work_->abort(); }
 
-  // Gloo reports the end of a message only to wait(), and closes all connections if a wait times out. So a second thread
-  // aborts a wait that doesn't return at once. The message itself stays in flight.
+  // Only wait() tells whether a Gloo message has ended, and a wait that times out closes all connections. So a second
+  // thread aborts the wait if it doesn't return within a millisecond. The message itself stays in flight.
   bool has_ended() override {
     if (has_ended_) return true;
     std::promise<void> returned;
@@ -49,8 +49,8 @@ class Message final : public Request {
   bool has_ended_ = false;
 };
 
-// Keeps the groups of collectives that were given up. A collective runs on a thread of its process group, and the destructor
-// of the group joins that thread, which may wait for a failed worker until the timeout.
+// Keeps a process group alive while it has an unfinished collective that nobody waits for. The group's destructor would
+// join the collective's thread, which may wait for a failed worker until the timeout.
 class AbandonedGroups {
  public:
   static AbandonedGroups& of_process() {

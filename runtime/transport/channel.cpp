@@ -16,7 +16,8 @@ std::unique_ptr<Transport> make_transport(const Channel& channel, c10::Device de
     for (const auto& group : channel.more_groups) transports.push_back(c10d_transport(group));
     over_host = striped_transport(std::move(transports));
   }
-  if (const auto& nccl = channel.device_group) return nccl_transport(nccl->group, device, nccl->timeout, std::move(over_host));
+  if (const auto& nccl = channel.device_group)
+    return nccl_transport(nccl->group, device, nccl->timeout, std::move(over_host));
   return over_host;
 }
 

@@ -21,10 +21,10 @@ struct DeviceGroup {
 };
 
 struct Channel {
-  Group group;  // of the host; none for a single worker
+  Group group;  // the Gloo group, which sends from host memory; none for a single worker
   std::optional<DeviceGroup> device_group;
-  std::vector<c10::intrusive_ptr<c10d::ProcessGroup>> more_groups;  // of the host, if messages use several connections
-  uint64_t window = 0;  // see ExchangeQueue
+  std::vector<c10::intrusive_ptr<c10d::ProcessGroup>> more_groups;  // further Gloo groups (striped_transport.h)
+  uint64_t window = 0;  // see ExchangeQueue::window
 };
 
 std::unique_ptr<Transport> make_transport(const Channel& channel, c10::Device device);

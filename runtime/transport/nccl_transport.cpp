@@ -1,7 +1,7 @@
 // Messages over NCCL, which has no tags and sends messages in groups (ncclGroupStart, ncclGroupEnd).
 //
-// NCCL requires that all workers start their groups in the same order, with matching messages. The exchange thread keeps the
-// order, and the schedule makes the messages match.
+// NCCL requires that all workers start their groups in the same order, with matching messages. The exchange thread
+// keeps the order, and the schedule makes the messages match.
 #include "transport/nccl_transport.h"
 
 #include <c10/core/DeviceGuard.h>
@@ -20,9 +20,9 @@
 namespace relaxc {
 namespace {
 
-// The shutdown of a communicator waits for the other workers of the machine, which may have failed or may detach much later.
+// The longest wait for a shutdown. A shutdown needs the other workers, which may have failed or may detach later.
 constexpr std::chrono::seconds shutdown_limit{10};
-// An abort frees the communicator, so abort() first waits this long for a running launch to return. A launch that takes longer is
+// An abort frees the communicator, so abort() first waits this long for a running launch to return. A slower launch is
 // waiting for a failed worker, and only the abort ends that wait.
 constexpr std::chrono::seconds launch_limit{1};
 
@@ -123,7 +123,7 @@ class NcclTransport final : public Transport {
       c10::DeviceGuard guard(device_);
       backend_->abort();
     } catch (const std::exception&) {
-      // The device itself has failed. The failure that has caused the abort is reported.
+      // The device itself has failed. The user gets the earlier error, which has caused the abort.
     }
   }
 
@@ -141,11 +141,11 @@ class NcclTransport final : public Transport {
     return std::make_unique<NcclRequest>(launch_);
   }
 
-  // Launches with `call`. The timeout includes the call itself, which blocks while NCCL connects to a peer for the first message.
+  // Launches with `call`. The timeout starts before the call, which blocks while NCCL connects to a new peer.
   template <typename Call>
   void start(Call call) {
     watchdog_.add({iteration_, bucket_, [launch = launch_, device = device_] {
-                     c10::DeviceGuard guard(device);  // or the watchdog's thread would get a context on the first GPU
+                     c10::DeviceGuard guard(device);  // keeps the watchdog from creating a context on GPU 0
                      return launch->is_done();
                    }});
     std::lock_guard<std::timed_mutex> lock(launch_mutex_);
@@ -174,11 +174,11 @@ class NcclTransport final : public Transport {
   const std::unique_ptr<Transport> inner_;
   uint64_t iteration_ = 0;
   int bucket_ = -1;
-  std::vector<Message> messages_;  // of the group that has begun
+  std::vector<Message> messages_;  // the messages since begin_group()
   std::shared_ptr<Launch> launch_;
   std::timed_mutex launch_mutex_;
   std::atomic<bool> aborted_{false};
-  Watchdog watchdog_;  // the last member, since its thread uses the others
+  Watchdog watchdog_;  // declared last, since its thread uses the other members
 };
 
 }  // namespace

@@ -1,13 +1,12 @@
 #include "transport/striped_transport.h"
 
 #include <algorithm>
-#include <stdexcept>
 #include <utility>
 
 namespace relaxc {
 namespace {
 
-// Bytes. A shorter message fits into the first packets of a connection, so it is sent in one part.
+// In bytes. A shorter part would gain nothing, since it fits into the first packets of a connection.
 constexpr int64_t shortest_part = 16 << 10;
 
 class StripedRequest final : public Request {
@@ -35,20 +34,23 @@ class StripedTransport final : public Transport {
   explicit StripedTransport(std::vector<std::unique_ptr<Transport>> transports) : transports_(std::move(transports)) {}
 
   std::unique_ptr<Request> send(const at::Tensor& bytes, int peer, int tag) override {
-    return divide(as_bytes(bytes), [&](Transport& transport, const at::Tensor& part) { return transport.send(part, peer, tag); });
+    return divide(as_bytes(bytes),
+                  [&](Transport& transport, const at::Tensor& part) { return transport.send(part, peer, tag); });
   }
   std::unique_ptr<Request> receive(const at::Tensor& bytes, int peer, int tag) override {
-    return divide(as_bytes(bytes), [&](Transport& transport, const at::Tensor& part) { return transport.receive(part, peer, tag); });
+    return divide(as_bytes(bytes),
+                  [&](Transport& transport, const at::Tensor& part) { return transport.receive(part, peer, tag); });
   }
   std::unique_ptr<Request> all_reduce(const at::Tensor& values) override {
-    return divide(values.view(-1), [](Transport& transport, const at::Tensor& part) { return transport.all_reduce(part); });
+    return divide(values.view(-1),
+                  [](Transport& transport, const at::Tensor& part) { return transport.all_reduce(part); });
   }
 
  private:
-  // The two ends of a message may use different types.
+  // Messages are divided as bytes, since the sender and the receiver may use different dtypes.
   static at::Tensor as_bytes(const at::Tensor& tensor) { return tensor.view(-1).view(at::kByte); }
 
-  // Both ends of a message, and all workers of a sum, have tensors of the same size, so they divide them alike.
+  // All workers of a message or a sum have tensors of the same size, so they divide them in the same way.
   template <typename Start>
   std::unique_ptr<Request> divide(const at::Tensor& tensor, Start start) {
     const int64_t most = static_cast<int64_t>(transports_.size());

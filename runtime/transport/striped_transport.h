@@ -6,8 +6,8 @@
 
 namespace relaxc {
 
-// Divides each message into as many parts as there are transports, and sends the parts at the same time. Each c10d group has
-// connections of its own. On a link that loses packets, one TCP connection uses a part of the bandwidth only.
+// Divides each large message among the transports, and sends the parts at the same time. Each transport has its own TCP
+// connections. This helps on a link that loses packets, where one connection can't use the whole bandwidth.
 std::unique_ptr<Transport> striped_transport(std::vector<std::unique_ptr<Transport>> transports);
 
 }  // namespace relaxc

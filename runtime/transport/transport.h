@@ -13,12 +13,12 @@ namespace relaxc {
 class Request {
  public:
   virtual ~Request() = default;
-  // Returns true when the request is complete, false if the caller has to wait again. Throws std::exception if the request
-  // failed or the timeout of the group passed. A message waits until it is complete or aborted. A collective waits at most
-  // `ms`, because it can't be aborted.
+  // Returns true when the request is complete, and false if the caller must wait again. Throws if the request has
+  // failed or the group's timeout has passed. A message ignores `ms`, and waits until it is complete or aborted. A
+  // collective waits at most `ms`, because it can't be aborted.
   virtual bool wait(int ms) = 0;
   virtual void abort() = 0;
-  // Whether a message is complete or its connection is broken, so that the request may be destroyed. It waits for no worker.
+  // Whether a message is complete or its connection is broken, so the request may be destroyed. Waits for no peer.
   virtual bool has_ended() { return false; }
 };
 
@@ -32,14 +32,14 @@ class Transport {
   // The messages of one phase are a group. A transport may start them as late as end_group().
   virtual void begin_group(uint64_t /*iteration*/, int /*bucket*/) {}
   virtual void end_group() {}
-  // Whether messages are matched by their order and not by tags, as in NCCL. Then all workers must start their groups in the
-  // same order, with matching messages.
+  // Whether messages are matched by their order and not by tags, as in NCCL. Then all workers must start their groups
+  // in the same order, with matching messages.
   virtual bool matches_by_order() const { return false; }
 
-  // With NCCL, Request::wait() blocks the stream and not the host. So a result may be used only after the host has confirmed that
-  // all launches before it have succeeded. launches() returns the number of groups and all-reduces so far. wait_confirmed()
-  // returns true as soon as the first `launches` of them have succeeded, and false after `ms`. If a launch fails or does not end
-  // within the timeout, the transport calls `on_failure`, from any thread, and aborts.
+  // With NCCL, Request::wait() blocks only the stream, so the host does not learn of a failure there. A result may be
+  // used only after the host has confirmed all earlier launches (groups and all-reduces). launches() counts them.
+  // wait_confirmed(5, ms) returns true as soon as the first 5 launches have succeeded, and false after `ms`. If a
+  // launch fails or times out, the transport calls `on_failure` from any thread, and aborts.
   virtual uint64_t launches() const { return 0; }
   virtual bool wait_confirmed(uint64_t /*launches*/, int /*ms*/) { return true; }
   std::function<void(uint64_t iteration, int bucket, const std::string& what)> on_failure;

@@ -1,4 +1,4 @@
-// A thread that confirms work on a device, or reports that the work has failed or has not ended within a timeout.
+// A thread that polls the work on a device, and reports whether it has succeeded, failed or timed out.
 #pragma once
 #include <chrono>
 #include <condition_variable>
@@ -13,7 +13,7 @@
 
 namespace relaxc {
 
-// Work ends in the order in which it was added.
+// The entries must end in the order in which they were added.
 class Watchdog {
  public:
   struct Entry {
@@ -23,9 +23,10 @@ class Watchdog {
   };
   using OnFailure = std::function<void(const Entry&, const std::string& what)>;
 
-  // The thread calls `on_failure` for the first entry that failed, or that did not end within `timeout` after the entry before
-  // it. Then the thread ends.
-  Watchdog(std::chrono::milliseconds timeout, OnFailure on_failure) : timeout_(timeout), on_failure_(std::move(on_failure)) {
+  // The thread calls `on_failure` for the first entry that fails or times out, and then ends. An entry's timeout starts
+  // when the entries before it have ended.
+  Watchdog(std::chrono::milliseconds timeout, OnFailure on_failure)
+      : timeout_(timeout), on_failure_(std::move(on_failure)) {
     thread_ = std::thread([this] { run(); });
   }
   ~Watchdog() { join(); }
@@ -92,7 +93,7 @@ class Watchdog {
     }
   }
 
-  // Nothing while the work runs, else its error message, which is empty if the work succeeded.
+  // Returns nullopt while the work runs, "" if it has succeeded, and the error message if it has failed.
   static std::optional<std::string> outcome(const Entry& entry, bool timed_out) {
     try {
       if (entry.done()) return "";

@@ -1,6 +1,6 @@
 """The actions of a plan in each iteration of the training loop, in order.
 
-The reducer (runtime/engine/reducer/gradient_reducer.cpp) calls `pre_accumulate` and `buckets_ready` while backward() runs, and
+The reducer (runtime/engine/reducer/) calls `pre_accumulate` and `buckets_ready` while backward() runs, and
 `backward_done` at its end. The hooks on the model and the optimizers (hooks.py) call the other events of `Iteration`.
 """
 

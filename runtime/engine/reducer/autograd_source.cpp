@@ -52,13 +52,15 @@ void AutogradSource::connect(Hooks hooks) {
   accumulator_ = torch::autograd::impl::grad_accumulator(parameter_);
   accumulator_->add_pre_hook(std::make_unique<PreHook>(std::move(hooks.before)));
   pre_hook_ = accumulator_->pre_hooks().back().get();
-  hook_ = accumulator_->add_post_hook(std::make_unique<PostHook>(std::move(hooks.on_ready), std::move(hooks.on_compiled), true));
+  hook_ = accumulator_->add_post_hook(
+      std::make_unique<PostHook>(std::move(hooks.on_ready), std::move(hooks.on_compiled), true));
 }
 
 void AutogradSource::disconnect() {
   if (!accumulator_) return;
   auto& hooks = accumulator_->pre_hooks();
-  hooks.erase(std::remove_if(hooks.begin(), hooks.end(), [&](const auto& hook) { return hook.get() == pre_hook_; }), hooks.end());
+  hooks.erase(std::remove_if(hooks.begin(), hooks.end(), [&](const auto& hook) { return hook.get() == pre_hook_; }),
+              hooks.end());
   accumulator_->del_post_hook(hook_);
   accumulator_ = nullptr;
 }

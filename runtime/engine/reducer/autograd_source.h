@@ -36,7 +36,7 @@ class AutogradSource final : public GradientSource {
   const torch::autograd::FunctionPreHook* pre_hook_ = nullptr;
 };
 
-// A hook that calls `run` after a node of the autograd graph. Compiled autograd, which traces hooks, throws instead.
+// Returns a hook that calls `run` after a node of the autograd graph. The hook throws under compiled autograd.
 std::unique_ptr<torch::autograd::FunctionPostHook> post_hook(std::function<void()> run);
 
 }  // namespace relaxc

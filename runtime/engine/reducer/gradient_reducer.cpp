@@ -5,7 +5,6 @@
 #include <torch/csrc/autograd/engine.h>
 
 #include <algorithm>
-#include <stdexcept>
 #include <utility>
 
 #include "engine/reducer/autograd_source.h"
@@ -13,8 +12,8 @@
 
 namespace relaxc {
 
-// Detects a backward pass that an exception has ended. The callback that autograd runs at the end of the pass owns this object.
-// After an exception autograd destroys the callback without running it, so the destructor finds `finished` still false.
+// Detects that an exception has ended a backward pass. The callback for the end of the pass owns this object. After an
+// exception, autograd destroys the callback without running it, so the destructor finds `finished` still false.
 struct GradientReducer::Backward {
   explicit Backward(std::weak_ptr<GradientReducer> reducer) : reducer(std::move(reducer)) {}
   ~Backward() {
@@ -98,8 +97,8 @@ const at::Tensor& GradientReducer::bucket_view(int parameter, const Work& work) 
   return views[work.round(parameters_[parameter].bucket) % views.size()];
 }
 
-// Creates the exchange for the round that lies `age` rounds back. The buckets of two optimizers may be in different rounds, so
-// each bucket takes its pieces from the schedule of its own round.
+// Creates the exchange that began `age` rounds ago. The buckets of two optimizers may be in different rounds, so each
+// bucket takes its pieces from the schedule of its own round.
 std::shared_ptr<GradientWork> GradientReducer::make_work(size_t age) {
   std::vector<uint64_t> rounds;
   std::vector<size_t> versions(buckets_.size() + 1);
@@ -108,7 +107,8 @@ std::shared_ptr<GradientWork> GradientReducer::make_work(size_t age) {
   auto& schedule = mixed_schedules_[versions];
   if (!schedule) {
     ExchangeSchedule mixed = *schedules_.front();
-    for (size_t i = 0; i < mixed.pieces.size(); ++i) mixed.pieces[i] = schedules_[versions[mixed.pieces[i].bucket]]->pieces.at(i);
+    for (size_t i = 0; i < mixed.pieces.size(); ++i)
+      mixed.pieces[i] = schedules_[versions[mixed.pieces[i].bucket]]->pieces.at(i);
     schedule = std::make_shared<const ExchangeSchedule>(std::move(mixed));
   }
   return std::make_shared<GradientWork>(schedule, iterations_ - age, std::move(rounds), residuals_, worker_.rank);
@@ -146,9 +146,9 @@ void GradientReducer::add_gradient(int index) {
   collect_gradients(/*wait=*/false);
 }
 
-// Adds the available gradients to their buckets, and sends each bucket that becomes complete. With offload, a gradient is
-// available only after its copy from the GPU to the host has finished. Hooks don't wait for that copy, so that the GPU keeps
-// computing. A later hook collects the gradient, or the end of backward does with `wait`.
+// Adds the available gradients to their buckets, and sends each bucket that becomes complete. With offload, a gradient
+// is available only after its copy from the GPU to the host has finished. Hooks don't wait for that copy, so that the
+// GPU keeps computing. A later hook collects the gradient, or the end of backward does with `wait`.
 void GradientReducer::collect_gradients(bool wait) {
   while (!uncollected_.empty() && parameters_[uncollected_.front()].source->grad_has_arrived(wait)) {
     const int index = uncollected_.front(), bucket = parameters_[index].bucket;
@@ -160,20 +160,21 @@ void GradientReducer::collect_gradients(bool wait) {
   }
 }
 
-// Counts one ready gradient of a program bucket. A complete bucket is reported only after all buckets before it, so that all
-// workers start their exchanges in the same order.
+// Counts one ready gradient of a program bucket. If bucket 1 is complete before bucket 0, it is reported only together
+// with bucket 0, so that all workers start their exchanges in the same order.
 void GradientReducer::report_to_programs(int bucket) {
   --programs_.pending[bucket];
   const size_t before = programs_.reported;
-  while (programs_.reported < programs_.pending.size() && programs_.pending[programs_.reported] == 0) ++programs_.reported;
+  while (programs_.reported < programs_.pending.size() && programs_.pending[programs_.reported] == 0)
+    ++programs_.reported;
   if (programs_.reported == before || !on_program_buckets) return;
-  const bool sent_before = std::exchange(programs_.sent, true);  // a call that throws may have sent a bucket
+  const bool sent_before = std::exchange(programs_.sent, true);  // if the call throws, it may have sent a bucket
   programs_.sent = on_program_buckets(programs_.reported) || sent_before;
 }
 
-// Runs `part`, and returns whether it has completed. With relaxc.membership, `part` throws if the view (the current set of
-// workers) has ended, for example because a worker was lost. That exception is dropped, and the iteration is skipped: nothing
-// more is exchanged, and backward() returns as usual. The next iteration uses a new reducer. Other exceptions propagate.
+// Runs `part`, and returns whether it has completed. With relaxc.membership, `part` throws if the view (the current set
+// of workers) has ended, for example because a worker was lost. Only that exception is dropped. The iteration is then
+// skipped: nothing more is exchanged, and backward() returns as usual. The next iteration uses a new reducer.
 bool GradientReducer::run_in_view(const std::function<void()>& part) {
   try {
     part();
@@ -193,10 +194,11 @@ void GradientReducer::start_backward(int first) {
   rescale_residuals();
   for (Bucket& bucket : buckets_) {
     const ScaledWork replaced = std::exchange(bucket.exchanges.front(), {});
-    if (replaced.work && bucket.delay > 0) wait_finished(*replaced.work);  // an earlier pass of this round uses the same buffers
+    if (replaced.work && bucket.delay > 0) wait_finished(*replaced.work);  // it uses the same buffers
   }
   current_ = make_work(/*age=*/0);
-  for (size_t b = 0; b < buckets_.size(); ++b) current_->pending[b] = static_cast<int>(buckets_[b].parameters.size());
+  for (size_t b = 0; b < buckets_.size(); ++b)
+    current_->pending[b] = static_cast<int>(buckets_[b].parameters.size());
   programs_ = {program_bucket_sizes_};
   uncollected_.clear();
   if (host_mean) host_mean->begin(iterations_);
@@ -207,11 +209,11 @@ void GradientReducer::start_backward(int first) {
   prepare_shared_buckets(first);
 }
 
-// Residuals are added to gradients, so they must have the same loss scale. Scales are powers of two, so no bit is lost.
+// Gives the residuals the current loss scale, since they are added to gradients. Scaling by a power of two is exact.
 void GradientReducer::rescale_residuals() {
   if (!loss_scale) return;
   double scale = loss_scale();
-  if (scale == scale_ || scale == 0) return;  // a diverged run reaches a scale of 0, and a later call would divide by it
+  if (scale == scale_ || scale == 0) return;  // a diverged run reaches 0, and a later call would divide by it
   drain();
   at::NoGradGuard no_grad;
   for (Residual& residual : *residuals_)
@@ -221,9 +223,9 @@ void GradientReducer::rescale_residuals() {
 }
 
 // Prepares for gradient_as_bucket_view, with which `.grad` becomes a view of the bucket's flat buffer to save a copy.
-// - If any `.grad` existed before this pass, as after zero_grad(set_to_none=False), no views are made, and results are copied.
-//   `first` is the parameter whose hook has started this pass, so its `.grad` always exists.
-// - If the training loop still holds a view from an earlier pass, the bucket gets new memory, so that the view keeps its values.
+// - If any `.grad` existed before this pass, as after zero_grad(set_to_none=False), no views are made. `first` is the
+//   parameter whose hook has started this pass, so its `.grad` always exists.
+// - If the script still holds a view from an earlier pass, the bucket gets new memory, and the view keeps its values.
 void GradientReducer::prepare_shared_buckets(int first) {
   at::NoGradGuard no_grad;
   shares_buckets_ = true;
@@ -245,7 +247,7 @@ void GradientReducer::copy_to_bucket(int index) {
   at::NoGradGuard no_grad;
   at::Tensor grad = parameter.source->grad();
   check_gradient(parameter, grad);
-  // After backward(create_graph=True) the gradient belongs to the user's graph, and the result must not be written to it.
+  // After backward(create_graph=True) the gradient belongs to the user's graph, so the result must not overwrite it.
   if (grad.requires_grad()) {
     grad = at::empty_like(weight).detach().copy_(grad.detach());
     parameter.source->set_grad(grad);
@@ -268,11 +270,12 @@ void GradientReducer::check_gradient(const Parameter& parameter, const at::Tenso
   if (!grad.defined())
     raise_error("RX0475",
                 "the gradient of parameter " + parameter.name +
-                    " is None before it is exchanged: a hook of backward() has used it up, as an optimizer that steps in a "
-                    "hook does",
+                    " is None before it is exchanged: a hook of backward() has used it up, as an optimizer that steps "
+                    "in a hook does",
                 "call optimizer.step() after backward(), with one optimizer for all layers");
   if (grad.layout() != at::kStrided)
-    raise_error("RX0406", "parameter " + parameter.name + " has a sparse gradient", "use sparse=False in its embedding");
+    raise_error("RX0406", "parameter " + parameter.name + " has a sparse gradient",
+                "use sparse=False in its embedding");
   if (grad.scalar_type() != parameter.source->local().scalar_type())
     raise_error("RX0407", "the gradient of parameter " + parameter.name + " has another dtype than the parameter",
                 "keep gradients in the dtype of their parameter");
@@ -286,8 +289,8 @@ void GradientReducer::queue_callback(std::shared_ptr<Backward> backward) {
   });
 }
 
-// Reentrant activation checkpointing runs an inner backward pass within a node of the outer pass, and autograd runs the callback
-// at the end of the inner pass. In that case a hook on the node queues the callback again, for the end of the outer pass.
+// Reentrant activation checkpointing runs an inner backward pass within a node of the outer pass, and the callback runs
+// at the end of the inner pass. A hook on the node then queues the callback again, for the end of the outer pass.
 void GradientReducer::end_of_backward(const std::shared_ptr<Backward>& backward) {
   if (auto node = torch::autograd::get_current_node()) {
     auto held = std::make_shared<std::shared_ptr<Backward>>(backward);
@@ -318,9 +321,9 @@ void GradientReducer::backward_failed() {
   }
 }
 
-// Handles the parameters whose hook has not run in this pass. If such a parameter has a .grad from an earlier micro-batch, that
-// gradient is exchanged. Otherwise the parameter counts as unused: this worker sends zeros, and its residual does not change.
-// A frozen parameter is always unused, even if zero_grad(set_to_none=False) has left zeros in its .grad.
+// Handles the parameters whose hook has not run in this pass. A .grad from an earlier micro-batch is exchanged. Without
+// a .grad the parameter is unused: this worker sends zeros, and its residual does not change. A frozen parameter is
+// always unused, even if zero_grad(set_to_none=False) has left zeros in its .grad.
 void GradientReducer::add_remaining_gradients() {
   at::NoGradGuard no_grad;
   if (host_mean) host_mean->finish([this](int p) { add_gradient(p); });
@@ -383,10 +386,11 @@ void GradientReducer::finalize_backward() {
 void GradientReducer::finalize_bucket(int bucket, const ScaledWork& due) {
   if (buckets_[bucket].kernels) return finalize_encoded(bucket, due);
   wait_complete(*due.work, bucket);
-  // The flags that tell whether any worker has used a parameter arrive after all buckets. Only a delayed bucket, or a bucket with
-  // a parameter that this worker has not used, waits for the flags. Other buckets are copied while later buckets are in flight.
+  // The flags of the used parameters arrive last. Only a delayed bucket, or a bucket with a parameter that this worker
+  // has not used, needs the flags. Other buckets are copied while later buckets are still in flight.
   const auto& members = buckets_[bucket].parameters;
-  if (buckets_[bucket].delay > 0 || std::any_of(members.begin(), members.end(), [&](int p) { return due.work->unused[p]; }))
+  if (buckets_[bucket].delay > 0 ||
+      std::any_of(members.begin(), members.end(), [&](int p) { return due.work->unused[p]; }))
     wait_complete(*due.work, due.work->usage_bucket());
   for (int p : members) {
     if (buckets_[bucket].delay > 0)
@@ -394,7 +398,7 @@ void GradientReducer::finalize_bucket(int bucket, const ScaledWork& due) {
     else if (!due.work->unused[p] || due.work->used_parameters.const_data_ptr<uint8_t>()[p])
       copy_to_grad(*parameters_[p].source, due.work->gradients[p]);
     parameters_[p].source->store_grad();
-    if (buckets_[bucket].delay == 0) due.work->gradients[p].reset();  // lets zero_grad() free the tensor, though the work lives on
+    if (buckets_[bucket].delay == 0) due.work->gradients[p].reset();  // so that zero_grad() frees the tensor
   }
 }
 
@@ -418,8 +422,8 @@ void GradientReducer::finalize_delayed(int index, const ScaledWork& due, const a
   if (due.scale != scale_) source.grad().mul_(scale_ / due.scale);
 }
 
-// Zeroes the gradients of a bucket that has no result, and lists its parameters as pending, so that the optimizer does not apply
-// this worker's own gradients. This happens in the first rounds of a delay, and in an iteration that run_in_view() skips.
+// Zeroes the gradients of a bucket without a result, and lists its parameters as pending, so that the optimizer does
+// not apply this worker's own gradients. This happens in the first rounds of a delay, and in a skipped iteration.
 void GradientReducer::hide_gradients(const Bucket& bucket) {
   for (int p : bucket.parameters) {
     GradientSource& source = *parameters_[p].source;
@@ -455,15 +459,15 @@ void GradientReducer::drain() {
 void GradientReducer::raise_second_gradient(const Parameter& parameter) const {
   raise_error("RX0611",
               "parameter " + parameter.name +
-                  " received two gradients in one backward. Reentrant activation checkpointing does this to a module that is "
-                  "used twice",
+                  " received two gradients in one backward. Reentrant activation checkpointing does this to a module "
+                  "that is used twice",
               "checkpoint with use_reentrant=False");
 }
 
 void GradientReducer::raise_unfinished_backward() const {
   raise_error("RX0612",
-              "an exception ended backward after some gradients had been sent, so this worker is no longer in the same state "
-              "as the others",
+              "an exception ended backward after some gradients had been sent, so this worker is no longer in the "
+              "same state as the others",
               "restart the run from a checkpoint");
 }
 
@@ -480,7 +484,8 @@ void GradientReducer::advance(int number) {
   bucket.exchanges.pop_back();
   bucket.exchanges.emplace_front();
   ++bucket.round;
-  if (bucket.kernels) release_memory(bucket.flat[bucket.round % bucket.flat.size()]);  // only a loaded result had memory there
+  // This buffer has memory only if it held a result from a checkpoint, which has now been applied.
+  if (bucket.kernels) release_memory(bucket.flat[bucket.round % bucket.flat.size()]);
 }
 
 Targets GradientReducer::results(int number, size_t age) {
@@ -489,9 +494,11 @@ Targets GradientReducer::results(int number, size_t age) {
   if (!work) return {};
   wait_finished(*work);
   Targets means;
-  for (const auto& [p, mean] : bucket.kernels && !work->is_restored ? work->decode(*bucket.kernels) : views_of(number, *work)) {
+  for (const auto& [p, mean] :
+       bucket.kernels && !work->is_restored ? work->decode(*bucket.kernels) : views_of(number, *work)) {
     const at::Tensor& weight = parameters_[p].source->local();
-    if (work->used_parameters.const_data_ptr<uint8_t>()[p]) means[p] = mean.as_strided(weight.sizes(), weight.strides());
+    if (work->used_parameters.const_data_ptr<uint8_t>()[p])
+      means[p] = mean.as_strided(weight.sizes(), weight.strides());
   }
   return means;
 }
@@ -500,7 +507,8 @@ std::vector<at::Tensor> GradientReducer::in_flight() {
   drain();
   std::vector<at::Tensor> result;
   for (size_t age = 1; age <= std::min<uint64_t>(longest_delay_, iterations_); ++age) {
-    double* scales = result.emplace_back(at::zeros({static_cast<int64_t>(parameters_.size())}, at::kDouble)).data_ptr<double>();
+    double* scales =
+        result.emplace_back(at::zeros({static_cast<int64_t>(parameters_.size())}, at::kDouble)).data_ptr<double>();
     for (const Bucket& bucket : buckets_) {
       if (age >= bucket.exchanges.size() || !bucket.exchanges[age].work) continue;
       const auto& [work, scale] = bucket.exchanges[age];

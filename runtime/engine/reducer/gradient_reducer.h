@@ -1,16 +1,16 @@
 // Starts the gradient exchange while backward() runs, like the Reducer of PyTorch's DistributedDataParallel.
 //
-// Python creates the schedule, the buffers and the residuals of the exchange. The reducer has an autograd hook on each parameter.
-// When all gradients of a bucket are ready, the reducer tells the exchange queue, whose thread sends the bucket. At the end of
-// backward() the reducer waits for the means over the workers (the results), and writes them to .grad.
+// Python creates the schedule, the buffers and the residuals. The reducer has an autograd hook on each parameter. When
+// all gradients of a bucket are ready, the reducer tells the exchange queue, whose thread sends the bucket. At the end
+// of backward() the reducer waits for the means over the workers (the results), and writes them to .grad.
 //
-// Delays. Each bucket counts rounds. A round ends when the bucket's optimizer steps, and Python then calls advance(). With a delay
-// of d, .grad gets the result of the exchange that began d rounds earlier. That result is called the due result. If a second
-// backward pass runs in the same round, its exchange replaces the exchange of the first pass, and .grad gets the same due result
-// again. relaxc/training/loop/passes.py prepares .grad for a second pass.
+// Delays. Each bucket counts rounds. A round ends when the bucket's optimizer steps, and Python then calls advance().
+// With a delay of 2, the backward pass of round 5 starts exchange 5, and writes the result of exchange 3 (the due
+// result) to .grad. A second backward pass in round 5 replaces exchange 5, and writes the result of exchange 3 again.
+// relaxc/training/loop/passes.py prepares .grad for a second pass.
 //
-// Program buckets. The spec's program, which Python runs, may have exchanges of its own. The reducer sends nothing for their
-// buckets. It only reports when their gradients are ready, so that Python can start these exchanges during backward().
+// Program buckets. The spec's program, which Python runs, may have exchanges of its own. The reducer only reports when
+// the gradients of their buckets are ready, so that Python can start these exchanges during backward().
 #pragma once
 #include <ATen/core/Tensor.h>
 
@@ -19,7 +19,6 @@
 #include <map>
 #include <memory>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include "engine/exchange_queue.h"
@@ -30,7 +29,7 @@
 
 namespace relaxc {
 
-// The exchange of one backward pass, and the GradScaler's loss scale in that pass. `work` is null if there is no exchange.
+// The exchange of one backward pass, and the GradScaler's loss scale in that pass. `work` is null without an exchange.
 struct ScaledWork {
   std::shared_ptr<GradientWork> work = nullptr;
   double scale = 0;
@@ -41,28 +40,28 @@ struct Bucket {
   std::vector<int> parameters;
   bool encoded = false;          // whether the bucket has a codec; otherwise it is all-reduced
   int delay = 0;                 // in rounds
-  // Buffers that hold the gradients of all parameters, one buffer for each round that can be in flight. Empty if the kernels
-  // read and write .grad directly.
+  // Buffers that hold the gradients of all parameters, one buffer for each round that can be in flight. Empty if the
+  // kernels read and write .grad directly.
   std::vector<at::Tensor> flat;
-  // Not null if a delayed result stays encoded until it is due. A buffer in `flat` then has memory only while it holds a result
-  // that was loaded from a checkpoint.
+  // Set if a delayed result stays encoded until it is due. A buffer in `flat` then has memory only while it holds a
+  // result that was loaded from a checkpoint.
   std::shared_ptr<EncodedBucket> kernels = nullptr;
   uint64_t round = 0;  // the number of the current round
-  // Element a is the exchange that began a rounds ago. The last element has the due result.
+  // exchanges[age] began `age` rounds ago. The last exchange has the due result.
   std::deque<ScaledWork> exchanges = {};
 };
 
 class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
  public:
-  // A schedule lists the pieces of all buckets. Its last piece tells all workers which parameters had a gradient. The schedules
-  // differ only in the buffers that they use, so that rounds in flight don't overwrite each other. Round r of a bucket uses
-  // schedule r % size().
+  // A schedule lists the pieces of all buckets. Its last piece tells all workers which parameters had a gradient. The
+  // schedules differ only in their buffers, so that rounds in flight don't overwrite each other. Round r of a bucket
+  // uses schedule r % size().
   using Schedules = std::vector<std::shared_ptr<const ExchangeSchedule>>;
   GradientReducer(std::shared_ptr<ExchangeQueue> queue, Schedules schedules, Worker worker);
 
   // Add all parameters, and then the buckets, before attach().
   void add_parameter(std::shared_ptr<GradientSource> source, std::string name);
-  void add_bucket(Bucket bucket, const std::vector<Residual>& residuals);  // a residual for each parameter of the bucket
+  void add_bucket(Bucket bucket, const std::vector<Residual>& residuals);  // one residual for each parameter
   void add_program_bucket(const std::vector<int>& parameters);
   void attach();  // installs the hooks
   void detach();
@@ -70,10 +69,10 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   std::unique_ptr<HostMean> host_mean;  // null unless the processes of this host act as one worker
   // False in no_sync(), where gradients only accumulate.
   bool enabled = true;
-  // Returns the current loss scale of the GradScaler. Called at the first gradient of a backward. Empty without a GradScaler.
+  // Returns the GradScaler's loss scale. Called at the first gradient of a backward pass. Empty without a GradScaler.
   std::function<double()> loss_scale;
-  // While `watches` is true, on_accumulate(parameter) is called before autograd adds a gradient to .grad. The calls end for a
-  // backward pass as soon as the reducer has started the exchange of that pass.
+  // While `watches` is true, on_accumulate(parameter) is called before autograd adds a gradient to .grad, but only
+  // until the reducer has started the exchange of the pass.
   bool watches = false;
   std::function<void(int)> on_accumulate;
   // Called at the end of each backward outside of no_sync(), after the results were written to .grad. May be empty.
@@ -84,18 +83,17 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   FailureCallbacks callbacks;
   // raise_error(code, message, help) throws the exception that the user sees.
   std::function<void(const std::string&, const std::string&, const std::string&)> raise_error;
-  // Called with the iteration's number if an exception ends backward after some gradients were sent. The exchange can then
-  // never complete.
+  // Called with the iteration if an exception ends backward after a bucket was sent, so the exchange can't complete.
   std::function<void(uint64_t)> on_backward_exception;
 
   uint64_t iterations() const { return iterations_; }  // counts the backward passes outside of no_sync()
   // The loss scale that gradients and residuals are multiplied by.
   double scale() const { return scale_; }
-  // Autograd drops a parameter's hook if the parameter gets another dtype or storage after attach(). Returns the name of the
-  // first such parameter, or "" if there is none.
+  // Autograd drops a parameter's hook if the parameter gets another dtype or storage after attach(). Returns the name
+  // of the first such parameter, or "" if there is none.
   std::string first_lost_hook() const;
-  // The parameters that got no result in the last backward pass, for example in the first rounds of a delay. The optimizer
-  // must not update them.
+  // The parameters that got no result in the last backward pass, for example in the first rounds of a delay. The
+  // optimizer must not update them.
   std::vector<int> pending_parameters() const { return pending_parameters_; }
   // For each parameter, whether it had a gradient on this worker in the last backward pass.
   std::vector<bool> used_parameters() const { return used_parameters_; }
@@ -104,14 +102,14 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   // The next three functions take the number of a bucket that has a delay.
   void advance(int bucket);  // ends the bucket's round, unless no backward pass has run in the round
   void discard_due(int bucket) { buckets_.at(bucket).exchanges.back() = {}; }
-  // Waits for the exchange of `age` rounds ago, and returns the means of the parameters for which any worker had a gradient.
+  // Waits for the exchange of `age` rounds ago, and returns the means of the parameters that any worker has used.
   Targets results(int bucket, size_t age);
 
-  // Describes the delayed exchanges for a checkpoint, after waiting for them. Returns a tensor for each earlier round, newest
-  // first. The tensor has the loss scale of each parameter's result, or 0 for a parameter without a result.
+  // Describes the delayed exchanges for a checkpoint, after waiting for them. Returns a tensor for each earlier round,
+  // newest first. The tensor has the loss scale of each parameter's result, or 0 for a parameter without a result.
   std::vector<at::Tensor> in_flight();
-  // Restores the state that in_flight() has described. The caller must have written the results from a rounds ago to the flat
-  // buffers of round `iterations` - a.
+  // Restores the state that in_flight() has described. The caller must first write the result from `age` rounds ago to
+  // the flat buffers of round `iterations` - `age`.
   void restore(uint64_t iterations, const std::vector<at::Tensor>& in_flight);
 
  private:
@@ -119,7 +117,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
     std::shared_ptr<GradientSource> source;
     std::string name;
     int bucket = -1;                     // -1 if the reducer does not exchange the gradient
-    int64_t offset = 0;                  // of the parameter's first element in the flat buffers
+    int64_t offset = 0;                  // the parameter's first element in the flat buffers
     std::vector<at::Tensor> views = {};  // the parameter's part of each flat buffer of its bucket
     int program_bucket = -1;             // -1 if no program waits for the gradient
   };
@@ -127,7 +125,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   // The progress of the program buckets in one backward.
   struct ProgramBuckets {
     std::vector<size_t> pending;  // for each program bucket, the number of gradients that are not ready
-    size_t reported = 0;          // the number of buckets that on_program_buckets was told of
+    size_t reported = 0;          // the last argument of on_program_buckets
     bool sent = false;            // whether Python may have started an exchange
   };
 

@@ -4,8 +4,9 @@
 
 namespace relaxc {
 
-GradientWork::GradientWork(std::shared_ptr<const ExchangeSchedule> schedule, uint64_t iteration, std::vector<uint64_t> rounds,
-                           std::shared_ptr<const std::vector<Residual>> residuals, int rank)
+GradientWork::GradientWork(std::shared_ptr<const ExchangeSchedule> schedule, uint64_t iteration,
+                           std::vector<uint64_t> rounds, std::shared_ptr<const std::vector<Residual>> residuals,
+                           int rank)
     : Work(std::move(schedule), iteration),
       pending(this->schedule->buckets),
       gradient_ready(residuals->size()),
@@ -14,8 +15,8 @@ GradientWork::GradientWork(std::shared_ptr<const ExchangeSchedule> schedule, uin
       rounds_(std::move(rounds)),
       residuals_(std::move(residuals)),
       rank_(rank) {
-  // All workers take part in each backward, so tags need no iteration. With the iteration in the tag, a sum of 16 MB at
-  // 100 Mbit/s was 3 % slower.
+  // No worker can skip a gradient exchange, so the tag needs no iteration. With the iteration in the tag, a sum of 16
+  // MB at 100 Mbit/s was 3 % slower.
   tag = 0;
   used_parameters = at::zeros({static_cast<int64_t>(gradient_ready.size())}, at::kByte);
 }
@@ -32,8 +33,8 @@ void GradientWork::on_complete() {
     if (!used[p]) restore_owner_residual(static_cast<int>(p), decoded);
 }
 
-// The mean of a parameter that no worker used is discarded. It contains the residual of the owner, which is put back.
-// `decoded` caches the means of one bucket that stays encoded, so that the bucket is not decoded for each parameter.
+// If no worker has used a parameter, its mean is discarded. But the owner has added its residual to that mean, so the
+// mean is added back to the residual. `decoded` caches the means of one encoded bucket, which is then decoded once.
 void GradientWork::restore_owner_residual(int parameter, Targets& decoded) {
   const Residual& residual = (*residuals_)[parameter];
   if (!residual.owner.defined() || residual.owner.numel() == 0) return;

@@ -8,7 +8,8 @@ namespace relaxc {
 
 HostMean::HostMean(Engine& engine, c10::Device device, std::vector<std::shared_ptr<GradientSource>> sources,
                    std::vector<Bucket> buckets)
-    : engine_(engine), device_(device), sources_(std::move(sources)), buckets_(std::move(buckets)), bucket_of_(sources_.size()) {
+    : engine_(engine), device_(device), sources_(std::move(sources)), buckets_(std::move(buckets)),
+      bucket_of_(sources_.size()) {
   for (size_t b = 0; b < buckets_.size(); ++b)
     for (int p : buckets_[b].parameters) bucket_of_.at(p) = b;
 }
@@ -56,7 +57,8 @@ HostMean::Sum HostMean::start(size_t number) {
   std::vector<at::Tensor> targets, gradients;
   for (int64_t i = 0; i < count; ++i) {
     const GradientSource& source = *sources_[members[i]];
-    const at::Tensor& view = sum.views.emplace_back(flat.as_strided(source.local().sizes(), source.local().strides(), offset));
+    const at::Tensor& view =
+        sum.views.emplace_back(flat.as_strided(source.local().sizes(), source.local().strides(), offset));
     offset += view.numel();
     if (has_gradient(members[i])) {
       targets.push_back(view);
@@ -67,7 +69,7 @@ HostMean::Sum HostMean::start(size_t number) {
     }
   }
   if (!targets.empty()) at::_foreach_copy_(targets, gradients);
-  flat.mul_(buckets_[number].factor);  // before the sum, which could overflow in 16 bits
+  flat.mul_(buckets_[number].factor);  // scale first, since the unscaled sum could overflow in 16 bits
   engine_.start(*sum.exchange, iteration_, {}, /*deferred=*/false);
   return sum;
 }
@@ -85,8 +87,9 @@ void HostMean::complete(const Sum& sum, const OnMean& on_mean) {
       if (!counts.defined()) counts = sum.counts.cpu();
       if (!counts[static_cast<int64_t>(i)].is_nonzero()) continue;
     }
-    // After backward(create_graph=True) the gradient belongs to the user's graph, and the mean must not be written to it.
-    if (!source.grad().defined() || source.grad().requires_grad()) source.set_grad(at::empty_like(source.local()).detach());
+    // After backward(create_graph=True) the gradient belongs to the user's graph, so the mean must not overwrite it.
+    if (!source.grad().defined() || source.grad().requires_grad())
+      source.set_grad(at::empty_like(source.local()).detach());
     used.push_back(members[i]);
     gradients.push_back(source.grad());
     means.push_back(sum.views[i]);

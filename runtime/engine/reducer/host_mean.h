@@ -1,12 +1,12 @@
 // Averages the gradients over the processes of a host, before the reducer sees them (see relaxc/schedule/hosts.py).
 //
-// The gradients are all-reduced in buckets. A process starts the all-reduce of a bucket, then waits for the bucket before it,
-// and writes the means of that earlier bucket to .grad:
+// The gradients are all-reduced in buckets. A process starts the all-reduce of a bucket, then waits for the bucket
+// before it, and writes the means of that earlier bucket to .grad:
 //
 //   start 0;  start 1, wait for 0;  start 2, wait for 1;  wait for 2
 //
-// This order doesn't depend on timing, so all processes launch their messages in the same order, as NCCL requires. At most two
-// buckets have memory at a time.
+// This order doesn't depend on timing, so all processes launch their messages in the same order, as NCCL requires. At
+// most two buckets have memory at a time.
 #pragma once
 #include <ATen/core/Tensor.h>
 
@@ -24,25 +24,26 @@ class HostMean {
  public:
   struct Bucket {
     std::vector<int> parameters;  // they all have the same dtype
-    double factor;                // each gradient is multiplied by it before the sum, for example by 1/4 for 4 processes
+    double factor;                // multiplies each gradient before the sum, for example 1/4 for 4 processes
   };
-  // Called with the number of a parameter when its .grad has the mean. Not called if no process of the host has a gradient.
+  // Called with a parameter's number when its .grad has the mean. Not called if no process of the host has a gradient.
   using OnMean = std::function<void(int)>;
 
   // `engine` connects the processes of the host, and must outlive this object. The buckets are allocated on `device`.
-  HostMean(Engine& engine, c10::Device device, std::vector<std::shared_ptr<GradientSource>> sources, std::vector<Bucket> buckets);
+  HostMean(Engine& engine, c10::Device device, std::vector<std::shared_ptr<GradientSource>> sources,
+           std::vector<Bucket> buckets);
 
-  // Called when a backward pass begins. Returns whether buckets may be sent during the pass. If not, finish() sends them all.
+  // Called when a backward pass begins. Returns whether buckets may be sent before finish().
   std::function<bool()> may_overlap;
-  // Called once in each pass, before the first bucket is sent. relaxc/training/loop/host_processes.py explains both calls.
+  // Called before the first bucket of a pass is sent. relaxc/training/loop/host_processes.py explains both calls.
   std::function<void()> before_sending;
 
   void begin(uint64_t iteration);  // at the first gradient of a backward pass
-  // Notes that the gradient of a parameter is ready, and sends the buckets that are complete. Returns false if the parameter's
-  // bucket has been sent already, which means that the parameter has received a second gradient in this pass.
+  // Notes that a parameter's gradient is ready, and sends the complete buckets. Returns false if the parameter's bucket
+  // has already been sent, which means that this is the parameter's second gradient in the pass.
   bool add(int parameter, const OnMean& on_mean);
-  // Sends the remaining buckets at the end of the pass. A parameter that the pass has not reached contributes the .grad of an
-  // earlier micro-batch, or zeros if it has no .grad.
+  // Sends the remaining buckets at the end of the pass. A parameter that the pass has not reached contributes the .grad
+  // of an earlier micro-batch, or zeros if it has no .grad.
   void finish(const OnMean& on_mean);
   bool has_sent() const { return sent_ > 0; }
 

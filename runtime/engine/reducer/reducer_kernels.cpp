@@ -1,22 +1,22 @@
-// The reducer's part in the exchange of buckets that stay encoded (encoded_bucket.h).
+// The functions of the reducer that deal with buckets that stay encoded (encoded_bucket.h).
 #include <ATen/ATen.h>
 
 #include "engine/reducer/gradient_reducer.h"
 
 namespace relaxc {
 
-// All gradients of the bucket have been collected.
+// Hands a bucket to the exchange thread. Encodes it first if the reducer runs its kernels.
 void GradientReducer::send_bucket(int bucket) {
   GradientWork& work = *current_;
   if (const auto& kernels = buckets_[bucket].kernels) {
     work.has_encoded = true;
     queue_->run_timed([&] { kernels->encode(work); });
-    for (int p : buckets_[bucket].parameters) work.gradients[p].reset();  // zero_grad() may free them
+    for (int p : buckets_[bucket].parameters) work.gradients[p].reset();  // so that zero_grad() frees the tensors
   }
   queue_->mark_ready(work, bucket);
 }
 
-// Waits until the whole exchange has finished, since the next backward pass writes its messages again.
+// Decodes the due result into .grad. Also waits for the sends, since the next backward pass reuses their buffers.
 void GradientReducer::finalize_encoded(int number, const ScaledWork& due) {
   const Bucket& bucket = buckets_[number];
   const GradientWork& work = *due.work;
