@@ -334,7 +334,7 @@ def disturbed_step(rank: int, workers: int, disturbance: str) -> tuple[list[floa
     model.forward = lambda: sum(weight.sum() for weight in model)  # type: ignore[method-assign]
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     with same_members(workers) as membership:
-        spec = "relax with late_updates { compress = none, boost = 1.125 }"
+        spec = "relax with late_updates { compress = none, boost = 1.125, ramp = 1 }"
         relaxed = plan(spec).attach(model, optimizer, membership=membership)
         for n in range(28):
             (torch.nn.Module.__call__(model) * (rank + 1.0) * (n < 8)).backward()
