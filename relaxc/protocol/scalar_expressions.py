@@ -17,7 +17,6 @@ from __future__ import annotations
 import math
 import operator
 from collections.abc import Callable, Mapping
-from itertools import repeat
 from typing import Any
 
 MAX_PRODUCT_EXPONENT = 64
@@ -33,8 +32,11 @@ def evaluate(expression: Any, names: Mapping[str, float]) -> float:
         return float(expression)
     if not isinstance(expression, list | tuple) or not expression or expression[0] not in FUNCTIONS:
         raise ValueError(f"not a scalar expression: {expression!r}")
-    function, *arguments = expression
-    return FUNCTIONS[function](*map(evaluate, arguments, repeat(names)))
+    values = []
+    for part in expression[1:]:  # Each step evaluates expressions, so the leaves need no call of their own.
+        value = names[part] if isinstance(part, str) else part
+        values.append(value if type(value) is float else evaluate(value, names))
+    return FUNCTIONS[expression[0]](*values)
 
 
 def folded(expression: Any, known: Mapping[str, float]) -> Any:

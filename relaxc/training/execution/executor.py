@@ -180,7 +180,7 @@ class Executor:
                     calls = self._calls.get((number, operation.key))
                     needs_memory = bucket.offloaded or (bucket.memory.on_demand and operation.versions)
                     if calls is not None and not needs_memory:
-                        self._engine.run(calls, group.t, group.kernel_scalars[operation.number])
+                        self._engine.run(calls, group.t, group.kernel_scalars(operation.number))
                     elif operation.kind == OperationKind.COMPUTE:
                         self._compute(group, bucket, operation)
                     elif operation.waits:
@@ -199,7 +199,7 @@ class Executor:
 
     def _compute(self, group: LockstepGroup, bucket: BoundBucket, operation: BoundOperation) -> None:
         number, versions, key = operation.number, operation.versions, group.t
-        fused_kernel, scalars = bucket.program.fused_kernels[number], group.kernel_scalars[number]
+        fused_kernel, scalars = bucket.program.fused_kernels[number], group.kernel_scalars(number)
         encoded = self.temporaries.prepare(bucket, versions) if bucket.memory.on_demand else []
         if operation.transfer is not None and (transfer := group.program.transfers[operation.transfer]).asynchronous:
             key = group.flow.rounds[transfer.block]  # its workers need equal random numbers in different iterations

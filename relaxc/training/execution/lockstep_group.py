@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from itertools import repeat
 from operator import le
 from typing import Any
@@ -108,18 +109,6 @@ class BoundOperation:
     """Equal for operations that call the same kernel on the same memory."""
 
 
-class KernelScalars(dict[int, list[float]]):
-    """The host scalars of each fused kernel, which are evaluated when they are first read."""
-
-    def __init__(self, expressions: Sequence[Any], constants: Mapping[int, list[float]], values: LazyScalars) -> None:
-        super().__init__(constants)
-        self._expressions, self._values = expressions, values
-
-    def __missing__(self, number: int) -> list[float]:
-        self[number] = list(map(evaluate, self._expressions[number], repeat(self._values)))
-        return self[number]
-
-
 class PathScalars:
     """The expressions of the host scalars of a path, in which all constant parts are already evaluated."""
 
@@ -171,6 +160,8 @@ class LockstepGroup:
         self._versioned_blocks = sorted({(block, t.copies) for t in temporaries for block in (t.block, t.after)})
         """The blocks whose rounds select the version of a temporary, each with the number of versions."""
         self._bound: dict[Hashable, list[BoundOperation]] = {}
+        self.kernel_scalars = cache(self._evaluate_kernel_scalars)
+        """Returns the host scalars of a fused kernel. They are evaluated when an iteration first needs them."""
         self.offloaded = [bucket.offloaded for bucket in self.buckets if bucket.offloaded is not None]
         self._predicates = predicates_of(program.control)
         self._applies_before_step = arrivals_can_wait_for_step(program)
@@ -208,8 +199,10 @@ class LockstepGroup:
         """Prepare the kernels that initialize the states: they may read fixed scalars only."""
         self.flow = IterationControl(0, (), {0: 0}, {})
         self.values = LazyScalars((), self._fixed_scalars, self._read_input)
-        expressions = [kernel.numbers for kernel in self.program.fused_kernels]
-        self.kernel_scalars, self._versions = KernelScalars(expressions, {}, self.values), list[int]()
+        self._kernel_expressions: Sequence[Any] = [kernel.numbers for kernel in self.program.fused_kernels]
+        self._constants: Mapping[int, list[float]] = {}
+        self._versions: list[int] = []
+        self.kernel_scalars.cache_clear()
 
     def choose_path(self) -> None:
         """Evaluate the predicates of iteration `t`.
@@ -235,7 +228,8 @@ class LockstepGroup:
         self.values = LazyScalars(scalars.numbers, {**self._fixed_scalars, **captured}, self._read_input)
         rounds = self.flow.rounds
         self._versions = [rounds.get(block, 0) % copies for block, copies in self._versioned_blocks]
-        self.kernel_scalars = KernelScalars(scalars.of_kernels, scalars.constants, self.values)
+        self._kernel_expressions, self._constants = scalars.of_kernels, scalars.constants
+        self.kernel_scalars.cache_clear()
 
     def _pop_captured(self) -> dict[str, float]:
         """Return the scalars that were captured at the start of the exchanges that this iteration applies."""
@@ -306,7 +300,12 @@ class LockstepGroup:
     # --- methods for the executor
 
     def stage(self, name: Stage) -> tuple[OperationPlan, ...]:
-        return self.path.stage(name)
+        return self.path.stages.get(name, ())
+
+    def _evaluate_kernel_scalars(self, number: int) -> list[float]:
+        if number in self._constants:
+            return self._constants[number]
+        return list(map(evaluate, self._kernel_expressions[number], repeat(self.values)))
 
     def bound(self, operations: Sequence[OperationPlan]) -> list[BoundOperation]:
         """Bind operations of this iteration's path. Versions repeat, so later iterations reuse the result."""

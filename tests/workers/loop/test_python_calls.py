@@ -68,11 +68,11 @@ def test_a_step_of_late_updates_makes_at_most_500_python_calls(steps: list[list[
     assert 0 < sum(map(len, steps)) / PERIOD <= 500
 
 
-def test_a_step_of_late_updates_passes_at_most_28_classes(steps: list[list[Call]]) -> None:
+def test_a_step_of_late_updates_passes_at_most_25_classes(steps: list[list[Call]]) -> None:
     """A reader who follows a step must get to know each class whose methods run."""
     for calls in steps:
         classes = sorted({owner for _, _, owner in calls if owner})
-        assert 0 < len(classes) <= 28, classes
+        assert 0 < len(classes) <= 25, classes
 
 
 def test_a_step_makes_the_calls_of_the_architecture_page_in_their_order(steps: list[list[Call]]) -> None:
