@@ -160,18 +160,26 @@ def scale() -> str:
     return table(header, sorted([row[name] for name in header] for row in RESULTS.rows(spec=DDP, data="equal")))
 
 
-def efficiency_on_hosts() -> float | None:
-    from benchmarks.quality import efficiency, results
-    from benchmarks.quality.suite import ON_HOSTS, scale_of
+def efficiency_of_run(name: str) -> float:
+    """Return the efficiency of a run of suite.py that specs/efficiency.json doesn't list."""
+    from benchmarks.quality import efficiency, results, suite
 
-    outcomes = results.saved([*scale_of(ON_HOSTS), ON_HOSTS])
-    return efficiency.efficiency(ON_HOSTS, outcomes) if ON_HOSTS in outcomes else None
+    run = getattr(suite, name)
+    return efficiency.efficiency(run, results.saved([*suite.scale_of(run), run]))
 
 
 def hosts() -> str:
-    value = efficiency_on_hosts()
-    found = "has not been measured" if value is None else f"is {value:.2f}"
-    return f"On 2 hosts with 8 processes each, the efficiency of `late_updates` on `gpt` {found}."
+    value = efficiency_of_run("ON_HOSTS")
+    return f"On 2 hosts with 8 processes each, the efficiency of `late_updates` on `gpt` is {value:.2f}."
+
+
+def rates() -> str:
+    def line(task: str) -> list[str]:
+        twice = efficiency("late_updates", task=task, rate_factor=2) or f"{efficiency_of_run('TOO_FAST'):.2f}"
+        return [f"`{task}`", efficiency("late_updates", task=task), efficiency(DDP, task=task, rate_factor=2), twice]
+
+    header = ["task", "`late_updates` at the task's rate", "DDP at twice the rate", "`late_updates` at twice the rate"]
+    return table(header, map(line, shipped().tasks))
 
 
 def examples(methods: dict[str, str]) -> str:
@@ -260,8 +268,7 @@ def targets() -> Iterator[Target]:
     from benchmarks.quality.targets import targets as targets_in
 
     yield from targets_in(shipped())
-    if (value := efficiency_on_hosts()) is not None:
-        yield Target("`late_updates`: efficiency on 2 hosts x 8", 0.95, value)
+    yield Target("`late_updates`: efficiency on 2 hosts x 8", 0.95, efficiency_of_run("ON_HOSTS"))
 
 
 TEXTS = {
@@ -272,6 +279,7 @@ TEXTS = {
     "scale": scale,
     "progress": lambda: progress().strip() or "All planned runs are measured.",
     "hosts": hosts,
+    "rates": rates,
     "outer_momentum": outer_momentum,
     **{family: partial(examples, methods) for family, methods in FAMILIES.items()},
 }

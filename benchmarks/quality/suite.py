@@ -33,6 +33,8 @@ MANY_WORKERS = {"workers": 16, "rate_factor": 2.0}
 """With a large batch and with many workers, DDP is better at twice the task's rate."""
 ON_HOSTS = Run("late_updates", per_host=8, **MANY_WORKERS)
 """Each host acts as one worker, so specs/efficiency.json doesn't list this run under 16 workers."""
+TOO_FAST = Run("late_updates", "gpt2", **TWICE_THE_RATE)
+"""DDP itself learns badly at this rate. So the run doesn't compare plans, and specs/efficiency.json doesn't list it."""
 ACCUMULATED = Run(ACCUMULATION, steps=STEPS // 4, batch_factor=4, rate_factor=2.0)
 SLOW_LINK = "20Mbps, 25ms"
 ASYNCHRONOUS = ("adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bit")
@@ -61,6 +63,8 @@ def library() -> dict[str, Run]:
 def scales() -> list[Run]:
     """DDP with its best learning rate at several lengths. On this scale a loss is read as a number of steps."""
     runs = [Run(DDP, task, steps) for task in TASKS for steps in (STEPS // 4, STEPS // 2, STEPS)]
+    # The short runs of `gpt2` have too short a warm-up for the task's rate.
+    runs = [replace(run, rate_factor=0.5) if run.task == "gpt2" and run.steps < STEPS else run for run in runs]
     runs += [Run(DDP, steps=steps) for steps in (2 * STEPS, LONG)]
     conditions = (*OTHER_OPTIMIZERS, *({"seed": seed} for seed in SEEDS), LARGE_BATCH, MANY_WORKERS)
     whole = [Run(DDP, **condition) for condition in conditions]
@@ -100,9 +104,9 @@ def comparisons() -> list[Run]:
         *under((ALONE, "diloco", UPDATES), {"steps": LONG}),
         *under((ALONE, "quickstart", *LATE), MANY_WORKERS),
     ]
-    return list(dict.fromkeys(runs))
+    return [run for run in dict.fromkeys(runs) if run != TOO_FAST]
 
 
 def all_runs() -> list[Run]:
     """All runs in the order in which they are trained. Each comparison follows its scale."""
-    return list(dict.fromkeys(each for run in (*comparisons(), ON_HOSTS) for each in (*scale_of(run), run)))
+    return list(dict.fromkeys(each for run in (*comparisons(), ON_HOSTS, TOO_FAST) for each in (*scale_of(run), run)))
