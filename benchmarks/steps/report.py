@@ -77,15 +77,14 @@ def choice() -> str:
 
 
 def _bounds_of_choice() -> Iterator[tuple[str, tuple[float, float]]]:
-    """A rung that hides the exchange may be far from the shortest time to a loss. Then only that time has a bound."""
+    """Yield each bound with its measurement. On each of these clusters, some rung can hide the exchange."""
     for row, alone, others in _choices():
         name, runs, ddp = f"without a spec on {_cluster(row)}", [row, *others.values()], others["DDP"]["step"]
         shortest = min(map(to_loss, runs))
         yield f"{name}: the step of the last switch", (FIRST_TIMED_STEP, row["since"])
         yield f"{name}: time to a loss relative to the best rung", (NEAR_BEST, to_loss(row) / shortest)
         yield f"{name}: time to a loss relative to DDP", (1.03, to_loss(row) / ddp)
-        if any(run["step"] <= HIDDEN * alone and to_loss(run) <= NEAR_BEST * shortest for run in runs):
-            yield f"{name}: step relative to computing alone", (HIDDEN, row["step"] / alone)
+        yield f"{name}: step relative to computing alone", (HIDDEN, row["step"] / alone)
         if ddp < 1.03 * alone:
             yield f"{name}: switches although DDP hardly waits", (0, row["chosen"] != "allreduce")
 
