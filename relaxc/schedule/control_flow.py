@@ -227,17 +227,13 @@ class LazyScalars(dict[str, float]):
     """
 
     def __init__(
-        self, definitions: Sequence[tuple[str, Any]], inputs: Mapping[str, float],
-        read: Callable[[str], float] | None = None,
-    ) -> None:  # fmt: skip
-        super().__init__()
-        self._definitions, self._inputs, self._read = dict(definitions), inputs, read
+        self, definitions: Sequence[tuple[str, Any]], inputs: Mapping[str, float], read: Callable[[str], float]
+    ) -> None:
+        super().__init__(inputs)
+        self._definitions, self._read = dict(definitions), read
 
     def __missing__(self, name: str) -> float:
-        if name in self._definitions:
-            self[name] = evaluate(self._definitions[name], self)
-        else:
-            self[name] = self._inputs[name] if self._read is None or name in self._inputs else self._read(name)
+        self[name] = evaluate(self._definitions[name], self) if name in self._definitions else self._read(name)
         return self[name]
 
 

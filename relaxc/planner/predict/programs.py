@@ -111,7 +111,7 @@ class SimulatedGroup:
         return [work for e in self.async_exchanges.values() if e.applying is not None for work in e.applying.work]
 
     def commit(self) -> None:
-        values = LazyScalars(self.path.numbers, self._inputs())
+        values = LazyScalars(self.path.numbers, self._inputs(), read=lambda _: UNKNOWN_SETTING)
         for state, last in self.path.states:
             set_finite(self._states, state, values[last])
         self.t += 1

@@ -232,7 +232,8 @@ def _by_bucket(parts: Sequence[Part]) -> list[BucketWork]:
     work: list[BucketWork] = []
     for part in parts:
         operations = part.group.bound(part.operations)
-        work += [(bucket.number, bucket, part, operations) for bucket in part.group.buckets]
+        for bucket in part.group.buckets:
+            work.append((bucket.number, bucket, part, operations))  # noqa: PERF401 - a comprehension is a call
     return sorted(work, key=itemgetter(0))
 
 

@@ -349,9 +349,9 @@ class GroupSnapshot:
 def take_snapshot(group: LockstepGroup) -> GroupSnapshot:
     """Copy the scalars and counters of a group. Each iteration calls this, so `flatten` is a separate step."""
     counters = group.control.counts
-    queues = {block: list(queue) for block, queue in counters.queues.items()}
+    queues = dict(zip(counters.queues, map(list, counters.queues.values()), strict=True))
     copied = BlockCounters(dict(counters.waited), dict(counters.reached), dict(counters.runs), queues)
-    captured = {key: dict(scalars) for key, scalars in group.captured_scalars.items()}
+    captured = dict(zip(group.captured_scalars, map(dict, group.captured_scalars.values()), strict=True))
     return GroupSnapshot(group.t, dict(group.scalars), copied, captured)
 
 

@@ -129,14 +129,13 @@ def test_scalars_that_predicates_depend_on() -> None:
 def test_scalars_of_a_path_are_evaluated_at_their_first_use() -> None:
     asked: list[str] = []
 
-    class Noted(dict[str, float]):
-        def __getitem__(self, name: str) -> float:
-            asked.append(name)
-            return super().__getitem__(name)
+    def read(name: str) -> float:
+        asked.append(name)
+        return 0.5
 
-    values = LazyScalars([("a", ["+", "t", 1]), ("b", ["*", "a", "lr"])], Noted(t=4.0, lr=0.5))
-    assert values["a"] == 5 and asked == ["t"]
-    assert values["b"] == 2.5 and values["b"] == 2.5 and asked == ["t", "lr"]
+    values = LazyScalars([("a", ["+", "t", 1]), ("b", ["*", "a", "lr"])], {"t": 4.0}, read)
+    assert values["a"] == 5 and not asked
+    assert values["b"] == 2.5 and values["b"] == 2.5 and asked == ["lr"]
 
 
 # --- lockstep groups
