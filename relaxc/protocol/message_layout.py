@@ -68,11 +68,6 @@ class WireType:
         part += f", values={self.values!r}" if self.values else ""
         return f"WireType(kind={self.kind!r}, bits={self.bits!r}{part})"
 
-    def __str__(self) -> str:
-        if self.kind == "top":
-            return f"top({self.part:g})"
-        return f"{self.kind}({self.bits})" if self.bits else self.kind
-
     def kept(self, items: int) -> int:
         """How many of `items` elements a top keeps."""
         count = self.part if self.part >= 1 else max(1, round(self.part * items))

@@ -1,9 +1,9 @@
 """Routes as data: the kernels, sends and receives of each worker for one piece, phase by phase.
 
 For a mean or sum a piece is cut into one chunk per worker; chunk c is owned by rank c (message_layout.py). A route is a
-function of the rank and the number of workers that returns phases. The interpreter, the verifier and the C++ runtime
-all execute these lists. reference/exchange.py defines the result of each exchange a second time, without messages, and
-the tests compare the two.
+function of the rank and the number of workers that returns phases. The C++ runtime executes these lists.
+reference/exchange.py defines the result of each exchange a second time, without messages, and the tests compare the
+two.
 """
 
 from __future__ import annotations

@@ -100,7 +100,6 @@ from relaxc.reference.exchange import (
     encoding_keys,
     real_type,
     run_exchange,
-    run_messages,
     scalar_of,
     shared_keys,
     store_residual,
@@ -124,14 +123,14 @@ class Interpreter:
 
     `max_norm` is the norm to which the training loop clips each worker's gradients (default: no clipping).
 
-    With `messages`, exchanges run as the messages of their routes, which gives the same bits (exchange.py).
-
     `arrivals` decides when asynchronous exchanges arrive. `members` are the workers that this interpreter runs
     (default: all). Several interpreters with one member each, and with the same `mailbox`, `arrivals` and `residuals`,
     are workers that run at different speeds (replay.py).
 
     `residuals` has the compression errors that encoders remember, by (encoding id, parameter).
     """
+
+    _run_exchange = staticmethod(run_exchange)
 
     def __init__(
         self,
@@ -141,7 +140,6 @@ class Interpreter:
         seed: int = 0,
         weights: Sequence[Array] | None = None,
         optimizer: OptimizerModel | None = None,
-        messages: bool = False,
         arrivals: ArrivalModel | None = None,
         members: Sequence[int] | None = None,
         mailbox: Mailbox | None = None,
@@ -158,7 +156,6 @@ class Interpreter:
         self.everyone = tuple(range(workers))
         self.members = self.everyone if members is None else tuple(members)
         self.asynchronous = AsyncInterpreter(self, arrivals or FixedDelay(), mailbox or Mailbox(workers, seed))
-        self._run_exchange = run_messages if messages else run_exchange
         self._stores = [self._initialize(p, None if weights is None else weights[p.number]) for p in parameters]
 
     @property

@@ -214,9 +214,6 @@ class Workers:
     def weights(self, worker: int) -> list[Array]:
         return self.interpreters[worker].weights[worker]
 
-    def states(self, worker: int, parameter: int) -> dict[str, float | Array]:
-        return self.interpreters[worker].states(worker, parameter)
-
     def advance(self, worker: int, grads: Sequence[Array | None]) -> list[Array | None]:
         """Run one iteration of `worker` with the gradients of its backward pass. Return its `.grad`.
 

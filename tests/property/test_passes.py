@@ -9,6 +9,7 @@ from cases import examples
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from random_programs import bodies, check_agreement
+from route_messages import MessageInterpreter
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Body, Program
@@ -52,7 +53,7 @@ def test_a_mean_as_messages_is_the_mean_by_definition(spec: str, sizes: list[int
     program = pipeline.to_program(pipeline.to_spec(Source("spec", spec), {}))
     parameters = [Parameter(n, f"p{n}", (size,), "f32") for n, size in enumerate(sizes)]
     before = Interpreter(program, parameters, workers, seed)
-    after = Interpreter(program, parameters, workers, seed, messages=True)
+    after = MessageInterpreter(program, parameters, workers, seed)
     draw = np.random.default_rng(seed)
     for _ in range(4):
         inputs = gradients(draw, parameters, workers)

@@ -10,10 +10,10 @@ from cases import one_in
 from reference_runs import Weights, close, program_of, reference, simulated, steps_for, text_of, with_links
 from references.harness.team import Setup, problem, rate, setup, start
 from references.harness.variants import FIVE, VARIANTS
+from route_messages import MessageInterpreter
 
 from relaxc.compiler.codegen.plan import SEED
 from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
 
 NAMES = sorted({*FIVE, "hierarchical", "moniqua"} - {"demo"})
 """Cosine transforms of 64 x 64 elements are slow in Python, so demo is tested as a variant with smaller blocks."""
@@ -42,7 +42,7 @@ class Sgd:
 def interpreted(spec: str, of: Setup, workers: int, steps: int) -> Weights:
     parameters = [Parameter(number, str(number), shape, "f64") for number, shape in enumerate(of.shapes)]
     starts, sgd = [start(p.number, p.shape).numpy() for p in parameters], Sgd(of)
-    interpreter = Interpreter(program_of(spec), parameters, workers, SEED, starts, sgd, messages=True)
+    interpreter = MessageInterpreter(program_of(spec), parameters, workers, SEED, starts, sgd)
     problems = [[problem(rank, p.number, p.shape) for p in parameters] for rank in range(workers)]
     made: Weights = [[] for _ in range(workers)]
     for step in range(steps):

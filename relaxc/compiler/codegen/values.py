@@ -23,6 +23,7 @@ from relaxc.compiler.ir.program import (
     SharedRandomMask,
     StochasticRound,
     Transform,
+    is_receivable,
 )
 from relaxc.kinds import OperandKind
 from relaxc.manifest import RESIDUAL, SQUARES, Operand
@@ -230,26 +231,13 @@ def _message_scope(builder: Builder, codec: Codec, near: Callable[[], int]) -> A
             scope.names[step.name] = value
             if field.wire.bits:
                 scope.known_integral.add(value)
-        elif _is_readable(step.value, scope.names):
+        elif is_receivable(step.value, scope.names):
             scope.names[step.name] = scope.value(step.value)
         else:
             scope.names.pop(step.name, None)
     if codec.near is not None:
         scope.names[codec.near] = near()
     return scope
-
-
-def _is_readable(e: Expression, names: dict[str, int]) -> bool:
-    match e:
-        case Constant() | SharedRandomMask():
-            return True
-        case Read(name=name):
-            return name in names
-        case Apply(arguments=arguments):
-            return all(_is_readable(a, names) for a in arguments)
-        case Transform(argument=argument):
-            return _is_readable(argument, names)
-    return False
 
 
 def load_residual(builder: Builder, operands: Operands, codec: Codec, dtype: str) -> int:

@@ -6,7 +6,7 @@ text of a spec has its span.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, field, replace
 from typing import TypeGuard
 
@@ -448,6 +448,20 @@ def exchanges(statements: tuple[Statement, ...]) -> Iterator[Exchange]:
 def name_of(e: Read | Optimizer) -> str:
     """The name under which the value of `e` is looked up."""
     return f"optimizer.{e.name}" if isinstance(e, Optimizer) else e.name
+
+
+def is_receivable(e: Expression, names: Container[str]) -> bool:
+    """Whether `e` depends only on constants and on the `names` that the receiver of a message has."""
+    match e:
+        case Constant() | SharedRandomMask():
+            return True
+        case Read(name=name):
+            return name in names
+        case Apply(arguments=arguments):
+            return all(is_receivable(a, names) for a in arguments)
+        case Transform(argument=argument):
+            return is_receivable(argument, names)
+    return False
 
 
 def reads(e: Expression) -> frozenset[str]:

@@ -39,7 +39,7 @@ from relaxc.compiler.lowering.leading_mean import simplified, with_leading_mean
 from relaxc.compiler.spec.builtins import RESULT
 from relaxc.compiler.spec.expression_reader import wrong_period
 from relaxc.compiler.spec.params import name_span
-from relaxc.compiler.spec.spec import Async, Period, Spec, Use
+from relaxc.compiler.spec.spec import Async, Period, Use
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Span
 from relaxc.kinds import Shape
@@ -181,14 +181,6 @@ class _PhaseBlockTimes:
             if end is not None:
                 self.next_start = end
         return self.intervals[name]
-
-
-def lower(spec: Spec) -> Program:
-    """Return the program of `spec`. Raises SpecError with all errors in text order."""
-    report = Collector()
-    program = lower_uses(spec.uses, report)
-    report.finish()
-    return program
 
 
 def lower_uses(uses: Sequence[Use], report: Collector) -> Program:

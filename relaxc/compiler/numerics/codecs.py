@@ -33,6 +33,7 @@ from relaxc.compiler.ir.program import (
     SharedRandomMask,
     StochasticRound,
     Transform,
+    is_receivable,
 )
 from relaxc.compiler.numerics.functions import CODEC, REDUCE, Array, keep_where_nonfinite, power
 from relaxc.protocol.dct import coefficients, matrices
@@ -408,26 +409,13 @@ class Blocks:
                 end = begin + field.wire.bytes_of(items, self.real.itemsize)
                 self.names[step.name] = self.from_bytes(messages[:, begin:end], field.wire, items)
                 begin = end
-            elif self.is_receivable(step.value):
+            elif is_receivable(step.value, self.names):
                 self.names[step.name] = self.value(step.value)
             else:
                 self.names.pop(step.name, None)
         if self.codec.near is not None:
             assert near is not None, "this codec needs a decode reference"
             self.names[self.codec.near] = near
-
-    def is_receivable(self, e: Expression) -> bool:
-        """Return whether an expression depends only on constants and on names that the receiver has."""
-        match e:
-            case Constant() | SharedRandomMask():
-                return True
-            case Read(name=name):
-                return name in self.names
-            case Apply(arguments=arguments):
-                return all(self.is_receivable(a) for a in arguments)
-            case Transform(argument=argument):
-                return self.is_receivable(argument)
-        return False
 
     def to_bytes(self, value: Array, wire: WireType) -> Array:
         """The bytes of a field with these items, one block in each row."""

@@ -8,6 +8,7 @@ import manual_codecs as codecs
 import numpy as np
 import pytest
 from cases import one_in, pairs, short_or_full
+from route_messages import run_messages
 
 from relaxc.compiler.ir.program import Codec, Exchange, Read
 from relaxc.compiler.numerics.codecs import decode, encode, passes_check, round_to
@@ -22,7 +23,6 @@ from relaxc.reference.exchange import (
     Row,
     encoding_keys,
     run_exchange,
-    run_messages,
 )
 
 Array = np.ndarray[Any, Any]

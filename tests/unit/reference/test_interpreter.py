@@ -8,10 +8,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from route_messages import MessageInterpreter
+from unchecked_programs import lower
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
-from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.numerics.codecs import round_to
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
@@ -70,7 +71,7 @@ def trained(
 ) -> Iterator[Interpreter]:
     """Yield the interpreter after each iteration. A gradient is random noise plus a tenth of the weight."""
     rule = rule or Momentum()
-    interpreter = Interpreter(text, one(), workers, SEED, [start()], rule, messages)
+    interpreter = (MessageInterpreter if messages else Interpreter)(text, one(), workers, SEED, [start()], rule)
     for t in range(iterations):
         rule.t = t
         interpreter.iterate([[drawn(t, w) + 0.1 * interpreter.weights[w][0]] for w in range(workers)])

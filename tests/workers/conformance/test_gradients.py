@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from cases import one_in, pairs, some_of, worker_counts
 from pool import Pool
+from route_messages import MessageInterpreter
 
 from relaxc import pipeline
 from relaxc.compiler.analysis.summary import split_gradient_exchange
@@ -130,7 +131,7 @@ def rounded(values: np.ndarray[Any, Any] | None, dtype: str) -> np.ndarray[Any, 
 
 def interpreted(spec: str, workers: int) -> tuple[list[list[list[Any]]], Interpreter]:
     program = pipeline.to_program(pipeline.to_spec(Source("spec", spec), {}))
-    interpreter = Interpreter(program, PARAMETERS, workers, seed=SEED, messages=True)
+    interpreter = MessageInterpreter(program, PARAMETERS, workers, seed=SEED)
     results = []
     for iteration in range(ITERATIONS):
         grads = [[rounded(gradient(w, iteration, p), p.dtype) for p in PARAMETERS] for w in range(workers)]

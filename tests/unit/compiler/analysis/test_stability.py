@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from cases import pairs
+from unchecked_programs import lower
 
 from relaxc import pipeline
 from relaxc.compiler.analysis.stability import BELOW_ALL, Stability, accumulated_error, min_stable_eigenvalue, stability
 from relaxc.compiler.ir.program import Body, Encode, Let, flattened
-from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.topology.mixing import matrix
 from relaxc.protocol.topology.topology import Topology

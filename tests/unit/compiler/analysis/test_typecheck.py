@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from unchecked_programs import lower
 
 from relaxc import pipeline
 from relaxc.compiler.analysis.staleness import stability_limit
@@ -24,7 +25,6 @@ from relaxc.compiler.ir.program import (
     SelfWeight,
     State,
 )
-from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.kinds import Shape

@@ -10,12 +10,12 @@ from cases import pairs
 from operands import store_to
 from path_runner import PathRunner
 from random_programs import check_agreement
+from unchecked_programs import lower
 
 from relaxc.compiler.check.check import check
 from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.program import Apply, Constant, Program, Read
 from relaxc.compiler.ir.verifier import VerifyError
-from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.passes.build_paths import to_paths, verify_paths
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source, SpecError

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+from unchecked_programs import lower
 
 from relaxc import pipeline
 from relaxc.compiler.ir.printer import print_program
@@ -25,7 +26,6 @@ from relaxc.compiler.ir.program import (
     flattened,
     subexpressions,
 )
-from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.parser import parse

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from operands import operands, store_to
+from unchecked_programs import lower
 
 from relaxc.compiler.check.check import check
 from relaxc.compiler.ir.paths import FusedKernel, PathBody
 from relaxc.compiler.ir.program import Apply, Constant, Expression, Let, Optimizer, Read, Reduce, State
-from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.passes.fused_kernels import initial_state_kernels
 from relaxc.compiler.syntax.diagnostics import Source

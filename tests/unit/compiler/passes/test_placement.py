@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from unchecked_programs import lower
 
 from relaxc.compiler.check.check import check
 from relaxc.compiler.ir.paths import PathBody
-from relaxc.compiler.lowering.lower import lower
 from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.parser import parse
