@@ -109,6 +109,7 @@ class HabitFinder:
         self._attachment, self._seen = attachment, set[ScriptHabit]()
         self._fingerprint: tuple[list[int], torch.Tensor] | None = None
         self._calls = self._closures = self._steps = 0
+        self._group = attachment.options.group
         optimizers = () if attachment.connection.programs else attachment.checked.training.optimizers
         self._handles = [o.register_step_pre_hook(weak_call(self._pre_step)) for o in optimizers]
         self._handles += [o.register_step_post_hook(weak_call(self._post_step)) for o in optimizers]
@@ -148,22 +149,19 @@ class HabitFinder:
         versions = [weight._version for weight in self._attachment.checked.parameters.local]  # noqa: SLF001
         return versions, self._attachment.iteration.loads.take_sample()
 
-    def _count_calls(self) -> int:
-        return count_user_calls(self._attachment.options.group)
-
     @_disable_dynamo
     def _pre_step(self, _optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
         versions, sample = self._take_fingerprint()
         if (old := self._fingerprint) is not None and (versions != old[0] or not torch.equal(sample, old[1])):
             self._seen.add(ScriptHabit.CHANGES_WEIGHTS)
-        self._calls, self._closures = self._count_calls(), 0
+        self._calls, self._closures = count_user_calls(self._group), 0
         closure: Callable[[], Any] | None = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is None:
             return None
 
         def counted() -> Any:
             loss = closure()
-            self._calls, self._closures = self._count_calls(), self._closures + 1  # ignores the closure's calls
+            self._calls, self._closures = count_user_calls(self._group), self._closures + 1  # not the closure's calls
             return loss
 
         return (args[0], counted, *args[2:]), {key: value for key, value in kwargs.items() if key != "closure"}
@@ -171,7 +169,7 @@ class HabitFinder:
     @_disable_dynamo
     def _post_step(self, *_: Any) -> None:
         self._fingerprint, self._steps = None, self._steps + 1
-        if self._count_calls() > self._calls:
+        if count_user_calls(self._group) > self._calls:
             self._seen.add(ScriptHabit.COMMUNICATES)
         if self._closures > 1:
             self._seen.add(ScriptHabit.SEVERAL_CLOSURES)

@@ -138,8 +138,3 @@ class Connection:
     """None if each process is a worker."""
     pre_iteration_hook: Callable[[], None] | None = None
     """Called before each iteration. It is set only on the donor of a handover (state/handover.py)."""
-
-    def drain(self) -> None:
-        """Wait until no synchronous exchange is in flight."""
-        self.reducer.drain()
-        self.programs.drain()

@@ -131,7 +131,11 @@ class Plan:
             raise ExchangeError(
                 "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
             )
-        build_error, progress = self._load_runtime(), Progress()  # before any collective call: a build takes long
+        build_error, progress = None, Progress()
+        try:
+            load_runtime(self.runtime)  # before any collective call: a build takes long
+        except BuildError as error:
+            build_error = error  # raised once the other workers can be told
         trace = self.manifest.trace if sample is None else trace_sample(model, sample)
         options = replace(options, trace=trace, overlaps_forward=overlap_forward)
         if membership is None:
@@ -149,13 +153,6 @@ class Plan:
             if scheduled.manifest.trace is not None:
                 logger.info("%s", scheduled.manifest.trace)
         return AttachedPlan(Attachment(checked, scheduled, connection, options, progress))
-
-    def _load_runtime(self) -> BuildError | None:
-        try:
-            load_runtime(self.runtime)
-        except BuildError as error:
-            return error  # raised once the other workers can be told
-        return None
 
     def _check_model(
         self, build_error: BuildError | None, training: TrainingObjects, options: AttachOptions

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 from gpu_memory import NoUpdate, Weights
 from pool import Pool
+from waiting import drain
 
 import relaxc
 from relaxc.planner.traffic import gpt2_parameters
@@ -36,10 +37,10 @@ def count(rank: int, _workers: int, spec: str) -> tuple[float, float]:
     with gpu.settings(skip_kernels=1), patch("relaxc.training.setup.kernels._self_test"):
         relaxed = scaled.attach(model, optimizer, transport="gloo")
         two_steps()
-        relaxed._attachment.connection.drain()
+        drain(relaxed._attachment.connection)
         with gpu.counting() as counts:
             two_steps()
-            relaxed._attachment.connection.drain()
+            drain(relaxed._attachment.connection)
         relaxed.detach()
     return counts.launches / 2, counts.host_waits / 2
 

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from fixed_gradients import backward, model_of, plan_of
 from pool import Pool
 from pretended_hosts import on_host
+from waiting import drain
 
 from relaxc.errors import ExchangeError
 from relaxc.training.comm import transport as nccl
@@ -153,7 +154,7 @@ def launches_after_backward(rank: int, _workers: int) -> int:
         time.sleep(0.3 * (rank == 2))
         step(model, optimizer, iteration)
         with gpu.counting() as counts:
-            relaxed._attachment.connection.drain()
+            drain(relaxed._attachment.connection)
         launches += counts.nccl_launches
     relaxed.detach()
     return launches

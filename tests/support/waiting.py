@@ -45,3 +45,9 @@ def while_waiting(relaxed: Any, action: Callable[[], object]) -> None:
 def time_out(relaxed: Any) -> None:
     """Close the connections of the attached plan now, as Gloo does at its timeout."""
     relaxed._attachment.connection.groups.abort()
+
+
+def drain(connection: Any) -> None:
+    """Wait until no synchronous exchange of an attached plan's connection is in flight."""
+    connection.reducer.drain()
+    connection.programs.drain()

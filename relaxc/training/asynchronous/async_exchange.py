@@ -103,7 +103,7 @@ class AsyncExchange:
         engine: native.Engine, cache: TransferCache, matchmaker: Matchmaker, monitor: FailureMonitor,
     ) -> None:  # fmt: skip
         self.block, self.buckets = block, tuple(buckets)
-        self.body = buckets[0].body
+        self.body = buckets[0].bucket.body
         self.parameter = min(p.number for bucket in buckets for p in bucket.members)
         self.name = f"{self.body}.{self.parameter}.{block}"
         self.transfers = [n for n, t in enumerate(program.transfers) if t.asynchronous and t.block == block]

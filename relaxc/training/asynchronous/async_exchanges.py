@@ -74,11 +74,6 @@ class AsyncExchanges:
             exchange.on_event = self._on_event
         groups.detector.wait_sources.append(self._current_wait)
 
-    def set_has_sync_exchanges(self, has_sync_exchanges: bool) -> None:
-        """Record whether the plan has synchronous exchanges too, which keep all workers in one iteration."""
-        for exchange in self.exchanges:
-            exchange.has_sync_exchanges = has_sync_exchanges
-
     def drop_silent_workers(self) -> None:
         """Shorten the failure detector's limit to SILENT seconds, if the plan can go on without a lost worker."""
         if not any(exchange.has_sync_exchanges or exchange.kind_for_all_ranks() for exchange in self.exchanges):
@@ -111,9 +106,6 @@ class AsyncExchanges:
         for exchange in self.exchanges:
             exchange.wait_in_flight()
         self._connect(self.barrier())
-
-    def resume(self) -> None:
-        self.matchmaker.resume()
 
     def discard_all(self) -> None:
         """Discard all rounds that have not been applied. All workers call this after `quiesce`."""
@@ -172,8 +164,3 @@ class AsyncExchanges:
             "matching_seconds": sum(s.matching_seconds for s in stats),
             "lost_workers": len(self.matchmaker.detector.lost),
         }
-
-    @property
-    def max_staleness(self) -> int:
-        """The largest staleness, in iterations, of any result that was applied."""
-        return max((exchange.stats.max_staleness for exchange in self.exchanges), default=0)

@@ -14,8 +14,8 @@ import time
 import timeit
 import zlib
 from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -270,15 +270,13 @@ def find_interface(rendezvous: Rendezvous, limit: timedelta) -> None:
         inner = inner.underlying_store
     host = getattr(inner, "host", "")  # only a TCPStore has a host
     own, is_remote = route_to(host)
-    try:
+    with during_attach(rank):
         if store.check([ABSENT]) and rank not in json.loads(store.get(ABSENT)):
             store.delete_key(ABSENT)  # This rank was there when the key was written, so torchrun has restarted it.
         store.set(REMOTE if is_remote else keys[rank], own)
         if not is_remote:
             _wait_for_all(store, rank, limit, keys, lambda: [REMOTE] if store.check([REMOTE]) else keys)
             host = store.get(REMOTE).decode() if store.check([REMOTE]) else ""
-    except RuntimeError as error:
-        raise connection_lost(rank, error) from error
     use_interface(host)
 
 
@@ -380,7 +378,7 @@ def _wait_for_all(
     def absent() -> list[int]:
         return [r for r, key in enumerate(keys) if not store.check([key])]
 
-    try:
+    with during_attach(rank):
         while not store.check(keys):
             log.update("attach", started, lambda: f"rank {', '.join(map(str, absent()))}")
             missing = absent() if time.monotonic() - started > limit.total_seconds() else []
@@ -393,8 +391,6 @@ def _wait_for_all(
                 raise _absence(rank, missing, limit)
             time.sleep(POLL_INTERVAL)  # store.wait would ignore Ctrl-C
             keys = renew() if renew else keys
-    except RuntimeError as error:
-        raise connection_lost(rank, error) from error
 
 
 def _absence(rank: int, missing: Sequence[int], limit: timedelta) -> ExchangeError:
@@ -406,6 +402,15 @@ def _absence(rank: int, missing: Sequence[int], limit: timedelta) -> ExchangeErr
     )
     help = "check that every worker starts and trains, or raise the `timeout` of init_process_group"
     return WorkerLost("RX0602", f"rank {rank}: {reason}", help)
+
+
+@contextmanager
+def during_attach(rank: int, failure: type[RuntimeError] = RuntimeError) -> Iterator[None]:
+    """Report a `failure` within the block as a lost connection."""
+    try:
+        yield
+    except failure as error:
+        raise connection_lost(rank, error) from error
 
 
 def connection_lost(rank: int, error: Exception) -> ExchangeError:
@@ -421,10 +426,8 @@ def join_group(store: Store, name: str, rank: int, workers: int, limit: timedelt
     Raises ExchangeError RX0602 if the connection to a member or to the store fails.
     """
     store, make = PrefixStore(name, store), partial(_make_group, rank, workers, limit)
-    try:
+    with during_attach(rank):
         return connect([make], store, rank, workers, lambda keys: store.wait(keys, limit))[0]
-    except RuntimeError as error:
-        raise connection_lost(rank, error) from error
 
 
 def _make_group(rank: int, workers: int, limit: timedelta, store: Store) -> dist.ProcessGroup:

@@ -132,10 +132,8 @@ class BucketMemory:
 
     def of(self, operand: Operand, version: int) -> FlatBuffer:
         """Return the buffer of a kernel's operand."""
-        return self.versions_of(operand)[version] if operand.is_temporary else self.states[operand.name]
-
-    def versions_of(self, temporary: Operand) -> tuple[FlatBuffer, ...]:
-        return (self.saved_values if temporary.kind == OperandKind.SAVED else self.exchange_buffers)[temporary.number]
+        temporaries = self.saved_values if operand.kind == OperandKind.SAVED else self.exchange_buffers
+        return temporaries[operand.number][version] if operand.is_temporary else self.states[operand.name]
 
     def named(self) -> Iterator[NamedBuffer]:
         """Yield all buffers. A residual that the exchange keeps is listed even if this worker has no elements of it."""

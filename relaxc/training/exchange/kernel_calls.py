@@ -127,10 +127,6 @@ class BoundBucket:
         return self.bucket.members
 
     @cached_property
-    def body(self) -> int:
-        return self.bucket.body
-
-    @cached_property
     def dtype(self) -> str:
         return self.bucket.dtype
 
@@ -149,10 +145,6 @@ class BoundBucket:
         """The fused kernels that read states of the optimizer. Any step may replace these tensors."""
         operands = (self.typed_kernel(kernel).operands for kernel in self.program.fused_kernels)
         return {n for n, each in enumerate(operands) if any(o.kind == OperandKind.OPTIMIZER for o in each)}
-
-    def stays_encoded(self, transfer: int) -> bool:
-        """Return whether a transfer's delayed result stays encoded until it is applied. It never does on the host."""
-        return transfer in self.memory.encoded
 
     def typed_kernel(self, fused_kernel: FusedKernelPlan) -> KernelPlan:
         """Return the variant of a fused kernel for the dtype of this bucket."""

@@ -10,7 +10,7 @@ import torch
 from relaxc.build import native
 from relaxc.kinds import ActionKind
 from relaxc.schedule.transfers import Action, Area, Piece, TransferSchedule, aligned, messages_in_saved_value
-from relaxc.training.exchange.buffers import HOST, allocate, release
+from relaxc.training.exchange.buffers import HOST, allocate
 from relaxc.training.exchange.kernel_calls import BoundBucket
 
 Areas = dict[Area, torch.Tensor]
@@ -66,10 +66,6 @@ class MessageStorage:
     @property
     def flat_tensors(self) -> list[torch.Tensor]:
         return list(self._flat.values())
-
-    def release_all(self) -> None:
-        for flat in self._flat.values():
-            release(flat)
 
     def _flat_tensor(self, area: Area, size: int) -> torch.Tensor:
         if (area, size) not in self._flat:

@@ -154,7 +154,7 @@ class TransferCache:
         """Let kernels use the messages of this round of an asynchronous exchange. Its job runs on another engine."""
         transfer = self.bound_transfer(bucket, number, peers, 0)
         self._active[bucket.number, number, 0] = (None, transfer)
-        if bucket.stays_encoded(number):
+        if number in bucket.memory.encoded:
             self._encoded[bucket.number, number, 0] = transfer, round
 
     def replace_buffers(self, bucket: BoundBucket, number: int) -> None:
@@ -247,7 +247,8 @@ class TransferCache:
     def release_messages(self) -> None:
         """Release all messages, after the engine has stopped."""
         for storage in self._messages.values():
-            storage.release_all()
+            for flat in storage.flat_tensors:
+                release(flat)
 
     # --- calls of fused kernels
 
@@ -291,7 +292,7 @@ class TransferCache:
 
         The last MAX_CACHED_JOBS transfers are kept.
         """
-        if bucket.memory.on_demand and not bucket.stays_encoded(number):
+        if bucket.memory.on_demand and number not in bucket.memory.encoded:
             for flat in bucket.memory.exchange_buffers[number][version : version + 1]:
                 self.allocate(flat.tensor)
         transfers = self._bound[bucket.number, number]
@@ -387,7 +388,7 @@ def make_reducer(
         buffers, kept = bucket.memory.exchange_buffers[0], bucket.memory.residuals[0]
         numbers, is_encoded = list(bucket.bucket.parameters), transfer.exchange.codec is not None
         residuals = [(kept.worker.view(p), kept.owner.view(p), kept.owner.owned_from[p]) for p in numbers]
-        by_reducer = versions if bucket.stays_encoded(0) else []
+        by_reducer = versions if 0 in bucket.memory.encoded else []
         encodes = [[encode_call(bucket, 0, call, t.messages) for call in t.schedule.encodes] for t in by_reducer]
         decodes = [[decode_call(bucket, 0, 0, call, t.messages) for call in t.schedule.decodes] for t in by_reducer]
         flat = [buffer.tensor for buffer in buffers]
@@ -397,4 +398,4 @@ def make_reducer(
 
 def _message_versions(bucket: BoundBucket) -> int:
     """Return the number of sets of messages. If results stay encoded, each exchange in flight needs its own set."""
-    return bucket.program.transfers[0].copies if bucket.stays_encoded(0) else 1
+    return bucket.program.transfers[0].copies if 0 in bucket.memory.encoded else 1

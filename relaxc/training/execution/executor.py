@@ -258,10 +258,6 @@ class DeferredWork:
         if number in self.pending:
             self._executor.run_bucket(*self.pending.pop(number), Stage.DEFERRED)
 
-    def complete_all(self) -> None:
-        for number in sorted(self.pending):
-            self.complete_bucket(number)
-
 
 class BackwardOverlap:
     """Starts exchanges during the backward pass, for the lockstep groups of one optimizer that allow this.

@@ -172,9 +172,6 @@ class LockstepGroup:
             if state.shape == Shape.HOST_SCALAR:
                 self.scalars[state.name] = evaluate(state.initial, self._fixed_scalars)
 
-    def set_async_exchanges(self, exchanges: Mapping[int, AsyncExchange]) -> None:
-        self.async_exchanges = self.control.async_blocks = exchanges
-
     @property
     def _fixed_scalars(self) -> dict[str, float]:
         """Scalars that don't change during an iteration."""

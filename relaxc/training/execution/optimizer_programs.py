@@ -160,7 +160,8 @@ class OptimizerPrograms:
                 self._refuse_changed()
             self._run(Stage.DEFERRED, Reached.IDLE)
         else:
-            self.deferred.complete_all()
+            for number in sorted(self.deferred.pending):
+                self.deferred.complete_bucket(number)
             self.reached, self.deferred = Reached.IDLE, None
         for group in self.lockstep_groups:
             group.commit()

@@ -194,7 +194,11 @@ class PlanPrograms:
         with torch.no_grad():
             for programs in self.per_optimizer:
                 if programs.weights_pending and programs.has_work(Stage.DEFERRED) and programs.deferred is None:
-                    raise _incomplete_weights()
+                    raise ExchangeError(
+                        "RX0616", "backward() ran on weights that were not complete: the forward did not go through "
+                        "the attached model",
+                        "call the model itself, not its parts, or choose a spec that only compresses gradients",
+                    )  # fmt: skip
                 refuse_early_read(programs, used)
                 programs.start()
                 if any(used[p.number] for p in programs.parameters):
@@ -348,7 +352,7 @@ class PlanPrograms:
 
     def resume_async(self) -> None:
         if self.async_exchanges is not None:
-            self.async_exchanges.resume()
+            self.async_exchanges.matchmaker.resume()
 
     def drain(self) -> None:
         """Wait until no synchronous exchange is in flight."""
@@ -359,10 +363,3 @@ def _runs_in_backward(programs: OptimizerPrograms) -> bool:
     """Whether a program of this optimizer does anything in the backward pass of some iterations."""
     paths = (path for group in programs.lockstep_groups for path in group.program.paths)
     return any(path.stage(Stage.BACKWARD) for path in paths)
-
-
-def _incomplete_weights() -> ExchangeError:
-    return ExchangeError(
-        "RX0616", "backward() ran on weights that were not complete: the forward did not go through the attached model",
-        "call the model itself, not its parts, or choose a spec that only compresses gradients",
-    )  # fmt: skip

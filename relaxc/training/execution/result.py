@@ -175,7 +175,7 @@ class Result:
     """The result of one optimizer's parameters. It is false if their programs have no result."""
 
     def __init__(self, groups: Sequence[LockstepGroup], bodies: Sequence[BodyPlan]) -> None:
-        plans = {group: plan for group in groups if (plan := bodies[group.buckets[0].body].result) is not None}
+        plans = {g: plan for g in groups if (plan := bodies[g.buckets[0].bucket.body].result) is not None}
         self.buckets = [_result_of(bucket, plan) for group, plan in plans.items() for bucket in group.buckets]
         self.is_due = False
         """Whether the model is to hold the result as soon as the weights are complete."""

@@ -239,13 +239,11 @@ class Attachment:
                 "RX0617", "consensus() within join(): workers that have run out of batches can't take part",
                 "evaluate after the loop, or before join()",
             )  # fmt: skip
-        programs, groups, means = self._programs, self.connection.groups, None
+        means = None
         if not self._failures.view_ended:
             with self.collective(call):
-                if programs.async_exchanges is not None:
-                    programs.quiesce()
-                    groups = programs.async_exchanges.groups
-                means = self.iteration.consensus.average(groups)
+                self._programs.quiesce()
+                means = self.iteration.consensus.average(self.remaining_groups)
         self._failures.share_end_of_view()
         if means is not None and not self._failures.view_ended:
             return means

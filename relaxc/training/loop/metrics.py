@@ -91,7 +91,7 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> di
         stats["predicted_bytes"] += programs.transfers.predicted_bytes
     if asynchronous is not None:
         stats |= asynchronous.stats()
-        stats["staleness"] = max(stats["staleness"], asynchronous.max_staleness)
+        stats["staleness"] = max(stats["staleness"], *(exchange.stats.max_staleness for exchange in exchanges))
         stats["exposed_seconds"] += sum(exchange.stats.exposed_seconds for exchange in exchanges)
     return stats
 

@@ -371,7 +371,7 @@ def first_checks(
         optimizer_programs = programs.for_optimizer(number)
         groups = optimizer_programs.lockstep_groups if optimizer_programs is not None else ()
         buckets = [bucket for group in groups for bucket in group.buckets]
-        local = [b for b in buckets if not scheduled.manifest.bodies[b.body].has_replicated_gradient]
+        local = [b for b in buckets if not scheduled.manifest.bodies[b.bucket.body].has_replicated_gradient]
         checks[number] = []
         if local:
             sources = {p.name: bucket.sources[p.number] for bucket in local for p in bucket.members}

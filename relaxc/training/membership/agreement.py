@@ -408,7 +408,8 @@ class Agreement:
             return "a member that repairs the malformed key `view` in the store"
         if obstacle == "workers":
             return f"more workers ({len(tally.candidates)} of at least {self._member.min_workers})"
-        awaited = {id: h for id, h in self._verdicts.histories(tally).items() if id in tally.awaited or h.no_answer}
+        unreported = tally.present.keys() - tally.reports.keys()
+        awaited = {id: h for id, h in self._verdicts.histories(tally).items() if id in unreported or h.no_answer}
         known = tally.present | tally.applicants
         return ", ".join(f"{self.view.describe(known[id])} ({h})" for id, h in awaited.items()) or "the store"
 

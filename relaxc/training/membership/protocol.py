@@ -234,11 +234,6 @@ class Tally:
         """Whether a member has left the view or is lost. No exchange with all members can complete then."""
         return any(member.id in self.reports or member.id in self.lost for member in self.view.members)
 
-    @property
-    def awaited(self) -> list[str]:
-        """The present processes that have not written their `Report` yet."""
-        return [id for id in self.present if id not in self.reports]
-
     def unreached(self, id: str) -> set[str]:
         """The present processes and the applicants that don't answer the process `id`."""
         named = self.links[id].unreached if id in self.links else ()

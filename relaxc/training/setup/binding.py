@@ -101,7 +101,8 @@ def make_programs(
     programs = PlanPrograms(engine, transfers, by_number, exchanges)
     programs.waits = find_waits(manifest, training.model, programs.per_optimizer)
     if exchanges is not None:
-        exchanges.set_has_sync_exchanges(manifest.exchanges_gradients or programs.is_synchronous)
+        for exchange in exchanges.exchanges:
+            exchange.has_sync_exchanges = manifest.exchanges_gradients or programs.is_synchronous
         if membership is None:  # a membership has its own limit
             exchanges.drop_silent_workers()
     with torch.no_grad():
@@ -130,7 +131,7 @@ def _make_async_exchanges(
                 group.program, block, group.buckets, group.peer_schedules, engine, transfers, matchmaker, failures
             )
             exchanges.append(by_block[block])
-        group.set_async_exchanges(by_block)
+        group.async_exchanges = group.control.async_blocks = by_block
     return AsyncExchanges(exchanges, matchmaker, groups, failures) if exchanges else None
 
 

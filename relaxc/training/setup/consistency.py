@@ -11,7 +11,7 @@ from __future__ import annotations
 import timeit
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -24,7 +24,7 @@ from relaxc.schedule.routes import DEFAULT_BANDWIDTH, window_bytes
 from relaxc.schedule.transfers import Piece
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.collectives import checksum, tensors_of
-from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, connection_lost
+from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, during_attach
 from relaxc.training.comm.transport import MEMBERSHIP, TransportChoice, Vote, choose_transport
 from relaxc.training.membership.protocol import Facts, difference, hash_of
 from relaxc.training.network_interface import interface_speed
@@ -49,21 +49,14 @@ class OptimizerStatesError(ExchangeError):
     """The optimizers of the workers have different states. A plan with local steps can go on with them."""
 
 
-class Comparison(NamedTuple):
-    """The result of `compare_workers`, which is the same on all workers."""
-
-    models_are_equal: bool
-    """Whether parameters and buffers are equal on all workers. Always true with a membership, which skips the check."""
-    window: int
-    """The highest bandwidth of a worker times the longest round trip between a worker and the store, in bytes."""
-    transport: TransportChoice
-
-
 def compare_workers(
     checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups, vote: Vote,
     is_running: bool = False,
-) -> Comparison:  # fmt: skip
+) -> tuple[bool, int, TransportChoice]:  # fmt: skip
     """Compare all workers. Raises ExchangeError (RX0601) on each of them, with the first difference.
+
+    Returns whether all models have equal values, the window in bytes, and the transport, alike on all workers. The
+    window is the highest bandwidth of a worker times the longest round trip between a worker and the store.
 
     `is_running` marks a change of the plan, in which the values of the models and the optimizers are not compared.
     """
@@ -80,7 +73,8 @@ def compare_workers(
     answer["bandwidth"] = options.bandwidth or interface_speed(DEFAULT_BANDWIDTH)
     answer["trace"] = trace_facts(scheduled.manifest)
     answers = _gather(groups, answer | messages | {"vote": vote})
-    _raise_refusals(answers)
+    if refused := next((other for other in answers if "refusal" in other), None):
+        raise ExchangeError("RX0601", f"attach was refused on rank {refused['rank']}: {refused['refusal']}")
     compare_traces([answer["trace"] for answer in answers])
     if is_handed_over:
         _exclude_minority(answers, groups.rank)
@@ -91,7 +85,7 @@ def compare_workers(
         raise ExchangeError("RX0601", f"ranks {sender} and {receiver} differ in the sizes of their messages")
     transport = choose_transport([Vote(*a["vote"]) for a in answers])
     window = window_bytes(max(a["bandwidth"] for a in answers), max(a["latency"] for a in answers))
-    return Comparison(all(a["values"] == values for a in answers), window, transport)
+    return all(a["values"] == values for a in answers), window, transport
 
 
 def report_refusal(groups: ProcessGroups, error: RelaxError) -> None:
@@ -100,10 +94,8 @@ def report_refusal(groups: ProcessGroups, error: RelaxError) -> None:
 
 
 def _gather(groups: ProcessGroups, answer: Mapping[str, Any]) -> list[Any]:
-    try:
+    with during_attach(groups.rank, CollectiveError):
         return groups.gather(answer)
-    except CollectiveError as error:
-        raise connection_lost(groups.rank, error) from error
 
 
 def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
@@ -196,12 +188,6 @@ def _exclude_minority(answers: Sequence[Mapping[str, Any]], rank: int) -> None:
         raise WorkerLost("RX0602", f"rank {different[0]} differs from the other members")
 
 
-def _raise_refusals(answers: Sequence[Mapping[str, Any]]) -> None:
-    for other in answers:
-        if "refusal" in other:
-            raise ExchangeError("RX0601", f"attach was refused on rank {other['rank']}: {other['refusal']}")
-
-
 def _compare_facts(all_facts: Sequence[Facts], specs: Sequence[str]) -> None:
     """Raises ExchangeError (RX0601) for the first fact in which a worker differs from rank 0.
 
@@ -284,10 +270,8 @@ def _has_nccl(group: dist.ProcessGroup | None, device: torch.device) -> bool:
 def _shortest_delay(groups: ProcessGroups) -> float:
     """Return the one-way delay to the store in seconds. One of the workers usually hosts the store."""
     delay = groups.latency
-    try:
+    with during_attach(groups.rank):
         for _ in range(DELAY_REPETITIONS):
             if delay > LONG_DELAY:
                 delay = min(delay, timeit.timeit(partial(groups.store.check, ["delay"]), number=1) / 2)
-    except RuntimeError as error:
-        raise connection_lost(groups.rank, error) from error
     return delay

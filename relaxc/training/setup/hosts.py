@@ -16,7 +16,7 @@ from relaxc.training.comm.process_groups import (
     CollectiveError,
     ProcessGroups,
     Rendezvous,
-    connection_lost,
+    during_attach,
     gloo_channels,
     make_groups,
 )
@@ -74,10 +74,8 @@ def connect_host(
     store = PrefixStore(f"host/{hosts.number}", groups.store)
     rendezvous = Rendezvous(store, hosts.local.index(hosts.rank), len(hosts.local), latency=0.0)
     local = make_groups(rendezvous, groups.timeout, detector=groups.detector)
-    try:
+    with during_attach(groups.rank, CollectiveError):
         takes_nccl = local.workers > 1 and all(local.gather(prefers_nccl_within_host(checked, options)))
-    except CollectiveError as error:
-        raise connection_lost(groups.rank, error) from error
     channels = nccl_channels(None, local, checked.device) if takes_nccl else gloo_channels(local, window=0)
     leaders = None
     if local.rank == 0 and scheduled.weights_with("local", "runs"):

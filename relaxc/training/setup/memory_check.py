@@ -79,7 +79,12 @@ def require_free_memory(needed: int, device: torch.device) -> None:
     free, _ = torch.cuda.mem_get_info(device)
     free += torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     if needed > free:
-        raise memory_error(needed, free, device)
+        raise ModelError(
+            "RX0425",
+            f"the plan needs {format_bytes(needed)} on {device} beside the model, and {format_bytes(free)} are free",
+            "keep this memory on the host (offload=True, `relaxc run --offload`), or take a spec that stores less: "
+            "`relaxc explain` shows the bytes of each parameter",
+        )
 
 
 def spare_memory(device: torch.device, processes: int) -> int | None:
@@ -88,12 +93,3 @@ def spare_memory(device: torch.device, processes: int) -> int | None:
         return None if (available := available_bytes()) is None else available // processes
     free, _ = torch.cuda.mem_get_info(device)
     return free + torch.cuda.memory_reserved(device) - torch.cuda.max_memory_allocated(device)
-
-
-def memory_error(needed: int, free: int, device: torch.device) -> ModelError:
-    return ModelError(
-        "RX0425",
-        f"the plan needs {format_bytes(needed)} on {device} beside the model, and {format_bytes(free)} are free",
-        "keep this memory on the host (offload=True, `relaxc run --offload`), or take a spec that stores less: `relaxc "
-        "explain` shows the bytes of each parameter",
-    )

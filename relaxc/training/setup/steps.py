@@ -27,7 +27,7 @@ from relaxc.training.comm.failure import FailureMonitor
 from relaxc.training.comm.process_groups import (
     CollectiveError,
     ProcessGroups,
-    connection_lost,
+    during_attach,
     find_interface,
     gloo_channels,
     make_groups,
@@ -205,10 +205,8 @@ def connect(
     models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups, vote, bool(running))
     handover = None if start_handover is None else start_handover()
     if not models_are_equal:
-        try:
+        with during_attach(groups.rank, CollectiveError):
             broadcast_model(checked.training.model, groups)
-        except CollectiveError as error:
-            raise connection_lost(groups.rank, error) from error
     if transport.name == "nccl":
         channels = nccl_channels(scheduled.schedule, groups, parameters.device)
     else:

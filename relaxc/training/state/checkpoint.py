@@ -227,7 +227,8 @@ class ShardedState:
             return str(key), value
         if key.kind in KINDS_OF_BLOCKS:
             return str(key._replace(part=part_of(source.parameter))), value
-        return str(key), _distributed(source, value)
+        part = value.as_strided(source.local.shape, source.local.stride()).contiguous()
+        return str(key), as_dtensor(part, source.parameter)
 
     def to_local(self, state: Mapping[str, Any]) -> tuple[dict[str, Any], frozenset[str]]:
         """Return the flat values of this rank, and the stems of the keys that only another number of shards can load.
@@ -268,12 +269,6 @@ class ShardedState:
             return value.flatten()
         flat = torch.empty_strided(weight.shape, weight.stride(), dtype=part.dtype, device=part.device).copy_(part)
         return flat.as_strided((flat.numel(),), (1,))
-
-
-def _distributed(source: native.GradientSource, flat: torch.Tensor) -> torch.Tensor:
-    part = flat.as_strided(source.local.shape, source.local.stride()).contiguous()
-    result: torch.Tensor = as_dtensor(part, source.parameter)
-    return result
 
 
 def _part_of_whole(parameter: Any, value: torch.Tensor) -> torch.Tensor:

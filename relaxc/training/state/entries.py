@@ -140,7 +140,7 @@ def entries(connection: Connection) -> Iterator[Entry]:
 def release_unused(connection: Connection) -> None:
     """Release the memory of the temporaries that were loaded and belong to no exchange in flight."""
     for bound in connection.buckets:
-        if not (bound.bucket.holds_gradients and bound.stays_encoded(0)):
+        if not (bound.bucket.holds_gradients and 0 in bound.memory.encoded):
             continue
         for buffer in bound.memory.named():
             if buffer.temporary is not None and not _is_in_flight(connection, bound, buffer.temporary):
@@ -167,7 +167,7 @@ def _read(connection: Connection, bucket: BoundBucket, temporary: Version, param
         age = (connection.reducer.iterations - version) % bucket.program.transfers[0].copies
         result, elements = connection.reducer.results(bucket.number, age).get(parameter), flat.numels[parameter]
         return flat.tensor.new_zeros(elements) if result is None else result.as_strided((elements,), (1,))
-    if operand.kind == OperandKind.SAVED or not bucket.stays_encoded(operand.number):
+    if operand.kind == OperandKind.SAVED or operand.number not in bucket.memory.encoded:
         return flat.view(parameter)
     was_allocated = buffers.is_allocated(flat.tensor)
     if not was_allocated:

@@ -112,7 +112,7 @@ def copy_state(
     """Copy the state of this worker, which `ranks` will take over."""
     state = {
         "frozen": [t.detach() for t in _frozen(training.model, parameters)],
-        "trained": [t.detach().to("cpu", copy=True) for t in _trained(parameters)],
+        "trained": [t.detach().to("cpu", copy=True) for t in parameters.local],
         "optimizers": [_copy(tree_map(unwrap, optimizer.state_dict()["state"])) for optimizer in training.optimizers],
         # Residuals are the errors of this worker's own messages. Nothing else uses the old engine's memory.
         "plan": carried.without({*RESIDUAL_KINDS, "control"}),
@@ -192,7 +192,7 @@ def receive_state(
     send_object(checksums(_frozen(training.model, parameters)).tolist(), rank, groups)
     with received_from(rank):
         state, latest = _receive(rank, groups)
-        targets = _frozen(training.model, parameters) + _trained(parameters)
+        targets = _frozen(training.model, parameters) + [p.data for p in parameters.local]
         pairs = [(t, v) for t, v in zip(targets, state["frozen"] + state["trained"], strict=True) if v is not None]
         if any((t.shape, t.dtype) != (v.shape, v.dtype) for t, v in pairs):
             raise ValueError("a tensor has another shape or dtype")
@@ -279,10 +279,6 @@ def _dtypes(value: Any) -> list[torch.dtype]:
 def _frozen(model: nn.Module, parameters: ModelParameters) -> list[torch.Tensor]:
     tensors = [*(p for _, p in parameters.frozen), *model.buffers()]
     return [part for tensor in tensors for part in plain_parts(tensor)]
-
-
-def _trained(parameters: ModelParameters) -> list[torch.Tensor]:
-    return [p.data for p in parameters.local]
 
 
 def _without_data(value: Any) -> Any:

@@ -169,19 +169,13 @@ def test_the_runtime_and_the_protocol_have_the_same_message_layout(runtime: Any)
 # --- memory
 
 
-def test_the_message_about_memory() -> None:
-    error = memory_check.memory_error(3_210_000_000, 1_100_000_000, CUDA0)
-    assert error.code == "RX0425"
-    assert error.message == "the plan needs 3.21 GB on cuda:0 beside the model, and 1.10 GB are free"
-
-
 def test_a_full_gpu_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Memory that torch has reserved and does not use counts as free."""
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (1000, 10_000))
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda device: 500)
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda device: 200)
     memory_check.require_free_memory(1300, CUDA0)
-    with pytest.raises(ModelError, match="RX0425"):
+    with pytest.raises(ModelError, match=r"RX0425.*the plan needs .* on cuda:0 beside the model, and .* are free"):
         memory_check.require_free_memory(1301, CUDA0)
 
 

@@ -6,6 +6,7 @@ import loops
 import pytest
 import torch
 from pool import Pool
+from waiting import drain
 
 from relaxc.training.state.entries import entries
 
@@ -25,7 +26,7 @@ def residuals_of(spec: str, rank: int) -> dict[str, torch.Tensor]:
     model = loops.mlp(width=200)
     relaxed = loops.attach(spec, model)
     loops.backward(model, rank, 0)
-    relaxed._attachment.connection.drain()
+    drain(relaxed._attachment.connection)
     found = {e.key: e.unscaled().clone() for e in entries(relaxed._attachment.connection) if e.is_residual}
     relaxed.detach()
     return found
@@ -74,7 +75,7 @@ def norms_with_scale(rank: int, scale: float) -> dict[str, float]:
     relaxed = loops.attach(GRADIENTS, model, scaler=scaler)
     scaler.scale(model(loops.batch(rank, 0)[0]).square().mean()).backward()
     connection = relaxed._attachment.connection
-    connection.drain()
+    drain(connection)
     norms = {entry.key: entry.unscaled().norm().item() for entry in entries(connection) if entry.is_residual}
     relaxed.detach()
     return norms

@@ -10,6 +10,7 @@ import pytest
 import torch
 from cases import one_in
 from pool import Pool
+from waiting import drain
 
 from relaxc.schedule import transfers
 from relaxc.training.exchange import buffers
@@ -108,7 +109,7 @@ def buffers_in_use(rank: int, workers: int) -> list[int]:
     for t in range(6):
         step(model, optimizer, rank, t)
         connection = relaxed._attachment.connection
-        connection.drain()
+        drain(connection)
         connection.programs.transfers.release_retired()
         counts.append(sum(buffers.is_allocated(b.memory.exchange_buffers[0][0].tensor) for b in connection.buckets))
     relaxed.detach()

@@ -16,7 +16,7 @@ from cases import one_in
 from pool import Pool
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from waiting import until
+from waiting import drain, until
 
 from relaxc.manifest import PathPlan
 from relaxc.training.session import AttachedPlan
@@ -72,7 +72,7 @@ def starts_in_backward(rank: int, _workers: int, name: str) -> None:
 
         if name == "one_bit_adam" and t >= 2:  # after its warm-up, the exchange waits for the step
             loss(model, rank, t).backward()
-            relaxed._attachment.connection.drain()
+            drain(relaxed._attachment.connection)
             assert relaxed.stats()["program_exchanges"] == before
         else:
             loss(model, rank, t, "", wait_for_exchange).backward()
