@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from benchmarks.fine_tuning.study import DDP, HOSTS, MOST_STEPS, NETWORK, STEPS
 from benchmarks.support.results import Row
+from benchmarks.support.traffic import traffic_of
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "fine_tune.py"
@@ -50,7 +51,7 @@ def fine_tune(method: str, model: str, text: Path, target: float) -> Row:
         for step in steps_in(_start(hosts, [*launcher, sys.executable, *script])):
             print(method, step, flush=True)
             row["seconds"].append(step.seconds)
-            row["megabytes"].append(round(hosts.traffic(0).sent / 1e6, 1))
+            row["megabytes"].append(round(traffic_of(hosts, 0).sent / 1e6, 1))
             if step.loss is not None:
                 row["losses"].append([step.number, step.loss])
                 if step.number == MOST_STEPS or (step.number >= STEPS and step.loss <= target):

@@ -29,8 +29,7 @@ def predicted(spec: str, network: str, iterations: int, model: Profile = MODEL) 
     """Return the activities and the start times of the iterations, for a plan with one bucket for each layer."""
     manifest = pipeline.manifest_of(pipeline.read_spec(spec), {}, "figure", WORKERS)
     manifest = replace(manifest, first_bucket_bytes=1, bucket_bytes=1, coded_bucket_bytes=1)
-    spans, starts, _ = Forecast(manifest, model, WORKERS).simulate(parse_network(network), iterations)
-    return spans, starts
+    return Forecast(manifest, model, WORKERS).simulate(parse_network(network), iterations)
 
 
 def draw_lanes(axes: Axes, names: Iterable[str], end: float) -> None:

@@ -129,26 +129,22 @@ Capability = tuple[int, int]
 """The compute capability of a GPU: (8, 0) for sm_80."""
 
 
-def usable_cubin(
-    folder: Path, plan: Manifest, capability: Capability, report: Report | None = None, major: int | None = None
-) -> Path:
+def usable_cubin(folder: Path, plan: Manifest, capability: Capability, major: int | None = None) -> Path:
     """Return the plan's cubin for a GPU of this capability. If the plan has none, call `rebuilt_cubin`."""
     architecture = newest_compatible(plan.architectures, capability)
     if architecture is not None:
         return folder / cubin_name(architecture)
-    return rebuilt_cubin(folder, plan, capability, report, major)
+    return rebuilt_cubin(folder, plan, capability, major)
 
 
-def rebuilt_cubin(
-    folder: Path, plan: Manifest, capability: Capability, report: Report | None = None, major: int | None = None
-) -> Path:
+def rebuilt_cubin(folder: Path, plan: Manifest, capability: Capability, major: int | None = None) -> Path:
     """Build a cubin from the source in the plan's `folder`, if possible for a driver of CUDA version `major`.
 
     Raises BuildError RX0534 if there is no NVRTC, and as `build_cubin`.
     """
     architecture = "sm_{}{}".format(*capability)
     try:
-        return build_cubin((folder / CUDA_SOURCE).read_text(), architecture, report, major)
+        return build_cubin((folder / CUDA_SOURCE).read_text(), architecture, major=major)
     except BuildError as error:
         if error.code != "RX0530":
             raise

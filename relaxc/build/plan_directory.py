@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 import msgspec
 
 from relaxc import manifest
-from relaxc.build.cache import Report, first_damaged, read_listing, temporary_folder, write_listing
+from relaxc.build.cache import first_damaged, read_listing, temporary_folder, write_listing
 from relaxc.build.compiler import missing_flags
 from relaxc.build.kernels import LIBRARY, SOURCE, build_kernels
 from relaxc.errors import BuildError
@@ -75,7 +75,7 @@ def read_plan(folder: Path) -> Manifest:
     return _decode(folder, (folder / MANIFEST).read_bytes(), compile_again)
 
 
-def usable_library(folder: Path, plan: Manifest, report: Report | None = None) -> Path:
+def usable_library(folder: Path, plan: Manifest) -> Path:
     """Return the plan's library of kernels if this processor can run it. Otherwise build a library from its source.
 
     Raises BuildError RX0514 if it has to be built and there is no compiler, and as `build_kernels`.
@@ -84,7 +84,7 @@ def usable_library(folder: Path, plan: Manifest, report: Report | None = None) -
     if not missing and (folder / LIBRARY).is_file():
         return folder / LIBRARY
     try:
-        return build_kernels((folder / SOURCE).read_text(), report)
+        return build_kernels((folder / SOURCE).read_text())
     except BuildError as error:
         if error.code == "RX0501" and not plan.cpu:
             message = f"the plan {folder} has kernels for GPUs only, and there is no C++ compiler to make others"

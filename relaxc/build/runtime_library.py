@@ -171,7 +171,7 @@ def carried_runtime(folder: Path) -> Path | None:
     return path if path.is_file() else None
 
 
-def load_runtime(path: Path | None = None, report: Report | None = None) -> ModuleType:
+def load_runtime(path: Path | None = None) -> ModuleType:
     """Load the runtime module from `path`, or build it first. Later calls return the same module.
 
     Raises BuildError as `build_runtime`, and RX0507 if the library does not load.
@@ -179,7 +179,7 @@ def load_runtime(path: Path | None = None, report: Report | None = None) -> Modu
     if module := sys.modules.get(MODULE):
         return module
     import_torch()  # loads the libraries that the module is linked with
-    return _load(path or build_runtime(report))
+    return _load(path or build_runtime())
 
 
 def _load(path: Path) -> ModuleType:

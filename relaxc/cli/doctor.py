@@ -71,7 +71,7 @@ def examine() -> list[Finding]:
     """All findings, in the order in which a user would fix them. With a GPU they include the kernels' self-test."""
     torch = _ask_torch()
     return [
-        _python(),
+        Finding("python", Level.OK, f"{platform.python_version()} ({sys.executable})"),
         _relaxc(),
         _compiler(),
         _cpu(),
@@ -84,10 +84,6 @@ def examine() -> list[Finding]:
         _package("jinja2", "pip install jinja2"),
         _hosts(),
     ]
-
-
-def _python() -> Finding:
-    return Finding("python", Level.OK, f"{platform.python_version()} ({sys.executable})")
 
 
 def _relaxc() -> Finding:

@@ -95,14 +95,8 @@ def explain(
     ) + "\n"  # fmt: skip
     if sum(any(path.overlaps for path in body.paths) for body in paths.bodies) > 1:
         text = f"{text}\n{ONE_QUEUE}\n"
-    replicated = [_has_replicated_gradient(*body) for body in zip(paths.bodies, summaries, strict=True)]
+    replicated = [body.has_replicated_gradient for body in manifest.bodies]
     return text if all(replicated) or not any(replicated) else f"{text}\n{CLIPPING}\n"
-
-
-def _has_replicated_gradient(body: PathBody, summary: BodySummary) -> bool:
-    """Whether `.grad` is equal on all workers when backward() returns, as `BodyPlan.has_replicated_gradient`."""
-    in_backward = bool(body.paths) and all(path.steps and path.stage(Stage.BACKWARD) for path in body.paths)
-    return body.gradient is not None or (summary.replication == "replicated" and in_backward)
 
 
 def explain_memory(
@@ -110,7 +104,6 @@ def explain_memory(
     parameters: Sequence[Parameter] | None = None,
 ) -> str:  # fmt: skip
     """A table of the GPU memory of the whole spec, for `parameters` or else for GPT-2."""
-
     manifest = emit(program, paths, summaries, "", parameters or gpt2_parameters()).manifest
     possible = [n for n in workers if not any(traffic.impossible_counts(body, [n]) for body in program.bodies)]
     return f"\n{describe_memory(manifest, parameters, possible)}"

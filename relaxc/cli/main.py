@@ -41,7 +41,8 @@ def status(arguments: Sequence[str]) -> int:
     except SystemExit as end:  # argparse has printed the help, or a mistake in the arguments
         return int(end.code or OK)
     except UsageError as error:
-        return _fail(USAGE, f"relaxc: {error}")
+        sys.stderr.write(f"relaxc: {error}\n")
+        return USAGE
     except RelaxError as error:
         _show(error)
         return FAILED
@@ -51,7 +52,8 @@ def status(arguments: Sequence[str]) -> int:
     except KeyboardInterrupt:
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001 - a bug of relaxc: the user gets one line, and a file to report
-        return _fail(BUG, write_report(error))
+        sys.stderr.write(f"{write_report(error)}\n")
+        return BUG
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -74,11 +76,6 @@ def _show(error: RelaxError) -> None:
     else:
         help = f"\n  = help: {error.help}" if error.help else ""
         sys.stderr.write(f"error[{error.code}]: {error.message}{help}\n{more_about(error.code)}\n")
-
-
-def _fail(status: int, text: str) -> int:
-    sys.stderr.write(f"{text}\n")
-    return status
 
 
 def write_report(error: Exception) -> str:

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from relaxc.tools.simulate.training import Progress, Training
 
 CHART_WIDTH, CHART_HEIGHT = 64, 14
+COMPUTATION = 0.1
+"""The seconds of an iteration without exchange, if neither the task nor the command line gives them."""
 
 
 @dataclass(frozen=True)
@@ -104,7 +106,7 @@ def _curves(
     from relaxc.planner.predict.forecast import Forecast
     from relaxc.planner.profile.profile import estimated_profile
     from relaxc.tools.simulate.curves import Curve
-    from relaxc.tools.simulate.tasks import COMPUTATION, load_task
+    from relaxc.tools.simulate.tasks import load_task
 
     curves = []
     for program in programs:
@@ -114,11 +116,12 @@ def _curves(
         for message in _optimizer_warnings(program, task):
             sys.stderr.write(f"warning: {name}: {message}\n")
         runs = tuple(_train(options, program, name, workers, seed) for seed in range(options.seeds))
-        computation = task.setting("computation", COMPUTATION) if options.computation is None else options.computation
+        given = options.computation
+        computation = float(getattr(task.task, "computation", COMPUTATION)) if given is None else given
         seconds = None
         if network is not None:
             manifest, profile = pipeline.to_manifest(program, name), estimated_profile(task.parameters, computation)
-            seconds = Forecast(manifest, profile, workers, network.per_machine).seconds(network).step
+            seconds = Forecast(manifest, profile, workers, network.per_machine).seconds(network)
         curves.append(Curve(name, runs, seconds))
     return curves
 

@@ -95,7 +95,7 @@ def answer(question: Question) -> BestRung:
     profile = estimated_profile(q.parameters, q.computing, q.device, q.manifest.trace, backward)
     network = network_from_rates(1.0, q.latency, q.per_host, offload=COPY_RATE if q.offloads else None)
     target = ladder.Target(profile, network, q.hosts * q.per_host)
-    rate = min(ladder.link_rate(q.manifest, target, q.waiting, exposed=True), FASTEST_LINK)
+    rate = min(ladder.link_rate(q.manifest, target, q.waiting), FASTEST_LINK)
     fastest = replace(target, network=network.with_rate(FASTEST_LINK))
     if q.rung == 0 and ladder.predict_rung(specs[0], q.manifest, fastest).step - q.computing > q.waiting / 2:
         # The latency explains most of the wait, so the rate is unknown. If it is lower, the run can switch again.

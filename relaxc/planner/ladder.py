@@ -21,7 +21,7 @@ from relaxc.manifest import Manifest, decode, encode
 from relaxc.planner import measurements
 from relaxc.planner.measurements import ALONE, DDP, source_of
 from relaxc.planner.network import Network
-from relaxc.planner.predict.forecast import Forecast, StepSeconds, parameters_of
+from relaxc.planner.predict.forecast import Forecast, parameters_of
 from relaxc.planner.predict.machine import CORES, processor_of
 from relaxc.planner.profile.profile import Profile
 from relaxc.protocol.parameters import Parameter
@@ -175,10 +175,10 @@ def predict_rung(spec: str, manifest: Manifest, target: Target) -> Rung:
     if target.free_memory is not None and memory > target.free_memory:
         reason = f"it needs {format_bytes(memory)}, and {format_bytes(target.free_memory)} are free"
     share = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
-    return Rung(spec, _seconds(forecast, target).step, sent, share, memory, efficiency, reason)
+    return Rung(spec, _seconds(forecast, target), sent, share, memory, efficiency, reason)
 
 
-def link_rate(manifest: Manifest, target: Target, seconds: float, exposed: bool = False) -> float:
+def link_rate(manifest: Manifest, target: Target, seconds: float) -> float:
     """Infer the link's rate in bits per second: the rate at which a running plan's prediction equals a measurement.
 
     The rate in `target.network` is ignored. If the link is too fast to affect the measurement, the result is thousands
@@ -187,18 +187,15 @@ def link_rate(manifest: Manifest, target: Target, seconds: float, exposed: bool 
     Args:
         manifest: The running plan.
         target: The model and the cluster, with the measured latency.
-        seconds: The increase of the counter `exchange_seconds` in an average step.
-        exposed: Whether `seconds` is instead the time by which a step exceeds its computing. Prefer this for a plan
-            without a delay, since its exchange also waits for the backward pass.
+        seconds: The time by which an average step exceeds its computing.
     """
     forecast, computing = _forecast(manifest, target), target.profile.iteration
     slow = 8 * max(_sent_bytes(forecast, target), 1) / (max(seconds, 0.0) + computing)  # a rate that is surely too low
     fast = slow * RATE_RANGE
     for _ in range(BISECTIONS):
         rate = math.sqrt(slow * fast)
-        found = _seconds(forecast, replace(target, network=target.network.with_rate(rate)))
-        is_too_slow = (found.step - computing if exposed else found.exchange) > seconds
-        slow, fast = (rate, fast) if is_too_slow else (slow, rate)
+        step = _seconds(forecast, replace(target, network=target.network.with_rate(rate)))
+        slow, fast = (rate, fast) if step - computing > seconds else (slow, rate)
     return math.sqrt(slow * fast)
 
 
@@ -211,7 +208,7 @@ def _forecast(manifest: Manifest, target: Target) -> Forecast:
     return Forecast(grown, target.profile, target.workers, target.network.per_machine)
 
 
-def _seconds(forecast: Forecast, target: Target) -> StepSeconds:
+def _seconds(forecast: Forecast, target: Target) -> float:
     return forecast.seconds(target.network, processor_of(target.profile, target.network, target.cores))
 
 

@@ -9,12 +9,13 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import permutations
 
 from relaxc.manifest import ExchangePlan
 from relaxc.protocol.routes import ROUTES, Receive, Send
-from relaxc.protocol.topology.registry import has_dynamic_pairs
+from relaxc.protocol.topology.registry import base_period, has_dynamic_pairs, rows
 from relaxc.protocol.topology.topology import Topology, from_plain
-from relaxc.schedule.routes import is_gathered, receivers_by_round
+from relaxc.schedule.routes import is_gathered
 
 DEFAULT_LATENCY = 50e-6
 """Seconds of a message: about the latency of a switch and two network stacks."""
@@ -131,44 +132,42 @@ class SharedLinks:
     into: float = 1.0
 
 
-NOT_SHARED = SharedLinks()
-
-
-def shared_links(exchange: ExchangePlan | None, workers: int, rank: int, per_machine: int) -> SharedLinks:
-    """Count how the messages of an exchange share the link. None stands for messages from everyone to everyone."""
+def shared_links(exchange: ExchangePlan | None, workers: int, per_machine: int) -> SharedLinks:
+    """Count how the messages of an exchange share the link of rank 0. None stands for messages from all to all."""
     if per_machine == 1:
-        return NOT_SHARED
+        return SharedLinks()
     if exchange is None:
-        return _gathered_sharing(None, workers, rank, per_machine)
+        return _gathered_sharing(None, workers, per_machine)
     if not is_gathered(exchange):
-        return _routed_sharing(exchange.route, workers, rank, per_machine)
+        return _routed_sharing(exchange.route, workers, per_machine)
     topology = None if exchange.topology is None else from_plain(exchange.topology)
-    return _gathered_sharing(topology, workers, rank, per_machine)
+    return _gathered_sharing(topology, workers, per_machine)
 
 
 @cache
-def _routed_sharing(route: str, workers: int, rank: int, per_machine: int) -> SharedLinks:
-    first = rank // per_machine * per_machine
+def _routed_sharing(route: str, workers: int, per_machine: int) -> SharedLinks:
     messages: list[RankPair] = []
-    for local in range(first, min(first + per_machine, workers)):
+    for local in range(min(per_machine, workers)):
         operations = [operation for phase in ROUTES[route].phases(local, workers) for operation in phase]
         messages += [(local, o.peer) for o in operations if isinstance(o, Send)]
         messages += [(o.peer, local) for o in operations if isinstance(o, Receive)]
-    return _sharing(messages, rank, per_machine)
+    return _sharing(messages, per_machine)
 
 
 @cache
-def _gathered_sharing(topology: Topology | None, workers: int, rank: int, per_machine: int) -> SharedLinks:
-    if topology is not None and has_dynamic_pairs(topology):  # assume that each pair is on two different nodes
+def _gathered_sharing(topology: Topology | None, workers: int, per_machine: int) -> SharedLinks:
+    if topology is None:
+        return _sharing(list(permutations(range(workers), 2)), per_machine)
+    if has_dynamic_pairs(topology):  # assume that each pair is on two different nodes
         return SharedLinks(min(per_machine, workers), min(per_machine, workers))
-    rounds = receivers_by_round(topology, workers)
-    messages = [(sender, peer) for round in rounds for sender, peers in enumerate(round) for peer in peers]
-    return _sharing(messages, rank, per_machine)
+    messages: list[RankPair] = []
+    for round in range(base_period(topology, workers)):
+        messages += {(peer, rank) for rank, row in enumerate(rows(topology, workers, round, 0)) for peer, _ in row}
+    return _sharing(messages, per_machine)
 
 
-def _sharing(messages: Sequence[RankPair], rank: int, per_machine: int) -> SharedLinks:
-    node = rank // per_machine
-    out = [(s, r) for s, r in messages if s // per_machine == node and r // per_machine != node]
-    into = [(s, r) for s, r in messages if s // per_machine != node and r // per_machine == node]
-    own_out, own_in = sum(s == rank for s, _ in out), sum(r == rank for _, r in into)
+def _sharing(messages: Sequence[RankPair], per_machine: int) -> SharedLinks:
+    out = [sender for sender, receiver in messages if sender < per_machine <= receiver]
+    into = [receiver for sender, receiver in messages if receiver < per_machine <= sender]
+    own_out, own_in = out.count(0), into.count(0)
     return SharedLinks(len(out) / own_out if own_out else 1.0, len(into) / own_in if own_in else 1.0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from relaxc.kinds import OperationKind, Stage
@@ -11,7 +11,7 @@ from relaxc.manifest import ExchangePlan, Manifest, ProgramPlan
 from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.profile.profile import ParameterTimes, Profile
 from relaxc.protocol.message_layout import EXACT
-from relaxc.schedule.timeline import LANES, Activity, Timeline, busy
+from relaxc.schedule.timeline import LANES, Timeline, busy, clip_spans
 from relaxc.units import format_seconds
 
 STAGE_NAMES = {
@@ -53,17 +53,13 @@ def bucket_rows(manifest: Manifest, profile: Profile, forecast: Forecast, timeli
     for bucket in forecast.schedule.buckets:
         exchanges = [transfer.exchange for transfer in bucket.program.transfers]
         names = (_exchange_name("gradients" if bucket.holds_gradients else "", e) for e in exchanges)
+        spans = [span for span in timeline.spans if span.bucket == bucket.number]
         rows.append(BucketRow(
             bucket.number, ", ".join(dict.fromkeys(names)) or "no exchange",
             ", ".join(dict.fromkeys(map(_codec_name, exchanges))), manifest.bodies[bucket.body].statement,
-            tuple(profile.parameters[p] for p in bucket.parameters), _lane_seconds(timeline, bucket.number),
+            tuple(profile.parameters[p] for p in bucket.parameters), tuple((lane, busy(spans, lane)) for lane in LANES),
         ))  # fmt: skip
     return rows
-
-
-def _lane_seconds(timeline: Timeline, number: int) -> tuple[tuple[str, float], ...]:
-    spans = [s for s in timeline.spans if s.bucket == number]
-    return tuple((lane, busy(spans, lane)) for lane in LANES)
 
 
 def _exchange_name(quantity: str, exchange: ExchangePlan) -> str:
@@ -80,10 +76,7 @@ def _codec_name(exchange: ExchangePlan) -> str:
 
 def schedule_reasons(manifest: Manifest) -> list[tuple[str, str, str, str]]:
     """Return the statement, the event, its stage and the reason for each start and end of an exchange in a program."""
-    reasons = []
-    for body in manifest.bodies:
-        if body.program is not None:
-            reasons += [(body.statement, *reason) for reason in _reasons(body.program)]
+    reasons = ((b.statement, *reason) for b in manifest.bodies if b.program for reason in _reasons(b.program))
     return list(dict.fromkeys(reasons))
 
 
@@ -105,28 +98,14 @@ def chart(timeline: Timeline, width: int = 64) -> str:
 
 
 def _row(timeline: Timeline, lane: str, width: int) -> str:
-    spans = [s for s in timeline.spans if s.lane == lane]
     column = timeline.length / width
-    shares = _shares(spans, width, column) if column > 0 else [0.0] * width
-    return "".join(SHADES[_shade(share)] for share in shares)
+    columns = clip_spans(timeline.spans, [(number * column, (number + 1) * column) for number in range(width)])
+    return "".join(SHADES[_shade(busy(spans, lane) / column if spans else 0.0)] for spans in columns)
 
 
 def _shade(share: float) -> int:
     """The index of the shade. Only an idle column is blank."""
     return 0 if share <= 0 else max(1, min(len(SHADES) - 1, round(share * (len(SHADES) - 1))))
-
-
-def _shares(spans: Sequence[Activity], width: int, column: float) -> list[float]:
-    """The share of each column's time in which the lane is busy."""
-    shares = [0.0] * width
-    until = 0.0
-    for start, end in sorted((s.start, s.end) for s in spans):
-        first = max(start, until)
-        until = max(until, end)
-        for number in range(int(first / column), min(int(end / column) + 1, width)):
-            inside = min(end, (number + 1) * column) - max(first, number * column)
-            shares[number] += max(inside, 0.0) / column
-    return shares
 
 
 def summary(timeline: Timeline) -> Iterator[tuple[str, str]]:

@@ -136,7 +136,8 @@ def _follow(piece: Piece, results: Sequence[int], hosts: Placement) -> Piece:
     """Return a follower's piece: it receives the buffers `results` and decodes them. It encodes for its residuals."""
     receives = _forwards(ActionKind.RECEIVE, piece, results, hosts.local[0], hosts)
     last = (*receives, *(Action(ActionKind.TO_DEVICE, buffer=buffer) for buffer in results), *_decodes(piece))
-    return replace(piece, phases=(tuple(filter(_contributes, piece.phases[0])), *[()] * (len(piece.phases) - 1), last))
+    first = tuple(action for action in piece.phases[0] if action.kernel is not None and action.kernel.contributes)
+    return replace(piece, phases=(first, *[()] * (len(piece.phases) - 1), last))
 
 
 def _follower_memory(piece: Piece, results: Sequence[int], schedule: TransferSchedule, number: int) -> Piece:
@@ -166,7 +167,3 @@ def _forwards(kind: ActionKind, piece: Piece, results: Sequence[int], peer: int,
 
 def _decodes(piece: Piece) -> tuple[Action, ...]:
     return tuple(a for a in piece.phases[-1] if a.kernel is not None or a.kind == ActionKind.WRITE_SUM)
-
-
-def _contributes(action: Action) -> bool:
-    return action.kernel is not None and action.kernel.contributes

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import lru_cache
 
 from msgspec.structs import replace
 
@@ -30,7 +30,7 @@ from relaxc.protocol.routes import (
     route_for,
 )
 from relaxc.protocol.topology.mixing import out_neighbours, reachable, weights
-from relaxc.protocol.topology.registry import base_period, changes, has_dynamic_pairs, max_in_degree, neighbours, rows
+from relaxc.protocol.topology.registry import changes, has_dynamic_pairs, max_in_degree, neighbours
 from relaxc.protocol.topology.topology import Topology, from_plain
 
 DEFAULT_BANDWIDTH = 10e9
@@ -69,7 +69,12 @@ def cut_pieces(
     parameters: Sequence[Parameter], layout: Layout, workers: int, piece_bytes: int
 ) -> tuple[tuple[Chunk, ...], ...]:
     """The pieces of a bucket, each with one chunk per worker. `piece_bytes` counts the bytes of parameters."""
-    return _cut(_owned(parameters, layout, workers), parameters, layout, piece_bytes)
+    by_owner: list[list[Range]] = [[] for _ in range(workers)]
+    for p in parameters:
+        for ranges, (first, end) in zip(by_owner, shares(p.number, p.elements, layout, workers), strict=True):
+            if end > first:
+                ranges.append(Range(p.number, first, end - first))
+    return _cut(by_owner, parameters, layout, piece_bytes)
 
 
 def cut_whole(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int) -> tuple[tuple[Chunk, ...], ...]:
@@ -87,16 +92,6 @@ def cut_apart(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int)
 def full_bytes(parameters: Sequence[Parameter]) -> int:
     """The bytes of the whole parameters, also if they are sharded."""
     return sum(p.full_elements * ITEM_BYTES[p.dtype] for p in parameters)
-
-
-def _owned(parameters: Sequence[Parameter], layout: Layout, workers: int) -> list[list[Range]]:
-    """The ranges that each rank owns."""
-    by_owner: list[list[Range]] = [[] for _ in range(workers)]
-    for p in parameters:
-        for ranges, (first, end) in zip(by_owner, shares(p.number, p.elements, layout, workers), strict=True):
-            if end > first:
-                ranges.append(Range(p.number, first, end - first))
-    return by_owner
 
 
 def _cut(
@@ -176,23 +171,6 @@ def pieces_of(
 def is_gathered(exchange: ExchangePlan) -> bool:
     """Whether each worker decodes the messages of its peers itself. Otherwise the owner of each chunk does."""
     return gathers(exchange.kind, exchange.encoded, exchange.route)
-
-
-@cache
-def receivers_by_round(topology: Topology | None, workers: int) -> tuple[tuple[frozenset[int], ...], ...]:
-    """By round and rank, the ranks that a worker sends to: all others where there is no topology."""
-    if topology is None:
-        ranks = frozenset(range(workers))
-        return (tuple(ranks - {rank} for rank in range(workers)),)
-    rounds = []
-    for number in range(base_period(topology, workers)):
-        receivers: list[set[int]] = [set() for _ in range(workers)]
-        for rank, row in enumerate(rows(topology, workers, number, 0)):
-            for peer, _ in row:
-                if peer != rank:
-                    receivers[peer].add(rank)
-        rounds.append(tuple(map(frozenset, receivers)))
-    return tuple(rounds)
 
 
 @dataclass(frozen=True, slots=True)

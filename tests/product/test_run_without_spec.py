@@ -59,7 +59,7 @@ def run_on_hosts(options: list[str], script: list[str], on_line: Callable[[Hosts
 def test_a_training_moves_down_the_ladder_when_its_link_falls_to_a_tenth(capfd: pytest.CaptureFixture[str]) -> None:
     def slow_down(hosts: Hosts, line: str) -> None:
         if SWITCH in line:
-            hosts.change_rate(2)
+            print(2e6, file=hosts.switch.stdin, flush=True)  # the new rate of all links
 
     output = run_on_hosts([], ["until_lines.py", SWITCH, SWITCH, "of the time"], slow_down)
     for page in ("README.md", "docs/tutorial.md", "docs/how-to/run.md"):

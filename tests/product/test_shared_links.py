@@ -27,7 +27,10 @@ import json, os, sys
 import torch, torch._dynamo
 import torch.distributed as dist
 import relaxc
-from relaxc.tools.hosts.hosts import interface_traffic
+
+def sent_on_link():
+    with open("/proc/self/net/dev") as table:  # 8 columns about received data precede the bytes sent
+        return int(table.read().partition("eth0:")[2].split()[8])
 
 def train(plan, worker_per):
     torch.manual_seed(0)
@@ -36,7 +39,7 @@ def train(plan, worker_per):
     relaxed = plan.attach(model, optimizer, worker_per=worker_per)
     relaxed.metrics()
     dist.barrier()
-    before = interface_traffic("eth0").sent
+    before = sent_on_link()
     dist.barrier()  # no process sends before all have read the counter
     for _ in range(8):
         optimizer.zero_grad()
@@ -44,7 +47,7 @@ def train(plan, worker_per):
         optimizer.step()
     relaxed.detach()
     dist.barrier()
-    return interface_traffic("eth0").sent - before, relaxed.metrics()["host_bytes"]
+    return sent_on_link() - before, relaxed.metrics()["host_bytes"]
 
 def work(layout, rank, port):
     os.environ.update(RANK=str(rank), WORLD_SIZE=str(len(layout)), MASTER_PORT=str(port))

@@ -59,7 +59,7 @@ class TrainingLoop:
 
     def __init__(
         self, simulator: Simulator, costs: KernelCosts, profile: Profile, queue: Queue, schedule: Schedule,
-        programs: Programs, needed: Mapping[int, float] | None = None,
+        programs: Programs, needed: Mapping[int, float] | None,
     ) -> None:  # fmt: skip
         """`needed` is the result of `Forecast._first_reads`."""
         self._simulator, self._costs, self._profile, self._queue = simulator, costs, profile, queue
@@ -85,7 +85,7 @@ class TrainingLoop:
         yield from self._programs.stage(Stage.PRE_STEP)
         yield Compute(self._profile.step * self._stepped_share(), "compute", "step")
         yield from self._programs.stage(Stage.POST_STEP)
-        if self._needed is None or not self._programs.has_stage(Stage.DEFERRED):
+        if self._needed is None or not any(group.stage(Stage.DEFERRED) for group in self._programs.groups):
             yield from self._programs.stage(Stage.DEFERRED)
             yield from self._start_next()
         else:
@@ -174,21 +174,12 @@ class TrainingLoop:
         return Compute(seconds, "compute", label, bucket.number)
 
 
-class StepSeconds(NamedTuple):
-    """The seconds of an average step, and the part of these seconds during which an exchange is in flight."""
-
-    step: float
-    exchange: float
-
-
 class Simulation(NamedTuple):
     """The first iterations of a run."""
 
     spans: list[Activity]
     starts: list[float]
     """When each iteration starts, and when the last one ends."""
-    exchanges: list[tuple[float, float]]
-    """When each exchange starts and ends."""
 
 
 class Forecast:
@@ -209,15 +200,13 @@ class Forecast:
 
     def over(self, network: Network, processor: Processor | None = None) -> Timeline:
         """Predict an iteration with all its activities."""
-        spans, starts, _ = self.simulate(network, sum(self._iterations), processor)
+        spans, starts = self.simulate(network, sum(self._iterations), processor)
         return _timeline(spans, starts, self._iterations.warm_up, self._profile.iteration)
 
-    def seconds(self, network: Network, processor: Processor | None = None) -> StepSeconds:
+    def seconds(self, network: Network, processor: Processor | None = None) -> float:
         """Predict only the seconds of an iteration, which is faster."""
-        _, starts, exchanges = self.simulate(network, sum(self._iterations), processor)
-        first, last, count = starts[self._iterations.warm_up], starts[-1], self._iterations.counted
-        in_flight = sum(max(min(end, last) - max(start, first), 0.0) for start, end in exchanges)
-        return StepSeconds((last - first) / count, in_flight / count)
+        starts = self.simulate(network, sum(self._iterations), processor).starts
+        return (starts[-1] - starts[self._iterations.warm_up]) / self._iterations.counted
 
     def simulate(self, network: Network, iterations: int, processor: Processor | None = None) -> Simulation:
         profile, processor = self._profile, processor or processor_of(self._profile, network)
@@ -235,7 +224,7 @@ class Forecast:
         loop = TrainingLoop(simulator, costs, profile, make_queue(), self.schedule, programs, self._first_reads())
         simulator.start(loop.run(iterations))
         simulator.run()
-        return Simulation(simulator.spans, loop.starts, links.exchanges)
+        return Simulation(simulator.spans, loop.starts)
 
     def _first_reads(self) -> dict[int, float] | None:
         """When forward first reads each program bucket, in seconds. None if all buckets complete at once."""
@@ -292,7 +281,8 @@ def _timeline(spans: Iterable[Activity], starts: list[float], warm_up: int, alon
     counted = list(zip(starts[warm_up:-1], starts[warm_up + 1 :], strict=True))
     iteration = (starts[-1] - starts[warm_up]) / len(counted)
     by_iteration = [_without_hidden_latency(each) for each in clip_spans(spans, counted)]
-    shown = max(range(len(counted)), key=lambda n: (_sending_seconds(by_iteration[n]), n))
+    sending = [sum(s.end - s.start for s in each if s.lane == "link") for each in by_iteration]
+    shown = max(range(len(counted)), key=lambda n: (sending[n], n))
     start = counted[shown][0]
     shown_spans = tuple(replace(s, start=s.start - start, end=s.end - start) for s in by_iteration[shown])
     bound = limiting_lane([span for spans in by_iteration for span in spans], iteration * len(counted))
@@ -303,7 +293,3 @@ def _without_hidden_latency(spans: list[Activity]) -> list[Activity]:
     """Keep latency only where the link is idle: while further messages are sent, it costs no time."""
     latency = while_idle([s for s in spans if s.lane in ("link", "latency")], "link")
     return [*(s for s in spans if s.lane != "latency"), *latency]
-
-
-def _sending_seconds(spans: Iterable[Activity]) -> float:
-    return sum(s.end - s.start for s in spans if s.lane == "link")

@@ -216,7 +216,7 @@ class MessageRun(NamedTuple):
 
 
 class Links:
-    """Simulates messages. `exchanges` has the start and end of each exchange. `message` is `Processor.message`.
+    """Simulates messages. `message` is `Processor.message`.
 
     All workers are assumed to do the same at the same time. So messages from peers are sent when this worker sends its
     own messages with the same tag. A message keeps the link busy for the time of its bytes, and arrives after the
@@ -228,7 +228,6 @@ class Links:
         self._simulator, self.network, self._workers, self._message = simulator, network, workers, message
         rate = network.rate if network.link.each else DEFAULT_BANDWIDTH
         self.window = window_bytes(rate, network.cost(workers <= network.per_machine).fixed)
-        self.exchanges: list[tuple[float, float]] = []
         self._shared: dict[int, SharedLinks] = {}
         self._sent: dict[Hashable, dict[bool, float]] = defaultdict(dict)
         """When the messages with a tag were sent. The key True is the link within the node, False the other link."""
@@ -241,7 +240,7 @@ class Links:
     def shared(self, exchange: ExchangePlan | None) -> SharedLinks:
         """How the messages of an exchange share the link of the node. None stands for messages to all workers."""
         if id(exchange) not in self._shared:
-            self._shared[id(exchange)] = shared_links(exchange, self._workers, 0, self.network.per_machine)
+            self._shared[id(exchange)] = shared_links(exchange, self._workers, self.network.per_machine)
         return self._shared[id(exchange)]
 
     def _cost(self, run: MessageRun, sharing: float) -> tuple[float, float]:
@@ -401,7 +400,6 @@ class _Execution:
                 yield from self._advance(self._started - 1)
             else:
                 yield from self._advance(heapq.heappop(self._in_flight)[-1])
-        self._links.exchanges.append((self._start_time, self._simulator.now))
 
     def _next_ready(self) -> SimulatedEvent:
         return self._work.ready[self._pieces[self._started].bucket]

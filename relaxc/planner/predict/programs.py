@@ -176,9 +176,6 @@ class Programs:
         self._in_flight: dict[tuple[int, int], deque[Work]] = defaultdict(deque)
         """By bucket and transfer."""
 
-    def has_stage(self, stage: Stage) -> bool:
-        return any(group.stage(stage) for group in self.groups)
-
     def choose_paths(self) -> Thread:
         for group in self.groups:
             for work in group.choose_path():

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 from statistics import median
@@ -33,8 +33,6 @@ DTYPES = {
     "bool": torch.bool,
 }  # fmt: skip
 _NAMES = {dtype: name for name, dtype in DTYPES.items()}
-
-Loss = Callable[[Any], torch.Tensor]
 
 
 @contextmanager
@@ -150,13 +148,12 @@ def _error(message: str, help: str) -> ModelError:
     return ModelError("RX0423", message, help)
 
 
-def profile_model(model: nn.Module, sample: Any, *, loss: Loss | None = None, runs: int = 7) -> Profile:
+def profile_model(model: nn.Module, sample: Any, *, runs: int = 7) -> Profile:
     """Trace the model, and time `runs` iterations. The times of a model on the meta device are estimated.
 
     Args:
         model: The model. Its weights, gradients and buffers stay as they are.
         sample: The input of the model: a tuple of arguments, a mapping of keyword arguments, or one tensor.
-        loss: A function that computes the loss from the model's output. The default is `default_loss`.
 
     Raises:
         ModelError: RX0402 where no parameter requires a gradient, RX0404 where a parameter has no shape yet, RX0422
@@ -171,7 +168,7 @@ def profile_model(model: nn.Module, sample: Any, *, loss: Loss | None = None, ru
             model.train()
         trace = trace_model(model, lambda: batch)
         if device.type != "meta":
-            forward, backward, step = _median_seconds(model, batch, loss or default_loss, device, runs)
+            forward, backward, step = _median_seconds(model, batch, device, runs)
         elif trace.failure:
             raise ModelError("RX0422", f"the model is on the meta device, and {trace.failure}", "give it real weights")
         else:  # a step reads the weights and the gradients, and writes the weights
@@ -200,7 +197,7 @@ def _trained_weights(model: nn.Module) -> dict[str, nn.Parameter]:
     return weights
 
 
-def _median_seconds(model: nn.Module, sample: Sample, loss: Loss, device: torch.device, runs: int) -> list[float]:
+def _median_seconds(model: nn.Module, sample: Sample, device: torch.device, runs: int) -> list[float]:
     """Return the seconds of the forward pass with the loss, of the backward pass and of the step."""
 
     def now() -> float:
@@ -211,7 +208,7 @@ def _median_seconds(model: nn.Module, sample: Sample, loss: Loss, device: torch.
     def iteration() -> list[float]:
         model.zero_grad()
         start = now()
-        value = loss(model(*sample.args, **sample.kwargs))
+        value = default_loss(model(*sample.args, **sample.kwargs))
         forward_done = now()
         value.backward()  # type: ignore[no-untyped-call]
         backward_done = now()

@@ -120,12 +120,8 @@ def times_of(
     return ParameterTimes(name, shape, dtype, ready, use.needed * forward, use.module)
 
 
-def describe(profile: Profile) -> tuple[str, ...]:
+def describe(profile: Profile) -> Iterator[str]:
     """Describe a profile in lines of text: its times, obstacles to overlap, and the gradients that are ready last."""
-    return tuple(_lines(profile))
-
-
-def _lines(profile: Profile) -> Iterator[str]:
     source = "estimated from operations and bytes" if profile.estimated else "medians of several runs"
     yield (
         f"profile on {profile.device}: forward {format_seconds(profile.forward)}, backward "

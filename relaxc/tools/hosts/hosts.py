@@ -1,4 +1,4 @@
-"""Emulates hosts on one machine, with links that have a rate, a delay and losses, and counts the bytes that they send.
+"""Emulates hosts on one machine, with links that have a rate, a delay and losses.
 
 Each host is a network namespace. A namespace exists as long as a process runs in it, and the processes end together
 with this one, so nothing is left behind. switch.cpp connects the namespaces. The superuser creates them directly, other
@@ -35,39 +35,6 @@ NEEDED = "; it takes root, in a container also CAP_SYS_ADMIN, CAP_NET_ADMIN and 
 """The end of a message about missing rights."""
 CUBIC = "cubic"
 """The congestion control of most Linux machines."""
-
-
-@dataclass(frozen=True)
-class Traffic:
-    """The bytes that an interface has sent and received, with the headers of all layers."""
-
-    sent: int
-    received: int
-
-    def __sub__(self, earlier: "Traffic") -> "Traffic":
-        return Traffic(self.sent - earlier.sent, self.received - earlier.received)
-
-
-def parse_traffic(table: str, interface: str) -> Traffic:
-    """The traffic of `interface` in the text of ``/proc/net/dev``.
-
-    A line has the name, 8 columns about received data and 8 about sent data. Both groups begin with the bytes.
-    """
-    for line in table.splitlines():
-        name, colon, columns = line.partition(":")
-        if colon and name.strip() == interface:
-            numbers = columns.split()
-            return Traffic(sent=int(numbers[8]), received=int(numbers[0]))
-    raise LookupError(f"no interface {interface}")
-
-
-def interface_traffic(interface: str, process: int | None = None) -> Traffic:
-    """The traffic of an interface in the network namespace of `process` (default: this process).
-
-    The files in /sys/class/net can't be used: they show the namespace in which sysfs was mounted.
-    """
-    owner = "self" if process is None else str(process)
-    return parse_traffic(Path(f"/proc/{owner}/net/dev").read_text(), interface)
 
 
 class Unavailable(Exception):
@@ -118,6 +85,7 @@ class Hosts:
     reason: str = ""
     processes: list["subprocess.Popen[Any]"] = field(default_factory=list)
     switch: "subprocess.Popen[str] | None" = None
+    """The process of switch.cpp. A line on its standard input sets the rate of all links, in bits per second."""
 
     def spawn(
         self,
@@ -155,16 +123,6 @@ class Hosts:
         with socket.socket() as probe:
             probe.bind((self.address(0), 0))
             return int(probe.getsockname()[1])
-
-    def traffic(self, index: int) -> Traffic:
-        """The traffic of a host's link so far. Hosts on the loopback interface share one counter."""
-        return interface_traffic(self.interface, self.holders[index] if self.holders else None)
-
-    def change_rate(self, megabits: float) -> None:
-        """Give all links another rate from now on."""
-        assert self.switch is not None and self.switch.stdin is not None
-        self.switch.stdin.write(f"{megabits * 1e6}\n")
-        self.switch.stdin.flush()
 
     def rendezvous(self, rank: int, port: int) -> dict[str, str]:
         """The environment variables that torch.distributed reads (env://), for one worker on each host."""

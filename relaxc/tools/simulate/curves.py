@@ -36,7 +36,7 @@ class Curve:
     def points(self) -> list[tuple[int, float, float, float]]:
         """(iterations, mean loss, smallest, largest) over the seeds, until the first training ends."""
         points = []
-        for of_seeds in zip(*(t.points for t in self.trainings), strict=False):
+        for of_seeds in zip(*self.trainings, strict=False):
             losses = [point.loss for point in of_seeds]
             points.append((of_seeds[0].iterations, fmean(losses), min(losses), max(losses)))
         return points
@@ -44,7 +44,7 @@ class Curve:
     @property
     def diverged(self) -> int | None:
         """The number of iterations after which a seed's loss is not finite. None if all losses are."""
-        ends = [t.points[-1].iterations for t in self.trainings if t.diverged]
+        ends = [t[-1].iterations for t in self.trainings if not math.isfinite(t[-1].loss)]
         return min(ends) if ends else None
 
     @property
@@ -58,7 +58,7 @@ class Curve:
     @property
     def spread(self) -> float:
         """How far the workers are from their average at the end."""
-        return fmean(t.points[-1].spread for t in self.trainings)
+        return fmean(t[-1].spread for t in self.trainings)
 
     def reached(self, loss: float) -> float | None:
         """The number of iterations to a mean loss, interpolated between two points. None if it is not reached."""
@@ -136,7 +136,7 @@ def _numbers(curves: Sequence[Curve], lines: Sequence[str], title: str) -> dict[
         "said": list(lines),
         "curves": [
             {"name": c.name, "seconds_of_an_iteration": c.seconds,
-             "seeds": [[[p.iterations, p.loss, p.spread] for p in t.points] for t in c.trainings]}
+             "seeds": [[[p.iterations, p.loss, p.spread] for p in t] for t in c.trainings]}
             for c in curves
         ],
     }  # fmt: skip

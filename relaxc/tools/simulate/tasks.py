@@ -30,8 +30,6 @@ WARM_UP, FINAL_FACTOR = 0.1, 0.05
 
 SHIPPED = {"text": "relaxc.tools.simulate.text:Text", "quadratic": "relaxc.tools.simulate.quadratic:Quadratic"}
 DTYPES = {"float64": "f64", "float32": "f32", "float16": "f16"}
-COMPUTATION = 0.1
-"""The seconds of an iteration without exchange, if neither the task nor the command line gives them."""
 CLIP = 1.0
 """The largest norm of the gradients, if the task has no `clip`."""
 
@@ -174,9 +172,6 @@ class LoadedTask:
     name: str
     parameters: tuple[Parameter, ...]
     initial: tuple[Array, ...]
-
-    def setting(self, name: str, default: float) -> float:
-        return float(getattr(self.task, name, default))
 
     @property
     def max_norm(self) -> float | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sysconfig
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
@@ -26,30 +26,19 @@ _DROP = bytes(b for b in range(256) if b not in _CODE)
 Batch = tuple[Tensor, Tensor]
 
 
-def files(folder: Path) -> list[Path]:
-    """The top modules of the standard library, sorted by name, so that all machines with this Python have one text."""
-    return sorted(folder.glob("*.py"), key=lambda path: path.name)
-
-
-def split(paths: Sequence[Path]) -> tuple[list[Path], list[Path]]:
-    """Split the files into training and held-out ones. No file is in both, so held-out text is new to the model."""
-    held_out = list(paths[::HELD_OUT_EVERY])
-    return [path for path in paths if path not in held_out], held_out
-
-
 def encode(text: bytes) -> bytes:
     """The number of each character in VOCABULARY, as a byte."""
     return text.replace(b"\r\n", b"\n").replace(b"\t", b"    ").translate(_TABLE, _DROP)
 
 
-def read(paths: Iterable[Path]) -> bytes:
-    return b"".join(encode(path.read_bytes()) for path in paths)
-
-
 def standard_library() -> tuple[bytes, bytes]:
-    """The training text and the held-out text, encoded."""
-    train, held_out = split(files(Path(sysconfig.get_paths()["stdlib"])))
-    return read(train), read(held_out)
+    """The training text and the held-out text, encoded. No file is in both, so held-out text is new to the model."""
+    # The files are sorted, so that all machines with this Python have one text.
+    paths = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"), key=lambda path: path.name)
+    train = [encode(path.read_bytes()) for path in paths]
+    held_out = train[::HELD_OUT_EVERY]
+    del train[::HELD_OUT_EVERY]
+    return b"".join(train), b"".join(held_out)
 
 
 def as_tensor(text: bytes) -> Tensor:

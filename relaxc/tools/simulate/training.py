@@ -38,13 +38,8 @@ class LossPoint:
     spread: float
 
 
-@dataclass(frozen=True)
-class Training:
-    points: tuple[LossPoint, ...]
-
-    @property
-    def diverged(self) -> bool:
-        return not math.isfinite(self.points[-1].loss)
+Training = tuple[LossPoint, ...]
+"""The loss curve of one run. If the run diverges, the curve ends with the first loss that is not finite."""
 
 
 def train(
@@ -64,7 +59,7 @@ def train(
             points.append(_loss_point(task, done, weights))
             if not math.isfinite(points[-1].loss):
                 break
-    return Training(tuple(points))
+    return tuple(points)
 
 
 def weights_by_iteration(

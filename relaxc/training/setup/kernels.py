@@ -82,11 +82,11 @@ def _load(
         return native.DeviceLibrary(driver, device, image.read_bytes(), launches)
 
     try:
-        return load(usable_cubin(folder, plan, capability, None, driver.version // 1000))
+        return load(usable_cubin(folder, plan, capability, driver.version // 1000))
     except native.DriverError as error:
         refused = error
     try:
-        return load(rebuilt_cubin(folder, plan, capability, None, driver.version // 1000))
+        return load(rebuilt_cubin(folder, plan, capability, driver.version // 1000))
     except native.DriverError as error:
         raise refusal(error, driver.version) from error
     except BuildError as error:  # there is no NVRTC: report why the driver refuses the plan's own cubin

@@ -82,13 +82,13 @@ def test_more_workers_lower_the_efficiency(monkeypatch: pytest.MonkeyPatch) -> N
     assert by_host.efficiency == (0.7, 0.8)
 
 
-@pytest.mark.parametrize(("spec", "exposed"), [("quickstart", False), ("quickstart", True), ("late_updates", False)])
-def test_the_rate_of_the_link_follows_from_a_measured_exchange(spec: str, exposed: bool) -> None:
+@pytest.mark.parametrize("spec", ["bf16", "quickstart"])
+def test_the_rate_of_the_link_follows_from_a_measured_exchange(spec: str) -> None:
     real, manifest = target("300Mbps, 10ms"), manifest_of(spec)
-    step, exchange = Forecast(manifest, real.profile, 4).seconds(real.network)
+    step = Forecast(manifest, real.profile, 4).seconds(real.network)
     unknown = replace(real, network=real.network.with_rate(1e12))
-    assert link_rate(manifest, unknown, step - 0.5 if exposed else exchange, exposed) == pytest.approx(3e8, rel=0.02)
-    assert link_rate(manifest, unknown, 0.0, exposed) > 1e11
+    assert link_rate(manifest, unknown, step - 0.5) == pytest.approx(3e8, rel=0.02)
+    assert link_rate(manifest, unknown, 0.0) > 1e11
 
 
 def test_a_step_is_no_shorter_than_three_delays_if_each_step_starts_an_exchange() -> None:
@@ -99,7 +99,7 @@ def test_a_large_model_is_predicted_with_few_pieces() -> None:
     """The prediction is close to the prediction with the real buckets, which takes much longer for a larger model."""
     parameters = [Parameter(number, str(number), (4096, 4096), "f32") for number in range(48)]
     large = Target(estimated_profile(parameters, 2.0, "cuda"), parse_network("2Gbps"), 4)
-    exact = Forecast(manifest_of("quickstart"), large.profile, 4).seconds(large.network).step
+    exact = Forecast(manifest_of("quickstart"), large.profile, 4).seconds(large.network)
     assert predict_rung("", manifest_of("quickstart"), large).step == pytest.approx(exact, rel=0.05)
 
 
@@ -116,7 +116,7 @@ def test_predictions_hold_against_measured_steps(row: dict) -> None:
         manifest = manifest_of(name.replace("DDP", "allreduce"))
         sizes = {key: size // 64 for key, size in msgspec.structs.asdict(manifest).items() if "_bytes" in key}
         manifest = msgspec.structs.replace(manifest, **sizes)
-        step = Forecast(manifest, profile, scaled.workers, row["per_host"]).seconds(scaled.network).step
+        step = Forecast(manifest, profile, scaled.workers, row["per_host"]).seconds(scaled.network)
         assert step == pytest.approx(median(row[name]), rel=0.2), name
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from relaxc.errors import ModelError
-from relaxc.planner.profile.measure import default_loss, profile_model
+from relaxc.planner.profile.measure import default_loss
 
 A, B = torch.tensor([1.0, 3.0], requires_grad=True), torch.tensor([[8.0]], dtype=torch.float64, requires_grad=True)
 
@@ -44,12 +44,3 @@ def test_an_output_without_gradients_is_refused(output: object) -> None:
     with pytest.raises(ModelError) as caught:
         default_loss(output)
     assert caught.value.code == "RX0424"
-
-
-def test_the_loss_of_the_user_is_called() -> None:
-    model = torch.nn.Linear(2, 2)
-    given = []
-    profile_model(
-        model, (torch.ones(1, 2),), loss=lambda output: given.append(output.shape) or output.pow(2).sum(), runs=1
-    )
-    assert set(given) == {(1, 2)}

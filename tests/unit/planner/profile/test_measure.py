@@ -38,7 +38,8 @@ class Chain(nn.Module):
 def test_the_clock_gives_the_passes_and_the_graph_their_shares(monkeypatch: pytest.MonkeyPatch) -> None:
     """The loss belongs to the forward pass. The three layers have the same operation."""
     monkeypatch.setattr("relaxc.planner.profile.measure.time", SimpleNamespace(perf_counter=lambda: sum(CLOCK)))
-    profile = profile_model(Chain(), {"x": X}, loss=lambda output: CLOCK.append(2) or output.sum(), runs=3)
+    monkeypatch.setattr("relaxc.planner.profile.measure.default_loss", lambda output: CLOCK.append(2) or output.sum())
+    profile = profile_model(Chain(), {"x": X}, runs=3)
     assert (profile.forward, profile.backward, profile.step, profile.device) == (9, 56, 0, "cpu")
     assert not profile.estimated and not profile.late_gradients
     assert [p.needed for p in profile.parameters] == pytest.approx([0, 3, 6])

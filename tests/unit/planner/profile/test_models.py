@@ -91,7 +91,7 @@ class Deciding(nn.Module):
 def test_a_model_that_cannot_be_traced_takes_the_order_of_registration() -> None:
     profile = profile_model(Deciding(), (torch.randn(2, 4),), runs=3)
     assert by_gradient(profile) == ["last", "middle", "first"] and sound(profile)
-    assert "order of registration, since torch.export has failed" in describe(profile)[1]
+    assert "order of registration, since torch.export has failed" in list(describe(profile))[1]
     with pytest.raises(ModelError, match=r"RX0422: the model is on the meta device.*test_models.py:"):
         profile_model(Deciding().to("meta"), (torch.randn(2, 4),))
 

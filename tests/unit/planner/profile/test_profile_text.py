@@ -15,7 +15,7 @@ def test_the_last_gradients_come_first() -> None:
         times("odd", 0.01, None), *(times(f"layer{i}", 0.001 * i, 0.005, f"l{i}") for i in range(1, 4)),
     )  # fmt: skip
     profile = Profile(0.02, 0.04, 2e-6, parameters)
-    assert describe(profile) == (
+    assert tuple(describe(profile)) == (
         "profile on cpu: forward 20 ms, backward 40 ms, plain SGD step 2 us (medians of several runs)",
         "the buckets follow the FX graph of the model, which reads 5 weights",
         "without a gradient: gone",
@@ -29,7 +29,7 @@ def test_the_last_gradients_come_first() -> None:
 
 def test_late_gradients_and_unused_parameters() -> None:
     idle = tuple(times(f"p{i}", None, None) for i in range(7))
-    lines = describe(Profile(2.0, 0.0, 0.0, (*idle, times("a", 0.0, 0.0)), estimated=True, late_gradients=True))
+    lines = tuple(describe(Profile(2.0, 0.0, 0.0, (*idle, times("a", 0.0, 0.0)), estimated=True, late_gradients=True)))
     first, *rest = lines
     assert first.startswith("profile on cpu: forward 2 s, backward 0, plain SGD step 0 (")
     assert first.endswith("(estimated from operations and bytes)")

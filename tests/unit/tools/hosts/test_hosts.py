@@ -10,18 +10,9 @@ from pathlib import Path
 import pytest
 from waiting import HANG, until
 
+from benchmarks.support.traffic import Traffic, parse_traffic, traffic_of
 from relaxc.tools.hosts import hosts as hosts_module
-from relaxc.tools.hosts.hosts import (
-    Hosts,
-    Link,
-    Traffic,
-    Unavailable,
-    hosts_or_loopback,
-    interface_traffic,
-    linked_hosts,
-    loopback_hosts,
-    parse_traffic,
-)
+from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, hosts_or_loopback, linked_hosts, loopback_hosts
 
 MEGABITS = 40
 SERVER = """
@@ -80,9 +71,9 @@ def send(hosts: Hosts, count: int) -> float:
 
 
 def test_hosts_reach_each_other_and_the_interfaces_count_it(two: Hosts) -> None:
-    before = [two.traffic(0), two.traffic(1)]
+    before = [traffic_of(two, 0), traffic_of(two, 1)]
     seconds = send(two, 2_000_000)
-    at_server, at_client = two.traffic(0) - before[0], two.traffic(1) - before[1]
+    at_server, at_client = traffic_of(two, 0) - before[0], traffic_of(two, 1) - before[1]
     assert 2_000_000 < at_client.sent < 2_200_000
     assert 2_000_000 < at_server.received < 2_200_000
     assert at_server.sent < 200_000  # acknowledgements
@@ -205,9 +196,9 @@ def test_without_a_compiler_hosts_are_plain_processes(
         assert hosts.link is None
         assert "no C++ compiler was found" in hosts.reason
         monkeypatch.undo()
-        before = hosts.traffic(0)
+        before = traffic_of(hosts, 0)
         send(hosts, 100_000)
-        assert (hosts.traffic(0) - before).sent > 100_000
+        assert (traffic_of(hosts, 0) - before).sent > 100_000
         assert hosts.interface == "lo"
         assert hosts.rendezvous(1, 5)["MASTER_ADDR"] == "127.0.0.1"
 
@@ -244,4 +235,3 @@ def test_counters_by_hand() -> None:
     assert parse_traffic(table, "lo") == Traffic(sent=3, received=1)
     with pytest.raises(LookupError, match="no interface eth1"):
         parse_traffic(table, "eth1")
-    assert interface_traffic("lo").sent >= 0

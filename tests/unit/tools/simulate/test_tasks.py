@@ -91,7 +91,7 @@ def test_a_task_of_a_user(module: str) -> None:
     assert [(p.name, p.shape, p.dtype) for p in task.parameters] == [("w", (3,), "f32")]
     (grads,) = task.gradients(0, [np.ones((2, 3), np.float32)])
     assert grads.tolist() == [[1, 1, 1], [0, 0, 0]]
-    assert task.loss([np.full(3, 2.0)]) == 12.0 and task.setting("rate", 0.25) == 0.25
+    assert task.loss([np.full(3, 2.0)]) == 12.0
 
 
 @pytest.mark.parametrize(

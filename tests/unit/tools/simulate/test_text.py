@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 import torch
 
 from relaxc.tools.simulate import text
@@ -12,13 +13,12 @@ def test_encoding_by_hand() -> None:
     assert len(text.VOCABULARY) == 96
 
 
-def test_every_tenth_file_is_held_out(tmp_path: Path) -> None:
+def test_every_tenth_file_is_held_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for index in (11, 3, 10, 7, 0, 1, 2, 4, 5, 6, 8, 9):
         (tmp_path / f"m{index:02}.py").write_text(str(index))
     (tmp_path / "notes.txt").write_text("no module")
-    train, held_out = text.split(text.files(tmp_path))
-    assert [path.stem for path in held_out] == ["m00", "m10"]
-    assert [path.stem for path in train] == [f"m{index:02}" for index in (*range(1, 10), 11)]
+    monkeypatch.setattr(text.sysconfig, "get_paths", lambda: {"stdlib": str(tmp_path)})
+    assert text.standard_library() == (text.encode(b"12345678911"), text.encode(b"010"))
 
 
 def test_the_text_of_the_standard_library_is_reproducible_and_long_enough() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
 from pathlib import Path
 from typing import Any
@@ -36,7 +37,7 @@ def trained(text: str, workers: int = 4, iterations: int = 40, **given: Any) -> 
 
 def test_exact_averaging_follows_the_closed_form() -> None:
     task, rate = Quadratic(4, 0), 0.5
-    for look in trained(EXACT).points:
+    for look in trained(EXACT):
         left = (1 - rate * task.curvatures.astype(np.float64)) ** look.iterations * task.minimum
         assert look.loss == pytest.approx(0.5 * (task.curvatures * left * left).sum(), rel=1e-3, abs=1e-9)
         assert look.spread == 0
@@ -46,7 +47,7 @@ def test_workers_of_a_ring_are_as_far_apart_as_the_fixed_point_says() -> None:
     """x = W (x - r c (x - b)), dpsgd's step and mix, solved for each element."""
     task, rate = Quadratic(4, 0), 0.5
     matrix = np.array([[1, 1, 0, 1], [1, 1, 1, 0], [0, 1, 1, 1], [1, 0, 1, 1]]) / 3
-    last = trained(RING, iterations=400).points[-1]
+    last = trained(RING, iterations=400)[-1]
     fixed = []
     for c, b in zip(task.curvatures.astype(np.float64), task.minima.T.astype(np.float64), strict=True):
         fixed.append(np.linalg.solve(np.eye(4) - matrix * (1 - rate * c), rate * c * matrix @ b))
@@ -57,7 +58,7 @@ def test_workers_of_a_ring_are_as_far_apart_as_the_fixed_point_says() -> None:
 @pytest.mark.parametrize("text", [EXACT, "relax gradients { compress = 4bit }", RING])
 def test_a_thousand_workers(text: str) -> None:
     """The loss falls with every spec, and only the workers of a ring end with different weights."""
-    looks = trained(text, workers=1024, iterations=12).points
+    looks = trained(text, workers=1024, iterations=12)
     assert looks[-1].loss < looks[0].loss / 4
     assert (looks[-1].spread == 0) == (text != RING)
 
@@ -72,12 +73,12 @@ def test_a_rate_too_large_ends_early() -> None:
     task = load_task("quadratic", 2, 0)
     with np.errstate(all="ignore"):
         training = train(typed(EXACT).program, task, 2, 2000, 0, rate=50.0)
-    assert training.diverged and training.points[-1].iterations < 2000
+    assert not math.isfinite(training[-1].loss) and training[-1].iterations < 2000
 
 
 @pytest.mark.parametrize("workers", [1, 4])
 def test_asynchronous_workers(workers: int) -> None:
-    first, last = (trained(ASYNC, workers).points[i] for i in (0, -1))
+    first, last = (trained(ASYNC, workers)[i] for i in (0, -1))
     assert last.iterations == 40 and last.loss < 0.2 * first.loss
 
 
@@ -92,13 +93,13 @@ def test_asynchronous_workers(workers: int) -> None:
 @pytest.mark.parametrize("workers", [2, 3])
 def test_bounded_staleness(text: str, workers: int) -> None:
     """A worker that is ahead does not apply an exchange that the others have not started yet."""
-    first, last = (trained(text, workers).points[i] for i in (0, -1))
+    first, last = (trained(text, workers)[i] for i in (0, -1))
     assert last.iterations == 40 and last.loss < 0.3 * first.loss
 
 
 def test_an_asynchronous_exchange_together_with_a_synchronous_mean() -> None:
     text = ASYNC.replace("step", "grad = mean(grad) step")
-    assert trained(text).points[-1].loss == pytest.approx(trained(EXACT).points[-1].loss, rel=1e-3)
+    assert trained(text)[-1].loss == pytest.approx(trained(EXACT)[-1].loss, rel=1e-3)
 
 
 def test_all_workers_run_the_same_number_of_iterations() -> None:
@@ -120,11 +121,11 @@ LOOKS = (LossPoint(0, 8.0, 0.0), LossPoint(10, 4.0, 0.0), LossPoint(20, 2.0, 0.5
 
 def curve(name: str, losses: list[float], seconds: float | None = None) -> Curve:
     looks = tuple(LossPoint(10 * n, loss, 0.25) for n, loss in enumerate(losses))
-    return Curve(name, (Training(looks),), seconds)
+    return Curve(name, (looks,), seconds)
 
 
 def test_where_a_loss_is_first_reached() -> None:
-    one = Curve("a", (Training(LOOKS), Training(LOOKS[:2])), None)
+    one = Curve("a", (LOOKS, LOOKS[:2]), None)
     assert one.points == [(0, 8.0, 8.0, 8.0), (10, 4.0, 4.0, 4.0)]
     assert curve("a", [8, 4, 2]).reached(3.0) == 15.0 and curve("a", [8, 4, 2]).reached(1.0) is None
     assert curve("a", [8, 4]).reached(9.0) == 0.0
@@ -156,7 +157,7 @@ def test_conclusions_report_a_loss_that_does_not_converge() -> None:
 )
 def test_pictures(kind: str, start: bytes) -> None:
     pytest.importorskip("matplotlib")
-    curves = [curve("a", [8, 4, 2], 0.1), Curve("b", (Training(LOOKS),) * 2, 0.5)]
+    curves = [curve("a", [8, 4, 2], 0.1), Curve("b", (LOOKS,) * 2, 0.5)]
     made = encode(kind, curves, ["a < b"], "t & u")
     assert made.startswith(start)
     if kind == ".html":
