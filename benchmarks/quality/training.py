@@ -11,12 +11,10 @@ import torch.distributed as dist
 import relaxc
 from benchmarks.quality.trainer import STEPS, Run, Trainer
 from benchmarks.support.workers import on_workers
+from relaxc.planner.measurements import ACCUMULATION, ALONE, DDP
 
 __all__ = ["ACCUMULATION", "ALONE", "DDP", "STEPS", "Outcome", "Run", "Trainer", "train"]
 
-DDP, ALONE = "allreduce", "alone"
-ACCUMULATION = "accumulation"
-"""Stands for DDP that accumulates `batch_factor` batches for each step."""
 
 
 @dataclass(frozen=True)

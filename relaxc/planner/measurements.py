@@ -21,6 +21,8 @@ DDP = "allreduce"
 """The spec that computes the same results as DistributedDataParallel."""
 ALONE = "alone"
 """Stands for one worker with its own batch and no exchange."""
+ACCUMULATION = "accumulation"
+"""Stands for DDP that accumulates `batch_factor` batches for each step."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +63,7 @@ class Table:
 
     def name_of(self, spec: Spec) -> str:
         """Return the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""
-        names = dict.fromkeys(each.spec for each in self.measurements if each.spec != ALONE)
+        names = dict.fromkeys(each.spec for each in self.measurements if each.spec not in (ALONE, ACCUMULATION))
         wanted = [(use.selector, _computation(use)) for use in spec.uses]
         same = (name for name in names if _computation_of(name) == wanted)
         return max(same, key=lambda name: len(self.of(name)), default="")
