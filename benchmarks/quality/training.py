@@ -16,7 +16,6 @@ from relaxc.planner.measurements import ACCUMULATION, ALONE, DDP
 __all__ = ["ACCUMULATION", "ALONE", "DDP", "STEPS", "Outcome", "Run", "Trainer", "train"]
 
 
-
 @dataclass(frozen=True)
 class Outcome:
     """The held-out loss of the average weights, or None if training diverged, and a worker's bytes in a step."""

@@ -246,6 +246,6 @@ def default_loss(output: Any) -> torch.Tensor:
         return own.sum()
     means = [tensor.mean() for tensor in tensors_in(output) if tensor.requires_grad and tensor.is_floating_point()]
     if not means:
-        help = "return the tensors that the loss is computed from, or pass a loss"
+        help = "return the tensors that the loss is computed from"
         raise ModelError("RX0424", "no output of the model requires a gradient", help)
     return torch.stack([mean.float() for mean in means]).sum()

@@ -411,7 +411,8 @@ class Agreement:
         unreported = tally.present.keys() - tally.reports.keys()
         awaited = {id: h for id, h in self._verdicts.histories(tally).items() if id in unreported or h.no_answer}
         known = tally.present | tally.applicants
-        return ", ".join(f"{self.view.describe(known[id])} ({h})" for id, h in awaited.items()) or "the store"
+        parts = (f"{self.view.describe(known[id])} ({h.describe(known[id].process)})" for id, h in awaited.items())
+        return ", ".join(parts) or "the store"
 
     def _log_losses(self, tally: Tally) -> None:
         """Log the lost and refused processes, if this process is the first remaining one or is lost itself."""
