@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 SCRIPTS = Path(__file__).with_name("ddp_scripts")
 SWITCH = "the run switches to"
 ROOT = Path(__file__).resolve().parents[2]
-VALUE = re.compile(r"\d[\d.]*(?: ms| Mbit/s)?|late_gradients|\.\.\.")
+VALUE = re.compile(r"\d[\d.]*(?: ms| Mbit/s)?|(?<=switches to )\w+|(?<=--spec )\w+|\.\.\.")
 
 
 def documented_lines(page: str) -> list[str]:
