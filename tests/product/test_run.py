@@ -311,10 +311,13 @@ print("terminated", signals.count(signal.SIGTERM))
 
 SHELL_COUNTS_SIGNALS = """
 trap 'count=$((count + 1))' TERM
-trap 'sleep 1; echo terminated $count; exit 0' USR1
+trap 'asked=yes' USR1
 echo started
-while true; do sleep 0.01; done
+until [ "$asked" ]; do sleep 0.01; done
+sleep 1
+echo terminated $count
 """
+"""If both signals are pending, a shell runs the trap of USR1 first. So this trap must not end the script."""
 
 
 @pytest.mark.slow
