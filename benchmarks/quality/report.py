@@ -265,10 +265,13 @@ def efficiency_against_bytes(figure: Figure) -> None:
 
 
 def targets() -> Iterator[Target]:
+    from benchmarks.quality.targets import CLEARLY_BETTER
     from benchmarks.quality.targets import targets as targets_in
 
     yield from targets_in(shipped())
     yield Target("`late_updates`: efficiency on 2 hosts x 8", 0.95, efficiency_of_run("ON_HOSTS"))
+    least = CLEARLY_BETTER * measured(ALONE).efficiency
+    yield Target("`relax updates { delay = 8 }`: efficiency on `gpt`", least, efficiency_of_run("LATE_OUTER_STEP"))
 
 
 TEXTS = {

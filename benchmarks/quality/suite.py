@@ -35,6 +35,8 @@ ON_HOSTS = Run("late_updates", per_host=8, **MANY_WORKERS)
 """Each host acts as one worker, so specs/efficiency.json doesn't list this run under 16 workers."""
 TOO_FAST = Run("late_updates", "gpt2", **TWICE_THE_RATE)
 """DDP itself learns badly at this rate. So the run doesn't compare plans, and specs/efficiency.json doesn't list it."""
+LATE_OUTER_STEP = Run("relax updates { delay = 8 }")
+"""Shows that the default outer momentum is safe with a delay of half a period."""
 ACCUMULATED = Run(ACCUMULATION, steps=STEPS // 4, batch_factor=4, rate_factor=2.0)
 SLOW_LINK = "20Mbps, 25ms"
 ASYNCHRONOUS = ("adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bit")
@@ -109,4 +111,5 @@ def comparisons() -> list[Run]:
 
 def all_runs() -> list[Run]:
     """All runs in the order in which they are trained. Each comparison follows its scale."""
-    return list(dict.fromkeys(each for run in (*comparisons(), ON_HOSTS, TOO_FAST) for each in (*scale_of(run), run)))
+    runs = (*comparisons(), ON_HOSTS, TOO_FAST, LATE_OUTER_STEP)
+    return list(dict.fromkeys(each for run in runs for each in (*scale_of(run), run)))
