@@ -1,6 +1,7 @@
-"""Fine-tunes distilgpt2 on two emulated hosts with DDP and with two specs, in about 30 minutes.
+"""Fine-tunes distilgpt2 on two emulated hosts with DDP and under `relaxc run`, and estimates the same times.
 
-It needs root or user namespaces, the extra `transformers`, and Debian's package dict-gcide. It downloads the model.
+DDP takes 20 minutes, and the rest 6 minutes. It needs root or user namespaces, the extra `transformers`, and Debian's
+package dict-gcide. It downloads the model.
 """
 
 import argparse
@@ -11,10 +12,17 @@ from tempfile import TemporaryDirectory
 
 from huggingface_hub import snapshot_download
 
-from benchmarks.fine_tuning.study import DDP, METHODS, MODEL, RESULTS, target_loss
+from benchmarks.fine_tuning.study import DDP, ESTIMATE, HOSTS, MBIT, METHODS, MODEL, RELAXC, RESULTS, target_loss
 from benchmarks.fine_tuning.training import fine_tune
-from benchmarks.publish import publish
+from benchmarks.peers.settings import NETWORKS, with_spec
+from benchmarks.peers.steps import measured_loss
+from benchmarks.peers.study import Study
+from benchmarks.peers.times import compile_rungs, time_spec
+from benchmarks.peers.worker import time_library
 from benchmarks.quality.data import DICTIONARY, read
+from benchmarks.steps.timing import SCALE, Cluster, on_cluster
+from benchmarks.support.accelerator import gpt2_layers
+from benchmarks.support.command import finish
 from benchmarks.support.results import Row, parse_arguments
 
 
@@ -28,17 +36,27 @@ def measure(method: str) -> Row:
     model = snapshot_download(
         MODEL, allow_patterns=["model.safetensors", "*.json", "merges.txt"], ignore_patterns="*/*"
     )
+    compile_rungs()
     with TemporaryDirectory() as folder:
         text = Path(folder, "dictionary.txt")
         text.write_text(dictionary_text())
         return fine_tune(method, model, text, math.inf if method == DDP else target_loss())
 
 
+def emulate() -> Row:
+    """Time a step of DDP and of the chosen spec on the emulated accelerator, with the computing of the real run."""
+    real, layers = RESULTS.one(method=RELAXC), gpt2_layers(SCALE, blocks=6)
+    cluster = Cluster(HOSTS, MBIT, "0ms", real["computing"])
+    step = time_spec(real["chosen"], cluster, layers, SCALE)
+    of_ddp = on_cluster(cluster, partial(time_library, "ddp", {}, layers, cluster.seconds, SCALE))["step"]
+    return {"step": step, "step_of_ddp": of_ddp}
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=METHODS, help="measure only this method")
-    only = parse_arguments(parser, RESULTS).only
-    for method in [only] if only else METHODS:
+    parse_arguments(parser, RESULTS)
+    for method in METHODS:
         RESULTS.measure(partial(measure, method), method=method)
-    if all(RESULTS.rows(method=method) for method in METHODS):
-        publish("fine_tuning")
+    RESULTS.measure(emulate, method=ESTIMATE)
+    Study(NETWORKS["1G"], measured_loss).steps_of_seeds(with_spec(RESULTS.one(method=RELAXC)["chosen"]), 1.0)
+    finish("fine_tuning")

@@ -1,14 +1,19 @@
 """The tables and the plot of docs/studies/fine-tuning.md."""
 
+from collections.abc import Iterator
 from itertools import pairwise
 from statistics import mean
 
 from matplotlib.figure import Figure
 
-from benchmarks.fine_tuning.study import DDP, METHODS, RESULTS, STEPS, target_loss
+from benchmarks.fine_tuning.study import DDP, ESTIMATE, METHODS, RELAXC, RESULTS, STEPS, target_loss
+from benchmarks.peers.settings import NETWORKS, with_spec
+from benchmarks.peers.study import Study
+from benchmarks.quality.trainer import STEPS as STEPS_OF_THE_GPT
 from benchmarks.support import plots
 from benchmarks.support.results import Row
 from benchmarks.support.tables import table
+from benchmarks.support.targets import Target
 
 
 def runs() -> list[Row]:
@@ -26,7 +31,7 @@ def for_each_step(row: Row, total: str) -> dict[int, float]:
 
 
 def name(row: Row) -> str:
-    return DDP if row["method"] == DDP else f"`{row['method']}`"
+    return DDP if row["method"] == DDP else f"`{RELAXC}`"
 
 
 def comparison() -> str:
@@ -38,12 +43,12 @@ def comparison() -> str:
         return [
             name(row),
             *to_target,
-            f"{mean(for_each_step(row, 'megabytes').values()):.0f}",
+            f"{mean(later_steps(row, 'megabytes')):.0f}",
             f"{dict(row['losses'])[STEPS]:.3f}",
             f"{row['peak_gigabytes']:.1f}",
         ]
 
-    header = ["method", "seconds to the target", "steps", "MB sent", "MB per step", f"loss after {STEPS} steps"]
+    header = ["method", "seconds to the target", "steps", "MB sent", "MB for a later step", f"loss after {STEPS} steps"]
     return table([*header, "peak memory, GB"], map(cells, runs()))
 
 
@@ -57,21 +62,60 @@ def seconds_hidden_by_evaluations(row: Row) -> float:
     """Estimate the time that a run saved until the target because its exchanges went on during evaluations.
 
     The estimate is the time by which the steps after an evaluation were shorter than the mean of the other steps.
+    Only the steps after the switch count.
     """
     evaluated = dict(row["losses"])
     seconds = {step: time for step, time in for_each_step(row, "seconds").items() if step <= step_at_target(row)}
+    seconds = {step: time for step, time in seconds.items() if step > row["since"] + 1}
     usual = mean(time for step, time in seconds.items() if step - 1 not in evaluated)
     return max(0.0, sum(usual - time for step, time in seconds.items() if step - 1 in evaluated))
 
 
-def speed_up(row: Row) -> float:
-    """Return how many times sooner than DDP a spec reached the target, with both corrections in favour of DDP."""
-    return seconds_of_undisturbed_ddp() / (row["seconds"][step_at_target(row)] + seconds_hidden_by_evaluations(row))
+def seconds_of_relaxc() -> float:
+    row = RESULTS.one(method=RELAXC)
+    if (step := step_at_target(row)) is None:
+        raise LookupError("relaxc has not reached DDP's loss; raise MOST_STEPS in study.py, and measure it again")
+    return row["seconds"][step] + seconds_hidden_by_evaluations(row)
 
 
-def speed_ups() -> str:
-    reached = [row for row in runs()[1:] if step_at_target(row)]
-    return " and ".join(f"{speed_up(row):.1f} times as fast with {name(row)}" for row in reached)
+def speed_up() -> float:
+    """Return how many times sooner than DDP relaxc reached the target, with both corrections in favour of DDP."""
+    return seconds_of_undisturbed_ddp() / seconds_of_relaxc()
+
+
+def later_steps(row: Row, total: str) -> list[float]:
+    """Return the growth of a total in each step after the first. For relaxc, the first is the step of its switch."""
+    return [value for step, value in for_each_step(row, total).items() if step > row.get("since", 0) + 1]
+
+
+def estimated_steps() -> float:
+    """Return DDP's steps, times the factor by which the chosen spec needs more steps for the small GPT."""
+    study, setting = Study(NETWORKS["1G"]), with_spec(RESULTS.one(method=RELAXC)["chosen"])
+    return STEPS * mean(study.steps_of_seeds(setting, 1.0)) / STEPS_OF_THE_GPT
+
+
+def estimated_seconds() -> float:
+    """Return the estimate for relaxc, whose steps before the switch are steps of DDP."""
+    first, emulated = RESULTS.one(method=RELAXC)["since"], RESULTS.one(method=ESTIMATE)
+    return first * emulated["step_of_ddp"] + (estimated_steps() - first) * emulated["step"]
+
+
+def estimate() -> str:
+    (ddp, real), emulated = runs(), RESULTS.one(method=ESTIMATE)
+    of_ddp, step, real_step = emulated["step_of_ddp"], emulated["step"], mean(later_steps(real, "seconds"))
+    figures = {
+        "steps of `relaxc run` to the target": (estimated_steps(), step_at_target(real)),
+        f"seconds of a step with `{real['chosen']}`": (step, real_step),
+        "**seconds of `relaxc run` to the target**": (estimated_seconds(), seconds_of_relaxc()),
+        "seconds of DDP's fastest step": (of_ddp, min(later_steps(ddp, "seconds"))),
+    }
+    rows = ([name, f"{a:.3g}", f"{b:.3g}", f"{100 * (a / b - 1):+.0f} %"] for name, (a, b) in figures.items())
+    return table(["figure", "estimate", "by the clock", "error"], rows)
+
+
+def targets() -> Iterator[Target]:
+    error = 100 * abs(estimated_seconds() / seconds_of_relaxc() - 1)
+    yield Target("fine-tuning: error of the estimate by steps times the step, in %", 15, error, at_most=True)
 
 
 def example() -> str:
@@ -81,23 +125,25 @@ def example() -> str:
     return (
         f"For example, DDP [fine-tunes distilgpt2](docs/studies/fine-tuning.md) on two hosts at 100 Mbit/s with "
         f"{megabytes:.0f} MB and {seconds:.0f} s for each step. Under `relaxc run`, the same Trainer script reaches "
-        f"the same held-out loss {speed_ups()}."
+        f"the same held-out loss {speed_up():.1f} times as fast, by the clock and with its first slow steps."
     )
 
 
 def summary() -> str:
-    ddp = runs()[0]
+    ddp, real = runs()
+    step = min(later_steps(ddp, "seconds")) / mean(later_steps(real, "seconds"))
     return (
         f"DDP lowers the held-out loss from {ddp['losses'][0][1]:.3f} to {target_loss():.3f} in {STEPS} steps. Under "
-        f"`relaxc run`, the same script reaches this target **{speed_ups()}**. These factors include "
-        "[two corrections](#how-the-time-is-counted) in favour of DDP."
+        f"`relaxc run`, the same script reaches this target **{speed_up():.1f} times as fast**. This factor includes "
+        f"[two corrections](#how-the-time-is-counted) in favour of DDP. relaxc switches after {real['since']} steps. "
+        f"It ends with `{real['chosen']}`, whose steps are {step:.0f} times as fast as the steps of DDP."
     )
 
 
 def times() -> str:
     def cells(row: Row) -> list[str]:
         start, first, *_ = row["seconds"]
-        later = for_each_step(row, "seconds").values()
+        later = later_steps(row, "seconds")
         return [name(row), *(f"{time:.1f}" for time in (start, first - start, min(later), mean(later), max(later)))]
 
     header = ["seconds", "before the first step", "first step", "fastest later step", "mean", "slowest"]
@@ -105,12 +151,12 @@ def times() -> str:
 
 
 def corrections() -> str:
-    hidden = seconds_hidden_by_evaluations(RESULTS.one(method="late_updates"))
+    hidden = seconds_hidden_by_evaluations(RESULTS.one(method=RELAXC))
     return (
-        "- Other programs can slow a step down. The factors count each later step of DDP as its fastest step, which "
-        f"gives {seconds_of_undisturbed_ddp():,.0f} s to the target. The specs keep their measured steps.\n"
-        "- A delayed exchange goes on during an evaluation, so the next step can be shorter than usual. The factors "
-        f"add this difference back, which is {hidden:.0f} s in all for `late_updates`."
+        "- Other programs can slow a step down. The factor counts each later step of DDP as its fastest step, which "
+        f"gives {seconds_of_undisturbed_ddp():,.0f} s to the target. relaxc keeps its measured steps.\n"
+        "- A delayed exchange goes on during an evaluation, so the next step can be shorter than usual. The factor "
+        f"adds this difference back, which is {hidden:.0f} s in all."
     )
 
 
@@ -130,5 +176,12 @@ def curves(figure: Figure) -> None:
     by_seconds.legend()
 
 
-TEXTS = {"example": example, "summary": summary, "comparison": comparison, "times": times, "corrections": corrections}
+TEXTS = {
+    "example": example,
+    "summary": summary,
+    "comparison": comparison,
+    "times": times,
+    "corrections": corrections,
+    "estimate": estimate,
+}
 PLOTS = {"fine-tuning": curves}

@@ -5,14 +5,16 @@ from pathlib import Path
 from benchmarks.support.results import Results
 
 MODEL = "distilbert/distilgpt2"
-NETWORK = "100Mbps"
+MBIT = 100
 HOSTS = 2
-DDP = "DDP"
-METHODS = (DDP, "quickstart", "late_updates")
-"""DDP comes first, because its final held-out loss is the target of the specs."""
+DDP, RELAXC = "DDP", "relaxc run"
+METHODS = (DDP, RELAXC)
+"""DDP comes first, because its final held-out loss is the target of relaxc."""
+ESTIMATE = "estimate"
+"""The row with the steps of both methods on the emulated accelerator."""
 STEPS = 36
 MOST_STEPS = 48
-"""A spec that hasn't reached the target after `STEPS` steps goes on until it does, or until this step."""
+"""A run that hasn't reached the target after `STEPS` steps goes on until it does, or until this step."""
 RESULTS = Results(Path(__file__).with_name("results.jsonl"))
 
 

@@ -7,13 +7,15 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.fine_tuning.study import DDP, HOSTS, MOST_STEPS, NETWORK, STEPS
+from benchmarks.fine_tuning.study import DDP, HOSTS, MBIT, MOST_STEPS, STEPS
 from benchmarks.support.results import Row
 from benchmarks.support.traffic import traffic_of
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "fine_tune.py"
 LINE = re.compile(r"step (\d+): ([\d.]+) s, peak memory ([\d.]+) GB(?:, held-out loss (\S+))?")
+COMPUTING = re.compile(r"relaxc: iteration (\d+): a step computes for ([\d.]+) (m?s)")
+SWITCH = re.compile(r"relaxc: the run switches to (.*?), which sends")
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "TOKENIZERS_PARALLELISM": "false",
@@ -38,34 +40,45 @@ def steps_in(lines: Iterable[str]) -> Iterator[Step]:
             yield Step(int(found[1]), float(found[2]), float(found[3]), float(found[4]) if found[4] else None)
 
 
+def choice_in(log: str) -> Row:
+    """Return the last spec that a run has `chosen`, the step `since` which it left DDP, and a step's `computing`."""
+    specs, measured = SWITCH.findall(log), COMPUTING.search(log)
+    if not specs or not measured:
+        raise RuntimeError(f"relaxc has not switched to another plan. Its log was:\n{log}")
+    computing = float(measured[2]) / (1000 if measured[3] == "ms" else 1)
+    return {"chosen": specs[-1], "since": int(measured[1]), "computing": computing}
+
+
 def fine_tune(method: str, model: str, text: Path, target: float) -> Row:
-    """Train with DDP or with the spec `method`, for at least `STEPS` steps and until the loss falls to `target`.
+    """Train with DDP or under `relaxc run`, for at least `STEPS` steps and until the loss falls to `target`.
 
     The lists `seconds` and `megabytes` of the result have the totals after each step, from step 0 on. The megabytes
     are the traffic that host 0 has sent, with all headers. Raises RuntimeError if the script ends too early.
     """
-    launcher = [] if method == DDP else [sys.executable, "-m", "relaxc", "run", "--spec", method, "--"]
-    script = [str(EXAMPLE), model, str(text), "--steps", str(MOST_STEPS), "--output", str(text.parent / method)]
+    launcher = [] if method == DDP else [sys.executable, "-m", "relaxc", "run", "--"]
+    script = [str(EXAMPLE), model, str(text), "--steps", str(MOST_STEPS), "--output", str(text.parent / "model")]
     row: Row = {"seconds": [], "megabytes": [], "losses": []}
-    with linked_hosts(HOSTS, Link.parse(NETWORK)) as hosts:
-        for step in steps_in(_start(hosts, [*launcher, sys.executable, *script])):
-            print(method, step, flush=True)
+    log: list[str] = []
+    with linked_hosts(HOSTS, Link(MBIT)) as hosts:
+        for step in steps_in(_start(hosts, [*launcher, sys.executable, *script], log)):
             row["seconds"].append(step.seconds)
             row["megabytes"].append(round(traffic_of(hosts, 0).sent / 1e6, 1))
             if step.loss is not None:
                 row["losses"].append([step.number, step.loss])
                 if step.number == MOST_STEPS or (step.number >= STEPS and step.loss <= target):
-                    return {**row, "peak_gigabytes": step.peak_gigabytes}
+                    choice = {} if method == DDP else choice_in("".join(log))
+                    return {**row, "peak_gigabytes": step.peak_gigabytes, **choice}
     raise RuntimeError(f"the run with {method} failed; its error is printed above")
 
 
-def _start(hosts: Hosts, command: list[str]) -> Iterator[str]:
-    """Start the command on each host, and return the lines that it prints on host 0."""
-    port = hosts.free_port()
+def _start(hosts: Hosts, command: list[str], log: list[str]) -> Iterator[str]:
+    """Start the command on each host, and yield the lines that it prints on host 0. They are also added to `log`."""
+    port, captured = hosts.free_port(), {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     first, *_ = [
-        hosts.spawn(
-            rank, command, env=ENVIRONMENT | hosts.rendezvous(rank, port), stdout=None if rank else subprocess.PIPE
-        )
+        hosts.spawn(rank, command, env=ENVIRONMENT | hosts.rendezvous(rank, port), **({} if rank else captured))
         for rank in range(hosts.count)
     ]
-    return map(bytes.decode, first.stdout)
+    for line in map(bytes.decode, first.stdout):
+        print(line, end="", flush=True)
+        log.append(line)
+        yield line

@@ -1,1 +1,1 @@
-"""Compares relaxc with other libraries by the time to a held-out loss."""
+"""Compares relaxc with other libraries by the time to a loss: the steps to the loss, times the time of a step."""

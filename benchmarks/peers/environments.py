@@ -16,9 +16,13 @@ FROM_CONDA = {"horovod": ("horovod=0.28.1=cpu*", "pytorch=2.1.*=cpu*", "numpy<2"
 """Horovod's last release doesn't compile with a current torch. The build of conda-forge has Python 3.9 and MPICH."""
 
 
+def is_separate(library: str) -> bool:
+    return library in FROM_PIP | FROM_CONDA
+
+
 def python_of(library: str) -> Path:
     """Return the interpreter that can import a library, and install the library first if it is missing."""
-    if library not in FROM_PIP | FROM_CONDA:
+    if not is_separate(library):
         return Path(sys.executable)
     prefix = FOLDER / library
     stamp = prefix / ".installed"

@@ -1,4 +1,4 @@
-"""One process of Horovod, which MPI starts. The argument is a JSON object with the arguments of `worker.train`."""
+"""One process of Horovod, which MPI starts. The argument has, in JSON, the arguments of `time_library`."""
 
 import json
 import os
@@ -7,11 +7,11 @@ import sys
 import torch
 import torch.distributed as dist
 
-from benchmarks.peers.worker import train
+from benchmarks.peers.worker import time_library
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
     dist.init_process_group("gloo", rank=int(os.environ["PMI_RANK"]), world_size=int(os.environ["PMI_SIZE"]))
-    result = train(**json.loads(sys.argv[1]))
+    result = time_library(**json.loads(sys.argv[1]))
     if dist.get_rank() == 0:
         print(json.dumps(result))

@@ -1,121 +1,187 @@
-"""Connects the training loop to each library, as the documentation of the library says.
+"""Connects a training loop to each library, as the documentation of the library says.
 
-Each function is a context manager that all workers enter. It changes the trainer, whose steps then exchange through
-the library. A Gloo process group exists already. DDP, post-local SGD and relaxc train over it, and the other
-libraries use it only to learn addresses.
+Each function is a context manager that all workers enter. It changes the loop, whose steps then exchange through the
+library. A Gloo process group exists already. The parts of torch train over it, and the other libraries use it only to
+learn addresses. All workers start with the same weights, so no library broadcasts them.
 """
 
 import itertools
 import os
 import socket
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from typing import Any
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, post_localSGD_hook, powerSGD_hook
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks import debugging_hooks, default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from benchmarks.quality.trainer import Trainer
+TIMEOUT = timedelta(minutes=5)
+TRAINED_WIDTH = 48
+"""The width of the GPT that is trained. The ranks of PowerSGD are meant for this width."""
+LOW_RANK_BUCKET_MB, MOST_BUCKETS = 100, 5
+"""PowerSGD makes three all-reduces for a bucket. The headers of their packets don't shrink with the model, so it gets
+larger buckets than DDP's 25 MB."""
+
+
+class Loop(Protocol):
+    """A real training or an emulated one. The loop calls `module`, which is `model` or its wrapper."""
+
+    model: nn.Module
+    module: nn.Module
+    optimizer: torch.optim.Optimizer
+    parameters: list[nn.Parameter]
+
+
+def scale_of(loop: Loop) -> int:
+    """Return the number by which an emulated loop has divided its model. Buckets shrink by the same number."""
+    return getattr(loop, "scale", 1)
 
 
 @contextmanager
-def alone(_trainer: Trainer) -> Iterator[None]:
+def alone(_loop: Loop) -> Iterator[None]:
     """Exchange nothing. All workers still compute, so each has the same share of the cores as in other runs."""
     yield
 
 
-@contextmanager
-def relaxc(trainer: Trainer, plan: Any) -> Iterator[None]:
-    relaxed = plan.attach(trainer.model, trainer.optimizer)
-    yield
-    relaxed.detach()
+def wrap(loop: Loop, bucket_mb: int = 25) -> DistributedDataParallel:
+    options = {"bucket_cap_mb": bucket_mb / scale_of(loop), "gradient_as_bucket_view": True, "init_sync": False}
+    loop.module = DistributedDataParallel(loop.model, **options)
+    return loop.module
 
 
 @contextmanager
-def ddp(trainer: Trainer, hook: str = "", warm_up: int = 0) -> Iterator[None]:
-    trainer.module = DistributedDataParallel(trainer.model, gradient_as_bucket_view=True)
-    if hook == "fp16":
-        trainer.module.register_comm_hook(None, default_hooks.fp16_compress_hook)
-    if hook == "powersgd":
-        state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=warm_up)
-        trainer.module.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+def ddp(loop: Loop, fp16: bool = False) -> Iterator[None]:
+    wrapper = wrap(loop)
+    if fp16:
+        wrapper.register_comm_hook(None, default_hooks.fp16_compress_hook)
     yield
 
 
 @contextmanager
-def post_local_sgd(trainer: Trainer, period: int, warm_up: int) -> Iterator[None]:
+def powersgd(loop: Loop, rank: int) -> Iterator[None]:
+    """Train a model that has a single bucket."""
+    state = powerSGD_hook.PowerSGDState(None, rank, start_powerSGD_iter=10)
+    wrap(loop).register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    yield
+
+
+@contextmanager
+def powersgd_in_buckets(loop: Loop, rank: int) -> Iterator[None]:
+    """Time PowerSGD without its uncompressed first steps. The rank grows with the width, to keep its share of bytes.
+
+    Over Gloo the hook starts the all-reduces of several buckets in an order that differs between the workers. With a
+    group for each bucket, the exchange can overlap the backward pass, as it does over NCCL.
+    """
+    rank = rank * loop.parameters[0].shape[1] // TRAINED_WIDTH
+    options = {"start_powerSGD_iter": 2, "batch_tensors_with_same_shape": True}
+    states = [powerSGD_hook.PowerSGDState(dist.new_group(), rank, **options) for _ in range(MOST_BUCKETS)]
+
+    def hook(_state: None, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+        if bucket.index() == 0 and bucket.is_last():  # DDP has a single bucket in its first step.
+            return debugging_hooks.noop_hook(None, bucket)
+        state = states[bucket.index()]
+        state.iter = state.start_powerSGD_iter
+        return powerSGD_hook.powerSGD_hook(state, bucket)
+
+    wrap(loop, LOW_RANK_BUCKET_MB).register_comm_hook(None, hook)
+    yield
+
+
+@contextmanager
+def post_local_sgd(loop: Loop, period: int) -> Iterator[None]:
+    """Average the weights after every `period` steps. A warm-up with DDP would cost more time than it saves steps."""
     from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
     from torch.distributed.optim import PostLocalSGDOptimizer
 
-    if warm_up:  # without a warm-up DDP would exchange nothing, and only cost time
-        trainer.module = DistributedDataParallel(trainer.model, gradient_as_bucket_view=True)
-        state = post_localSGD_hook.PostLocalSGDState(None, None, warm_up, post_local_gradient_allreduce=False)
-        trainer.module.register_comm_hook(state, post_localSGD_hook.post_localSGD_hook)
-    trainer.optimizer = PostLocalSGDOptimizer(trainer.optimizer, PeriodicModelAverager(period, warm_up))
+    warnings.filterwarnings("ignore", "When period is 1")  # This period is only timed.
+    loop.optimizer = PostLocalSGDOptimizer(loop.optimizer, PeriodicModelAverager(period, warmup_steps=period - 1))
     yield
 
 
 @contextmanager
-def torchft(trainer: Trainer, period: int, rate: float, momentum: float, delay: int) -> Iterator[None]:
-    """Train with torchft's DiLoCo. Its quantization needs a GPU."""
+def torchft(loop: Loop, period: int, fragments: int = 1, delay: int = 0) -> Iterator[None]:
+    """Train with torchft's DiLoCo, or with Streaming DiLoCo if there are several fragments. Quantization needs a GPU.
+
+    The paper's outer optimizer, with a rate of 0.7 and a momentum of 0.9, needed twice as many steps on this task.
+    """
     os.environ["RUST_LOG"] = "error"
     from torchft import Manager, ProcessGroupGloo
     from torchft.coordination import LighthouseServer
     from torchft.local_sgd import DiLoCo
 
     rank, workers = dist.get_rank(), dist.get_world_size()
-    # Each round waits for a tick of the lighthouse, whose default is 100 ms.
-    lighthouse = LighthouseServer("0.0.0.0:0", min_replicas=workers, quorum_tick_ms=10) if rank == 0 else None
+    # Each round waits for a tick of the lighthouse, whose default is 100 ms. Heartbeats queue behind the exchange.
+    patience = {"quorum_tick_ms": 10, "heartbeat_timeout_ms": 1000 * TIMEOUT.seconds}
+    lighthouse = LighthouseServer("0.0.0.0:0", min_replicas=workers, **patience) if rank == 0 else None
     port = from_rank_0(lighthouse and lighthouse.address().rpartition(":")[2])
     store = dist.TCPStore(own_address(), 0, is_master=True, wait_for_workers=False)
     manager = Manager(
-        ProcessGroupGloo(), load_state_dict=None, state_dict=None, min_replica_size=workers, use_async_quorum=False,
-        replica_id=str(rank), rank=0, world_size=1, hostname=own_address(), store_addr=own_address(),
-        store_port=store.port, lighthouse_addr=f"http://{os.environ['MASTER_ADDR']}:{port}", init_sync=False,
+        ProcessGroupGloo(TIMEOUT), load_state_dict=None, state_dict=None, min_replica_size=workers,
+        use_async_quorum=False, replica_id=str(rank), rank=0, world_size=1, hostname=own_address(),
+        store_addr=own_address(), store_port=store.port, lighthouse_addr=f"http://{os.environ['MASTER_ADDR']}:{port}",
+        init_sync=False, timeout=TIMEOUT, quorum_timeout=TIMEOUT, heartbeat_interval=timedelta(seconds=10),
     )  # fmt: skip
     manager.start_quorum()  # connects the workers before the clock starts
-    outer = torch.optim.SGD(trainer.parameters, lr=rate, momentum=momentum, nesterov=True)
-    options = {"pin_memory": False, "use_bucketization": True, "bucket_cap_mb": 25, "fragment_sync_delay": delay}
-    with DiLoCo(manager, [trainer.model], trainer.optimizer, outer, period, **options):
+    parts = divided(loop.parameters, fragments)
+    outer = [torch.optim.SGD(part, lr=1.0, momentum=0.5, nesterov=True) for part in parts]
+    options = {"pin_memory": False, "use_bucketization": True, "fragment_sync_delay": delay}
+    with DiLoCo(manager, parts, loop.optimizer, outer, period, **options):
         yield
     dist.barrier()
     manager.shutdown(wait=False)
 
 
-@contextmanager
-def hivemind(trainer: Trainer, period: int) -> Iterator[None]:
-    """Average the weights in 16 bits after every `period` steps, with hivemind's DecentralizedAverager.
+def divided(parameters: list[nn.Parameter], count: int) -> list[nn.ParameterList]:
+    """Divide the parameters into `count` consecutive parts of similar sizes."""
+    parts, total, before = [nn.ParameterList() for _ in range(count)], sum(map(torch.numel, parameters)), 0
+    for parameter in parameters:
+        parts[count * (before + parameter.numel() // 2) // total].append(parameter)
+        before += parameter.numel()
+    return parts
 
-    hivemind.Optimizer is several times slower with steps this short, because it publishes its progress in each step.
-    """
+
+def after_each_period(loop: Loop, period: int, change: Callable[[Tensor], Tensor]) -> None:
+    """Replace the vector of all weights by `change(weights)` after every `period` steps."""
+    steps = itertools.count(1)
+
+    def after_step(*_: object) -> None:
+        if next(steps) % period == 0:
+            vector_to_parameters(change(parameters_to_vector(loop.parameters).detach()), loop.parameters)
+
+    loop.optimizer.register_step_post_hook(after_step)
+
+
+@contextmanager
+def hivemind(loop: Loop, period: int) -> Iterator[None]:
+    """Average the weights in 16 bits with hivemind's DecentralizedAverager, and wait for the result."""
     import hivemind
-    from hivemind.averaging.partition import AllreduceException
 
     listen = {"host_maddrs": [f"/ip4/{own_address()}/tcp/0"], "start": True}
     first = hivemind.DHT(**listen) if dist.get_rank() == 0 else None
     addresses = from_rank_0(first and [str(address) for address in first.get_visible_maddrs()])
     dht = first or hivemind.DHT(initial_peers=addresses, **listen)
     averager = hivemind.DecentralizedAverager(
-        [parameters_to_vector(trainer.parameters).detach()], dht, prefix="peers", start=True,
-        target_group_size=dist.get_world_size(), compression=hivemind.compression.Float16Compression(),
-        min_matchmaking_time=1.0, request_timeout=0.7, allow_state_sharing=False,  # the defaults suit unknown peers
+        [parameters_to_vector(loop.parameters).detach()], dht, prefix="peers", start=True,
+        target_group_size=dist.get_world_size(), min_group_size=dist.get_world_size(),
+        compression=hivemind.compression.Float16Compression(), allow_state_sharing=False,
+        min_matchmaking_time=1.0, request_timeout=0.7,  # the defaults suit unknown peers
+        part_size_bytes=8 * 2**19 // scale_of(loop),  # more parts would make the two cores the limit
     )  # fmt: skip
-    steps = itertools.count(1)
 
-    def average(*_: object) -> None:
-        if next(steps) % period:
-            return
+    def average(own: Tensor) -> Tensor:
         with averager.get_tensors() as (weights,):
-            weights.copy_(parameters_to_vector(trainer.parameters).detach())
-        with suppress(TimeoutError, RuntimeError, AllreduceException):  # a worker that finds no group trains on
-            averager.step(timeout=5)
+            weights.copy_(own)
+        averager.step(timeout=TIMEOUT.seconds)
         with averager.get_tensors() as (weights,):
-            vector_to_parameters(weights.clone(), trainer.parameters)
+            return weights.clone()
 
-    trainer.optimizer.register_step_post_hook(average)
+    after_each_period(loop, period, average)
     yield
     dist.barrier()
     averager.shutdown()
@@ -123,16 +189,35 @@ def hivemind(trainer: Trainer, period: int) -> Iterator[None]:
 
 
 @contextmanager
-def horovod(trainer: Trainer, fp16: bool) -> Iterator[None]:
-    """Train with Horovod. All gradients form one group, so that a step needs one all-reduce."""
+def delta_rule(loop: Loop, period: int) -> Iterator[None]:
+    """Train as hivemind does with `delay_state_averaging` and `delta_rule_averaging`, but with a fixed delay.
+
+    The weights are averaged during the next period. Each worker then adds the difference between the average and the
+    weights that it sent. The average comes from Gloo, since hivemind's search for a group would take most of the time.
+    """
+    difference = torch.zeros(())
+
+    def change(weights: Tensor) -> Tensor:
+        nonlocal difference
+        weights = weights + difference
+        total = weights.clone()
+        dist.all_reduce(total)
+        difference = total / dist.get_world_size() - weights
+        return weights
+
+    after_each_period(loop, period, change)
+    yield
+
+
+@contextmanager
+def horovod(loop: Loop) -> Iterator[None]:
+    """Send gradients in 16 bits. The fusion buffer shrinks with the model, and a longer cycle spares the cores."""
+    os.environ.update(HOROVOD_FUSION_THRESHOLD=str(2**27 // scale_of(loop)), HOROVOD_CYCLE_TIME="5")
     import horovod.torch as hvd
 
     hvd.init()
-    compression = hvd.Compression.fp16 if fp16 else hvd.Compression.none
-    optimizer = hvd.DistributedOptimizer(trainer.optimizer, trainer.model.named_parameters(), compression, groups=1)
-    trainer.optimizer, trainer.after_backward = optimizer, optimizer.synchronize  # clipping needs the mean
-    with optimizer.skip_synchronize():
-        yield
+    loop.optimizer = hvd.DistributedOptimizer(loop.optimizer, loop.model.named_parameters(), hvd.Compression.fp16)
+    yield
     hvd.shutdown()
 
 

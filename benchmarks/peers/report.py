@@ -1,94 +1,158 @@
-"""The tables and the chart of the study of peers."""
+"""The texts, the chart and the targets of docs/studies/peers.md."""
 
-from statistics import median
+from collections.abc import Iterator
+from functools import cache
+from statistics import mean
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.peers.settings import ALONE, DDP, NETWORKS, PEERS, RELAXC, RESULTS
+from benchmarks.peers.settings import DDP, NETWORKS, RELAXC, RUNS, SEEDS, Network, peers_on
+from benchmarks.peers.study import Result, Study
 from benchmarks.support import plots
-from benchmarks.support.results import Row
 from benchmarks.support.tables import table
+from benchmarks.support.targets import Target
 
-EVERYONE = [RELAXC, *reversed([peer for peer in PEERS if peer != ALONE]), ALONE]
-NAMES = {RELAXC: "relaxc, as `relaxc tune` picks"}
-
-
-def best(peer: str, network: str) -> Row:
-    """Return the timed training of a peer that reached the target soonest."""
-    rows = RESULTS.rows(kind="timed", peer=peer, network="" if peer == ALONE else network)
-    reached = [row for row in rows if row["seconds"]]
-    if not reached:
-        raise LookupError(f"{peer} has not reached the target at {network}; give it another setting in settings.py")
-    return min(reached, key=lambda row: row["seconds"])
+NEAR_COMPUTING, FROM_MBIT = 1.2, 1000
+"""From this rate on, relaxc should take at most this many times as long as the computing alone."""
+REPEATS = 5
+"""Two runs of a step should differ by at most this many per cent. A smaller lead in a time to a loss is a tie."""
+LONGEST_BAR = 4
 
 
-def seconds() -> str:
-    """Return the seconds of each peer on each network, with the lowest in bold."""
+@cache
+def study(network: Network) -> Study:
+    return Study(network)
 
-    def cell(peer: str, network: str) -> str:
-        own, lowest = best(peer, network)["seconds"], min(best(other, network)["seconds"] for other in EVERYONE)
-        return f"**{own:.1f}**" if own == lowest else f"{own:.1f}"
 
-    header = [f"seconds to a held-out loss of {RESULTS.one(kind='target')['loss']}", *NETWORKS.values()]
-    return table(header, ([NAMES.get(peer, peer), *(cell(peer, each) for each in NETWORKS)] for peer in EVERYONE))
+@cache
+def results(network: Network) -> dict[str, Result]:
+    return study(network).results()
+
+
+def relative(result: Result, network: Network) -> float:
+    """Return a time to a loss as a multiple of the computing of DDP's steps."""
+    return result.seconds / study(network).computing()
+
+
+def ratios(network: Network) -> dict[str, float]:
+    return {peer: relative(result, network) for peer, result in results(network).items()}
+
+
+def rival(network: Network) -> str:
+    """Return the fastest library other than relaxc."""
+    return min(peers_on(network), key=ratios(network).get)
+
+
+def figure_of(ratio: float) -> str:
+    return f"{ratio:.2f}" if ratio < 10 else f"{ratio:.0f}"
+
+
+def times() -> str:
+    """Return the time of each library on each network, with the lowest in bold."""
+    columns = [ratios(network) for network in NETWORKS.values()]
+
+    def cell(peer: str, column: dict[str, float]) -> str:
+        return f"**{figure_of(column[peer])}**" if column[peer] == min(column.values()) else figure_of(column[peer])
+
+    header = ["time to a loss, relative to computing alone", *(network.name for network in NETWORKS.values())]
+    return table(header, ([peer, *(cell(peer, column) for column in columns)] for peer in columns[0]))
+
+
+def verdicts() -> str:
+    def line(network: Network) -> str:
+        other, own = rival(network), results(network)[RELAXC]
+        lead = results(network)[other].seconds / own.seconds
+        if max(lead, 1 / lead) <= 1 + REPEATS / 100:
+            verdict = f"relaxc ties. The best other library takes {lead:.2f} times as long"
+        elif lead > 1:
+            verdict = f"relaxc is the fastest. The next library takes {lead:.2f} times as long"
+        else:
+            verdict = f"relaxc loses. It takes {1 / lead:.2f} times as long as the fastest library"
+        setting = results(network)[other].setting.name
+        return f"- **{network.name}:** with {own.setting.name}, {verdict}: {other} ({setting})."
+
+    return "\n".join(map(line, NETWORKS.values()))
+
+
+def difference(result: Result) -> float:
+    """Return by how many per cent the runs of a step differ."""
+    return 100 * (max(result.step) / min(result.step) - 1)
 
 
 def details() -> str:
-    """Return the setting with which each peer ran, its steps, and the time and the bytes of a step."""
+    def line(network: Network, peer: str, result: Result) -> list[object]:
+        steps = ", ".join(f"{each:.0f}" for each in result.steps)
+        step = ", ".join(f"{each:.3g}" for each in result.step)
+        time = figure_of(relative(result, network))
+        return [network.name, peer, result.setting.name, f"{result.rate_factor:g}", steps, step, time]
 
-    def line(network: str, row: Row) -> list[object]:
-        step = 1000 * row["seconds"] / row["steps_to_target"]
-        measured = [row["steps_to_target"], f"{step:.1f}", f"{row['bytes_per_step'] / 1000:.1f}", row["seconds"]]
-        return [NETWORKS[network], row["peer"], setting_name(row), *measured]
-
-    header = ["network", "peer", "setting", "steps", "ms for a step", "kB that a host sends in a step", "seconds"]
-    return table(header, (line(network, best(peer, network)) for network in NETWORKS for peer in EVERYONE))
-
-
-def setting_name(row: Row) -> str:
-    return f"`{row['setting']}`" if row["peer"] == RELAXC else row["setting"]
+    header = ["network", "library", "setting", "factor of the learning rate", f"steps with {len(SEEDS)} seeds"]
+    rows = (line(network, *each) for network in NETWORKS.values() for each in results(network).items())
+    return table([*header, f"seconds of a step in {len(RUNS)} runs", "time"], rows)
 
 
 def settings() -> str:
-    """Return the estimates by which the setting of each peer was chosen."""
+    """Return the figures by which the setting of each library was chosen."""
 
-    def line(peer: str, name: str) -> list[object]:
-        rows = [RESULTS.one(kind="estimate", peer=peer, setting=name, network=network) for network in NETWORKS]
-        return [peer, name, rows[0]["steps"], *(f"{row['seconds']:.0f}" for row in rows)]
+    def line(network: Network, peer: str, result: Result) -> list[object]:
+        figures = f"{result.steps[0]:.0f}", f"{mean(result.step):.3g}", figure_of(relative(result, network))
+        return [network.name, peer, result.setting.name, *figures]
 
-    tried = [(peer, setting.name) for peer, each in PEERS.items() if len(each) > 1 for setting in each]
-    header = ["peer", "setting", "steps", *(f"seconds at {name}" for name in NETWORKS.values())]
-    return table(header, (line(*pair) for pair in tried))
-
-
-def median_of_turns(setting: str, quantity: str) -> float:
-    return median(row[quantity] for row in RESULTS.rows(kind="turn", setting=setting))
+    several = [(each, peer) for each in NETWORKS.values() for peer, tried in peers_on(each).items() if len(tried) > 1]
+    rows = (line(network, peer, result) for network, peer in several for result in study(network).tried(peer))
+    return table(["network", "library", "setting", "steps with the first seed", "seconds of a step", "time"], rows)
 
 
-def turns() -> str:
-    """Return the steps on the fastest link, from runs that took turns."""
-    names = [row["setting"] for row in RESULTS.rows(kind="turn", round=0)]
-    rows = ([name, *(f"{1000 * median_of_turns(name, each):.1f}" for each in ("step", "processor"))] for name in names)
-    return table(["median of three runs at 1 Gbit/s", "ms for a step", "ms of a worker's processor time"], rows)
+def first_steps() -> str:
+    """Return the cost of the steps before relaxc's last switch, as if all of them were as slow as the first rung."""
+
+    def line(network: Network) -> list[object]:
+        runs, own, other = study(network).choices(), results(network)[RELAXC], results(network)[rival(network)]
+        cost = mean(row["since"] * (row["first_rung"] - row["step"]) for row in runs)
+        gain = (other.seconds - own.seconds) / mean(own.steps)
+        chosen = ", ".join(dict.fromkeys(f"`{row['chosen']}`" for row in runs))
+        since = ", ".join(str(row["since"]) for row in runs)
+        return [network.name, chosen, since, f"{cost:.0f}", f"{cost / gain:,.0f}" if gain > 0 else "never"]
+
+    header = ["network", "chosen", "steps before the switch", "seconds that they add"]
+    return table([*header, "steps until relaxc is ahead of the best other library"], map(line, NETWORKS.values()))
 
 
 def time_to_loss(figure: Figure) -> None:
-    figure.set_size_inches(8.4, 3.1)
-    for axes, network in zip(figure.subplots(1, len(NETWORKS), sharey=True), NETWORKS, strict=True):
+    figure.set_size_inches(9.6, 3.2)
+    for axes, network in zip(figure.subplots(1, len(NETWORKS), sharey=True), NETWORKS.values(), strict=True):
         draw_bars(axes, network)
-    figure.supxlabel("seconds until four hosts reach the held-out loss of DDP (shorter is better)", fontsize=9.5)
+    label = (
+        "time to a loss, as a multiple of the computing alone (dashed). Shorter is better, and pointed bars are cut."
+    )
+    figure.supxlabel(label, fontsize=9.5)
 
 
-def draw_bars(axes: Axes, network: str) -> None:
-    values = [best(peer, network)["seconds"] for peer in EVERYONE]
-    colours = [{RELAXC: plots.RELAXC, DDP: plots.BASELINE}.get(peer, plots.PEER) for peer in EVERYONE]
-    bars = axes.barh(EVERYONE, values, color=colours, height=0.68)
-    axes.bar_label(bars, fmt="%.0f s", padding=3)[0].set_fontweight("bold")
-    axes.set(title=NETWORKS[network], xlim=(0, 1.28 * max(values)), xticks=[], ylim=(len(values) - 0.4, -0.6))
+def draw_bars(axes: Axes, network: Network) -> None:
+    values = ratios(network)
+    for row, (peer, value) in enumerate(values.items()):
+        colour, end = {RELAXC: plots.RELAXC, DDP: plots.BASELINE}.get(peer, plots.PEER), min(value, LONGEST_BAR)
+        tip = end + (0.2 if value > LONGEST_BAR else 0)
+        axes.fill([0, end, tip, end, 0], [row + each for each in (-0.34, -0.34, 0, 0.34, 0.34)], color=colour, lw=0)
+        weight = "bold" if value == min(values.values()) else "normal"
+        axes.text(tip + 0.1, row, figure_of(value), va="center", fontweight=weight)
+    axes.axvline(1, color="black", linestyle="--", linewidth=0.7)
+    axes.set_yticks(range(len(values)), values)
+    axes.set(title=network.name, xlim=(0, 1.3 * LONGEST_BAR), xticks=[], ylim=(len(values) - 0.4, -0.6))
     axes.spines["bottom"].set_visible(False)
     axes.tick_params(left=False)
 
 
-TEXTS = {"seconds": seconds, "details": details, "settings": settings, "turns": turns}
+def targets() -> Iterator[Target]:
+    for network in NETWORKS.values():
+        name, own = f"GPT-2 at {network.name}", ratios(network)[RELAXC]
+        of_rival, largest = own / ratios(network)[rival(network)], max(map(difference, results(network).values()))
+        yield Target(f"{name}: time to a loss relative to the best other library", 1, of_rival, at_most=True)
+        if network.cluster.mbit >= FROM_MBIT:
+            yield Target(f"{name}: time to a loss relative to computing alone", NEAR_COMPUTING, own, at_most=True)
+        yield Target(f"{name}: largest difference between two runs of a step, in %", REPEATS, largest, at_most=True)
+
+
+TEXTS = {"times": times, "verdicts": verdicts, "details": details, "settings": settings, "first_steps": first_steps}
 PLOTS = {"time_to_loss": time_to_loss}

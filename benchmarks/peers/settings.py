@@ -1,15 +1,55 @@
-"""The networks of the study, and the settings with which each peer is tried."""
+"""The networks of the study, the settings with which each library is tried, and the result files."""
 
-from dataclasses import dataclass, field
-from pathlib import Path
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from benchmarks.quality.trainer import STEPS
+from benchmarks.steps.timing import Cluster
 from benchmarks.support.results import Results
 
-RESULTS = Results(Path(__file__).with_name("results.jsonl"))
-TASK, WORKERS = "gpt", 4
-NETWORKS = {"20Mbps, 25ms": "20 Mbit/s, 25 ms", "100Mbps, 1ms": "100 Mbit/s", "1Gbps, 200us": "1 Gbit/s"}
-"""The links as `relaxc hosts` takes them, with their names in tables."""
+LOSSES, TIMES = Results.of_scripts(__file__, "steps", "times")
+RUNS, SEEDS = (1, 2), (0, 1, 2)
+SECONDS = 0.5
+"""The computing of a step on the emulated accelerator."""
+RELAXC, DDP, HOOK, ALONE = "relaxc run", "DDP", "DDP, best hook", "computing alone"
+
+
+@dataclass(frozen=True)
+class Network:
+    """A cluster of the study.
+
+    Attributes:
+        key: The name in result files and for --network.
+        name: The name in tables.
+        scale: Divides the model and the rate of the link. benchmarks/steps/choice.py says how it is chosen.
+        ranks: The ranks of PowerSGD that suit the link, for a model of width 48.
+    """
+
+    key: str
+    name: str
+    cluster: Cluster
+    scale: int
+    ranks: tuple[int, ...]
+
+
+NETWORKS = {
+    network.key: network
+    for network in (
+        Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", SECONDS), 64, ranks=(1,)),
+        Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", SECONDS), 256, ranks=(1, 2, 4)),
+        Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", SECONDS), 256, ranks=(2, 4)),
+        Network("2x8", "1 Gbit/s, 2 hosts x 8", Cluster(2, 1000, "200us", SECONDS, per_host=8), 256, ranks=(2,)),
+    )
+}
+
+
+@dataclass(frozen=True)
+class Method:
+    """A function of libraries.py with its arguments. `name` stands for both in result files."""
+
+    name: str
+    library: str
+    options: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -17,46 +57,85 @@ class Setting:
     """One way to train.
 
     Attributes:
-        name: The name in tables, such as "fp16 hook".
-        library: The function of libraries.py that prepares the training.
-        options: The arguments of this function. A `warm_up` and a `period` count steps.
-        like_ddp: Whether the workers average their gradients in each step, and so need as many steps as DDP.
+        name: The name in tables.
+        timed: The method whose step is timed.
+        trained: The method that gives the steps, or None if the setting computes DDP's mean, and so has DDP's steps.
+        period: The batches in which the workers exchange the whole model once.
+        hidden: The batches of a period during which this exchange may run in the background.
+        steps: The steps of the optimizer in a training.
+        accumulation: The batches for each of these steps.
     """
 
     name: str
-    library: str
-    options: dict[str, Any] = field(default_factory=dict)
-    like_ddp: bool = False
+    timed: Method
+    trained: Method | None = None
+    period: int = 1
+    hidden: int = 0
+    steps: int = STEPS
+    accumulation: int = 1
 
 
-def post_local(period: int, warm_up: int) -> Setting:
-    return Setting(f"period {period}, warm-up {warm_up}", "post_local_sgd", {"period": period, "warm_up": warm_up})
+EACH_STEP = {"period": 1}
+"""A library with a period is timed with an exchange in each step. Longer periods divide the same exchange."""
+NO_EXCHANGE = Method(ALONE, "alone")
+PLAIN_DDP, FP16_HOOK = Method(DDP, "ddp"), Method("fp16 hook", "ddp", {"fp16": True})
+HOROVOD = Method("Horovod", "horovod")
+POST_LOCAL = Method("post-local SGD", "post_local_sgd", EACH_STEP)
+TORCHFT = Method("torchft", "torchft", EACH_STEP)
+HIVEMIND = Method("hivemind", "hivemind", EACH_STEP)
+CHOSEN = Method(RELAXC, "relaxc")
 
 
-def diloco(period: int, rate: float, momentum: float, delay: int = 0) -> Setting:
-    name = f"period {period}, outer rate {rate}, momentum {momentum}, delay {delay}"
-    return Setting(name, "torchft", {"period": period, "rate": rate, "momentum": momentum, "delay": delay})
+def with_spec(spec: str) -> Setting:
+    """Return the setting of a run without a spec that has chosen `spec`."""
+    return Setting(f"`{spec}`", CHOSEN, Method(spec, "relaxc"))
 
 
-RELAXC, DDP, HOOK, ALONE = "relaxc", "DDP", "DDP with its best hook", "one worker alone"
-PEERS = {
-    DDP: [Setting("no hook", "ddp", like_ddp=True)],
-    HOOK: [
-        Setting("fp16 hook", "ddp", {"hook": "fp16"}, like_ddp=True),
-        Setting("PowerSGD, rank 4", "ddp", {"hook": "powersgd", "warm_up": 10}),
-    ],
-    "Horovod": [Setting("fp16", "horovod", {"fp16": True}, like_ddp=True)],
-    "post-local SGD": [post_local(4, 100), post_local(8, 0), post_local(24, 0), post_local(64, 0)],
-    "torchft's DiLoCo": [
-        diloco(50, 0.7, 0.9),
-        diloco(20, 1, 0.5),
-        diloco(50, 0.7, 0.5),
-        diloco(50, 1, 0.7),
-        diloco(100, 1, 0.7),
-        diloco(50, 1, 0.7, delay=10),
-    ],
-    "hivemind": [Setting("averager, period 64", "hivemind", {"period": 64})],
-    ALONE: [Setting("no exchange", "alone")],
-}
-"""The libraries that relaxc is compared with, and their settings. The first setting of post-local SGD is the example in
-its documentation. The first setting of DiLoCo has the outer optimizer of its paper."""
+def powersgd(rank: int) -> Setting:
+    name, options = f"PowerSGD, rank {rank}", {"rank": rank}
+    return Setting(name, Method(name, "powersgd_in_buckets", options), Method(name, "powersgd", options))
+
+
+def accumulation(batches: int, steps: int) -> Setting:
+    trained = with_spec("allreduce").trained  # A larger batch has the same gradients.
+    return Setting(f"{batches} batches, fp16 hook", FP16_HOOK, trained, batches, steps=steps, accumulation=batches)
+
+
+def post_local(period: int) -> Setting:
+    trained = Method(f"post-local SGD, period {period}", "post_local_sgd", {"period": period})
+    return Setting(f"period {period}", POST_LOCAL, trained, period)
+
+
+def diloco(period: int, fragments: int = 1, delay: int = 0) -> Setting:
+    name = f"period {period}" + (f", {fragments} fragments, delay {delay}" if delay else "")
+    trained = Method(f"DiLoCo, {name}", "torchft", {"period": period, "fragments": fragments, "delay": delay})
+    return Setting(name, TORCHFT, trained, period, hidden=fragments * delay)
+
+
+def in_background(period: int) -> Setting:
+    trained = Method(f"delta rule, period {period}", "delta_rule", {"period": period})
+    return Setting(f"period {period}, in the background", HIVEMIND, trained, period, hidden=period)
+
+
+def peers_on(network: Network) -> dict[str, list[Setting]]:
+    """Return the settings of each library other than relaxc.
+
+    With 4 hosts, each list has a period for each link. An exchange of the model in f32 takes about as long as 1, 12 and
+    120 batches on these links, and as long as 8 batches between 2 hosts.
+    """
+    if network.cluster.hosts == 4:
+        accumulations = [accumulation(2, 500), accumulation(8, 250), accumulation(32, 125)]
+        local, background = (8, 40, 250), (3, 8, 64)
+        streams = [diloco(10), diloco(24, 4, 3), replace(diloco(160, 4, 32), steps=2 * STEPS)]
+    else:
+        accumulations = [accumulation(2, 500), accumulation(4, 250)]
+        local, background, streams = (25,), (6,), [diloco(24, 4, 2)]
+    return {
+        "hivemind": [in_background(period) for period in background],
+        "torchft's DiLoCo": streams,
+        "post-local SGD": [post_local(period) for period in local],
+        "DDP, accumulation": accumulations,
+        HOOK: [Setting("fp16 hook", FP16_HOOK), *map(powersgd, network.ranks)],
+        "Horovod": [Setting("fp16", HOROVOD)],
+        DDP: [Setting("no hook", PLAIN_DDP)],
+    }

@@ -1,93 +1,139 @@
-"""Finds the best setting of a peer for a network, and times a training with this setting.
+"""Finds the best setting and learning rate of each library, and its time to a loss.
 
-The learning rate falls over a schedule of a fixed length, so each setting first needs a length that just reaches the
-target. A training on loopback gives that length, and a short run on the network gives the time of a step. The setting
-for which these steps take the least time is then timed in a whole training.
+The same code measures and reports: a `Study` asks a function for each loss that it needs. The function of steps.py
+trains if the loss is missing, and `saved_loss` only reads.
 """
 
 import math
-from functools import cache
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from statistics import mean
 
-from benchmarks.peers.launch import launch
-from benchmarks.peers.settings import RESULTS, TASK, Setting
+from benchmarks.peers.settings import (
+    ALONE,
+    LOSSES,
+    RELAXC,
+    RUNS,
+    SEEDS,
+    TIMES,
+    Network,
+    Setting,
+    peers_on,
+    with_spec,
+)
+from benchmarks.quality import results as quality
 from benchmarks.quality.efficiency import steps_for
-from benchmarks.quality.report import measured
-from benchmarks.quality.results import saved
-from benchmarks.quality.suite import scale_of
-from benchmarks.quality.training import DDP as ALLREDUCE
-from benchmarks.quality.training import STEPS, Run
+from benchmarks.quality.training import DDP, STEPS, Run
 from benchmarks.support.results import Row
 
-MARGIN = 1.04
-"""A schedule is longer than its estimate by this factor, because losses vary a little from run to run."""
-TOO_LONG = 1.1
-"""A schedule that is longer than needed by this factor is unfair to its setting, and the training is repeated."""
-ATTEMPTS, MOST_STEPS, LEAST_WINDOW = 3, 6 * STEPS, 20
+CLEARLY = 1.1
+"""If one of the factors 1 and 2 of the learning rate needs this many times the steps of the other, a third is tried."""
+SCALE_STEPS = (STEPS // 4, STEPS // 2, STEPS)
+Loss = Callable[[Setting, Run], float | None]
 
 
-@cache
-def losses_of_ddp() -> list[tuple[int, float]]:
-    """Return pairs of the length of a schedule and the loss that DDP reaches with it, from the quality benchmark."""
-    return sorted((run.steps, outcome.loss) for run, outcome in saved(scale_of(Run(ALLREDUCE, TASK))).items())
+def key_of(setting: Setting, run: Run) -> Row:
+    """Return the fields that identify a training in the result file. The hash changes with the program of a spec."""
+    names = ("spec", "workers", "batch_factor", "steps", "rate_factor", "seed")
+    key = {name: getattr(run, name) for name in names}
+    return key | {"hash": quality.hash_of(run)} if setting.trained.library == "relaxc" else key
 
 
-def target() -> float:
-    """Return the held-out loss that all peers must reach."""
-    return RESULTS.measure(lambda: {"loss": dict(losses_of_ddp())[STEPS], "steps": STEPS}, kind="target")["loss"]
+def loss_in_quality(setting: Setting, run: Run) -> Row | None:
+    """Return the result of the quality benchmark, if that benchmark has made the same training."""
+    outcome = setting.trained.library == "relaxc" and quality.saved([run]).get(run)
+    return {"loss": outcome.loss} if outcome else None
 
 
-def steps_needed(row: Row) -> float:
-    """Estimate the schedule with which a setting reaches the target, from the `steps` and the `loss` of a training."""
-    return min(MOST_STEPS, row["steps"] * STEPS / steps_for(row["loss"], losses_of_ddp()))
+def saved_loss(setting: Setting, run: Run) -> float | None:
+    """Return the held-out loss of a training, or None if it diverged. Raises LookupError if it was not made."""
+    return (loss_in_quality(setting, run) or LOSSES.one(**key_of(setting, run)))["loss"]
 
 
-def train(setting: Setting, network: str, steps: int) -> Row:
-    result = launch(setting, network, steps, target())
-    del result["clock"], result["processor_per_step"]
-    return {"steps": steps, **result}
+def step_of(setting: Setting, network: Network, run: int) -> float:
+    """Return the mean seconds of a batch: its computing, and its share of the exchange that isn't hidden."""
+    row = TIMES.one(network=network.key, method=setting.timed.name, number=run)
+    if setting.period == 1:
+        return row["step"]
+    computing = TIMES.one(network=network.key, method=ALONE, number=run)["step"]
+    return computing + max(0.0, row["step"] - (1 + setting.hidden) * computing) / setting.period
 
 
-def first_estimate(peer: str, setting: Setting) -> float:
-    """Return the steps that a setting needs, by a training with the schedule of DDP."""
-    if setting.like_ddp:
-        return STEPS
-    if setting.library in ("relaxc", "alone"):  # the quality benchmark has made this training
-        return STEPS / measured(setting.name if setting.library == "relaxc" else "alone", task=TASK).efficiency
-    row = RESULTS.measure(lambda: train(setting, "", STEPS), kind="loopback", peer=peer, setting=setting.name)
-    return steps_needed(row)
+@dataclass(frozen=True)
+class Result:
+    """A setting on a network. `steps` has the batches to the loss for each seed, and `step` the seconds of each run."""
+
+    setting: Setting
+    rate_factor: float
+    steps: list[float]
+    step: list[float]
+
+    @property
+    def seconds(self) -> float:
+        return mean(self.steps) * mean(self.step)
 
 
-def estimate_seconds(peer: str, setting: Setting, network: str) -> Row:
-    """Time two windows of whole periods, after the warm-up and a first window, and extrapolate to the target."""
-    period, needed = setting.options.get("period", 1), round(first_estimate(peer, setting))
-    window = period * math.ceil(LEAST_WINDOW / period)
-    skipped = setting.options.get("warm_up", 0) + window
-    clock = launch(setting, network, skipped + 2 * window, target=0)["clock"]
-    step = (clock[-1] - clock[skipped - 1]) / (2 * window)
-    return {
-        "steps": needed,
-        "step": round(step, 4),
-        "seconds": round(clock[skipped - 1] + (needed - skipped) * step, 1),
-    }
+class Study:
+    """The results on one network."""
 
+    def __init__(self, network: Network, loss: Loss = saved_loss) -> None:
+        self.network, self._loss, self._known = network, loss, dict[Run, float | None]()
+        cluster = network.cluster
+        # A host that averages its gradients is one worker with a larger batch. DDP then needs twice the rate.
+        self._ddp = Run(
+            DDP, workers=cluster.hosts, batch_factor=cluster.per_host, rate_factor=min(cluster.per_host, 2.0)
+        )
 
-def best_setting(peer: str, settings: list[Setting], network: str) -> Setting:
-    def seconds(setting: Setting) -> float:
-        key = {"kind": "estimate", "peer": peer, "setting": setting.name, "network": network}
-        return RESULTS.measure(lambda: estimate_seconds(peer, setting, network), **key)["seconds"]
+    def loss(self, setting: Setting, run: Run) -> float | None:
+        if run not in self._known:
+            self._known[run] = self._loss(setting, run)
+        return self._known[run]
 
-    return min(settings, key=seconds) if len(settings) > 1 else settings[0]
+    def steps(self, setting: Setting, rate_factor: float, seed: int) -> float:
+        """Return the batches in which a setting learns as much as DDP with the same seed does in STEPS batches."""
+        ddp = replace(self._ddp, seed=seed)
+        scale = [(steps, self.loss(with_spec(DDP), replace(ddp, steps=steps))) for steps in SCALE_STEPS]
+        run = replace(ddp, spec=setting.trained.name, steps=setting.steps, rate_factor=rate_factor)
+        loss = self.loss(setting, replace(run, batch_factor=run.batch_factor * setting.accumulation))
+        return math.inf if loss is None else STEPS * setting.steps * setting.accumulation / steps_for(loss, scale)
 
+    def steps_of_seeds(self, setting: Setting, rate_factor: float, seeds: tuple[int, ...] = SEEDS) -> list[float]:
+        """Return the batches for each seed. No setting counts as better than DDP."""
+        return [max(STEPS, self.steps(setting, rate_factor, seed)) for seed in seeds]
 
-def time_to_target(peer: str, setting: Setting, network: str) -> None:
-    """Time a whole training, and correct the schedule if it was too short or clearly too long."""
+    def best_rate(self, setting: Setting) -> float:
+        """Return the factor of the learning rate with which the first seed needs the fewest steps."""
+        once, twice = (self.steps(setting, factor, SEEDS[0]) for factor in (1.0, 2.0))
+        further = [4.0] if once > CLEARLY * twice else [0.5] if twice > CLEARLY * once else []
+        return min([1.0, 2.0, *further], key=lambda factor: self.steps(setting, factor, SEEDS[0]))
 
-    def attempt() -> Row:
-        earlier = [] if setting.like_ddp and number == 0 else RESULTS.rows(kind="timed", setting=setting.name)
-        needed = steps_needed(earlier[-1]) if earlier else first_estimate(peer, setting)
-        return train(setting, network, round(MARGIN * needed))
+    def result(self, setting: Setting, seeds: tuple[int, ...] = SEEDS, runs: tuple[int, ...] = RUNS) -> Result:
+        """Return the result of a setting at its best learning rate."""
+        step = [step_of(setting, self.network, run) for run in runs]
+        if setting.trained is None:
+            return Result(setting, self._ddp.rate_factor, [STEPS] * len(seeds), step)
+        factor = self.best_rate(setting)
+        return Result(setting, factor, self.steps_of_seeds(setting, factor, seeds), step)
 
-    for number in range(ATTEMPTS):
-        row = RESULTS.measure(attempt, kind="timed", peer=peer, setting=setting.name, network=network, attempt=number)
-        if row["seconds"] and (number or row["steps"] <= TOO_LONG * steps_needed(row)):
-            return
+    def tried(self, peer: str) -> list[Result]:
+        """Return the result of each setting of a library with the first seed."""
+        return [self.result(setting, SEEDS[:1]) for setting in peers_on(self.network)[peer]]
+
+    def choices(self) -> list[Row]:
+        """Return the runs of relaxc without a spec."""
+        return [TIMES.one(network=self.network.key, method=RELAXC, number=run) for run in RUNS]
+
+    def of_relaxc(self) -> Result:
+        """Return the result of the rung that relaxc chose. If its runs chose different rungs, the worse rung counts."""
+        results = [self.result(with_spec(row["chosen"]), runs=(row["number"],)) for row in self.choices()]
+        worst = max(results, key=lambda result: result.seconds)
+        return self.result(worst.setting) if all(each.setting == worst.setting for each in results) else worst
+
+    def results(self) -> dict[str, Result]:
+        """Return the result of each library with its best setting and all seeds."""
+        best = {peer: min(self.tried(peer), key=lambda result: result.seconds) for peer in peers_on(self.network)}
+        return {RELAXC: self.of_relaxc()} | {peer: self.result(result.setting) for peer, result in best.items()}
+
+    def computing(self) -> float:
+        """Return the seconds that DDP's steps would take without any exchange."""
+        return STEPS * mean(TIMES.one(network=self.network.key, method=ALONE, number=run)["step"] for run in RUNS)

@@ -1,74 +1,47 @@
-"""Trains on one worker, and finds the moment at which the average of the workers' weights reached a held-out loss.
-
-The worker only copies its weights while the clock runs, and evaluates the copies afterwards. An evaluation therefore
-neither costs time nor lets a delayed exchange catch up.
-"""
+"""Times the steps of a library on one worker. The environment of Horovod has Python 3.9, torch 2.1 and no relaxc."""
 
 import time
-from functools import cache
+from statistics import median
 from typing import Any
 
-import psutil
 import torch
 import torch.distributed as dist
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks.peers import libraries
-from benchmarks.peers.settings import TASK
-from benchmarks.quality.trainer import Run, Trainer
+from benchmarks.support.accelerator import Accelerated, Layers
+from benchmarks.support.timing import rounded
 
-COPY_EVERY = 10
+ENOUGH_SECONDS = 5
+"""Steps are timed for so long, but at least two. The first step only warms up."""
+LONG_SECONDS = 20
+"""A first step that takes longer is the only one, since a warm-up would change it by less than 2 %."""
 
 
-def train(library: str, options: dict[str, Any], steps: int, target: float) -> dict[str, Any]:
-    """Train with a schedule of `steps` steps. All workers call this function, and get the same result.
+class EmulatedLoop:
+    """A training loop on the emulated accelerator. It has the attributes of `libraries.Loop`."""
 
-    Returns:
-        A dictionary with `clock`, the seconds after each step on the slowest worker; `bytes_per_step`, the bytes that a
-        host sent with all headers; and `processor_per_step`, the processor seconds of a worker. Unless `target` is 0,
-        it also has the `loss` at the end, and the `seconds` and `steps_to_target` until the loss was `target`. These
-        two are None if the loss stayed higher.
-    """
-    trainer, clock, weights = Trainer(Run(library, TASK, steps)), torch.zeros(steps), {}
-    with getattr(libraries, library)(trainer, **options):
+    def __init__(self, layers: Layers, seconds: float, scale: int) -> None:
+        torch.manual_seed(0)
+        self.module = self.model = Accelerated(layers, seconds)
+        self.parameters, self.scale = list(self.model.parameters()), scale
+        fast = {"fused": True} if torch.__version__ >= "2.4" else {"foreach": True}
+        self.optimizer = torch.optim.SGD(self.parameters, lr=1e-6, momentum=0.9, **fast)
+
+    def timed_step(self) -> float:
+        start = time.monotonic()
+        self.module(torch.zeros(())).backward()
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        return time.monotonic() - start
+
+
+def time_library(library: str, options: dict[str, Any], layers: Layers, seconds: float, scale: int) -> dict[str, float]:
+    """Return the median seconds of a `step` on the slowest worker. All workers call this function."""
+    loop, steps = EmulatedLoop(layers, seconds, scale), []
+    with getattr(libraries, library)(loop, **options):
         dist.barrier()
-        start, processor, sent = time.perf_counter(), time.process_time(), bytes_sent()
-        for step in range(steps):
-            trainer.step(step)
-            clock[step] = time.perf_counter() - start
-            if (steps - 1 - step) % COPY_EVERY == 0:
-                weights[step] = parameters_to_vector(trainer.parameters).detach()
-        costs = torch.tensor([bytes_sent() - sent, time.process_time() - processor]) / steps / dist.get_world_size()
-    dist.all_reduce(clock, dist.ReduceOp.MAX)
-    dist.all_reduce(costs)
-    sent, processor = costs.tolist()
-    result = {"clock": clock.tolist(), "bytes_per_step": round(sent), "processor_per_step": round(processor, 4)}
-    return {**result, **evaluate(weights, result["clock"], target, library != "alone")} if target else result
-
-
-def evaluate(weights: dict[int, torch.Tensor], clock: list[float], target: float, average: bool) -> dict[str, Any]:
-    """Find the step that reached `target` by bisection. Without `average`, the weights of rank 0 count."""
-    evaluator, steps = Trainer(Run("", TASK)), list(weights)
-
-    @cache
-    def loss(step: int) -> float:
-        if average:
-            dist.all_reduce(weights[step].div_(dist.get_world_size()))
-        else:
-            dist.broadcast(weights[step], 0)
-        vector_to_parameters(weights[step], evaluator.parameters)
-        return evaluator.held_out_loss()
-
-    final = round(loss(steps[-1]), 4)
-    if not final <= target:
-        return {"loss": final, "seconds": None, "steps_to_target": None}
-    low, high = 0, len(steps) - 1
-    while low < high:
-        middle = (low + high) // 2
-        low, high = (low, middle) if loss(steps[middle]) <= target else (middle + 1, high)
-    return {"loss": final, "seconds": round(clock[steps[low]], 1), "steps_to_target": steps[low] + 1}
-
-
-def bytes_sent() -> int:
-    """Return the bytes that this host has sent on its link."""
-    return sum(link.bytes_sent for name, link in psutil.net_io_counters(pernic=True).items() if name != "lo")
+        while sum(steps) < (ENOUGH_SECONDS if len(steps) > 1 else LONG_SECONDS):
+            step = torch.tensor(loop.timed_step())
+            dist.all_reduce(step, dist.ReduceOp.MAX)
+            steps.append(step.item())
+    return {"step": rounded(median(steps[1:] or steps))}

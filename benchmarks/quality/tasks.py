@@ -4,23 +4,20 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING
 
 import torch
 from torch import nn
 
 from benchmarks.quality import data, models
-
-if TYPE_CHECKING:
-    from relaxc.planner.profile.profile import Profile
+from relaxc.planner.profile.measure import profile_model
+from relaxc.planner.profile.profile import Profile
 
 
 def adamw(model: nn.Module) -> torch.optim.Optimizer:
     """AdamW as for language models, with weight decay on the matrices only."""
     matrices = {"params": [p for p in model.parameters() if p.ndim > 1], "weight_decay": 0.1}
     vectors = {"params": [p for p in model.parameters() if p.ndim < 2], "weight_decay": 0.0}
-    fused = torch.__version__ >= "2.4"  # the torch of Horovod has no fused AdamW for CPUs
-    return torch.optim.AdamW([matrices, vectors], betas=(0.9, 0.95), fused=fused)
+    return torch.optim.AdamW([matrices, vectors], betas=(0.9, 0.95), fused=True)
 
 
 def sgd(model: nn.Module) -> torch.optim.Optimizer:
@@ -70,9 +67,7 @@ def schedule(step: int, steps: int) -> float:
 
 
 @cache
-def profile_of(name: str) -> "Profile":
+def profile_of(name: str) -> Profile:
     """Trace and time the model of a task, as `relaxc tune` does."""
-    from relaxc.planner.profile.measure import profile_model  # the environment of Horovod has no relaxc
-
     task = TASKS[name]
     return profile_model(task.model(), task.sample())

@@ -1,9 +1,5 @@
-"""The training loop of a task on one worker.
+"""The training loop of a task on one worker."""
 
-The study of peers also runs this module in the environment of Horovod, which has Python 3.9 and no relaxc.
-"""
-
-from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
@@ -55,7 +51,6 @@ class Trainer:
         self.parameters = list(self.model.parameters())
         self.optimizer, *self.further_optimizers = self._make_optimizers()
         self.data = self.task.data()
-        self.after_backward: Callable[[], object] = lambda: None
 
     def _make_optimizers(self) -> list[torch.optim.Optimizer]:
         if self.run.optimizer:
@@ -86,7 +81,6 @@ class Trainer:
                 group["lr"] = self._highest_rate(optimizer) * schedule(step, self.run.steps)
         rows = self.samples(step)
         self.module(*(tensor[rows] for tensor in self.data.training)).backward()
-        self.after_backward()
         if self.task.clips and self.run.optimizer != "sgd":
             nn.utils.clip_grad_norm_(self.parameters, 1.0, foreach=True)
         for optimizer in self.optimizers:
@@ -99,7 +93,7 @@ class Trainer:
         rank, workers = dist.get_rank(), dist.get_world_size()
         parts = [tensor[rank::workers].chunk(EVALUATION_BATCHES) for tensor in self.data.held_out]
         self.model.eval()
-        total = sum(self.model(inputs, targets) * len(inputs) for inputs, targets in zip(*parts))  # noqa: B905
+        total = sum(self.model(inputs, targets) * len(inputs) for inputs, targets in zip(*parts, strict=True))
         self.model.train()
         dist.all_reduce(total)
         return total.item() / len(self.data.held_out[0])

@@ -72,9 +72,9 @@ def ask_about_gpt2(scale: int, question: Question) -> Inquiry:
     return Inquiry(msgspec.structs.replace(question, **real))
 
 
-def time_choice(cluster: Cluster) -> Row:
+def time_choice(cluster: Cluster, scale: int) -> Row:
     """Train with torch's class, which `relaxc run` has replaced."""
-    open_plan, compile, scale = choice.open_plan, choice.relaxc.compile, CLUSTERS[cluster]
+    open_plan, compile = choice.open_plan, choice.relaxc.compile
     choice.open_plan = lambda folder: replace(plan := open_plan(folder), manifest=scaled(plan.manifest, scale))
     choice.relaxc.compile = lambda spec: replace(plan := compile(spec), manifest=scaled(plan.manifest, scale))
     choice.Inquiry = partial(ask_about_gpt2, scale)
@@ -141,4 +141,5 @@ def measure() -> None:
 if __name__ == "__main__":  # under `relaxc run`
     prepare({"": Method(choice.FIRST_RUNG)}, 1)
     for each, divisor in CLUSTERS.items():
-        RESULTS.measure(partial(on_cluster, each, partial(time_choice, each), divisor), method=CHOSEN, **asdict(each))
+        chooses = partial(time_choice, each, divisor)
+        RESULTS.measure(partial(on_cluster, each, chooses, divisor), method=CHOSEN, **asdict(each))

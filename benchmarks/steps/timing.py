@@ -39,6 +39,9 @@ class Cluster:
     seconds: float
     per_host: int = 1
 
+    def link(self, scale: int) -> str:
+        return f"{self.mbit / scale}Mbps, {self.delay}"
+
 
 @dataclass(frozen=True)
 class Method:
@@ -96,8 +99,7 @@ def time_steps(cluster: Cluster, methods: Mapping[str, Method]) -> Row:
 
 def on_cluster(cluster: Cluster, function: Callable[[], Row], scale: int = SCALE) -> Row:
     """Call a function on each worker of a cluster whose link is scaled down, and return the result of rank 0."""
-    link = f"{cluster.mbit / scale}Mbps, {cluster.delay}"
-    return on_workers(function, cluster.hosts * cluster.per_host, link, cluster.per_host)
+    return on_workers(function, cluster.hosts * cluster.per_host, cluster.link(scale), cluster.per_host)
 
 
 def _in_turns(cluster: Cluster, methods: Mapping[str, Method]) -> Row:

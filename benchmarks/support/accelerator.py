@@ -1,4 +1,7 @@
-"""Replaces the computation of a model by sleep, as if an accelerator did it, so that all workers fit on two cores."""
+"""Replaces the computation of a model by sleep, as if an accelerator did it, so that all workers fit on two cores.
+
+The study of peers imports this module in the environment of Horovod, which has Python 3.9, torch 2.1 and no relaxc.
+"""
 
 import time
 from collections.abc import Iterable, Sequence
@@ -7,11 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from relaxc.planner.traffic import gpt2_parameters
-
 FORWARD_SHARE = 1 / 3
 QUEUE_SECONDS = 0.002
 """The host may be this far behind without stalling the accelerator. So a sleep that ends late doesn't add time."""
+CAN_EXPORT = hasattr(torch.library, "custom_op")
+Layers = Sequence[tuple[Sequence[Sequence[int]], float]]
 
 
 class Accelerator:
@@ -43,8 +46,8 @@ class Layer(nn.Module):
         _LAYERS.append(self)
 
     def forward(self, loss: Tensor) -> Tensor:
-        if torch.compiler.is_compiling():
-            return _forward(loss, list(self.parameters()), self.number)
+        if CAN_EXPORT and torch.compiler.is_compiling():
+            return _operator(loss, list(self.parameters()), self.number)
         return _Passes.apply(self, loss, *self._parameters.values())
 
 
@@ -58,7 +61,7 @@ class _Passes(torch.autograd.Function):
         return loss.clone()
 
     @staticmethod
-    def backward(ctx: Any, of_loss: Tensor) -> tuple[Tensor | None, ...]:
+    def backward(ctx: Any, of_loss: Tensor) -> tuple[Any, ...]:
         return None, of_loss, *_backward(ctx, of_loss)[1]
 
 
@@ -66,7 +69,6 @@ _LAYERS: list[Layer] = []
 """An operator takes only tensors and numbers, so it finds its layer here."""
 
 
-@torch.library.custom_op("benchmarks::layer", mutates_args=())
 def _forward(loss: Tensor, weights: list[Tensor], number: int) -> Tensor:
     layer = _LAYERS[number]
     layer.accelerator.compute(layer.share * FORWARD_SHARE)
@@ -79,8 +81,10 @@ def _backward(ctx: Any, of_loss: Tensor) -> tuple[Tensor, list[Tensor], None]:
     return of_loss, [gradient.detach() for gradient in layer.gradients], None
 
 
-_forward.register_fake(lambda loss, _weights, _number: torch.empty_like(loss))
-_forward.register_autograd(_backward, setup_context=lambda ctx, inputs, output: setattr(ctx, "number", inputs[2]))
+if CAN_EXPORT:
+    _operator = torch.library.custom_op("benchmarks::layer", _forward, mutates_args=())
+    _operator.register_fake(lambda loss, _weights, _number: torch.empty_like(loss))
+    _operator.register_autograd(_backward, setup_context=lambda ctx, inputs, output: setattr(ctx, "number", inputs[2]))
 
 
 class Accelerated(nn.Module):
@@ -91,9 +95,7 @@ class Accelerated(nn.Module):
         seconds: The time of a forward and a backward pass.
     """
 
-    def __init__(
-        self, layers: Sequence[tuple[Sequence[Sequence[int]], float]], seconds: float, reverse: bool = False
-    ) -> None:
+    def __init__(self, layers: Layers, seconds: float, reverse: bool = False) -> None:
         super().__init__()
         accelerator, total = Accelerator(seconds), sum(work for _, work in layers)
         self.chain = [Layer(shapes, work / total, accelerator) for shapes, work in layers]
@@ -107,11 +109,18 @@ class Accelerated(nn.Module):
 
 def gpt2(scale: int, seconds: float, reverse: bool = False) -> Accelerated:
     """Return a model with GPT-2's 148 tensors, and its 124 million parameters divided by about `scale`."""
+    return Accelerated(gpt2_layers(scale), seconds, reverse)
+
+
+def gpt2_layers(scale: int, blocks: int = 12) -> Layers:
+    """Return the layers of `gpt2`. With 6 blocks they are the layers of distilgpt2."""
+    from relaxc.planner.traffic import gpt2_parameters
+
     width = round(768 / scale**0.5)
     by_module: dict[str, list[tuple[int, ...]]] = {}
-    for parameter in gpt2_parameters(12, width, 50257 * width // 768, 1024 * width // 768):
+    for parameter in gpt2_parameters(blocks, width, 50257 * width // 768, 1024 * width // 768):
         by_module.setdefault(parameter.name.rpartition(".")[0], []).append(parameter.shape)
     shapes = list(by_module.values())
     work = [torch.Size(each[0]).numel() for each in shapes]
     work = [0, 0, *work[2:-1], work[0]]  # embeddings are looked up, but the output layer multiplies by the first one
-    return Accelerated(list(zip(shapes, work, strict=True)), seconds, reverse)
+    return list(zip(shapes, work, strict=True))

@@ -11,7 +11,8 @@ import torch
 from torchrun import GPT2, output_of, start
 
 from benchmarks.fine_tuning import report
-from benchmarks.fine_tuning.training import EXAMPLE, steps_in
+from benchmarks.fine_tuning.training import EXAMPLE, choice_in, steps_in
+from relaxc.units import format_seconds
 
 WORDS = [f"word{number}" for number in range(23)]
 LAUNCHER = f"""
@@ -62,6 +63,18 @@ def test_only_the_docstring_of_the_example_mentions_relaxc() -> None:
     assert "relax" not in EXAMPLE.read_text().split('"""', 2)[2]
 
 
+def test_the_choice_is_read_from_a_log_as_the_readme_shows_it() -> None:
+    readme = (EXAMPLE.parents[1] / "README.md").read_text()
+    choice = choice_in(readme)
+    assert f"`--spec {choice['chosen']}` repeats" in readme and f"iteration {choice['since']}:" in readme
+    assert f"computes for {format_seconds(choice['computing'])} " in readme
+
+
+def test_the_saved_runs_start_with_the_same_model_and_text() -> None:
+    ddp, relaxed = report.runs()
+    assert ddp["losses"][0] == pytest.approx(relaxed["losses"][0], abs=1e-3)
+
+
 def test_the_corrections_remove_the_time_that_evaluations_hide() -> None:
-    row = {"seconds": [0, 9, 12, 13, 16], "losses": [[0, 9.0], [2, 9.0], [4, 0.0]]}
+    row = {"seconds": [0, 30, 60, 69, 72, 73, 76], "losses": [[0, 9.0], [4, 9.0], [6, 0.0]], "since": 2}
     assert report.seconds_hidden_by_evaluations(row) == 2

@@ -1,0 +1,65 @@
+"""The first factor of a time to a loss: real trainings of the quality benchmark's task `gpt`, on loopback."""
+
+import json
+import math
+import sys
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+from benchmarks.peers import libraries
+from benchmarks.peers.environments import is_separate
+from benchmarks.peers.launch import in_new_process
+from benchmarks.peers.settings import LOSSES, RELAXC, RUNS, TIMES, Network, Setting
+from benchmarks.peers.study import Study, key_of, loss_in_quality
+from benchmarks.quality import training
+from benchmarks.quality.trainer import Run, Trainer
+from benchmarks.support.results import Row
+from benchmarks.support.workers import on_workers
+
+
+def measure(network: Network) -> None:
+    """Make the trainings that the results on a network need. The times decide which settings get all seeds."""
+    if len(TIMES.rows(network=network.key, method=RELAXC)) < len(RUNS):
+        sys.exit(
+            f"the steps need the times. Run `python -m benchmarks.peers --only times --network {network.key}` first"
+        )
+    Study(network, measured_loss).results()
+
+
+def measured_loss(setting: Setting, run: Run) -> float | None:
+    row = loss_in_quality(setting, run) or LOSSES.measure(partial(train, setting, run), **key_of(setting, run))
+    return row["loss"]
+
+
+def train(setting: Setting, run: Run) -> Row:
+    """Return the held-out loss of the average of the workers' weights. The loss is None if the training diverged."""
+    library, options = setting.trained.library, setting.trained.options
+    if library == "relaxc":
+        return {"loss": training.train(run, run.spec).loss}
+    arguments = {"library": library, "options": options, "run": asdict(run)}
+    return in_new_process(library, __name__, arguments) if is_separate(library) else _on_workers(**arguments)
+
+
+def _on_workers(library: str, options: dict[str, Any], run: dict[str, Any]) -> Row:
+    torch.set_num_threads(1)
+    return on_workers(partial(_train, Trainer(Run(**run)), library, options), run["workers"])
+
+
+def _train(trainer: Trainer, library: str, options: dict[str, Any]) -> Row:
+    with getattr(libraries, library)(trainer, **options):
+        for step in range(trainer.run.steps):
+            trainer.step(step)
+    weights = parameters_to_vector(trainer.parameters).detach()
+    dist.all_reduce(weights)
+    vector_to_parameters(weights / dist.get_world_size(), trainer.parameters)
+    loss = trainer.held_out_loss()
+    return {"loss": round(loss, 4) if math.isfinite(loss) else None}
+
+
+if __name__ == "__main__":  # in the environment of a library
+    print(json.dumps(_on_workers(**json.loads(sys.argv[1]))))

@@ -1,0 +1,122 @@
+"""The second factor of a time to a loss: the step of GPT-2's shapes on the emulated accelerator, with each library.
+
+benchmarks/steps/timing.py says how the model and the link are scaled down. The other libraries get one process on each
+host, as if the processes of a host averaged their gradients at no cost. relaxc runs with all processes.
+"""
+
+import json
+import math
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, replace
+from functools import partial
+
+import torch
+
+from benchmarks.peers.environments import is_separate, python_of
+from benchmarks.peers.launch import in_new_process, with_mpi
+from benchmarks.peers.settings import CHOSEN, NO_EXCHANGE, TIMES, Method, Network, peers_on
+from benchmarks.peers.worker import time_library
+from benchmarks.steps import timing
+from benchmarks.steps.choice import period_of, time_choice
+from benchmarks.steps.timing import Cluster, on_cluster
+from benchmarks.support.accelerator import Accelerated, Layers, gpt2_layers
+from benchmarks.support.results import Row
+from benchmarks.support.timing import rounded
+from relaxc.planner import ladder
+
+SLOW_MBIT = 100
+"""On such a link an exchange of the whole model takes up to a minute, in which the workers only wait."""
+SHORT_STEPS = ("alone", "powersgd_in_buckets")
+"""The steps of these functions of libraries.py are short on each link, so nothing may run beside them."""
+LOW_RANK_SCALE = 64
+"""Up to 1 Gbit/s, PowerSGD gets a larger model, or else the headers of its packets would outweigh its few bytes."""
+LEAST_STEPS = 6
+PROCESSES = 4
+"""So many processes fit on two cores, if each one computes for half a second on the emulated accelerator."""
+
+
+def measure(network: Network, run: int) -> None:
+    """Time each method once. The methods take turns, but the long waits of a slow link overlap on separate hosts.
+
+    relaxc begins with several such waits, so the other methods have ended before its timed steps begin.
+    """
+    timed = {setting.timed.name: setting.timed for settings in peers_on(network).values() for setting in settings}
+    methods = [NO_EXCHANGE, *timed.values(), CHOSEN]
+    compile_rungs()
+    for method in methods:
+        python_of(method.library)  # No installation may run beside a measurement.
+
+    def save(method: Method, is_in_thread: bool = False) -> None:
+        key = {"network": network.key, "method": method.name, "number": run}
+        TIMES.measure(partial(time_method, method, network, is_in_thread), **key)
+
+    waiting = [m for m in methods if network.cluster.mbit <= SLOW_MBIT and m.library not in SHORT_STEPS]
+    for method in methods:
+        if method not in waiting:
+            save(method)
+    with ThreadPoolExecutor(len(methods)) as pool:
+        list(pool.map(partial(save, is_in_thread=True), waiting))
+
+
+def time_method(method: Method, network: Network, is_in_thread: bool = False) -> Row:
+    """Return the result of `time_library`, or for relaxc the result of `time_choice`."""
+    cluster, scale = network.cluster, network.scale
+    if method == CHOSEN:
+        return time_relaxc(cluster, scale)
+    if method.library == "powersgd_in_buckets" and cluster.mbit <= 1000:
+        scale = LOW_RANK_SCALE
+    cluster = replace(cluster, per_host=1)
+    job = {"library": method.library, "options": method.options, "layers": gpt2_layers(scale)}
+    job |= {"seconds": cluster.seconds, "scale": scale}
+    if method.library == "horovod":
+        return with_mpi(cluster.hosts, cluster.link(scale), job)
+    if is_in_thread or is_separate(method.library):  # A thread must not fork workers.
+        return in_new_process(method.library, __name__, {"cluster": asdict(cluster), "scale": scale, "job": job})
+    return on_cluster(cluster, partial(time_library, **job), scale)
+
+
+def time_relaxc(cluster: Cluster, scale: int) -> Row:
+    """Time `relaxc run` without a spec.
+
+    More than PROCESSES processes would wait for a core, and relaxc would take that wait for computing. So on a larger
+    cluster fewer processes choose the rung. All processes then run the rung, with a computing and a link that are
+    several times as slow, and the time of a step is divided by the same factor.
+    """
+    small = replace(cluster, per_host=PROCESSES // cluster.hosts)
+    launcher = [sys.executable, "-m", "relaxc", "run", "--"]
+    row = in_new_process("relaxc", __name__, {"cluster": asdict(small), "scale": scale}, launcher)
+    if small == cluster:
+        return row
+    factor = cluster.per_host // small.per_host
+    slow = replace(cluster, mbit=cluster.mbit // factor, seconds=cluster.seconds * factor)
+    step = time_spec(row["chosen"], slow, gpt2_layers(scale), scale)
+    return row | {"step": rounded(step / factor), "step_of_fewer": row["step"]}
+
+
+def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int) -> float:
+    """Return the seconds of a step with a spec, in whole periods after the first exchange."""
+
+    def on_worker() -> Row:
+        torch.manual_seed(0)
+        step = timing.make_step(timing.Method(spec, traced=False), Accelerated(layers, cluster.seconds), scale)
+        period = period_of(ladder.manifest_of(spec), cluster.hosts)
+        return {"step": timing.mean_seconds(step, period + 2, period * math.ceil(LEAST_STEPS / period))}
+
+    timing.prepare({spec: timing.Method(spec)}, scale)
+    return on_cluster(cluster, on_worker, scale)["step"]
+
+
+def compile_rungs() -> None:
+    """Put the kernels of all rungs into the cache, as a second run on a machine finds them."""
+    timing.prepare({spec: timing.Method(spec) for spec in ladder.shipped().rungs}, 1)
+
+
+def _main(cluster: Row, scale: int, job: Row | None = None) -> Row:
+    timing.prepare({}, scale)
+    function = partial(time_library, **job) if job else partial(time_choice, Cluster(**cluster), scale)
+    return on_cluster(Cluster(**cluster), function, scale)
+
+
+if __name__ == "__main__":  # in the environment of a library, or under `relaxc run`
+    print(json.dumps(_main(**json.loads(sys.argv[1]))))
